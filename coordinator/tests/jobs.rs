@@ -3,14 +3,18 @@
 
 use obelysk_coordinator::SuiteChecker;
 use obelysk_model::infer::decoder::generate;
-use obelysk_model::toy::{self, DecoderToy};
-use obelysk_model::{IntegerModel, infer};
+use obelysk_model::infer::generate_batch;
+use obelysk_model::toy::{self, DecoderToy, LanguageToy};
+use obelysk_model::{IntegerModel, StoredModel, infer};
 use obelysk_node::engine::{CheckError, Checker, Engine, EngineError, Joined, Pieces, Verdict, WorkKind, WorkRequest};
-use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::hidden;
+use obelysk_node::job_bytes::{JobSpec, Permit};
 use obelysk_node::joint_bytes::{JointRecord, JointStep};
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, SuiteEngine};
 use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::field::{ONE, QM31};
+use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_protocol::verifier::mode::Mode;
@@ -45,12 +49,31 @@ impl Site {
     }
 
     fn spec(&self, ids: Vec<u32>, sequences: Vec<Sequence>) -> JobSpec {
-        JobSpec { model: self.folder.id, mode: MODE_FORKED, ids, sequences }
+        JobSpec { model: self.folder.id, mode: MODE_FORKED, ids, sequences, permit: None }
     }
 
     fn run(&self, spec: &JobSpec, kind: WorkKind, segment: u32, inputs: &[&[u8]], extra: &[u8]) -> Result<Vec<u8>, EngineError> {
         run(&self.engine, spec, (kind, segment), inputs, extra)
     }
+}
+
+/// A language model whose weights stay with whoever registered them, and a job for it.
+fn hidden_site() -> (Site, JobSpec) {
+    let mut model = toy::language(&LanguageToy { layers: 1, hidden_weights: true, ..LanguageToy::default() });
+    if let Descriptor::Language(d) = &mut model.descriptor {
+        d.row_log = 16;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    model.save(dir.path(), None).unwrap();
+    let stored = StoredModel::open(dir.path(), 0).unwrap();
+    let registered = hidden::register(&stored, [7; 32], dir.path(), &|_| ()).unwrap().unwrap();
+    std::fs::write(dir.path().join("registered.obr"), registered.write()).unwrap();
+    let folder = ModelFolder::open::<NodeSuite>(dir.path()).unwrap();
+    let site = Site { engine: engine(&folder), checker: SuiteChecker::new([registered]), folder, _dir: dir };
+    let mut ids = vec![3, 14, 15];
+    ids.extend(generate_batch(&model.descriptor, &model.weights, &[&ids], 1, &[]).unwrap().concat());
+    let spec = site.spec(ids, vec![Sequence::greedy(3, 1)]);
+    (site, spec)
 }
 
 fn engine(folder: &ModelFolder) -> SuiteEngine {
@@ -204,6 +227,51 @@ fn decoder_site() -> (Site, JobSpec) {
     let sequences = vec![Sequence::greedy(2, 2), Sequence::greedy(1, 1)];
     let spec = site.spec(ids, sequences);
     (site, spec)
+}
+
+#[test]
+fn hidden_weights_are_proved_by_nodes_that_were_permitted_to() {
+    let (site, asked) = hidden_site();
+    // Nothing is computed for whoever has no permit: he could solve for the weights.
+    assert!(matches!(site.checker.segments(&asked.encode()), Err(CheckError::Spec(reason)) if reason.contains("hidden")));
+    let refused = |spec: &JobSpec| {
+        let forward = site.run(spec, WorkKind::Forward, 0, &[], &[]);
+        assert!(matches!(forward, Err(EngineError::Malformed(reason)) if reason.contains("not permitted")));
+    };
+    refused(&asked);
+    let count = hidden::Count::of(&site.folder).unwrap();
+    let left = count.left().unwrap();
+    let permit = hidden::permit(&site.folder, &asked).unwrap();
+    assert_eq!(count.left().unwrap(), left - 1);
+    let with = |number: u64, key: Key| JobSpec { permit: Some(Permit { number, key }), ..asked.clone() };
+    refused(&with(permit.number + 1, permit.key.clone()));
+    refused(&with(permit.number, Key::new([1; 32])));
+    refused(&JobSpec { ids: vec![1; asked.ids.len()], ..with(permit.number, permit.key.clone()) });
+    let beyond = with(left, permit.key.clone()).encode();
+    assert!(matches!(site.checker.segments(&beyond), Err(CheckError::Spec(reason)) if reason.contains("no proof of this model")));
+
+    let job = Job::run(&site, with(permit.number, permit.key));
+    let proof = job.finish(&site).unwrap();
+    assert_eq!(verify_registered(&site.folder.registered, &proof).unwrap().sequences, job.spec.sequences);
+    // Whoever takes over from a node that is gone gives the same bytes, with a copy of the folder, where nothing is counted.
+    std::fs::remove_file(site.folder.path.join(hidden::PROOFS_FILE)).unwrap();
+    let other = engine(&site.folder);
+    for s in 0..job.proves.len() {
+        let again = run(&other, &job.spec, (WorkKind::Prove, s as u32), &job.before(s), &job.challenge).unwrap();
+        assert!(again == job.proves[s], "segment {s}");
+    }
+
+    // A liar is found where he lies: at a boundary, in the segment, beside it.
+    let (spec, felt) = (job.spec.encode(), size_of::<u32>());
+    let judge = |kind, inputs: &[&[u8]], output: &[u8]| site.checker.check(&spec, kind, 1, inputs, &job.challenge, output);
+    for (at, reason) in [(0, "boundary"), (job.proves[1].len() / 2, ""), (job.proves[1].len() - felt, "")] {
+        let mut lie = job.proves[1].clone();
+        lie[at] ^= 1;
+        let verdict = judge(WorkKind::Prove, &job.around(1), &lie);
+        assert!(matches!(&verdict, Verdict::Reject(why) if why.contains(reason)), "{at}: {verdict:?}");
+    }
+    let inputs = [job.before(1), vec![&job.proves[1]]].concat();
+    assert!(matches!(judge(WorkKind::Open, &inputs, &[0]), Verdict::Reject(_)));
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub fn is(folder: &ModelFolder) -> bool {
 pub fn spec(model: [u8; 32], number: u64) -> JobSpec {
     let mut random = Prng::new(number);
     let ids = (0..TOKENS).map(|_| random.range(0, SHAPE.vocab as i32 - 1).unsigned_abs()).collect();
-    JobSpec { model, mode: MODE_FORKED, ids, sequences: Vec::new() }
+    JobSpec { model, mode: MODE_FORKED, ids, sequences: Vec::new(), permit: None }
 }
 
 /// The registered model in `folder`, made there first if need be. Processes that do this at the same time do not disturb each other.

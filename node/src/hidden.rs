@@ -4,6 +4,7 @@
 //! A folder that was copied or restored from a backup is refused, as nobody knows how many proofs the other one has made. A whole machine that is set
 //! back to an earlier state is not noticed.
 
+use crate::job_bytes::{JobSpec, Permit};
 use crate::model_folder::{ModelFolder, ModelFolderError};
 use crate::{NodeBackend, NodeSuite};
 use obelysk_model::source::WEIGHT_BYTES;
@@ -15,7 +16,7 @@ use obelysk_protocol::verifier::hiding::check_supported;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_shard::hiding::{self, Place};
+use obelysk_shard::hiding::{self, Place, ProofKeys};
 use obelysk_shard::job::{Backend, JobError};
 use obelysk_shard::local::{Phases, Progress};
 use obelysk_shard::registration::RegisterError;
@@ -30,7 +31,7 @@ pub const SECRET_FILE: &str = "weights.secret";
 /// The count's file: it names itself, then says how many proofs there are.
 pub const PROOFS_FILE: &str = "proofs.count";
 /// There once a link to a newer registration was begun.
-const LINKED_FILE: &str = "linked";
+pub(crate) const LINKED_FILE: &str = "linked";
 const FORMAT: &str = "obelysk.proofs/1";
 const REMEDY: &str = "register the model again with --hidden, which gives it other random symbols";
 
@@ -38,7 +39,7 @@ const REMEDY: &str = "register the model again with --hidden, which gives it oth
 #[derive(Debug, thiserror::Error)]
 pub enum HiddenError {
     /// A file is not there or cannot be used.
-    #[error("{}: {source}; hidden weights are proved where they were registered, and nowhere else", path.display())]
+    #[error("{}: {source}; hidden weights are proved by whoever has all files of their folder", path.display())]
     File {
         /// The file.
         path: PathBuf,
@@ -56,9 +57,20 @@ pub enum HiddenError {
         "all {0} proofs of this registration are made, and more would tell its weights: `obelysk model renew` gives it other random symbols"
     )]
     Used(u64),
+    /// Nothing is left for another link either.
+    #[error("a renewal was interrupted, and nothing is left of this registration for another one: {REMEDY}")]
+    Linked,
+    /// Its proof would be of another id, and count there.
+    #[error("the model was registered anew since this program began: start it again")]
+    Another,
     /// The registration cannot take the place of the one before.
     #[error("the model is not renewed: {0}")]
     Renewed(String),
+    /// A proof that nobody counted.
+    #[error(
+        "whoever registered the model's hidden weights has not permitted this proof: ask with the folder in which they were registered"
+    )]
+    Forbidden,
     /// The system has none.
     #[error("the system gives no random bytes")]
     Random,
@@ -88,7 +100,7 @@ impl Count {
         let aside = self.path.with_extension("new");
         let write = || {
             let mut file = File::create(&aside)?;
-            writeln!(file, "{} {proofs}", name(&file.metadata()?))?;
+            writeln!(file, "{} {proofs}", name(&file.metadata()?)?)?;
             file.sync_all()?;
             std::fs::rename(&aside, &self.path)?;
             // The new name, too, must be there after a crash.
@@ -106,7 +118,7 @@ impl Count {
             let mut file = File::open(&self.path)?;
             let mut text = String::new();
             file.read_to_string(&mut text)?;
-            Ok((lock, text, name(&file.metadata()?)))
+            Ok((lock, text, name(&file.metadata()?)?))
         };
         let (lock, text, name) = read().map_err(|source| self.failed(source))?;
         let (found, proofs) = text.trim_end().rsplit_once(' ').ok_or_else(|| HiddenError::Damaged(self.path.clone()))?;
@@ -125,21 +137,25 @@ impl Count {
         Ok(self.most.saturating_sub(self.read()?.1))
     }
 
-    /// Counts one more proof.
-    fn add(&self) -> Result<(), HiddenError> {
+    /// Counts one more proof; says how many there were.
+    fn add(&self) -> Result<u64, HiddenError> {
         let (_lock, proofs) = self.read()?;
-        if proofs >= self.most { Err(HiddenError::Used(self.most)) } else { self.write(proofs + 1) }
+        if proofs >= self.most {
+            return Err(HiddenError::Used(self.most));
+        }
+        self.write(proofs + 1)?;
+        Ok(proofs)
     }
 }
 
-/// What a copy of a file has not.
-fn name(of: &Metadata) -> String {
+/// What a copy of a file has not. Where a disk does not say when a file was made, a copy could pass for it, and nothing is counted there.
+fn name(of: &Metadata) -> io::Result<String> {
     #[cfg(unix)]
     let inode = std::os::unix::fs::MetadataExt::ino(of);
     #[cfg(not(unix))]
     let inode = 0u64;
-    let born = of.created().ok().and_then(|t| t.duration_since(UNIX_EPOCH).ok()).map_or(0, |t| t.as_nanos());
-    format!("{FORMAT} {inode:x} {born:x}")
+    let born = of.created()?.duration_since(UNIX_EPOCH).map_or(0, |t| t.as_nanos());
+    Ok(format!("{FORMAT} {inode:x} {born:x}"))
 }
 
 fn random() -> Result<Key, HiddenError> {
@@ -167,6 +183,60 @@ fn kept(path: &Path) -> Result<Key, HiddenError> {
         digits.map(|digits| digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, d| byte << 4 | d)).collect());
     let bytes = bytes.filter(|_| text.trim().len() == 64).and_then(|bytes| bytes.try_into().ok());
     bytes.map(Key::new).ok_or_else(|| HiddenError::Damaged(path.to_owned()))
+}
+
+/// Counts a proof, and permits nodes to make it, each of which has the secret, too. With the same permit the same job gives the same bytes, so whoever asks
+/// again with it counts nothing.
+///
+/// # Errors
+/// [`HiddenError`].
+pub fn permit(model: &ModelFolder, job: &JobSpec) -> Result<Permit, HiddenError> {
+    if job.model != model.id {
+        return Err(HiddenError::Another);
+    }
+    let secret = kept(&model.path.join(SECRET_FILE))?;
+    let count = Count::of(model).ok_or_else(|| HiddenError::Damaged(model.path.clone()))?;
+    let number = count.add()?;
+    Ok(Permit { number, key: secret.permit(number, &digest(job)) })
+}
+
+fn digest(job: &JobSpec) -> Digest {
+    blake3::hash(&job.asked()).into()
+}
+
+/// A model's secret on a node, and what it proves with.
+pub(crate) struct Permitted {
+    /// The secret.
+    pub secret: Key,
+    /// Of this proof alone.
+    pub keys: ProofKeys,
+}
+
+impl Permitted {
+    /// For a job that whoever registered the model has permitted: another one would open more of its rows than may be.
+    pub fn new(folder: &Path, registered: &Registered, job: &JobSpec) -> Result<Self, HiddenError> {
+        let secret = kept(&folder.join(SECRET_FILE))?;
+        let permit = job.permit.as_ref().ok_or(HiddenError::Forbidden)?;
+        // Compared in constant time.
+        let same = |a: &Key, b: &Key| blake3::Hash::from(*a.bytes()) == blake3::Hash::from(*b.bytes());
+        let counted = registered.proofs().is_some_and(|most| permit.number < most);
+        if !counted || !same(&permit.key, &secret.permit(permit.number, &digest(job))) {
+            return Err(HiddenError::Forbidden);
+        }
+        Ok(Self { keys: ProofKeys::permitted(&secret, &permit.key), secret })
+    }
+}
+
+/// Makes the file of a segment's committed weights anew on a node, from weights that came from anywhere: it is there only if they are the registered ones.
+pub(crate) fn commit_segment(folder: &ModelFolder, model: &StoredModel, segment: usize) -> Result<(), RegisterError> {
+    let secret = kept(&folder.path.join(SECRET_FILE)).map_err(|e| RegisterError::Secret(e.to_string()))?;
+    let (backend, dir) = (&NodeBackend::default(), &folder.path);
+    Place { backend, registered: &folder.registered, model, dir, secret: &secret }.commit_segment::<NodeSuite>(segment)
+}
+
+/// The secret of a model in this folder, for whoever shall prove with it.
+pub(crate) fn has_secret(folder: &Path) -> Result<(), HiddenError> {
+    kept(&folder.join(SECRET_FILE)).map(drop)
 }
 
 /// Commits to weights that nobody else shall learn, into a new folder, with a secret and a count of their own.
@@ -208,13 +278,15 @@ pub fn renew(old: &ModelFolder, dir: &Path, progress: &dyn Fn(usize)) -> Result<
     let (backend, secrets) = (&NodeBackend::default(), [kept(&old.path.join(SECRET_FILE))?, kept(&dir.join(SECRET_FILE))?]);
     let old = Place { backend, registered: &old.registered, model: &before, dir: &old.path, secret: &secrets[0] };
     let new = Place { backend, registered: &registered, model: &after, dir, secret: &secrets[1] };
-    // An opening is left for one link; whoever was interrupted after it pays with one for proofs.
-    let linked = old.dir.join(LINKED_FILE);
-    if linked.exists() {
-        count.add()?;
-    }
-    File::create(&linked).and_then(|file| file.sync_all()).map_err(|source| HiddenError::File { path: linked, source })?;
     let link = hiding::link::<NodeSuite, _>(&old, &new).map_err(|e| failed(&e))?;
+    // An opening is left for one link; whoever lost the first one pays with one for proofs.
+    let linked = old.dir.join(LINKED_FILE);
+    match File::create_new(&linked).and_then(|file| file.sync_all()) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            count.add().map_err(|e| if let HiddenError::Used(_) = e { HiddenError::Linked } else { e })?;
+        }
+        done => done.map_err(|source| HiddenError::File { path: linked, source })?,
+    }
     Ok((registered, link))
 }
 

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | forward | the hidden state after the segment, 2 bytes per value of an encoder, 3 of a decoder; empty for the head |
 //! | commit | value root, BLAKE3 of the forward blob, and for an encoder's head the pooled output as `i64` |
-//! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk` |
-//! | open | the opening as in `proof.obk`; in mode 2 its rows |
+//! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk`; with hidden weights the whole segment as there |
+//! | open | the opening as in `proof.obk`; in mode 2 its rows; with hidden weights nothing |
 //! | joint | see [`crate::joint_bytes`] |
 
 use obelysk_protocol::PROTOCOL_VERSION;
@@ -13,11 +13,15 @@ use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES, MAX_TOKEN
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, Sequence, segment_count};
 use obelysk_protocol::field::QM31;
+use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{Outline, open_statement};
 use obelysk_protocol::verifier::bytes::{BytesError, Reader, put_felts};
-use obelysk_protocol::verifier::proof::{Header, MODE_AGGREGATED, MODE_FORKED, read_claims, write_claims};
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::proof::{
+    Header, MODE_AGGREGATED, MODE_FORKED, SegmentProof, read_claims, read_segment, write_claims, write_segment,
+};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 
@@ -59,6 +63,15 @@ pub(crate) fn end(what: &'static str, r: &Reader<'_>) -> Result<(), JobBytesErro
     }
 }
 
+/// What whoever has a model's hidden weights says of a proof before others work on it: [`crate::hidden::permit`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Permit {
+    /// How many proofs of the registration there were before.
+    pub number: u64,
+    /// Shows that number and job are the registrar's, and gives what neighbouring segments share.
+    pub key: Key,
+}
+
 /// What is to be proved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobSpec {
@@ -70,12 +83,25 @@ pub struct JobSpec {
     pub ids: Vec<u32>,
     /// Decoder: how the ids are cut. Encoder: empty.
     pub sequences: Vec<Sequence>,
+    /// With hidden weights, and only then.
+    pub permit: Option<Permit>,
 }
 
 impl JobSpec {
     /// Canonical bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        let mut out = self.asked();
+        if let Some(Permit { number, key }) = &self.permit {
+            out.extend_from_slice(&number.to_le_bytes());
+            out.extend_from_slice(key.bytes());
+        }
+        out
+    }
+
+    /// The same without a permit: what one is given for.
+    #[must_use]
+    pub fn asked(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
         out.push(self.mode);
@@ -119,8 +145,12 @@ impl JobSpec {
         let ids = r.many(n, Reader::u32).map_err(&err)?;
         let n = r.count(MAX_SEQUENCES).map_err(&err)?;
         let sequences = r.many(n, |r| Sequence::read(|| r.u32())).map_err(&err)?;
+        let permit = match r.remaining() {
+            0 => None,
+            _ => Some(Permit { number: r.u64().map_err(&err)?, key: Key::new(r.digest().map_err(&err)?) }),
+        };
         end(what, &r)?;
-        Ok(Self { model, mode, ids, sequences })
+        Ok(Self { model, mode, ids, sequences, permit })
     }
 }
 
@@ -289,13 +319,43 @@ pub fn claims_from_bytes(
 ) -> Result<(Boundaries, ClaimsProof), JobBytesError> {
     let what = "claims";
     let (err, mut r) = (bytes(what), Reader::new(data));
+    let around = boundaries(&mut r, (model, tokens), segment).map_err(&err)?;
+    let proof = read_claims(&mut r, circuit, usize::from(model.descriptor.row_log())).map_err(&err)?;
+    end(what, &r)?;
+    Ok((around, proof))
+}
+
+fn boundaries(r: &mut Reader<'_>, (model, tokens): (&Registered, usize), segment: usize) -> Result<Boundaries, BytesError> {
     let d = &model.descriptor;
     let columns = |exists: bool| if exists { d.boundary_columns(tokens) } else { 0 };
-    let before = r.many(columns(segment > 0), Reader::felt).map_err(&err)?;
-    let after = r.many(columns(segment + 1 < segment_count(d)), Reader::felt).map_err(&err)?;
-    let proof = read_claims(&mut r, circuit, usize::from(d.row_log())).map_err(&err)?;
+    let before = r.many(columns(segment > 0), Reader::felt)?;
+    Ok((before, r.many(columns(segment + 1 < segment_count(d)), Reader::felt)?))
+}
+
+/// Bytes of a whole segment with hidden weights, with the boundary values around it.
+#[must_use]
+pub fn segment_to_bytes((before, after): &Boundaries, proof: &SegmentProof) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_felts(&mut out, before.iter().chain(after));
+    write_segment(proof, &mut out);
+    out
+}
+
+/// Reads a whole segment with hidden weights, with the boundary values around it, in a job of so many tokens.
+///
+/// # Errors
+/// [`JobBytesError`].
+pub fn segment_from_bytes(
+    data: &[u8],
+    (model, tokens): (&Registered, usize),
+    (segment, circuit): (usize, &Circuit),
+) -> Result<(Boundaries, SegmentProof), JobBytesError> {
+    let what = "segment";
+    let (err, mut r) = (bytes(what), Reader::new(data));
+    let around = boundaries(&mut r, (model, tokens), segment).map_err(&err)?;
+    let proof = read_segment(&mut r, circuit, &model.opening(), Mode::Forked).map_err(&err)?;
     end(what, &r)?;
-    Ok(((before, after), proof))
+    Ok((around, proof))
 }
 
 #[cfg(test)]
@@ -305,11 +365,15 @@ mod tests {
     #[test]
     fn every_blob_has_one_encoding() {
         let sequences = vec![Sequence::greedy(1, 2), Sequence::greedy(1, 1)];
-        let spec = JobSpec { model: [3; 32], mode: 1, ids: vec![1, 2, 3, 4, 5], sequences };
+        let spec = JobSpec { model: [3; 32], mode: 1, ids: vec![1, 2, 3, 4, 5], sequences, permit: None };
+        let permitted = JobSpec { permit: Some(Permit { number: 7, key: Key::new([8; 32]) }), ..spec.clone() };
         let challenge = Challenge { output: vec![-5, 7], roots: vec![[1; 32], [2; 32]], seed_nonce: 9 };
         let commit = CommitBlob { root: [4; 32], after: [5; 32], output: vec![i64::MIN, 1] };
         let all = [spec.encode(), challenge.encode(), commit.encode()];
         assert_eq!(JobSpec::decode(&all[0]).as_ref(), Ok(&spec));
+        let (bytes, asked) = (permitted.encode(), all[0].len());
+        assert!(JobSpec::decode(&bytes).as_ref() == Ok(&permitted) && bytes[..asked] == all[0]);
+        assert!((asked + 1..bytes.len()).all(|n| JobSpec::decode(&bytes[..n]).is_err()));
         for mode in [0, 3] {
             let refused = JobSpec::decode(&JobSpec { mode, ..spec.clone() }.encode());
             assert!(matches!(refused, Err(JobBytesError::Content { cause, .. }) if cause.contains("mode")));

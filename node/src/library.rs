@@ -22,7 +22,7 @@ use crate::model_folder::ModelFolder;
 use crate::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, offered};
 use crate::trace::hex;
 use crate::transport::{Parts, Watch, Web, Whole, fetch_part, fetch_watched};
-use files::{Listed, bytes_in, common_bytes, disk, drop_wrong, folder_name, folders, is_here, not_it, sweep, write};
+use files::{Listed, bytes_in, common_bytes, disk, drop_wrong, folder_name, folders, is_here, make_folder, not_it, sweep, write};
 
 /// Beginnings of files.
 const PARTS: &str = "parts";
@@ -225,7 +225,7 @@ impl Library {
             return Ok(None);
         }
         let path = self.shelf.folder().join(folder_name(&entry.model));
-        std::fs::create_dir_all(&path).map_err(|e| disk(&path, &e))?;
+        make_folder(&path)?;
         for file in manifest.common() {
             self.make_room(file.blob.length, file.blob)?;
             self.fetch(connection, &path.join(&file.name), file.blob, &|_| true).await?;

@@ -2,6 +2,7 @@
 //!
 //! Verifying needs `registered.obr` alone. Nothing here is trusted: files are read whole, decoded by their readers and checked.
 
+use crate::hidden;
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::StoreError;
 use obelysk_model::{StoredModel, WeightSource as _};
@@ -9,7 +10,7 @@ pub use obelysk_net::models::REGISTERED_FILE;
 use obelysk_net::models::RegisteredFolder;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::registered::{Registered, RegisteredError};
-use obelysk_shard::job::{Backend, JobError, LoadedModel};
+use obelysk_shard::job::{Backend, LoadedModel};
 use std::path::{Path, PathBuf};
 
 /// Why a folder is no registered model.
@@ -146,8 +147,7 @@ impl ModelFolder {
     ) -> Result<LoadedModel<S, B>, ModelFolderError> {
         self.of_suite::<S>()?;
         if self.registered.epoch.is_some() {
-            // Whoever gives work to this model's layers can solve for their weights.
-            return Err(ModelFolderError::Hidden(JobError::Epoch.to_string()));
+            hidden::has_secret(&self.path).map_err(|e| ModelFolderError::Hidden(e.to_string()))?;
         }
         let model = self.checked(weights_bytes, progress)?;
         Ok(LoadedModel::within(self.registered.clone(), model, self.path.clone(), tiles_bytes))
@@ -180,8 +180,9 @@ impl RegisteredFolder for ModelFolder {
 
 #[cfg(test)]
 mod tests {
+    use crate::hidden::{LINKED_FILE, PROOFS_FILE, SECRET_FILE};
     use obelysk_model::store::segment_file;
-    use obelysk_net::models::{COMMITTED_ENDING, ModelFile};
+    use obelysk_net::models::{COMMITTED_ENDING, COUNT_FILES, ModelFile};
     use obelysk_protocol::wire::BlobRef;
 
     /// Lists of files are read where neither weights nor registrations are known.
@@ -193,5 +194,6 @@ mod tests {
             assert_eq!(ModelFile { name, blob: BlobRef::of(&[]) }.segment(), segment);
         }
         assert_eq!(COMMITTED_ENDING, obelysk_shard::registration::COMMITTED_ENDING);
+        assert!([LINKED_FILE, PROOFS_FILE].iter().all(|name| COUNT_FILES.contains(name)) && !COUNT_FILES.contains(&SECRET_FILE));
     }
 }

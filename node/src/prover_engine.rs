@@ -3,6 +3,8 @@
 //! Every item is complete in itself; committed values are kept until they are opened, so that the node that committed a segment proves it
 //! without doing so again. What was dropped, or committed elsewhere, is computed again and gives the same bytes.
 
+mod permitted;
+
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::job_bytes::{
     Challenge, CommitBlob, JobBytesError, JobSpec, OpenJob, claims_from_bytes, claims_to_bytes, hidden_from_bytes,
@@ -22,6 +24,7 @@ use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
 use obelysk_shard::hidden;
 use obelysk_shard::job::{self, Backend, Committed, JobError, LoadedModel, SegmentClaims};
 use obelysk_shard::prover::commitment::RegisteredWords;
+use permitted::Sealed;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -38,14 +41,16 @@ const STATEMENTS: usize = 4;
 /// What is kept for later items. Its keys name the model, so engines of several suites share it, and its bounds.
 struct Kept<B: Backend> {
     committed: Recent<Committed<B>>,
+    /// The same with hidden weights, each for one proof.
+    sealed: Recent<Sealed<B>>,
     statements: Recent<OpenJob>,
     joinings: Joinings<B>,
 }
 
 impl<B: Backend> Kept<B> {
     fn new(committed_bytes: usize, joining_bytes: usize) -> Arc<Self> {
-        let (committed, joinings) = (Recent::new(committed_bytes), Joinings::new(joining_bytes));
-        Arc::new(Self { committed, statements: Recent::new(STATEMENTS), joinings })
+        let (committed, sealed) = (Recent::new(committed_bytes), Recent::new(committed_bytes));
+        Arc::new(Self { committed, sealed, statements: Recent::new(STATEMENTS), joinings: Joinings::new(joining_bytes) })
     }
 }
 
@@ -99,6 +104,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Drops what is kept for later items and lies where the backend has its values; it is computed again when it is needed.
     pub fn forget_values(&self) {
         self.kept.committed.clear();
+        self.kept.sealed.clear();
         self.kept.joinings.clear();
         self.loaded.all().iter().for_each(|model| model.forget_tiles());
     }
@@ -166,12 +172,16 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
         progress(100);
         let item = Item::read(&model, request, inputs)?;
         let blob = match request.kind {
+            kind if model.registered.epoch.is_some() => self.permitted(&item, kind, &request.extra, progress)?,
             WorkKind::Forward => {
                 let after =
                     job::hidden_after(self.backend(), &model, &item.input, item.segment, &item.before).map_err(job_error)?;
                 hidden_to_bytes(&model.registered.descriptor, &after.unwrap_or_default())
             }
-            WorkKind::Commit => commit_blob(&item, &*self.committed(&item)?).encode(),
+            WorkKind::Commit => {
+                let committed = self.committed(&item)?;
+                commit_blob(&item, committed.root(), &committed.hidden().unwrap_or_default()).encode()
+            }
             WorkKind::Prove => {
                 let (job, committed) = self.challenged(&item, &request.extra)?;
                 progress(500);
@@ -319,26 +329,34 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 
     /// Statement and committed values of an item that comes after the challenge.
     fn challenged(&self, item: &Item<'_, S, B>, extra: &[u8]) -> Result<(Arc<OpenJob>, Arc<Committed<B>>), EngineError> {
+        let (job, root) = self.statement(item, extra)?;
+        let committed = self.committed(item)?;
+        same_root(root, committed.root())?;
+        Ok((job, committed))
+    }
+
+    /// What a challenge says: statement and seed, and the root of the item's segment.
+    fn statement(&self, item: &Item<'_, S, B>, extra: &[u8]) -> Result<(Arc<OpenJob>, Option<Digest>), EngineError> {
         let challenge = Challenge::decode(extra).map_err(malformed)?;
         let key = blake3::Hasher::new().update(&item.spec.encode()).update(extra).finalize();
         let job = self.kept.statements.get_or(key.into(), || {
             let job = challenge.open::<S>(&item.model.registered, &item.spec);
             job.map(|job| (job, 1)).map_err(|e| EngineError::Malformed(format!("challenge: {e}")))
         })?;
-        let committed = self.committed(item)?;
-        if challenge.roots.get(item.segment) != Some(&committed.root()) {
-            return Err(EngineError::Disagrees("the committed root is another".to_owned()));
-        }
-        Ok((job, committed))
+        Ok((job, challenge.roots.get(item.segment).copied()))
     }
 }
 
-fn commit_blob<S: HashSuite, B: Backend>(item: &Item<'_, S, B>, committed: &Committed<B>) -> CommitBlob {
+fn commit_blob<S: HashSuite, B: Backend>(item: &Item<'_, S, B>, root: Digest, after: &[i32]) -> CommitBlob {
     let d = &item.model.registered.descriptor;
     let head = item.segment + 1 == segment_count(d);
     let output = if head { hidden::output(d, &item.input, &item.before) } else { Vec::new() };
-    let after = hidden_to_bytes(d, &committed.hidden().unwrap_or_default());
-    CommitBlob { root: committed.root(), after: blake3::hash(&after).into(), output }
+    let after = hidden_to_bytes(d, after);
+    CommitBlob { root, after: blake3::hash(&after).into(), output }
+}
+
+fn same_root(challenged: Option<Digest>, own: Digest) -> Result<(), EngineError> {
+    if challenged == Some(own) { Ok(()) } else { Err(EngineError::Disagrees("the committed root is another".to_owned())) }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]

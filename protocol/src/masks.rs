@@ -84,6 +84,19 @@ impl Key {
         self.derived("registered", &[registration, epoch, &index.to_le_bytes()])
     }
 
+    /// Names a proof that others make, given the model's secret: `number` counts it, and `job` is the digest of all that is asked of them. Whoever has the secret
+    /// gives it out, and it tells nothing else.
+    #[must_use]
+    pub fn permit(&self, number: u64, job: &Digest) -> Self {
+        self.derived("permit", &[&number.to_le_bytes(), job])
+    }
+
+    /// Of the segments of the proof with this permit, given the model's secret.
+    #[must_use]
+    pub fn permitted(&self, permit: &Self) -> Self {
+        self.derived("permitted", &[&permit.0])
+    }
+
     /// Of the proof that this secret's registration has the weights of an older one.
     #[must_use]
     pub fn link(&self, old: &Digest) -> Self {

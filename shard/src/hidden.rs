@@ -25,7 +25,7 @@ pub fn boundary(d: &Descriptor, tokens: usize, l: usize, hidden: &[i32], point: 
     let Descriptor::Language(d) = d else { return boundary_values(d.boundary_columns(tokens), hidden, point) };
     let blocks = TokenBlocks::of(tokens);
     let rows = blocks.rows();
-    let (in_block, channels) = split(point, blocks.log as usize);
+    let (in_block, channels) = split(point, blocks.log);
     let norm: Vec<i32> = normed(d, l, hidden, rows).into_iter().map(i32::from).collect();
     let value = |(block, values): (usize, &[i32])| {
         let cells = values.par_chunks_exact(rows).zip(&channels);

@@ -19,11 +19,11 @@ use crate::prover::masked::prove_masked;
 use crate::prover::opening::{OpeningInput, row_phase};
 use crate::prover::said::Said;
 use crate::prover::{line, segment};
-use crate::registration::{RegisterError, check_provable, code_shape, matrix_rows, oracle_path, weight_stack};
+use crate::registration::{RegisterError, check_provable, code_shape, matrix_rows, oracle_path, weight_stack, whole_or_absent};
 use obelysk_model::WeightSource;
-use obelysk_model::check::Checker;
+use obelysk_model::check::{Checker, check_alone};
 use obelysk_protocol::PROTOCOL_VERSION;
-use obelysk_protocol::circuit::descriptor::{LanguageLayer, LanguageModel};
+use obelysk_protocol::circuit::descriptor::{Descriptor, LanguageLayer, LanguageModel};
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
@@ -74,8 +74,15 @@ impl<B: Backend> Committed<B> {
         self.values.root()
     }
 
+    /// The state handed to the next segment; nothing after the last one.
+    #[must_use]
+    pub fn handed(&self) -> &[i32] {
+        &self.handed
+    }
+
     /// Memory, about: cells in columns and in rows, and the tree.
-    fn bytes(&self, code: CodeShape) -> usize {
+    #[must_use]
+    pub fn bytes(&self, code: CodeShape) -> usize {
         ((self.values.rows() * 8) << code.h) + self.values.tree_bytes()
     }
 }
@@ -142,6 +149,62 @@ pub fn roots<S: HashSuite, B: Backend>(
     Ok(roots)
 }
 
+/// Where the random cells of one proof come from. Under the same keys two proofs of different values give them away.
+pub struct ProofKeys {
+    /// Of all that a segment has for itself.
+    segments: Key,
+    /// Of what neighbours share.
+    boundaries: Key,
+}
+
+impl ProofKeys {
+    /// Of a proof that is made in one process, under a key that was drawn for it.
+    fn drawn(job: &Key, input: &Digest) -> Self {
+        let key = job.job(0, input);
+        Self { segments: key.clone(), boundaries: key }
+    }
+
+    /// Of a proof that several machines make, each of which has the model's secret.
+    #[must_use]
+    pub fn permitted(secret: &Key, permit: &Key) -> Self {
+        Self { segments: secret.permitted(permit), boundaries: permit.clone() }
+    }
+}
+
+/// What neighbours share of boundary `l` of a text of so many tokens.
+fn shared(boundaries: &Key, d: &Descriptor, tokens: usize, l: usize) -> Vec<M31> {
+    boundaries.boundary(l as u32).symbols(Stream::Cells(0), 0, 4 * d.boundary_columns(tokens))
+}
+
+/// An element of four cells.
+fn felt(cells: &[M31]) -> QM31 {
+    QM31::from_m31_array([cells[0], cells[1], cells[2], cells[3]])
+}
+
+/// What both neighbours of boundary `l` say of the state there, under these pads.
+fn said_of<S: HashSuite>(
+    (model, s, seed): (&Registered, &impl Stated, &Seed),
+    (l, state): (usize, &[i32]),
+    pads: impl Iterator<Item = QM31>,
+) -> Vec<QM31> {
+    let weight = boundary_weight::<S>(seed, s, model, l);
+    let values = hidden::boundary(&model.descriptor, s.input().tokens(), l, state, &boundary_point::<S>(seed, s, model, l));
+    values.into_iter().zip(pads).map(|(value, pad)| value + weight * pad).collect()
+}
+
+/// What a proof with this permit says of the state at boundary `l`: for whoever judges segments alone.
+#[must_use]
+pub fn boundary<S: HashSuite>(
+    model: &Registered,
+    s: &impl Stated,
+    seed: &Seed,
+    (l, state): (usize, &[i32]),
+    permit: &Key,
+) -> Vec<QM31> {
+    let pads = shared(permit, &model.descriptor, s.input().tokens(), l);
+    said_of::<S>((model, s, seed), (l, state), pads.chunks_exact(4).map(felt))
+}
+
 /// Random cells of a segment's fresh tree, row by row: a column that nothing reads, the pads, four coordinates of a vector. The first pads are
 /// `shared` with the neighbours.
 #[must_use]
@@ -173,6 +236,24 @@ impl<B: Backend> Place<'_, B> {
         tree.map(Some).map_err(|source| RegisterError::Oracle { segment, source })
     }
 
+    /// Makes the file of a segment's tree anew, from weights that came from anywhere. It is whole or absent, and there only if the weights are the registered
+    /// ones.
+    ///
+    /// # Errors
+    /// [`RegisterError::Weights`] for other weights, or under another secret; files that cannot be read or written.
+    pub fn commit_segment<S: HashSuite>(&self, segment: usize) -> Result<(), RegisterError> {
+        let d = &self.registered.descriptor;
+        check_alone(d, segment, &*self.model.segment(segment)?)?;
+        let root = self.registered.roots.get(segment).copied().flatten();
+        let Some(rows) = self.rows(segment)? else {
+            return if root.is_none() { Ok(()) } else { Err(RegisterError::Weights { segment }) };
+        };
+        whole_or_absent(&oracle_path(self.dir, segment), (segment, root), |aside| {
+            let tree = RegisteredOracle::<B>::register::<S>(self.backend, code_shape(d), rows, aside, false);
+            tree.map(|tree| tree.root()).map_err(|source| RegisterError::Oracle { segment, source })
+        })
+    }
+
     /// Computes a segment's values and commits to them beside `random` rows, as [`random_rows`] makes them from `key`.
     ///
     /// # Errors
@@ -191,6 +272,25 @@ impl<B: Backend> Place<'_, B> {
         Ok(self.seal::<S>(circuit, columns, (key, random), (received.to_vec(), handed)))
     }
 
+    /// As [`Self::commit`], with all that is random from these keys.
+    ///
+    /// # Errors
+    /// [`JobError`].
+    pub fn commit_under<S: HashSuite>(
+        &self,
+        input: &PublicInput,
+        (segment, received): (usize, &[i32]),
+        keys: &ProofKeys,
+    ) -> Result<Committed<B>, JobError> {
+        let d = &self.registered.descriptor;
+        let shared = |l: usize| shared(&keys.boundaries, d, input.tokens(), l);
+        let before = segment.checked_sub(1).map_or_else(Vec::new, shared);
+        let after = if segment + 1 == segment_count(d) { Vec::new() } else { shared(segment) };
+        let own = keys.segments.segment(segment as u32);
+        let random = random_rows(self.backend, &own, code_shape(d).h, &[before, after].concat());
+        self.commit::<S>(input, (segment, received), (&own, random))
+    }
+
     /// Commits to columns and random rows. States that are received and handed on are kept for the boundaries.
     #[must_use]
     pub fn seal<S: HashSuite>(
@@ -202,7 +302,6 @@ impl<B: Backend> Place<'_, B> {
     ) -> Committed<B> {
         let code = code_shape(&self.registered.descriptor);
         let (mask, circuit) = (circuit.columns.len(), masked(self.registered, circuit));
-        let felt = |cells: &[M31]| QM31::from_m31_array([cells[0], cells[1], cells[2], cells[3]]);
         let pads = random[1].chunks_exact(4).map(felt).collect();
         // Sums lie behind all columns.
         columns.splice(mask..mask, random);
@@ -217,13 +316,8 @@ impl<B: Backend> Place<'_, B> {
 
     /// What is said of the boundaries before and after a segment.
     fn boundaries<S: HashSuite>(&self, s: &impl Stated, seed: &Seed, segment: usize, committed: &Committed<B>) -> Around {
-        let (model, tokens) = (self.registered, s.input().tokens());
-        let mut pads = committed.pads.iter();
-        let mut said = |l: usize, x: &[i32]| -> Vec<QM31> {
-            let weight = boundary_weight::<S>(seed, s, model, l);
-            let values = hidden::boundary(&model.descriptor, tokens, l, x, &boundary_point::<S>(seed, s, model, l));
-            values.into_iter().zip(&mut pads).map(|(value, &pad)| value + weight * pad).collect()
-        };
+        let (model, mut pads) = (self.registered, committed.pads.iter().copied());
+        let mut said = |l: usize, x: &[i32]| said_of::<S>((model, s, seed), (l, x), &mut pads);
         let before = if segment == 0 { Vec::new() } else { said(segment - 1, &committed.received) };
         let last = segment + 1 == segment_count(&model.descriptor);
         (before, if last { Vec::new() } else { said(segment, &committed.handed) })
@@ -305,16 +399,9 @@ impl<B: Backend> Place<'_, B> {
             return Err(VerifyError::Input(reason.to_owned()).into());
         }
         let s = Outline::new::<S>(model, input.clone(), MODE_FORKED)?;
-        let key = job.job(0, &input_digest::<S>(model, &s));
-        let (segments, cells) = (segment_count(d), 4 * d.boundary_columns(input.tokens()));
-        let shared = |l: usize| key.boundary(l as u32).symbols(Stream::Cells(0), 0, cells);
-        let commit = |segment: usize, received: &[i32]| {
-            let before = segment.checked_sub(1).map_or_else(Vec::new, shared);
-            let after = if segment + 1 == segments { Vec::new() } else { shared(segment) };
-            let own = key.segment(segment as u32);
-            let random = random_rows(self.backend, &own, code_shape(d).h, &[before, after].concat());
-            self.commit::<S>(input, (segment, received), (&own, random))
-        };
+        let keys = ProofKeys::drawn(job, &input_digest::<S>(model, &s));
+        let segments = segment_count(d);
+        let commit = |segment: usize, received: &[i32]| self.commit_under::<S>(input, (segment, received), &keys);
         let mut phases = Phases::default();
         let (mut committed, mut roots, mut states, mut bytes) = (Vec::with_capacity(segments), Vec::new(), vec![Vec::new()], 0);
         // Those that do not fit are computed again from the same keys.

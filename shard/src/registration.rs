@@ -49,6 +49,9 @@ pub enum RegisterError {
     /// A kind of model that proofs do not say under pads.
     #[error("the model cannot be registered with an epoch: {0}")]
     Epoch(VerifyError),
+    /// The secret of hidden weights is not there.
+    #[error("{0}")]
+    Secret(String),
     /// Weights on disk are not those that were registered.
     #[error("segment {segment}: the weights here do not give the registered root: fetch or register the model again")]
     Weights {
@@ -278,7 +281,7 @@ pub fn commit_tables<S: HashSuite, B: CommitKernels>(
 }
 
 /// Puts a file in its place if its root is the registered one.
-fn whole_or_absent(
+pub(crate) fn whole_or_absent(
     path: &Path,
     (segment, root): (usize, Option<Digest>),
     make: impl FnOnce(&Path) -> Result<Digest, RegisterError>,

@@ -16,7 +16,9 @@ use obelysk_model::recent::{Key, Recent};
 use obelysk_model::validate::{DEFAULT_RATE, Needs, SegmentNeeds};
 use obelysk_node::calibration;
 use obelysk_node::engine::{CheckError, Checker, Joined, Pieces, Trial, Verdict, WorkKind};
-use obelysk_node::job_bytes::{Boundaries, Challenge, CommitBlob, JobSpec, OpenJob, claims_from_bytes, hidden_from_bytes};
+use obelysk_node::job_bytes::{
+    Boundaries, Challenge, CommitBlob, JobSpec, OpenJob, Permit, claims_from_bytes, hidden_from_bytes, segment_from_bytes,
+};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
@@ -25,7 +27,7 @@ use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Tran
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     Closed, Outline, Stated as _, boundary_point, neighbours, segment_fork, segment_view, verify_bytes, verify_claims,
-    verify_opened,
+    verify_fork, verify_opened,
 };
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof};
@@ -33,9 +35,9 @@ use obelysk_protocol::verifier::proof::{MODE_AGGREGATED, MODE_FORKED, Proof, Seg
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::OpeningClaims;
 use obelysk_protocol::verifier::soundness;
-use obelysk_shard::hidden;
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::draw_seed;
+use obelysk_shard::{hidden, hiding};
 
 /// Segments whose needs are told: more than any model has.
 const MAX_SEGMENTS: usize = 1024;
@@ -196,6 +198,31 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         })
     }
 
+    /// With hidden weights, where a segment is proved in one item. Inputs as in [`Self::check_prove`].
+    fn check_permitted(
+        &self,
+        job: &Job,
+        segment: usize,
+        inputs: &[&[u8]],
+        (extra, output): (&[u8], &[u8]),
+    ) -> Result<(), Verdict> {
+        let open = self.open(job, extra).map_err(reject)?;
+        let (model, s, seed) = (&*job.model, &open.statement, &open.seed);
+        let circuit = self.circuit(job, s, segment).map_err(reject)?;
+        let (said, proof) = segment_from_bytes(output, (model, s.input.tokens()), (segment, &circuit)).map_err(reject)?;
+        let permit = permit_of(model, &job.spec).map_err(reject)?;
+        let values = |l: Option<usize>, blob: Option<&&[u8]>| -> Result<Vec<QM31>, Verdict> {
+            let Some((l, permit)) = l.filter(|l| l + 1 < job.segments()).zip(permit) else { return Ok(Vec::new()) };
+            Ok(hiding::boundary::<S>(model, s, seed, (l, &job.hidden(l, blob)?), &permit.key))
+        };
+        if said != (values(segment.checked_sub(1), inputs.first())?, values(Some(segment), inputs.last())?) {
+            return Err(reject("the boundary values are not those of the hidden states"));
+        }
+        let root = Challenge::decode(extra).map_err(reject)?.roots[segment];
+        let around = (&*said.0, &*said.1);
+        verify_fork::<S>(model, s, (seed, seed), (segment, &circuit), (root, around), &proof).map(drop).map_err(reject)
+    }
+
     /// Inputs: hidden state before (but for segment 0), hidden state after.
     fn check_prove(&self, job: &Job, segment: usize, inputs: &[&[u8]], (extra, output): (&[u8], &[u8])) -> Result<(), Verdict> {
         let open = self.open(job, extra).map_err(reject)?;
@@ -219,6 +246,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     /// Inputs: hidden state before (but for segment 0), result of prove.
     fn check_open(&self, job: &Job, segment: usize, inputs: &[&[u8]], (extra, output): (&[u8], &[u8])) -> Result<(), Verdict> {
         let claims = inputs.last().copied().unwrap_or_default();
+        if job.model.epoch.is_some() {
+            return if output.is_empty() { Ok(()) } else { Err(reject("the opening stands in the segment's proof already")) };
+        }
         let judged = match job.spec.mode {
             MODE_AGGREGATED => self.closed(job, extra, segment, (claims, output)).map(|_| ()),
             _ => self.close(job, extra, segment, (claims, output)).map(|_| ()),
@@ -307,6 +337,16 @@ fn admit_by<S: HashSuite>(model: &Registered, spec: &JobSpec, circuit: &CircuitO
     Ok(())
 }
 
+/// The permit of a job with hidden weights. That it is the registrar's, nodes see, which have the secret.
+fn permit_of<'a>(model: &Registered, spec: &'a JobSpec) -> Result<Option<&'a Permit>, String> {
+    match (model.proofs(), &spec.permit) {
+        (None, None) => Ok(None),
+        (Some(most), Some(permit)) if permit.number < most && spec.mode == MODE_FORKED => Ok(Some(permit)),
+        (Some(_), None) => Err("the model's weights are hidden: ask with the folder in which they were registered".to_owned()),
+        _ => Err("a permit that no proof of this model has".to_owned()),
+    }
+}
+
 /// The circuit of a segment.
 type CircuitOf<'a> = dyn Fn(&Outline, usize) -> Result<Arc<Circuit>, VerifyError> + 'a;
 
@@ -320,6 +360,10 @@ fn segment_proof(
     claims: &[u8],
     opening: &[u8],
 ) -> Result<(Boundaries, SegmentProof), String> {
+    if job.model.epoch.is_some() {
+        return segment_from_bytes(claims, (&job.model, job.spec.input().tokens()), (segment, circuit))
+            .map_err(|e| e.to_string());
+    }
     let (boundaries, claims) =
         claims_from_bytes(claims, (&job.model, job.spec.input().tokens()), (segment, circuit)).map_err(|e| e.to_string())?;
     Ok((boundaries, SegmentProof { claims, pads: None, opening: opening_proof(job, circuit, opening)? }))
@@ -352,6 +396,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         if self.trial == Some(job.spec.model) {
             return refuse("the model of calibration takes no jobs");
         }
+        permit_of(&job.model, &job.spec).or_else(refuse)?;
         admit_by::<S>(&job.model, &job.spec, &|s, segment| self.circuit(&job, s, segment))?;
         u32::try_from(job.segments()).or_else(refuse)
     }
@@ -381,6 +426,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         let outcome = match kind {
             WorkKind::Forward => job.hidden(segment, Some(&output)).map(|_| ()),
             WorkKind::Commit => Self::check_commit(&job, segment, inputs, output),
+            WorkKind::Prove if job.model.epoch.is_some() => self.check_permitted(&job, segment, inputs, (extra, output)),
             WorkKind::Prove => self.check_prove(&job, segment, inputs, (extra, output)),
             WorkKind::Open => self.check_open(&job, segment, inputs, (extra, output)),
             WorkKind::Joint if job.spec.mode != MODE_AGGREGATED => Err(reject("this job has no joint steps")),

@@ -16,6 +16,8 @@ use crate::transport::{InFile, read_message, write_message};
 pub const REGISTERED_FILE: &str = "registered.obr";
 /// How names of files with committed weights end.
 pub const COMMITTED_ENDING: &str = ".obw";
+/// Files that count the proofs of hidden weights, in the one place where they are permitted.
+pub const COUNT_FILES: [&str; 4] = ["linked", "proofs.count", "proofs.lock", "proofs.new"];
 /// Largest list: a line of 150 bytes for each file of a model of two thousand segments, four times over.
 pub const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 /// Most files of a model: one for each segment, and as many again.
@@ -74,7 +76,7 @@ impl ModelManifest {
         let mut names = Vec::new();
         for entry in entries.flatten().filter(|entry| entry.path().is_file()) {
             let name = entry.file_name().into_string().map_err(|_| wrong("a file name is not text"))?;
-            if is_plain(&name) && !name.ends_with(COMMITTED_ENDING) {
+            if is_plain(&name) && !name.ends_with(COMMITTED_ENDING) && !COUNT_FILES.contains(&&*name) {
                 names.push(name);
             }
         }

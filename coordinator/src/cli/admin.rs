@@ -373,7 +373,9 @@ pub fn part(out: &Out, home: &Home, id: &str, reason: Option<String>, admin: &Ad
 
 /// Runs `model push`.
 pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
-    super::prove::in_this_process(model, true)?;
+    if model.registered.epoch.is_some() {
+        out.note("every coordinator and node of this cluster gets the model's hidden weights and their secret");
+    }
     runtime()?.block_on(async {
         let desk = Desk::open(home, admin).await?;
         // The first word on a connection is an order; this one also shows whether anything is to be done.

@@ -75,7 +75,6 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts `nodes` child processes that serve one model, and waits for them. Gentle ones leave the processors to whoever else wants them.
     pub fn start(out: &Out, home: &Home, model: &ModelFolder, (nodes, gentle): (u32, bool)) -> Result<Self, Failure> {
-        super::prove::in_this_process(model, true)?;
         let mut config = LocalConfig { nodes, ..LocalConfig::default() };
         config.coordinator.lease_ms = LEASE_MS;
         config.coordinator.retry_pause_ms = RETRY_PAUSE_MS;

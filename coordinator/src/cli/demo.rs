@@ -91,7 +91,7 @@ fn decoder(
     let (prompt, max_tokens) = (Some(text), args.max_tokens);
     let asked = PromptSource { prompt, ids: None, batch: None, chat, max_tokens, ignore_eos: false, sampling: None };
     let made = generate::generate(out, model, &asked)?;
-    let spec = JobSpec { model: model.id, mode: args.mode, ids: made.ids, sequences: made.sequences };
+    let spec = JobSpec { model: model.id, mode: args.mode, ids: made.ids, sequences: made.sequences, permit: None };
     let (proved, accepted, seconds) = prove_and_verify(out, home, (model, &spec), args)?;
     let (texts, fidelity) = (Texts::of(&ListedFiles::of(model)), super::model::fidelity(out, model));
     out.json(&serde_json::json!({
@@ -144,7 +144,7 @@ fn minilm(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
     let (model, source) = ready(out, home, args.source.as_deref())?;
     let text = args.text.as_deref().unwrap_or(SENTENCE);
     let ids = prove::tokens(&model, text)?;
-    let spec = JobSpec { model: model.id, mode: args.mode, ids, sequences: Vec::new() };
+    let spec = JobSpec { model: model.id, mode: args.mode, ids, sequences: Vec::new(), permit: None };
     let (proved, accepted, seconds) = prove_and_verify(out, home, (&model, &spec), args)?;
     let embedding = verify::embedding(&model, &accepted);
     let cosine = source.zip(embedding.as_ref()).map(|(folder, e)| float_cosine(&folder, &spec.ids, e)).transpose()?;

@@ -2,7 +2,6 @@
 
 use super::exit::Failure;
 use super::output::hex;
-use super::prove::in_this_process;
 use obelysk_node::model_folder::{ModelFolder, REGISTERED_FILE};
 use std::path::{Path, PathBuf};
 
@@ -94,7 +93,7 @@ impl Home {
         Ok(ModelFolder::open_any(&std::path::absolute(model)?)?)
     }
 
-    /// The models named, or all registered ones, for a cluster to work with: those with hidden weights are not among them.
+    /// The models named, or all registered ones, for a cluster to work with: hidden weights only where they are named.
     pub fn open_all(&self, models: &[String]) -> Result<Vec<ModelFolder>, Failure> {
         let names = if models.is_empty() { self.names() } else { models.to_vec() };
         let mut found = names.iter().map(|name| self.open(name)).collect::<Result<Vec<_>, _>>()?;
@@ -104,7 +103,6 @@ impl Home {
         if found.is_empty() {
             return Err(Failure::input("no model is registered; run `obelysk model register` or pass --model FOLDER"));
         }
-        found.iter().try_for_each(|model| in_this_process(model, true))?;
         Ok(found)
     }
 
@@ -135,7 +133,9 @@ impl Home {
         let target = self.model(name)?;
         std::fs::create_dir_all(self.models())?;
         self.sweep();
-        let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(self.models())?;
+        // Weights that nobody else shall read may come into it.
+        let own = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        let staging = tempfile::Builder::new().prefix(STAGING).permissions(own).tempdir_in(self.models())?;
         // Has its name when it is locked, so that nobody finds it free meanwhile.
         let unnamed = staging.path().join(".lock");
         let lock = std::fs::File::create(&unnamed)?;

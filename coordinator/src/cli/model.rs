@@ -108,6 +108,7 @@ fn renewed(out: &Out, home: &Home, name: &str, link: &Path) -> Result<(), Failur
     registered(out, name, &model);
     out.field("the same weights as", hex(&old.id));
     out.field("shown by", link.display());
+    out.field("proofs made before", format_args!("obelysk verify PROOF --model {}", register::former(link).display()));
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use obelysk_coordinator::checker::admit_registered;
 use obelysk_cuda::card::Card;
 use obelysk_cuda::{DeviceError, attempt};
 use obelysk_model::infer::InferError;
-use obelysk_node::hidden::Count;
+use obelysk_node::hidden::{self, Count};
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::{ModelFolder, usage, whole};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -60,11 +60,8 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         return Err(Failure::input("--device is for a proof in this process: leave it out, and give it to `node join`"));
     }
     let model = register::open(out, home, &args.model)?;
-    if model.registered.epoch.is_some() {
-        in_this_process(&model, args.nodes > 0 || args.coordinator.is_some())?;
-        if mode != Mode::Forked {
-            return Err(Failure::input("hidden weights are proved in mode 1 only: leave --mode away"));
-        }
+    if model.registered.epoch.is_some() && mode != Mode::Forked {
+        return Err(Failure::input("hidden weights are proved in mode 1 only: leave --mode away"));
     }
     let made = match model.registered.descriptor {
         Descriptor::Encoder(_) if args.chat.chat => {
@@ -84,9 +81,12 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     };
     args.completions.ids_out.iter().try_for_each(|path| made.write_ids(path))?;
     let Generated { ids, sequences, refused, ignored, .. } = made;
-    let spec = JobSpec { model: model.id, mode: mode as u8, ids, sequences };
+    let mut spec = JobSpec { model: model.id, mode: mode as u8, ids, sequences, permit: None };
     admit_registered(&model.registered, &spec)?;
     let texts = Texts::of(&ListedFiles::of(&model));
+    if args.nodes > 0 || args.coordinator.is_some() {
+        permit(&model, &mut spec)?;
+    }
     let proved = match &args.coordinator {
         Some(address) => at_coordinator((out, home), &model, &spec, (address, args))?,
         None if args.nodes == 0 => on(out, home, &model, &spec, &args.device)?,
@@ -113,12 +113,12 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses to have hidden weights proved by others, who would learn them.
-pub fn in_this_process(model: &ModelFolder, elsewhere: bool) -> Result<(), Failure> {
-    if !elsewhere || model.registered.epoch.is_none() {
-        return Ok(());
+/// Counts a proof with hidden weights before other processes make it; of other models there is any number.
+pub fn permit(model: &ModelFolder, spec: &mut JobSpec) -> Result<(), Failure> {
+    if model.registered.epoch.is_some() {
+        spec.permit = Some(hidden::permit(model, spec)?);
     }
-    Err(Failure::input("hidden weights are proved in this process, and not by nodes: leave --nodes and --coordinator away"))
+    Ok(())
 }
 
 /// The mode with this number; a cluster has no work in mode 0, where each segment waits for the one before, and proving here instead

@@ -293,7 +293,12 @@ pub fn register_with(
     })
 }
 
-/// Registers hidden weights anew in the place of the old registration; `link` is written before that is gone.
+/// Where the registration before goes when a model is renewed: beside the link, as its proofs are judged by it.
+pub fn former(link: &Path) -> PathBuf {
+    link.with_extension("old.obr")
+}
+
+/// Registers hidden weights anew in the place of the old registration; `link` is written before that is gone, and a copy of its registration first.
 pub fn renew(out: &Out, home: &Home, (name, old): (&str, &ModelFolder), link: &Path) -> Result<ModelFolder, Failure> {
     if old.registered.epoch.is_none() {
         return Err(Failure::input(
@@ -303,6 +308,11 @@ pub fn renew(out: &Out, home: &Home, (name, old): (&str, &ModelFolder), link: &P
     if home.model(name)? != old.path {
         return Err(Failure::input("give the name under which the model is registered"));
     }
+    let (kept, registration) = (former(link), old.registered.write());
+    if std::fs::read(&kept).is_ok_and(|found| found != registration) {
+        return Err(Failure::input(format!("{} is another model's registration: give --out another name", kept.display())));
+    }
+    write_whole(&kept, &registration)?;
     home.install(name, true, |dest| {
         copy_integer(&old.path, dest, None)?;
         let bar = out.bar(segment_count(&old.registered.descriptor), "committing weights");

@@ -1,5 +1,6 @@
 //! Weights that stay with whoever registered them: what others need to verify, what they cannot learn, and how many proofs there are.
 
+use crate::nodes::{coordinator_with, node, token};
 use crate::toy::Place;
 use obelysk_model::tiny::{self, Family, Options};
 use serde_json::Value;
@@ -43,27 +44,24 @@ fn hidden_weights_are_proved_here_and_verified_by_whoever_has_the_registration()
     std::fs::write(other.path("p.obk"), bytes).unwrap();
     other.run(&["verify", "p.obk", "--model", "mine.obr"]).expect(1);
 
-    // Others would learn the weights; modes without pads would tell them.
-    for (extra, reason) in [
-        (["--nodes", "2"], "in this process"),
-        (["--mode", "2"], "mode 1"),
-        (["--coordinator", "127.0.0.1:9"], "in this process"),
-    ] {
-        let refused = prove(&[&extra[..], &["--out", "r.obk"]].concat()).expect(2);
-        assert!(refused.stderr.contains(reason), "{}", refused.stderr);
-    }
+    // Modes without pads would tell weights, and no coordinator gets them unasked.
+    let refused = prove(&["--mode", "2", "--out", "r.obk"]).expect(2);
+    assert!(refused.stderr.contains("mode 1"), "{}", refused.stderr);
+    let refused = place.run(&["coordinator", "serve", "--listen", "127.0.0.1:0"]).expect(2);
+    assert!(refused.stderr.contains("no model is registered"), "{}", refused.stderr);
 
-    // Nor does a cluster get its layers to compute, from which anybody could solve for them.
-    for (extra, reason) in [(&["--model", "mine"][..], "in this process"), (&[], "no model is registered")] {
-        let refused = place.run(&[&["coordinator", "serve", "--listen", "127.0.0.1:0"], extra].concat()).expect(2);
-        assert!(refused.stderr.contains(reason), "{}", refused.stderr);
-    }
+    // All steps of a run, the audit's report included.
+    place.run(&["run", "--model", "mine", "--prompt", "Hi", "--max-tokens", "2", "--out", "run"]).expect(0);
+    let refused = place.run(&["run", "source", "--name", "mine", "--prompt", "Hi", "--out", "other"]).expect(2);
+    assert!(refused.stderr.contains("hidden weights"), "{}", refused.stderr);
 
     // Used up or not, the model goes on under another id, and whoever has both registrations sees that it is the same.
     let renewed = place.run(&["model", "renew", "mine", "--out", "link.obl", "--json"]).expect(0).json();
     assert!(renewed["model_id"] != made["model_id"] && renewed["proofs_left"] == proofs, "{renewed}");
     std::fs::copy(place.path("home/models/mine/registered.obr"), other.path("new.obr")).unwrap();
     std::fs::copy(place.path("link.obl"), other.path("link.obl")).unwrap();
+    // Proofs made before are judged by what is kept of the old registration.
+    place.run(&["verify", "p.obk", "--model", "link.old.obr"]).expect(0);
     let same = other.run(&["model", "same", "mine.obr", "new.obr", "link.obl", "--json"]).expect(0).json();
     assert!(same["accepted"] == true && same["security_bits"].as_f64().unwrap() > 100.0, "{same}");
     other.run(&["model", "same", "new.obr", "mine.obr", "link.obl"]).expect(1);
@@ -84,6 +82,36 @@ fn hidden_weights_are_proved_here_and_verified_by_whoever_has_the_registration()
     // Nor may it show that another registration is the same, which tells some symbols, too.
     let refused = place.run(&["model", "renew", "moved", "--out", "other.obl"]).expect(2);
     assert!(refused.stderr.contains("copied") && !place.path("other.obl").exists(), "{}", refused.stderr);
+}
+
+#[test]
+fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
+    let place = registered();
+    let (_coordinator, address) = coordinator_with(&place, &["--model", "mine"]);
+    place.run(&["model", "push", "mine"]).expect(0);
+    let nodes = [Place::empty(), Place::empty()];
+    let _running = nodes.each_ref().map(|own| node(own, &token(&place), &["--name", "bare"]));
+    let left = || place.run(&["model", "show", "mine", "--json"]).expect(0).json()["proofs_left"].as_u64().unwrap();
+    let before = left();
+    let prove = ["prove", "--model", "mine", "--prompt", "Hi", "--max-tokens", "2", "--coordinator", &address, "--out", "p.obk"];
+    place.run(&prove).expect(0);
+    assert_eq!(left(), before - 1);
+    place.run(&["verify", "p.obk", "--model", "home/models/mine/registered.obr"]).expect(0);
+    let worked = nodes.iter().flat_map(|own| std::fs::read_dir(own.path("home/nodes/bare/models")).unwrap().flatten());
+    let fetched: Vec<_> = worked.map(|entry| entry.path()).filter(|path| path.join("weights.secret").exists()).collect();
+    assert!(!fetched.is_empty());
+    for folder in fetched {
+        let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&folder).unwrap().permissions());
+        assert!(mode & 0o77 == 0 && !folder.join("proofs.count").exists(), "{}", folder.display());
+    }
+    // What nodes were given is enough to work, and not to ask.
+    let copy = nodes[0].path("home/models/mine");
+    std::fs::create_dir_all(&copy).unwrap();
+    for (name, bytes) in crate::toy::contents(&place.path("home/models/mine")) {
+        std::fs::write(copy.join(name), bytes).unwrap();
+    }
+    let refused = nodes[0].run(&["prove", "--model", "mine", "--prompt", "Hi", "--nodes", "1", "--out", "r.obk"]).expect(2);
+    assert!(refused.stderr.contains("copied"), "{}", refused.stderr);
 }
 
 #[test]

@@ -205,6 +205,10 @@ fn an_answer_is_drawn_once_and_its_report_is_kept_elsewhere() {
     assert_eq!(ended(&kept.stdout), all(&["done", "kept", "kept", "kept", "kept", "kept", "kept", "done"]));
     let copies = crate::toy::contents(&place.path("drawn-copies"));
     assert!(copies.len() == 3 && copies.iter().any(|(_, bytes)| *bytes == place.read("drawn/proof.obk")));
+    // The report is made again without a place, and still tells where the copies are.
+    place.run(&args).expect(0);
+    let stored: Value = serde_json::from_slice(&place.read("drawn/audit/stored.json")).unwrap();
+    assert_eq!(stored["left"].as_array().unwrap().len(), 3, "{stored}");
     let other = [&ASKED[..], &["--model", "tiny", "--out", "drawn", "--temperature", "1.1"]].concat();
     assert!(place.run(&other).expect(2).stderr.contains("another command"));
 }

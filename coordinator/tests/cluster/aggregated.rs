@@ -50,7 +50,8 @@ impl Site {
         let registered = register::<S, _>(&NodeBackend::default(), &model, security, [7; 32], dir.path(), &|_| ());
         std::fs::write(dir.path().join("registered.obr"), registered.expect("registered").write()).expect("written");
         let folder = ModelFolder::open::<S>(dir.path()).expect("opens");
-        let spec = JobSpec { model: folder.id, mode: Mode::Aggregated as u8, ids: vec![1, 2, 3], sequences: Vec::new() };
+        let spec =
+            JobSpec { model: folder.id, mode: Mode::Aggregated as u8, ids: vec![1, 2, 3], sequences: Vec::new(), permit: None };
         Self { alone: alone::<S>(&folder, &spec, Mode::Aggregated), folder, spec, _dir: dir }
     }
 

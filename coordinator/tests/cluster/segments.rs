@@ -51,7 +51,7 @@ static SITE: LazyLock<Site> = LazyLock::new(|| {
     std::fs::write(dir.path().join("registered.obr"), registered.write()).expect("written");
     let folder = ModelFolder::open::<NodeSuite>(dir.path()).expect("opens");
     let (manifest, _) = ModelManifest::of(&folder).expect("listed");
-    let spec = JobSpec { model: folder.id, mode: Mode::Forked as u8, ids: vec![1, 2, 3], sequences: Vec::new() };
+    let spec = JobSpec { model: folder.id, mode: Mode::Forked as u8, ids: vec![1, 2, 3], sequences: Vec::new(), permit: None };
     let loaded = folder.load::<NodeSuite, NodeBackend>().expect("loads");
     let alone = local::prove_in(&k, &loaded, (&spec.input(), Mode::Forked), &|_, _, _| ()).expect("proved").0.write();
     Site { folder, manifest, spec, alone, _dir: dir }

@@ -10,6 +10,7 @@ use obelysk_shard::prover::commitment::RegistrationError;
 use obelysk_shard::registration::{Codewords, RegisterError, commit_segment, commit_tables, committed_bytes, oracle_path};
 
 use crate::error::TransportError;
+use crate::hidden;
 use crate::model_folder::ModelFolder;
 use crate::models::{ModelFile, ModelManifest};
 use crate::trace::hex;
@@ -65,7 +66,10 @@ impl Listed {
 
     /// The file of a segment's committed weights, and the bytes it is to have.
     pub(super) fn committed(&self, segment: u32, words: Codewords) -> (PathBuf, u64) {
-        let bytes = committed_bytes(&self.folder.registered.descriptor, words, segment as usize);
+        let registered = &self.folder.registered;
+        // Words of hidden weights are never kept.
+        let words = if registered.epoch.is_some() { Codewords::Recomputed } else { words };
+        let bytes = committed_bytes(&registered.descriptor, words, segment as usize);
         (oracle_path(&self.folder.path, segment as usize), bytes)
     }
 
@@ -87,6 +91,7 @@ impl Listed {
         let weights = StoredModel::open(path, 0).map_err(|e| not_it(model, &e.to_string()))?;
         let (registered, k, segment) = (&self.folder.registered, NodeBackend::default(), segment as usize);
         let made = match registered.suite() {
+            _ if registered.epoch.is_some() => hidden::commit_segment(&self.folder, &weights, segment),
             Poseidon252::ID => commit_segment::<Poseidon252, _>(&k, &weights, registered, (path, words), segment),
             _ => commit_segment::<NodeSuite, _>(&k, &weights, registered, (path, words), segment),
         };
@@ -133,6 +138,14 @@ pub(super) fn write(target: &Path, bytes: &[u8]) -> Result<(), TransportError> {
         let _ = std::fs::remove_file(&aside);
         disk(target, &e)
     })
+}
+
+/// Makes a folder that others cannot read: a model's secret may be among what comes.
+pub(super) fn make_folder(path: &Path) -> Result<(), TransportError> {
+    let mut builder = std::fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(path).map_err(|e| disk(path, &e))
 }
 
 /// Fetched models are named by their id.

@@ -201,6 +201,13 @@ fn poly<const D: usize>(r: &mut Reader<'_>) -> Result<RoundPoly<D>, BytesError> 
     Ok(out)
 }
 
+/// Appends a segment.
+pub fn write_segment(p: &SegmentProof, out: &mut Vec<u8>) {
+    write_claims(&p.claims, out);
+    p.pads.iter().for_each(|pads| pads.write(out));
+    p.opening.write(out);
+}
+
 impl Proof {
     /// Canonical bytes.
     #[must_use]
@@ -208,9 +215,7 @@ impl Proof {
         let mut out = Vec::new();
         self.header.write(&mut out);
         for s in &self.segments {
-            write_claims(&s.claims, &mut out);
-            s.pads.iter().for_each(|pads| pads.write(&mut out));
-            s.opening.write(&mut out);
+            write_segment(s, &mut out);
         }
         if let Some(opening) = &self.opening {
             opening.write(&mut out);

@@ -33,7 +33,9 @@ pub(super) fn check(registered: &Registered) -> Result<(), VerifyError> {
     let roots = (0..segment_count(d)).map(root).collect();
     let model = Registered { security, roots, epoch: Some([0; 16]), ..registered.clone() };
     let zeros = vec![0; ZEROS];
-    for rows in [1, d.max_tokens()] {
+    // One text alone reads more of itself than several of the same length together.
+    let longest = d.max_tokens().min((d.positions() as usize).saturating_sub(1)).max(1);
+    for rows in BTreeSet::from([1, longest, d.max_tokens()]) {
         let s = Outline::new::<Blake2s>(&model, blank_input(d, rows), MODE_FORKED)?;
         for segment in distinct(d) {
             segment_fits(&model, &s, segment, &zeros)?;

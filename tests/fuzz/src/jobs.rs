@@ -34,7 +34,7 @@ impl Site {
         let security = SecurityParams { queries: 2, g_seed: 0, g_fold: 0, g_query: 0 };
         let registered = register::<NodeSuite, _>(&NodeBackend::default(), &model, security, [7; 32], folder.path(), &|_| ())
             .expect("registers");
-        let spec = JobSpec { model: registered.model_id::<NodeSuite>(), mode: MODE_FORKED, ids, sequences };
+        let spec = JobSpec { model: registered.model_id::<NodeSuite>(), mode: MODE_FORKED, ids, sequences, permit: None };
         let checker = ProofChecker::new(NodeBackend::default(), [registered.clone()]);
         Self { model, registered, checker, spec }
     }

@@ -106,7 +106,7 @@ fn measure(
     let nodes = || cluster.nodes_cpu_time();
     let prove = |(input, bytes): &(PublicInput, Vec<u8>)| {
         let (ids, sequences) = (input.ids.clone(), input.sequences.clone());
-        let spec = JobSpec { model: folder.id, mode: MODE_FORKED, ids, sequences };
+        let spec = JobSpec { model: folder.id, mode: MODE_FORKED, ids, sequences, permit: None };
         // Every frame of the cluster begins or ends in this process.
         let before = frames();
         let (cost, result) = timed(nodes, || cluster.prove(out, &spec))?;

@@ -5,7 +5,7 @@ use crate::cli::cluster::{LocalCluster, Steps, runtime};
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::Home;
 use crate::cli::output::Out;
-use crate::cli::prove::here;
+use crate::cli::prove::permit;
 use obelysk_coordinator::{CoordinatorError, Progress, Submitter, submit_remote_as};
 use obelysk_endpoint::Model;
 use obelysk_endpoint::proofs::{Batch, ProveError, Prover};
@@ -34,12 +34,14 @@ pub struct Proving {
     mode: u8,
     /// Processes, with the model that they have.
     cluster: Option<(Digest, LocalCluster)>,
+    /// The last job with hidden weights: the same one again needs no other permit.
+    permitted: Option<JobSpec>,
 }
 
 impl Proving {
     /// In this mode; processes are started when there is something to prove.
     pub const fn new(home: Home, place: Place, mode: u8) -> Self {
-        Self { home, place, mode, cluster: None }
+        Self { home, place, mode, cluster: None, permitted: None }
     }
 
     /// The processes, which have this model.
@@ -53,6 +55,21 @@ impl Proving {
             }
         };
         Ok(&mut self.cluster.insert(cluster).1)
+    }
+
+    /// A batch as a job.
+    fn job(&mut self, model: &Model, batch: &Batch) -> Result<JobSpec, Failure> {
+        let (ids, sequences) = (batch.ids.clone(), batch.sequences.clone());
+        let mut spec = JobSpec { model: model.id, mode: self.mode, ids, sequences, permit: None };
+        if model.about.registered.epoch.is_none() {
+            return Ok(spec);
+        }
+        spec.mode = MODE_FORKED;
+        if let Some(last) = self.permitted.as_ref().filter(|last| last.asked() == spec.asked()) {
+            return Ok(last.clone());
+        }
+        permit(&ModelFolder::open_any(&model.about.folder)?, &mut spec)?;
+        Ok(self.permitted.insert(spec).clone())
     }
 
     fn here(&mut self, model: &Model, spec: &JobSpec, nodes: u32, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
@@ -70,11 +87,7 @@ impl Proving {
 
 impl Prover for Proving {
     fn prove(&mut self, model: &Model, batch: &Batch, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
-        let mut spec = JobSpec { model: model.id, mode: self.mode, ids: batch.ids.clone(), sequences: batch.sequences.clone() };
-        if model.about.registered.epoch.is_some() {
-            spec.mode = MODE_FORKED;
-            return hidden(model, &spec);
-        }
+        let spec = self.job(model, batch).map_err(|failure| ProveError::Failed(failure.error.to_string()))?;
         match &self.place {
             Place::Here(nodes) => {
                 let nodes = *nodes;
@@ -87,12 +100,6 @@ impl Prover for Proving {
             }
         }
     }
-}
-
-/// Hidden weights stay in this process.
-fn hidden(model: &Model, spec: &JobSpec) -> Result<Vec<u8>, ProveError> {
-    let proved = || here(&Out::silent(), &ModelFolder::open_any(&model.about.folder)?, spec);
-    proved().map(|proved| proved.proof).map_err(|failure| ProveError::Failed(failure.error.to_string()))
 }
 
 fn there(

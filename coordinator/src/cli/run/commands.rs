@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 /// Names of the hub's access token, which fetching reads from the environment.
 const TOKEN: [&str; 2] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"];
 /// Commands that take `--secrets` themselves, when they are repeated by hand.
-const WITH_SECRETS: [&str; 2] = ["chain", "submit"];
+const WITH_SECRETS: [&str; 3] = ["audit", "chain", "submit"];
 
 impl Run<'_> {
     /// Runs a command.

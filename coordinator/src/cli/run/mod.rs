@@ -55,11 +55,13 @@ pub fn run(out: &Out, home: &Home, args: &RunArgs) -> Result<(), Failure> {
     }
     // Before anything is done for them.
     let own = Path::new(SECRETS);
-    let own = (args.secrets.is_none() && std::env::var_os(KEY).is_some() && own.is_file()).then_some(own);
-    if let Some(own) = own {
+    let key = std::env::var_os(KEY).is_some_and(|key| !key.is_empty());
+    let own = (args.secrets.is_none() && key && own.is_file()).then(|| own.to_owned());
+    if let Some(own) = &own {
         out.note(&format!("with the secrets in {}", own.display()));
     }
-    let _given = given::give(args.secrets.as_deref().or(own))?;
+    let args = &RunArgs { secrets: args.secrets.clone().or(own), ..args.clone() };
+    let _given = given::give(args.secrets.as_deref())?;
     Stores::open(&args.keep, !args.recipient.is_empty())?;
     let wanted = Wanted::of(home, args)?;
     let asked = asked(&wanted, args);
@@ -175,7 +177,11 @@ fn go(out: &Out, mut run: Run<'_>) -> Result<(), Failure> {
         }
         // A look at the machine changes nothing for the steps that follow.
         if step != Step::Setup {
-            run.state.forget_from(step);
+            match step {
+                // Nothing is made from a report.
+                Step::Audit => run.state.steps.retain(|done| done.step != step),
+                _ => run.state.forget_from(step),
+            }
             run.state.write(&run.folder)?;
         }
         run.teller.step((number, step), "running", &[]);

@@ -37,6 +37,8 @@ pub const AUDIT: &str = "audit";
 const RECEIPT: &str = "chain_receipt.json";
 /// One opening of all segments: the smallest proofs, and those that contracts verify.
 const MODE: &str = "2";
+/// The one that hides weights.
+const HIDDEN_MODE: &str = "1";
 
 /// Tokens for which `model validate` estimates.
 const TOKENS: u32 = 128;
@@ -112,7 +114,9 @@ impl<'a> Run<'a> {
             Step::Validate => vec![("source", self.wanted.label()), ("files", self.source_digest()?)],
             Step::Inference => vec![("model_id", model()), ("asked", self.state.asked.to_string())],
             Step::Capture => vec![("model_id", model()), (ANSWERS, of(Step::Inference, ANSWERS))],
-            Step::Prove => vec![("model_id", model()), (REQUESTS, of(Step::Inference, REQUESTS)), ("mode", MODE.to_owned())],
+            Step::Prove => {
+                vec![("model_id", model()), (REQUESTS, of(Step::Inference, REQUESTS)), ("mode", self.mode().to_owned())]
+            }
             Step::Verify => vec![
                 ("model_id", model()),
                 (PROOF, of(Step::Prove, PROOF)),
@@ -289,6 +293,13 @@ impl<'a> Run<'a> {
     fn is_of_source(&self, model: &ModelFolder) -> Result<(), Failure> {
         let Origin::Source(text) = &self.wanted.origin else { return Ok(()) };
         let folder = Path::new(text);
+        if model.registered.epoch.is_some() {
+            let name = &self.wanted.name;
+            let remedy = format!("run it by --model {name}, or give these files another --name");
+            return Err(Failure::input(format!(
+                "`{name}` has hidden weights, and nothing tells whether they are those in {text}: {remedy}"
+            )));
+        }
         // One without a manifest that holds is nobody's.
         let Some(listing) = ListedFiles::of(model).listing().ok().filter(|_| folder.is_dir()) else { return Ok(()) };
         if listing.is_of(folder)? {
@@ -369,10 +380,16 @@ impl<'a> Run<'a> {
         })
     }
 
+    /// How segments are opened.
+    fn mode(&self) -> &'static str {
+        let hidden = self.registered().is_ok_and(|model| model.registered.epoch.is_some());
+        if hidden { HIDDEN_MODE } else { MODE }
+    }
+
     fn prove(&mut self) -> Result<Made, Failure> {
         let (requests, proof) = (self.path(REQUESTS), self.path(PROOF));
         let mut line =
-            words(&[&"prove", &"--model", &self.wanted.name, &"--batch", &requests, &"--mode", &MODE, &"--out", &proof]);
+            words(&[&"prove", &"--model", &self.wanted.name, &"--batch", &requests, &"--mode", &self.mode(), &"--out", &proof]);
         line.extend(self.drawn()?);
         let args = self.args;
         if args.nodes > 0 {
@@ -409,10 +426,10 @@ impl<'a> Run<'a> {
         // One that is on its way to others goes on.
         let again = self.args.resume_from.is_some_and(|step| step <= Step::Audit);
         if again || !out.join(stores::FILE).exists() {
-            match std::fs::remove_dir_all(&out) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
-                _ => {}
-            }
+            let files = std::fs::read_dir(&out).into_iter().flatten().flatten();
+            // What says where copies lie stays.
+            let files = files.filter(|entry| entry.file_name() != stores::FILE);
+            files.map(|entry| entry.path()).try_for_each(std::fs::remove_file)?;
         }
         // All answers of so short a log are in the sample, whatever is chosen.
         let root = self.state.said(Step::Capture)["root"].as_str().unwrap_or_default().to_owned();

@@ -17,6 +17,8 @@ pub struct Address {
     scheme: String,
     /// With the port, if it names one.
     host: String,
+    /// Whether it is this machine.
+    here: bool,
 }
 
 impl Address {
@@ -45,7 +47,7 @@ impl Address {
             "http" => return Err("everybody on the way could read it: begin with https://".to_owned()),
             _ => return Err("give an address that begins with https://".to_owned()),
         }
-        Ok(Self { host: authority.as_str().to_ascii_lowercase(), base, scheme })
+        Ok(Self { host: authority.as_str().to_ascii_lowercase(), base, scheme, here })
     }
 
     /// All of it.
@@ -56,6 +58,11 @@ impl Address {
     /// Which host.
     pub fn host(&self) -> &str {
         &self.host
+    }
+
+    /// Whether it is this machine.
+    pub const fn is_here(&self) -> bool {
+        self.here
     }
 
     /// For messages: what follows the host may be secret.

@@ -47,7 +47,7 @@ impl Arweave {
         };
         let name = format!("arweave:{}", address.base());
         // The key signs, and goes nowhere.
-        Ok(Self { client: Client::new((None, variable)), address, name, wallet })
+        Ok(Self { client: Client::new(&address, (None, variable)), address, name, wallet })
     }
 }
 

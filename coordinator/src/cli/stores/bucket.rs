@@ -39,12 +39,20 @@ impl Bucket {
     }
 }
 
+/// Remedies name the settings of a coordinator, which has others.
+const REMEDIES: [(&str, &str); 3] = [
+    ("`store_region` or `store_endpoint`", "AWS_REGION or AWS_ENDPOINT_URL"),
+    (", or the file in `store_credentials`", ""),
+    ("the setting `store`", "the address"),
+];
+
 fn fault(error: BlobError) -> Fault {
+    let own = |cause: String| REMEDIES.iter().fold(cause, |cause, (theirs, ours)| cause.replace(theirs, ours));
     match error {
         BlobError::Unreached { cause, .. } => Fault::Away(cause),
         BlobError::NoRoom { .. } | BlobError::Full { .. } => Fault::Away("is full".to_owned()),
-        BlobError::Refused { cause, .. } | BlobError::Store { cause, .. } => Fault::Refused(cause),
-        error => Fault::Refused(error.to_string()),
+        BlobError::Refused { cause, .. } | BlobError::Store { cause, .. } => Fault::Refused(own(cause)),
+        error => Fault::Refused(own(error.to_string())),
     }
 }
 

@@ -25,7 +25,7 @@ impl Ipfs {
     /// One key for several hosts.
     pub fn new(address: Address, alone: bool) -> Result<Self, Failure> {
         let name = format!("ipfs:{}", address.base());
-        Ok(Self { client: Client::new(address.token(alone)?), address, name })
+        Ok(Self { client: Client::new(&address, address.token(alone)?), address, name })
     }
 
     fn ask(&self, question: &str, form: (&str, &[u8]), most: u64) -> Result<Vec<u8>, Fault> {

@@ -6,6 +6,7 @@ use crate::cli::home::{read_bounded, write_whole};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Its name in the report's folder.
@@ -28,7 +29,7 @@ pub struct Stored {
     pub place: Option<String>,
     /// Files of the report.
     pub files: Vec<StoredFile>,
-    /// Copies at places that went away before they had all.
+    /// Copies at places that went away before they had all, and of earlier reports in this folder.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left: Vec<String>,
 }
@@ -102,8 +103,15 @@ impl Stored {
     /// Removes what another report has taken the place of. Files that somebody changed stay.
     pub fn remove(&self, folder: &Path, but: &[String]) -> Result<(), Failure> {
         let old = self.files.iter().filter(|file| !but.contains(&file.name) && file.read(folder).is_ok());
-        let paths: Vec<PathBuf> = old.map(|file| folder.join(&file.name)).chain([folder.join(FILE)]).collect();
+        let paths: Vec<PathBuf> = old.map(|file| folder.join(&file.name)).collect();
         Ok(paths.iter().try_for_each(std::fs::remove_file)?)
+    }
+
+    /// Where any copy of anything lies.
+    pub fn addresses(self) -> Vec<String> {
+        let own = self.files.into_iter().filter_map(|file| file.address);
+        let all: BTreeSet<String> = self.left.into_iter().chain(own).collect();
+        all.into_iter().collect()
     }
 
     /// Whether a place has all.

@@ -8,7 +8,7 @@ use std::io::Read as _;
 use std::time::Duration;
 use ureq::http::{Response, StatusCode};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use ureq::{Agent, Body, Error, RequestBuilder};
+use ureq::{Agent, Body, Error, Proxy, RequestBuilder};
 use zeroize::Zeroizing;
 
 /// A server that does not even take the connection within this is not there.
@@ -35,7 +35,9 @@ fn authorities() -> RootCerts {
 
 impl Client {
     /// With a key, which no other host gets.
-    pub fn new((token, variable): (Option<Zeroizing<String>>, String)) -> Self {
+    pub fn new(address: &Address, (token, variable): (Option<Zeroizing<String>>, String)) -> Self {
+        // What is meant for this machine goes through nobody's hands.
+        let proxy = if address.is_here() { None } else { Proxy::try_from_env() };
         let config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -43,6 +45,7 @@ impl Client {
             .user_agent(concat!("obelysk/", env!("CARGO_PKG_VERSION")))
             // What is compressed on its way could not be compared by its length.
             .accept_encoding("identity")
+            .proxy(proxy)
             .timeout_connect(Some(CONNECT))
             .timeout_recv_response(Some(SILENCE))
             .timeout_per_read(Some(SILENCE))
@@ -71,7 +74,9 @@ impl Client {
 
     /// The same as a form, or a question without one.
     pub fn post(&self, url: &str, (kind, bytes): (&str, &[u8])) -> Result<Response<Body>, Fault> {
-        self.keyed(self.agent.post(url)).content_type(kind).send(bytes).map_err(|error| unreached(&error))
+        let request = self.keyed(self.agent.post(url)).content_type(kind);
+        let request = if bytes.is_empty() { request } else { request.header("expect", "100-continue") };
+        request.send(bytes).map_err(|error| unreached(&error))
     }
 
     /// What an answer means that is none of those hoped for.
@@ -123,7 +128,7 @@ impl Web {
     /// # Errors
     /// One key for several hosts.
     pub fn new(address: Address, alone: bool) -> Result<Self, Failure> {
-        Ok(Self { client: Client::new(address.token(alone)?), address })
+        Ok(Self { client: Client::new(&address, address.token(alone)?), address })
     }
 }
 

@@ -15,7 +15,7 @@ pub enum AccountCommand {
     /// Make a key and write it to a file, with the address that STRK is to be sent to. Asks no node.
     Create(CreateArgs),
     /// Deploy such an account, once there is STRK at its address; nothing happens if it is there.
-    Deploy(DeployAccountArgs),
+    Deploy(Box<DeployAccountArgs>),
 }
 
 /// Arguments of `create`.

@@ -88,5 +88,10 @@ pub async fn record(args: &RecordArgs, home: &Path) -> Result<Report, ChainError
     facts["transaction"] =
         json!({ "hash": landed.hash, "block": landed.block, "l2_gas": landed.l2_gas, "fee_strk": strk(landed.fee) });
     let how = if sent { format!(", {} STRK", strk(landed.fee)) } else { "; it was before, and nothing was sent".to_owned() };
-    Ok(Report { text: format!("{what} is recorded: transaction {:#x} in block {}{how}", landed.hash, landed.block), json: facts })
+    let mut text = format!("{what} is recorded: transaction {:#x} in block {}{how}", landed.hash, landed.block);
+    if let Some(page) = chain.network().explorer(landed.hash) {
+        text = format!("{text}\n{page}");
+        facts["transaction"]["page"] = json!(page);
+    }
+    Ok(Report { text, json: facts })
 }

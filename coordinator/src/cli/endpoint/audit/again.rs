@@ -4,6 +4,7 @@ use crate::cli::cluster::LocalCluster;
 use crate::cli::exit::Failure;
 use crate::cli::home::{Home, read_bounded, write_whole};
 use crate::cli::output::{Out, hex};
+use crate::cli::prove::permit;
 use crate::cli::verify::MAX_PROOF_BYTES;
 use obelysk_endpoint::audit::{Sampled, proves};
 use obelysk_endpoint::encode;
@@ -15,6 +16,7 @@ use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::verifier::aggregate::verify_drawn;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -145,8 +147,10 @@ impl<'a> Answers<'a> {
             let group: Vec<Own> = self.own.drain(..count).collect();
             let sequences = if vectors { Vec::new() } else { group.iter().map(|(_, line, _)| line.sequence()).collect() };
             let ids = group.iter().flat_map(|(_, _, body)| body.ids.clone()).collect();
-            let spec = JobSpec { model: self.model.id, mode: MODE, ids, sequences };
-            outcome = cluster.prove(out, &spec).and_then(|result| {
+            let mode = if self.model.registered.epoch.is_some() { MODE_FORKED } else { MODE };
+            let mut spec = JobSpec { model: self.model.id, mode, ids, sequences, permit: None };
+            let proved = permit(self.model, &mut spec).and_then(|()| cluster.prove(out, &spec));
+            outcome = proved.and_then(|result| {
                 let file = format!("{}.obk", blake3::hash(&result.proof).to_hex());
                 write_whole(&folder.join(&file), &result.proof)?;
                 for (place, (i, ..)) in group.iter().enumerate() {

@@ -18,7 +18,7 @@ use crate::cli::stores::{self, Stored, Stores};
 use crate::cli::texts::Texts;
 use again::Answers;
 use obelysk_endpoint::audit::{Finding, Report, beside, check, draw, page};
-use obelysk_endpoint::log::{self, Body, Kind, Line, LogError};
+use obelysk_endpoint::log::{self, Body, Kind, LogError};
 use obelysk_model::embedding::embedding;
 use obelysk_node::ModelFolder;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,16 +54,24 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
     let before = Stored::read(&args.out)?;
     // A report that was on its way when the process ended is the same one for whoever it is for.
     if let Some(mut stored) = before.clone().filter(|stored| !stores.is_empty() && stored.is_of(&args.out, &made_from)) {
-        let verdict: Verdict = serde_json::from_value(stored.found.clone())?;
+        let mut verdict: Verdict = serde_json::from_value(stored.found.clone())?;
+        verdict.stored = Some(args.out.join(stores::FILE));
         stores.keep(out, &args.out, &mut stored)?;
         return verdict.say(out);
     }
     let (mut verdict, files) = made(out, home, (&models, args, &readers), report)?;
-    before.map(|before| before.remove(&args.out, &files)).transpose()?;
+    before.iter().try_for_each(|before| before.remove(&args.out, &files))?;
+    let left = before.map(Stored::addresses).unwrap_or_default();
     if !stores.is_empty() {
         verdict.stored = Some(args.out.join(stores::FILE));
+    }
+    // Where earlier copies lie is written down nowhere else.
+    if verdict.stored.is_some() || !left.is_empty() {
         let mut stored = Stored::new(&args.out, files.into_iter(), (made_from, serde_json::to_value(&verdict)?))?;
-        stores.keep(out, &args.out, &mut stored)?;
+        stored.left = left;
+        if stores.is_empty() { stored.write(&args.out)? } else { stores.keep(out, &args.out, &mut stored)? }
+    } else if args.out.join(stores::FILE).exists() {
+        std::fs::remove_file(args.out.join(stores::FILE))?;
     }
     verdict.say(out)
 }
@@ -184,7 +192,7 @@ pub fn shown(models: &[ModelFolder], report: &Report, findings: &[(u64, Finding)
     page(report, findings, &|line, body| {
         let (model, texts) = texts.get(&line.model_id)?;
         if line.kind == Kind::Embedding {
-            return Some([texts.text(&body.ids)?.text, vector(model, line, body)?]);
+            return Some([texts.text(&body.ids)?.text, vector(model, body)?]);
         }
         let spelled = texts.of_sequences(&body.ids, &[line.sequence()]).pop()?;
         Some([spelled.prompt, spelled.completion])
@@ -192,10 +200,10 @@ pub fn shown(models: &[ModelFolder], report: &Report, findings: &[(u64, Finding)
 }
 
 /// The beginning of a vector, as whoever asked got it.
-fn vector(model: &ModelFolder, line: &Line, body: &Body) -> Option<String> {
+fn vector(model: &ModelFolder, body: &Body) -> Option<String> {
     let encoder = model.registered.descriptor.encoder().filter(|_| !body.sums.is_empty())?;
     let settings = ListedFiles::of(model).sentence().ok()?.content;
-    let vector = embedding(settings, &encoder.output, &body.sums, line.prompt_tokens as usize);
+    let vector = embedding(settings, &encoder.output, &body.sums, body.ids.len());
     let first: Vec<String> = vector.iter().take(SHOWN).map(|value| format!("{value:+.5}")).collect();
     let more = if vector.len() > SHOWN { ", …" } else { "" };
     Some(format!("a vector of {} numbers: {}{more}", vector.len(), first.join(", ")))
