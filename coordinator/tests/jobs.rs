@@ -241,16 +241,19 @@ fn hidden_weights_are_proved_by_nodes_that_were_permitted_to() {
     refused(&asked);
     let count = hidden::Count::of(&site.folder).unwrap();
     let left = count.left().unwrap();
-    let permit = hidden::permit(&site.folder, &asked).unwrap();
+    let permit = hidden::permit(&site.folder, &asked, None).unwrap();
     assert_eq!(count.left().unwrap(), left - 1);
-    let with = |number: u64, key: Key| JobSpec { permit: Some(Permit { number, key }), ..asked.clone() };
-    refused(&with(permit.number + 1, permit.key.clone()));
+    let with = |number: u64, key: Key| JobSpec {
+        permit: Some(Permit { number, shared: obelysk_shard::hiding::SharedKeys { key, text: None } }),
+        ..asked.clone()
+    };
+    refused(&with(permit.number + 1, permit.shared.key.clone()));
     refused(&with(permit.number, Key::new([1; 32])));
-    refused(&JobSpec { ids: vec![1; asked.ids.len()], ..with(permit.number, permit.key.clone()) });
-    let beyond = with(left, permit.key.clone()).encode();
+    refused(&JobSpec { ids: vec![1; asked.ids.len()], ..with(permit.number, permit.shared.key.clone()) });
+    let beyond = with(left, permit.shared.key.clone()).encode();
     assert!(matches!(site.checker.segments(&beyond), Err(CheckError::Spec(reason)) if reason.contains("no proof of this model")));
 
-    let job = Job::run(&site, with(permit.number, permit.key));
+    let job = Job::run(&site, with(permit.number, permit.shared.key));
     let proof = job.finish(&site).unwrap();
     assert_eq!(verify_registered(&site.folder.registered, &proof).unwrap().sequences, job.spec.sequences);
     // Whoever takes over from a node that is gone gives the same bytes, with a copy of the folder, where nothing is counted.
@@ -260,6 +263,15 @@ fn hidden_weights_are_proved_by_nodes_that_were_permitted_to() {
         let again = run(&other, &job.spec, (WorkKind::Prove, s as u32), &job.before(s), &job.challenge).unwrap();
         assert!(again == job.proves[s], "segment {s}");
     }
+
+    // Another root of one segment is another seed for all: neither a coordinator nor a node, also a restarted one, goes on under the same pads.
+    let mut commits = job.commits.clone();
+    commits[1][0] ^= 1;
+    let commits: Vec<&[u8]> = commits.iter().map(Vec::as_slice).collect();
+    assert!(site.checker.challenge(&job.spec.encode(), &commits).unwrap_err().to_string().contains("another seed"));
+    let second = SuiteChecker::new([site.folder.registered.clone()]).challenge(&job.spec.encode(), &commits).unwrap();
+    let again = run(&engine(&site.folder), &job.spec, (WorkKind::Prove, 0), &[], &second);
+    assert!(matches!(again, Err(EngineError::Malformed(reason)) if reason.contains("another seed")));
 
     // A liar is found where he lies: at a boundary, in the segment, beside it.
     let (spec, felt) = (job.spec.encode(), size_of::<u32>());

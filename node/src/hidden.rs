@@ -1,8 +1,12 @@
 //! What stays with whoever registered hidden weights: the secret from which the random symbols of their rows come, and a count of the proofs, each of
 //! which opens some of these symbols. A proof is counted on disk before anything of it exists.
 //!
-//! A folder that was copied or restored from a backup is refused, as nobody knows how many proofs the other one has made. A whole machine that is set
+//! A folder that was copied or restored from a backup is refused, as nobody knows how many proofs the other one has made. A machine or volume that is set
 //! back to an earlier state is not noticed.
+
+mod seeds;
+
+pub(crate) use seeds::bind_seed;
 
 use crate::job_bytes::{JobSpec, Permit};
 use crate::model_folder::{ModelFolder, ModelFolderError};
@@ -16,7 +20,8 @@ use obelysk_protocol::verifier::hiding::check_supported;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_shard::hiding::{self, Place, ProofKeys};
+use obelysk_protocol::verifier::text::{Hide, TextOpening};
+use obelysk_shard::hiding::{self, Place, ProofKeys, SharedKeys};
 use obelysk_shard::job::{Backend, JobError};
 use obelysk_shard::local::{Phases, Progress};
 use obelysk_shard::registration::RegisterError;
@@ -52,6 +57,22 @@ pub enum HiddenError {
     /// Another file with the same content.
     #[error("{} was copied or restored from a backup, so nobody knows how many proofs there are: {REMEDY}", .0.display())]
     Copied(PathBuf),
+    /// Each name could go on counting by itself.
+    #[error("{} has a second name, as in a backup by hard links, and both would count proofs: remove the other one", .0.display())]
+    Shared(PathBuf),
+    /// A root has changed since segments were proved.
+    #[error(
+        "this proof was begun for another seed, and a second one under its pads would tell hidden values: ask for a new proof"
+    )]
+    SecondSeed,
+    /// Seeds cannot be noted.
+    #[error("{}: {source}; a node notes there what it proves of hidden weights, so let it write to the model's folder", path.display())]
+    Seeds {
+        /// Their folder.
+        path: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
     /// No further proof.
     #[error(
         "all {0} proofs of this registration are made, and more would tell its weights: `obelysk model renew` gives it other random symbols"
@@ -118,9 +139,13 @@ impl Count {
             let mut file = File::open(&self.path)?;
             let mut text = String::new();
             file.read_to_string(&mut text)?;
-            Ok((lock, text, name(&file.metadata()?)?))
+            let about = file.metadata()?;
+            Ok((lock, text, name(&about)?, std::os::unix::fs::MetadataExt::nlink(&about)))
         };
-        let (lock, text, name) = read().map_err(|source| self.failed(source))?;
+        let (lock, text, name, links) = read().map_err(|source| self.failed(source))?;
+        if links > 1 {
+            return Err(HiddenError::Shared(self.path.clone()));
+        }
         let (found, proofs) = text.trim_end().rsplit_once(' ').ok_or_else(|| HiddenError::Damaged(self.path.clone()))?;
         match proofs.parse() {
             Ok(proofs) if found == name => Ok((lock, proofs)),
@@ -190,18 +215,29 @@ fn kept(path: &Path) -> Result<Key, HiddenError> {
 ///
 /// # Errors
 /// [`HiddenError`].
-pub fn permit(model: &ModelFolder, job: &JobSpec) -> Result<Permit, HiddenError> {
+pub fn permit(model: &ModelFolder, job: &JobSpec, text: Option<TextOpening>) -> Result<Permit, HiddenError> {
     if job.model != model.id {
         return Err(HiddenError::Another);
     }
     let secret = kept(&model.path.join(SECRET_FILE))?;
     let count = Count::of(model).ok_or_else(|| HiddenError::Damaged(model.path.clone()))?;
     let number = count.add()?;
-    Ok(Permit { number, key: secret.permit(number, &digest(job)) })
+    Ok(Permit { number, shared: SharedKeys { key: secret.permit(number, &digest(job, text.as_ref())), text } })
 }
 
-fn digest(job: &JobSpec) -> Digest {
-    blake3::hash(&job.asked()).into()
+/// Takes these parts out of a job's statement, under a salt that is drawn for it.
+///
+/// # Errors
+/// [`HiddenError::Random`].
+pub fn hide(job: &mut JobSpec, parts: Hide) -> Result<TextOpening, HiddenError> {
+    let mut input = job.input();
+    let text = TextOpening::take(&mut input, parts, random()?);
+    job.ids = input.ids;
+    Ok(text)
+}
+
+fn digest(job: &JobSpec, text: Option<&TextOpening>) -> Digest {
+    blake3::Hasher::new().update(&job.asked()).update(&text.map(TextOpening::root).unwrap_or_default()).finalize().into()
 }
 
 /// A model's secret on a node, and what it proves with.
@@ -220,10 +256,10 @@ impl Permitted {
         // Compared in constant time.
         let same = |a: &Key, b: &Key| blake3::Hash::from(*a.bytes()) == blake3::Hash::from(*b.bytes());
         let counted = registered.proofs().is_some_and(|most| permit.number < most);
-        if !counted || !same(&permit.key, &secret.permit(permit.number, &digest(job))) {
+        if !counted || !same(&permit.shared.key, &secret.permit(permit.number, &digest(job, job.text()))) {
             return Err(HiddenError::Forbidden);
         }
-        Ok(Self { keys: ProofKeys::permitted(&secret, &permit.key), secret })
+        Ok(Self { keys: ProofKeys::permitted(&secret, permit.shared.clone()), secret })
     }
 }
 
@@ -281,7 +317,7 @@ pub fn renew(old: &ModelFolder, dir: &Path, progress: &dyn Fn(usize)) -> Result<
     let link = hiding::link::<NodeSuite, _>(&old, &new).map_err(|e| failed(&e))?;
     // An opening is left for one link; whoever lost the first one pays with one for proofs.
     let linked = old.dir.join(LINKED_FILE);
-    match File::create_new(&linked).and_then(|file| file.sync_all()) {
+    match File::create_new(&linked).and_then(|file| file.sync_all()).and_then(|()| File::open(old.dir)?.sync_all()) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             count.add().map_err(|e| if let HiddenError::Used(_) = e { HiddenError::Linked } else { e })?;
         }
@@ -306,10 +342,11 @@ impl<B: Backend> Loaded<B> {
         let failed = |e: HiddenError| ModelFolderError::Hidden(e.to_string());
         let secret = kept(&folder.path.join(SECRET_FILE)).map_err(failed)?;
         let count = Count::of(folder).ok_or_else(|| failed(HiddenError::Damaged(folder.path.clone())))?;
-        if count.left().map_err(failed)? == 0 {
-            return Err(failed(HiddenError::Used(count.most)));
-        }
         Ok(Self { backend, registered: folder.registered.clone(), model, dir: folder.path.clone(), secret, count })
+    }
+
+    fn place(&self) -> Place<'_, B> {
+        Place { backend: &self.backend, registered: &self.registered, model: &self.model, dir: &self.dir, secret: &self.secret }
     }
 }
 
@@ -318,14 +355,16 @@ impl<B: Backend> crate::whole::Prover for Loaded<B> {
         check_supported(&self.registered, mode as u8)?;
         let failed = |e: HiddenError| JobError::Counted(e.to_string());
         self.count.add().map_err(failed)?;
-        let place = Place {
-            backend: &self.backend,
-            registered: &self.registered,
-            model: &self.model,
-            dir: &self.dir,
-            secret: &self.secret,
-        };
-        place.prove::<NodeSuite>(input, &random().map_err(failed)?, progress)
+        self.place().prove::<NodeSuite>(input, &random().map_err(failed)?, progress)
+    }
+
+    fn prove_job(&self, job: &JobSpec, mode: Mode, progress: &Progress<'_>) -> Result<(Proof, Phases), JobError> {
+        if job.permit.is_none() {
+            return self.prove(&job.input(), mode, progress);
+        }
+        check_supported(&self.registered, mode as u8)?;
+        let permitted = Permitted::new(&self.dir, &self.registered, job).map_err(|e| JobError::Counted(e.to_string()))?;
+        self.place().prove_under::<NodeSuite>(&job.input(), &permitted.keys, progress)
     }
 }
 
@@ -340,6 +379,10 @@ mod tests {
         assert!(matches!(count.left(), Err(HiddenError::File { .. })));
         count.write(0).unwrap();
         let backup = std::fs::read(&count.path).unwrap();
+        let second = dir.path().join("second");
+        std::fs::hard_link(&count.path, &second).unwrap();
+        assert!(matches!(count.add(), Err(HiddenError::Shared(_))));
+        std::fs::remove_file(second).unwrap();
         // Two at once are two.
         std::thread::scope(|scope| [(); 2].map(|()| scope.spawn(|| count.add().unwrap())).map(|t| t.join().unwrap()));
         assert_eq!(count.left().unwrap(), 0);

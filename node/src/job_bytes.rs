@@ -16,7 +16,7 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{Outline, open_statement};
+use obelysk_protocol::verifier::aggregate::{Outline, boundary_count, open_statement};
 use obelysk_protocol::verifier::bytes::{BytesError, Reader, put_felts};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::{
@@ -24,6 +24,8 @@ use obelysk_protocol::verifier::proof::{
 };
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
+use obelysk_protocol::verifier::text::TextOpening;
+use obelysk_shard::hiding::SharedKeys;
 
 const MAGIC: [u8; 4] = *b"OBKJ";
 /// Most output channels or segments in a challenge: as in a proof's header.
@@ -68,8 +70,20 @@ pub(crate) fn end(what: &'static str, r: &Reader<'_>) -> Result<(), JobBytesErro
 pub struct Permit {
     /// How many proofs of the registration there were before.
     pub number: u64,
-    /// Shows that number and job are the registrar's, and gives what neighbouring segments share.
-    pub key: Key,
+    /// What neighbouring segments share. Its key shows that number, job and hidden tokens are the registrar's.
+    pub shared: SharedKeys,
+}
+
+impl Permit {
+    /// Of a statement that leaves so many tokens out.
+    fn read(r: &mut Reader<'_>, hidden: usize) -> Result<Self, BytesError> {
+        let (number, key) = (r.u64()?, Key::new(r.digest()?));
+        let text = match hidden {
+            0 => None,
+            _ => Some(TextOpening { salt: Key::new(r.digest()?), ids: r.many(hidden, Reader::u32)? }),
+        };
+        Ok(Self { number, shared: SharedKeys { key, text } })
+    }
 }
 
 /// What is to be proved.
@@ -92,9 +106,13 @@ impl JobSpec {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.asked();
-        if let Some(Permit { number, key }) = &self.permit {
+        if let Some(Permit { number, shared: SharedKeys { key, text } }) = &self.permit {
             out.extend_from_slice(&number.to_le_bytes());
             out.extend_from_slice(key.bytes());
+            if let Some(TextOpening { salt, ids }) = text {
+                out.extend_from_slice(salt.bytes());
+                out.extend(ids.iter().flat_map(|id| id.to_le_bytes()));
+            }
         }
         out
     }
@@ -145,12 +163,18 @@ impl JobSpec {
         let ids = r.many(n, Reader::u32).map_err(&err)?;
         let n = r.count(MAX_SEQUENCES).map_err(&err)?;
         let sequences = r.many(n, |r| Sequence::read(|| r.u32())).map_err(&err)?;
-        let permit = match r.remaining() {
-            0 => None,
-            _ => Some(Permit { number: r.u64().map_err(&err)?, key: Key::new(r.digest().map_err(&err)?) }),
-        };
+        let mut spec = Self { model, mode, ids, sequences, permit: None };
+        if r.remaining() > 0 {
+            spec.permit = Some(Permit::read(&mut r, spec.input().hidden_tokens()).map_err(&err)?);
+        }
         end(what, &r)?;
-        Ok(Self { model, mode, ids, sequences, permit })
+        Ok(spec)
+    }
+
+    /// The tokens that its statement leaves out.
+    #[must_use]
+    pub fn text(&self) -> Option<&TextOpening> {
+        self.permit.as_ref()?.shared.text.as_ref()
     }
 }
 
@@ -159,7 +183,7 @@ impl JobSpec {
 pub struct Challenge {
     /// Pooled output.
     pub output: Vec<i64>,
-    /// Value root of each segment.
+    /// Value root of each segment; then that of hidden tokens, if there are any.
     pub roots: Vec<Digest>,
     /// Grinding before the seed.
     pub seed_nonce: u64,
@@ -225,8 +249,7 @@ impl Challenge {
     /// [`VerifyError`] when specification and challenge are not of this model or of each other.
     pub fn open<S: HashSuite>(&self, model: &Registered, spec: &JobSpec) -> Result<OpenJob, VerifyError> {
         // The seed does not depend on boundary values; zeros stand for those still to come.
-        let zeros =
-            vec![QM31::default(); self.roots.len().saturating_sub(1) * model.descriptor.boundary_columns(spec.input().tokens())];
+        let zeros = vec![QM31::default(); boundary_count(model, &spec.input())];
         let (statement, _, seed) = open_statement::<S>(model, &self.header::<S>(spec, zeros))?;
         Ok(OpenJob { statement, seed })
     }
@@ -319,15 +342,19 @@ pub fn claims_from_bytes(
 ) -> Result<(Boundaries, ClaimsProof), JobBytesError> {
     let what = "claims";
     let (err, mut r) = (bytes(what), Reader::new(data));
-    let around = boundaries(&mut r, (model, tokens), segment).map_err(&err)?;
+    let around = boundaries(&mut r, (model, tokens), (segment, circuit)).map_err(&err)?;
     let proof = read_claims(&mut r, circuit, usize::from(model.descriptor.row_log())).map_err(&err)?;
     end(what, &r)?;
     Ok((around, proof))
 }
 
-fn boundaries(r: &mut Reader<'_>, (model, tokens): (&Registered, usize), segment: usize) -> Result<Boundaries, BytesError> {
+fn boundaries(
+    r: &mut Reader<'_>,
+    (model, tokens): (&Registered, usize),
+    (segment, circuit): (usize, &Circuit),
+) -> Result<Boundaries, BytesError> {
     let d = &model.descriptor;
-    let columns = |exists: bool| if exists { d.boundary_columns(tokens) } else { 0 };
+    let columns = |inner: bool| if inner { d.boundary_columns(tokens) } else { circuit.text.is_some().into() };
     let before = r.many(columns(segment > 0), Reader::felt)?;
     Ok((before, r.many(columns(segment + 1 < segment_count(d)), Reader::felt)?))
 }
@@ -352,7 +379,7 @@ pub fn segment_from_bytes(
 ) -> Result<(Boundaries, SegmentProof), JobBytesError> {
     let what = "segment";
     let (err, mut r) = (bytes(what), Reader::new(data));
-    let around = boundaries(&mut r, (model, tokens), segment).map_err(&err)?;
+    let around = boundaries(&mut r, (model, tokens), (segment, circuit)).map_err(&err)?;
     let proof = read_segment(&mut r, circuit, &model.opening(), Mode::Forked).map_err(&err)?;
     end(what, &r)?;
     Ok((around, proof))
@@ -366,7 +393,12 @@ mod tests {
     fn every_blob_has_one_encoding() {
         let sequences = vec![Sequence::greedy(1, 2), Sequence::greedy(1, 1)];
         let spec = JobSpec { model: [3; 32], mode: 1, ids: vec![1, 2, 3, 4, 5], sequences, permit: None };
-        let permitted = JobSpec { permit: Some(Permit { number: 7, key: Key::new([8; 32]) }), ..spec.clone() };
+        let permit = |text| Some(Permit { number: 7, shared: SharedKeys { key: Key::new([8; 32]), text } });
+        let permitted = JobSpec { permit: permit(None), ..spec.clone() };
+        let text = TextOpening { salt: Key::new([9; 32]), ids: vec![1, 4] };
+        let hiding = JobSpec { ids: vec![u32::MAX, 2, 3, u32::MAX, 5], permit: permit(Some(text)), ..spec.clone() };
+        assert_eq!(JobSpec::decode(&hiding.encode()).as_ref(), Ok(&hiding));
+        assert!(JobSpec::decode(&JobSpec { permit: permit(None), ..hiding }.encode()).is_err());
         let challenge = Challenge { output: vec![-5, 7], roots: vec![[1; 32], [2; 32]], seed_nonce: 9 };
         let commit = CommitBlob { root: [4; 32], after: [5; 32], output: vec![i64::MIN, 1] };
         let all = [spec.encode(), challenge.encode(), commit.encode()];

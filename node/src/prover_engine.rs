@@ -351,7 +351,7 @@ fn commit_blob<S: HashSuite, B: Backend>(item: &Item<'_, S, B>, root: Digest, af
     let d = &item.model.registered.descriptor;
     let head = item.segment + 1 == segment_count(d);
     let output = if head { hidden::output(d, &item.input, &item.before) } else { Vec::new() };
-    let after = hidden_to_bytes(d, after);
+    let after = hidden_to_bytes(d, if head { &[] } else { after });
     CommitBlob { root, after: blake3::hash(&after).into(), output }
 }
 
@@ -366,9 +366,11 @@ fn malformed(e: JobBytesError) -> EngineError {
 
 fn job_error(e: JobError) -> EngineError {
     match e {
-        JobError::Infer(_) | JobError::Hidden { .. } | JobError::HiddenValue(_) | JobError::Completion { .. } => {
-            EngineError::Malformed(e.to_string())
-        }
+        JobError::Infer(_)
+        | JobError::Redacted(_)
+        | JobError::Hidden { .. }
+        | JobError::HiddenValue(_)
+        | JobError::Completion { .. } => EngineError::Malformed(e.to_string()),
         JobError::Verify(_) => EngineError::Disagrees(e.to_string()),
         JobError::Register(_) | JobError::Store(_) | JobError::Epoch | JobError::Counted(_) => EngineError::Model(e.to_string()),
         JobError::Witness(_) | JobError::Circuit(_) | JobError::Opening(_) | JobError::Aggregate(_) | JobError::Place => {

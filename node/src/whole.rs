@@ -1,6 +1,7 @@
 //! Whole proofs in this process, for every hash suite and device: compiled here once, beside the engine that proves parts of them.
 
 use crate::hidden;
+use crate::job_bytes::JobSpec;
 use crate::model_folder::{ModelFolder, ModelFolderError};
 use crate::{NodeBackend, NodeSuite};
 use obelysk_cuda::card::Card;
@@ -28,6 +29,14 @@ pub trait Prover {
     /// # Errors
     /// [`JobError`].
     fn prove(&self, input: &PublicInput, mode: Mode, progress: &Progress<'_>) -> Result<(Proof, Phases), JobError>;
+
+    /// Proves a job to the bytes that a cluster makes of it: with hidden weights, under its permit.
+    ///
+    /// # Errors
+    /// [`JobError`].
+    fn prove_job(&self, job: &JobSpec, mode: Mode, progress: &Progress<'_>) -> Result<(Proof, Phases), JobError> {
+        self.prove(&job.input(), mode, progress)
+    }
 }
 
 struct Loaded<S: HashSuite, B: Backend>(Vec<(B, LoadedModel<S, B>)>);

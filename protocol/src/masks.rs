@@ -103,6 +103,12 @@ impl Key {
         self.derived("link", &[old])
     }
 
+    /// Commits to hidden tokens, given their salt.
+    #[must_use]
+    pub fn text(&self, ids: &[u32]) -> Digest {
+        self.derived("text", &[&ids.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<u8>>()]).0
+    }
+
     /// Names the roots over a model's weights, given the digest of all else that is registered and those of every segment's weights: other weights never
     /// have the same name, and so never the same random symbols.
     #[must_use]

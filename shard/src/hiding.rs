@@ -3,12 +3,13 @@
 //!
 //! Whoever calls counts the proofs of a registration and draws a key for each. It refuses models without an epoch, as jobs refuse those with one.
 
+mod keys;
 mod link;
 mod room;
 
+pub use keys::{ProofKeys, SharedKeys};
 pub use link::link;
 
-use crate::hidden;
 use crate::job::{Backend, BackendGrinder, JobError, columns, forward};
 use crate::kernels::layer::Laid;
 use crate::kernels::proof::ProofKernels;
@@ -20,24 +21,26 @@ use crate::prover::opening::{OpeningInput, row_phase};
 use crate::prover::said::Said;
 use crate::prover::{line, segment};
 use crate::registration::{RegisterError, check_provable, code_shape, matrix_rows, oracle_path, weight_stack, whole_or_absent};
+use keys::{felt, padded_boundary};
 use obelysk_model::WeightSource;
 use obelysk_model::check::{Checker, check_alone};
 use obelysk_protocol::PROTOCOL_VERSION;
-use obelysk_protocol::circuit::descriptor::{Descriptor, LanguageLayer, LanguageModel};
+use obelysk_protocol::circuit::descriptor::{LanguageLayer, LanguageModel};
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{Outline, Stated, boundary_point, input_digest, segment_fork, segment_view};
+use obelysk_protocol::verifier::aggregate::{Outline, Stated, input_digest, segment_before, segment_fork, segment_view};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
-use obelysk_protocol::verifier::hiding::{self, PadsProof, boundary_weight, check_supported, masked, shared_pads};
+use obelysk_protocol::verifier::hiding::{self, PadsProof, check_supported, masked, shared_pads};
 use obelysk_protocol::verifier::line as lines;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::opening::{Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningProof};
 use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::segment::ClaimsProof;
+use obelysk_protocol::verifier::text::TextOpening;
 use std::path::Path;
 
 /// Where a model is proved, and its secret, from which tails and salts of its registered trees come.
@@ -74,7 +77,7 @@ impl<B: Backend> Committed<B> {
         self.values.root()
     }
 
-    /// The state handed to the next segment; nothing after the last one.
+    /// The state handed to the next segment; after the last one, the hidden tokens.
     #[must_use]
     pub fn handed(&self) -> &[i32] {
         &self.handed
@@ -149,62 +152,6 @@ pub fn roots<S: HashSuite, B: Backend>(
     Ok(roots)
 }
 
-/// Where the random cells of one proof come from. Under the same keys two proofs of different values give them away.
-pub struct ProofKeys {
-    /// Of all that a segment has for itself.
-    segments: Key,
-    /// Of what neighbours share.
-    boundaries: Key,
-}
-
-impl ProofKeys {
-    /// Of a proof that is made in one process, under a key that was drawn for it.
-    fn drawn(job: &Key, input: &Digest) -> Self {
-        let key = job.job(0, input);
-        Self { segments: key.clone(), boundaries: key }
-    }
-
-    /// Of a proof that several machines make, each of which has the model's secret.
-    #[must_use]
-    pub fn permitted(secret: &Key, permit: &Key) -> Self {
-        Self { segments: secret.permitted(permit), boundaries: permit.clone() }
-    }
-}
-
-/// What neighbours share of boundary `l` of a text of so many tokens.
-fn shared(boundaries: &Key, d: &Descriptor, tokens: usize, l: usize) -> Vec<M31> {
-    boundaries.boundary(l as u32).symbols(Stream::Cells(0), 0, 4 * d.boundary_columns(tokens))
-}
-
-/// An element of four cells.
-fn felt(cells: &[M31]) -> QM31 {
-    QM31::from_m31_array([cells[0], cells[1], cells[2], cells[3]])
-}
-
-/// What both neighbours of boundary `l` say of the state there, under these pads.
-fn said_of<S: HashSuite>(
-    (model, s, seed): (&Registered, &impl Stated, &Seed),
-    (l, state): (usize, &[i32]),
-    pads: impl Iterator<Item = QM31>,
-) -> Vec<QM31> {
-    let weight = boundary_weight::<S>(seed, s, model, l);
-    let values = hidden::boundary(&model.descriptor, s.input().tokens(), l, state, &boundary_point::<S>(seed, s, model, l));
-    values.into_iter().zip(pads).map(|(value, pad)| value + weight * pad).collect()
-}
-
-/// What a proof with this permit says of the state at boundary `l`: for whoever judges segments alone.
-#[must_use]
-pub fn boundary<S: HashSuite>(
-    model: &Registered,
-    s: &impl Stated,
-    seed: &Seed,
-    (l, state): (usize, &[i32]),
-    permit: &Key,
-) -> Vec<QM31> {
-    let pads = shared(permit, &model.descriptor, s.input().tokens(), l);
-    said_of::<S>((model, s, seed), (l, state), pads.chunks_exact(4).map(felt))
-}
-
 /// Random cells of a segment's fresh tree, row by row: a column that nothing reads, the pads, four coordinates of a vector. The first pads are
 /// `shared` with the neighbours.
 #[must_use]
@@ -254,41 +201,42 @@ impl<B: Backend> Place<'_, B> {
         })
     }
 
-    /// Computes a segment's values and commits to them beside `random` rows, as [`random_rows`] makes them from `key`.
+    /// The state that a segment hands to the next one; nothing after the last.
     ///
     /// # Errors
     /// [`JobError`].
-    pub fn commit<S: HashSuite>(
+    pub fn forward(
         &self,
-        input: &PublicInput,
+        stated: &PublicInput,
         (segment, received): (usize, &[i32]),
-        (key, random): (&Key, Vec<Vec<M31>>),
-    ) -> Result<Committed<B>, JobError> {
-        let d = &self.registered.descriptor;
-        let trace = forward(self.model, input, segment, received)?;
-        let circuit = circuit::build(d, &exp_tables(), input, segment)?;
-        let columns = columns(d, &circuit, input, (segment, received), &trace)?;
-        let handed = trace.hidden().unwrap_or_default();
-        Ok(self.seal::<S>(circuit, columns, (key, random), (received.to_vec(), handed)))
+        keys: &ProofKeys,
+    ) -> Result<Vec<i32>, JobError> {
+        let trace = forward(self.model, &keys.shared.input(self.registered, stated)?, segment, received).map_err(redacted)?;
+        Ok(trace.hidden().unwrap_or_default())
     }
 
-    /// As [`Self::commit`], with all that is random from these keys.
+    /// Computes a segment's values for a statement and commits to them, with all that is random or left out from these keys.
     ///
     /// # Errors
     /// [`JobError`].
     pub fn commit_under<S: HashSuite>(
         &self,
-        input: &PublicInput,
+        stated: &PublicInput,
         (segment, received): (usize, &[i32]),
         keys: &ProofKeys,
     ) -> Result<Committed<B>, JobError> {
-        let d = &self.registered.descriptor;
-        let shared = |l: usize| shared(&keys.boundaries, d, input.tokens(), l);
-        let before = segment.checked_sub(1).map_or_else(Vec::new, shared);
-        let after = if segment + 1 == segment_count(d) { Vec::new() } else { shared(segment) };
+        let (model, d) = (self.registered, &self.registered.descriptor);
+        let input = keys.shared.input(model, stated)?;
+        let trace = forward(self.model, &input, segment, received).map_err(redacted)?;
+        let circuit = circuit::build(d, &exp_tables(), stated, segment)?;
+        let columns = columns(d, &circuit, &input, (segment, received), &trace).map_err(redacted)?;
+
+        let shared = [segment_before(model, segment), segment].map(|l| keys.shared.pads(model, input.tokens(), l));
         let own = keys.segments.segment(segment as u32);
-        let random = random_rows(self.backend, &own, code_shape(d).h, &[before, after].concat());
-        self.commit::<S>(input, (segment, received), (&own, random))
+        let random = random_rows(self.backend, &own, code_shape(d).h, &shared.concat());
+        let received = if segment == 0 { keys.shared.text_state() } else { received.to_vec() };
+        let handed = trace.hidden().unwrap_or_else(|| keys.shared.text_state());
+        Ok(self.seal::<S>(circuit, columns, (&own, random), (received, handed)))
     }
 
     /// Commits to columns and random rows. States that are received and handed on are kept for the boundaries.
@@ -317,10 +265,8 @@ impl<B: Backend> Place<'_, B> {
     /// What is said of the boundaries before and after a segment.
     fn boundaries<S: HashSuite>(&self, s: &impl Stated, seed: &Seed, segment: usize, committed: &Committed<B>) -> Around {
         let (model, mut pads) = (self.registered, committed.pads.iter().copied());
-        let mut said = |l: usize, x: &[i32]| said_of::<S>((model, s, seed), (l, x), &mut pads);
-        let before = if segment == 0 { Vec::new() } else { said(segment - 1, &committed.received) };
-        let last = segment + 1 == segment_count(&model.descriptor);
-        (before, if last { Vec::new() } else { said(segment, &committed.handed) })
+        let mut said = |l: usize, x: &[i32]| padded_boundary::<S>((model, s, seed), (l, x), &mut pads);
+        (said(segment_before(model, segment), &committed.received), said(segment, &committed.handed))
     }
 
     /// Proves a committed segment; gives what is said of the boundaries before and after it, too. The segment is gone then: another proof of it
@@ -391,6 +337,20 @@ impl<B: Backend> Place<'_, B> {
         job: &Key,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
+        let s = Outline::new::<S>(self.registered, input.clone(), MODE_FORKED)?;
+        self.prove_under::<S>(input, &ProofKeys::drawn(job, &input_digest::<S>(self.registered, &s)), progress)
+    }
+
+    /// As [`Self::prove`], of a statement that may leave tokens out: the bytes that a cluster makes under these keys.
+    ///
+    /// # Errors
+    /// [`JobError`].
+    pub fn prove_under<S: HashSuite>(
+        &self,
+        input: &PublicInput,
+        keys: &ProofKeys,
+        progress: &Progress<'_>,
+    ) -> Result<(Proof, Phases), JobError> {
         let (model, d) = (self.registered, &self.registered.descriptor);
         check_supported(model, MODE_FORKED)?;
         if model.epoch.is_none() {
@@ -399,9 +359,8 @@ impl<B: Backend> Place<'_, B> {
             return Err(VerifyError::Input(reason.to_owned()).into());
         }
         let s = Outline::new::<S>(model, input.clone(), MODE_FORKED)?;
-        let keys = ProofKeys::drawn(job, &input_digest::<S>(model, &s));
         let segments = segment_count(d);
-        let commit = |segment: usize, received: &[i32]| self.commit_under::<S>(input, (segment, received), &keys);
+        let commit = |segment: usize, received: &[i32]| self.commit_under::<S>(input, (segment, received), keys);
         let mut phases = Phases::default();
         let (mut committed, mut roots, mut states, mut bytes) = (Vec::with_capacity(segments), Vec::new(), vec![Vec::new()], 0);
         // Those that do not fit are computed again from the same keys.
@@ -414,6 +373,7 @@ impl<B: Backend> Place<'_, B> {
             committed.push(Some(made).filter(|_| bytes <= room));
             progress("commit", segment + 1, segments);
         }
+        roots.extend(keys.shared.text.as_ref().map(TextOpening::root));
         let (seed, seed_nonce) = draw_seed::<S, B>(self.backend, model, &s, &roots);
         let (mut proofs, mut boundaries) = (Vec::with_capacity(segments), Vec::new());
         for (segment, (kept, &root)) in committed.iter_mut().zip(&roots).enumerate() {
@@ -436,6 +396,16 @@ impl<B: Backend> Place<'_, B> {
         let header =
             Header { version, suite, mode: MODE_FORKED, model_id, ids, sequences, output, roots, seed_nonce, boundaries };
         Ok((Proof { header, segments: proofs, opening: None }, phases))
+    }
+}
+
+/// Errors reach logs and clients, and some name a token or an activation.
+fn redacted(error: JobError) -> JobError {
+    match error {
+        JobError::Completion { .. } => JobError::Redacted("the completion is not the model's"),
+        JobError::Infer(_) | JobError::HiddenValue(_) => JobError::Redacted("the model does not take this input or state"),
+        JobError::Witness(_) => JobError::Redacted("a value lies outside the range that is proved"),
+        error => error,
     }
 }
 

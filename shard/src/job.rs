@@ -75,13 +75,14 @@ pub enum JobError {
     #[error("opening of all segments: {0}")]
     Aggregate(#[from] AggregateError),
     /// A model whose proofs say values under pads.
-    #[error(
-        "the model's weights are hidden, and are proved in one process only: `obelysk prove` without --nodes and --coordinator"
-    )]
+    #[error("the model's weights are hidden, and its segments are proved under pads only, by `hiding`")]
     Epoch,
     /// Proofs of hidden weights are counted, and this one cannot be.
     #[error("{0}")]
     Counted(String),
+    /// A failure with hidden weights, without the values that would say more.
+    #[error("{0}; no value is named, as the model's weights are hidden")]
+    Redacted(&'static str),
     /// Nowhere to prove.
     #[error("a proof needs at least one place to compute: name a device, or leave the choice out")]
     Place,

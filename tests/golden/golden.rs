@@ -140,6 +140,11 @@ fn proofs_hold_and_with_a_changed_byte_do_not() {
             place.write(name, &release.proof(name));
             let args: Vec<&str> = proof["args"].as_array().expect("arguments").iter().map(text).collect();
             assert_eq!(verified(&place, (name, model), &args), proof["said"], "{name}");
+            if args.contains(&"--hide") {
+                place.write("opening", &release.proof(&format!("{name}.opening")));
+                let opened = place.run(&["verify", name, "--model", model, "--opening", "opening", "--json"]).expect(0).json();
+                assert_eq!(opened["ids"], proof["opened"], "{name}");
+            }
             damage(&place.path(name));
             place.run(&["verify", name, "--model", model]).expect(1);
         }
@@ -242,7 +247,7 @@ const MODELS: [(&str, &[&str]); 5] = [
 ];
 /// Proofs of them, by name.
 const PROOFS: [(&str, &str, &[&str]); 7] = [
-    ("hidden-1.obk", "hidden", &["--prompt", "Hi", "--max-tokens", "2"]),
+    ("hidden-1.obk", "hidden", &["--prompt", "Hi", "--max-tokens", "2", "--hide", "prompt,completion"]),
     ("drawn-1.obk", "drawn", &["--prompt", "Hi", "--max-tokens", "2", "--mode", "1", "--temperature", "0.8", "--seed", "5"]),
     ("encoder-1.obk", "encoder", &["--ids", "3,1,4", "--mode", "1"]),
     ("decoder-0.obk", "decoder", &["--prompt", "Hi", "--max-tokens", "2", "--mode", "0"]),
@@ -318,9 +323,12 @@ fn write_golden() {
     }
     let mut proofs = Vec::new();
     for (name, model, args) in PROOFS.into_iter().filter(|(_, model, _)| wanted(model)) {
-        place.run(&[&["prove", "--model", model, "--out", name], args].concat()).expect(0);
-        proofs.push(json!({ "name": name, "model": model, "args": args, "said": verified(&place, (name, model), args) }));
-        fs::copy(place.path(name), to.join("proofs").join(name)).expect("copied");
+        let made = place.run(&[&["prove", "--model", model, "--out", name, "--json"], args].concat()).expect(0).json();
+        let said = verified(&place, (name, model), args);
+        proofs.push(json!({ "name": name, "model": model, "args": args, "said": said, "opened": made["ids"] }));
+        for file in [name].into_iter().chain(made["opening"].as_str()) {
+            fs::copy(place.path(file), to.join("proofs").join(file)).expect("copied");
+        }
     }
     let job = wanted("encoder").then(|| job_done(&place));
     let said = json!({ "models": models(&place), "proofs": proofs, "job": job });

@@ -76,7 +76,10 @@ impl Drop for Busy<'_> {
 impl Folder {
     pub(super) fn open(root: &Path, disk: Arc<dyn Disk>) -> std::io::Result<Self> {
         for inner in ["", BLOBS, DAMAGED, ASIDE] {
-            std::fs::create_dir_all(root.join(inner))?;
+            // Hidden weights and their secret may come to lie here.
+            std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o770)
+                .recursive(true)
+                .create(root.join(inner))?;
         }
         let root = std::fs::canonicalize(root)?;
         for first in 0..=u8::MAX {

@@ -16,6 +16,7 @@ use obelysk_model::recent::{Key, Recent};
 use obelysk_model::validate::{DEFAULT_RATE, Needs, SegmentNeeds};
 use obelysk_node::calibration;
 use obelysk_node::engine::{CheckError, Checker, Joined, Pieces, Trial, Verdict, WorkKind};
+use obelysk_node::hidden::HiddenError;
 use obelysk_node::job_bytes::{
     Boundaries, Challenge, CommitBlob, JobSpec, OpenJob, Permit, claims_from_bytes, hidden_from_bytes, segment_from_bytes,
 };
@@ -26,8 +27,8 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    Closed, Outline, Stated as _, boundary_point, neighbours, segment_fork, segment_view, verify_bytes, verify_claims,
-    verify_fork, verify_opened,
+    Closed, Outline, Stated as _, boundary_point, neighbours, segment_before, segment_fork, segment_view, verify_bytes,
+    verify_claims, verify_fork, verify_opened,
 };
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof};
@@ -35,9 +36,10 @@ use obelysk_protocol::verifier::proof::{MODE_AGGREGATED, MODE_FORKED, Proof, Seg
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::OpeningClaims;
 use obelysk_protocol::verifier::soundness;
+use obelysk_protocol::verifier::text::{self, TextOpening};
+use obelysk_shard::hidden;
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::draw_seed;
-use obelysk_shard::{hidden, hiding};
 
 /// Segments whose needs are told: more than any model has.
 const MAX_SEGMENTS: usize = 1024;
@@ -50,6 +52,9 @@ const CLAIMED_BYTES: usize = 1 << 28;
 /// Memory of verified segments that wait for the opening of all: a thousand of a large model.
 const CLOSED_BYTES: usize = 1 << 28;
 
+/// Seeds kept: far more than a coordinator has jobs.
+const SEEDS: usize = 4096;
+
 /// Checks jobs for a set of registered models.
 pub struct ProofChecker<S: HashSuite, B: Backend> {
     backend: B,
@@ -60,6 +65,8 @@ pub struct ProofChecker<S: HashSuite, B: Backend> {
     circuits: Recent<Circuit>,
     claimed: Recent<Claimed<S>>,
     closed: Recent<Closed>,
+    /// Of jobs with hidden weights, which have one each. Nodes note theirs on disk.
+    seeds: Recent<Digest>,
 }
 
 /// A segment whose claims were verified: where its transcript stands, and what is left to open.
@@ -117,7 +124,16 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     pub fn new(backend: B, models: impl IntoIterator<Item = Registered>) -> Self {
         let models = RwLock::new(models.into_iter().map(|m| (m.model_id::<S>(), Arc::new(m))).collect());
         let (statements, claimed, closed) = (Recent::new(STATEMENTS), Recent::new(CLAIMED_BYTES), Recent::new(CLOSED_BYTES));
-        Self { backend, models, trial: None, statements, circuits: Recent::new(CIRCUITS), claimed, closed }
+        Self {
+            backend,
+            models,
+            trial: None,
+            statements,
+            circuits: Recent::new(CIRCUITS),
+            claimed,
+            closed,
+            seeds: Recent::new(SEEDS),
+        }
     }
 
     /// Calibrates new nodes by this model, see [`obelysk_node::calibration`].
@@ -211,11 +227,12 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         let circuit = self.circuit(job, s, segment).map_err(reject)?;
         let (said, proof) = segment_from_bytes(output, (model, s.input.tokens()), (segment, &circuit)).map_err(reject)?;
         let permit = permit_of(model, &job.spec).map_err(reject)?;
-        let values = |l: Option<usize>, blob: Option<&&[u8]>| -> Result<Vec<QM31>, Verdict> {
-            let Some((l, permit)) = l.filter(|l| l + 1 < job.segments()).zip(permit) else { return Ok(Vec::new()) };
-            Ok(hiding::boundary::<S>(model, s, seed, (l, &job.hidden(l, blob)?), &permit.key))
+        let values = |l: usize, blob: Option<&&[u8]>| -> Result<Vec<QM31>, Verdict> {
+            let Some(Permit { shared, .. }) = permit else { return Ok(Vec::new()) };
+            let state = if l + 1 == job.segments() { shared.text_state() } else { job.hidden(l, blob)? };
+            Ok(shared.boundary::<S>((model, s, seed), (l, &state)))
         };
-        if said != (values(segment.checked_sub(1), inputs.first())?, values(Some(segment), inputs.last())?) {
+        if said != (values(segment_before(model, segment), inputs.first())?, values(segment, inputs.last())?) {
             return Err(reject("the boundary values are not those of the hidden states"));
         }
         let root = Challenge::decode(extra).map_err(reject)?.roots[segment];
@@ -286,13 +303,16 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             around.push(boundaries);
             segments.push(proof);
         }
-        let boundaries: Vec<QM31> = around.iter().take(n - 1).flat_map(|b| b.1.iter().copied()).collect();
+        let boundaries: Vec<QM31> = around.iter().flat_map(|b| b.1.iter().copied()).collect();
         let columns = job.boundary_columns();
         if let Some(l) = (0..n).find(|&l| (&*around[l].0, &*around[l].1) != neighbours(&boundaries, columns, l)) {
             return Err(pieces(format!("segment {l} does not continue from the one before it")));
         }
         let bytes = Proof { header: challenge.header::<S>(&job.spec, boundaries), segments, opening }.write();
-        verify_bytes::<S>(&job.model, &bytes).map_err(pieces)?;
+        match job.spec.text() {
+            Some(opening) => text::verify_opened(&job.model, &bytes, opening).map_err(pieces)?,
+            None => verify_bytes::<S>(&job.model, &bytes).map_err(pieces)?,
+        };
         Ok(bytes)
     }
 }
@@ -442,11 +462,14 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         }
         let commits = commits.iter().enumerate().map(|(l, blob)| CommitBlob::decode(blob, job.channels(l)));
         let mut commits = commits.collect::<Result<Vec<_>, _>>().map_err(pieces)?;
-        let roots: Vec<Digest> = commits.iter().map(|c| c.root).collect();
+        let roots: Vec<Digest> = commits.iter().map(|c| c.root).chain(job.spec.text().map(TextOpening::root)).collect();
         let output = commits.pop().map(|head| head.output).unwrap_or_default();
         let input = PublicInput { output: output.clone(), ..job.spec.input() };
         let s = Outline::new::<S>(&job.model, input, job.spec.mode).map_err(pieces)?;
-        let (_, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &s, &roots);
+        let (seed, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &s, &roots);
+        if job.spec.permit.is_some() && *self.seeds.get_or(key_of(&job, &[]), || Ok::<_, CheckError>((seed.0, 1)))? != seed.0 {
+            return Err(pieces(HiddenError::SecondSeed));
+        }
         Ok(Challenge { output, roots, seed_nonce }.encode())
     }
 

@@ -421,6 +421,9 @@ pub struct ProveArgs {
     /// Token ids instead of a text or prompt, for example 101,7592,102.
     #[arg(long, value_delimiter = ',')]
     pub ids: Option<Vec<u32>>,
+    /// With hidden weights: leave this out of the proof, too. OUT.opening shows it to whoever you give that file.
+    #[arg(long, value_name = "PART", value_delimiter = ',', ignore_case = true)]
+    pub hide: Vec<super::hidden_text::TextPart>,
     /// Node processes to start on this machine; 0 proves in this process.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=64))]
     pub nodes: u32,
@@ -484,6 +487,9 @@ pub struct VerifyArgs {
     /// Demand that the model has this id: all of it, 64 hexadecimal digits.
     #[arg(long, value_name = "HEX", value_parser = parse_id)]
     pub model_id: Option<Digest>,
+    /// The file that `prove --hide` wrote beside the proof: shows what it hides, and demands that this was proved.
+    #[arg(long, value_name = "FILE")]
+    pub opening: Option<PathBuf>,
     /// Encoder: demand that the proof is of this text.
     #[arg(long, conflicts_with_all = ["prompt", "completion", "ended", "chat", "prompt_ids", "completion_ids"])]
     pub text: Option<String>,

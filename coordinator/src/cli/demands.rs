@@ -4,6 +4,7 @@
 
 use super::args::VerifyArgs;
 use super::exit::Failure;
+use super::hidden_text::is_hidden;
 use super::listed::ListedFiles;
 use super::output::hex;
 use super::prompts::{Chat, PromptReader};
@@ -173,6 +174,13 @@ impl Demands {
         let all = self.prompt_ids.is_some() || self.completion_ids.is_some() || self.ended;
         let one = !all && (self.prompt.is_some() || self.completion.is_some());
         sequences.iter().enumerate().filter(|(i, _)| !one || *i == at).try_for_each(|(_, s)| self.draws.met(s.sampling))?;
+        for (i, (prompt, completion)) in parts(ids, sequences).enumerate() {
+            let of_prompt = self.prompt_ids.is_some() || (i == at && self.prompt.is_some());
+            let of_completion = self.completion_ids.is_some() || self.ended || (i == at && self.completion.is_some());
+            for (name, ids, demanded) in [("prompt", prompt, of_prompt), ("completion", completion, of_completion)] {
+                anyhow::ensure!(!(demanded && is_hidden(ids)), "the proof is valid, but hides its {name}: give its --opening");
+            }
+        }
         anyhow::ensure!(!differs(&self.prompt, prompt), "the proof is valid, but its prompt is another text than the one given");
         anyhow::ensure!(
             self.completion.as_ref().is_none_or(|text| texts.completes((prompt, completion), text)),

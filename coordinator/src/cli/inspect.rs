@@ -3,6 +3,7 @@
 use super::args::InspectArgs;
 use super::exit::Failure;
 use super::generate::draws;
+use super::hidden_text;
 use super::home::{Home, read_bounded};
 use super::output::{Out, hex, size};
 use super::verify::MAX_PROOF_BYTES;
@@ -10,8 +11,8 @@ use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::aggregate::{Outline, Stated as _};
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof};
-use obelysk_protocol::verifier::proof::{Header, opening_shape, read_claims};
+use obelysk_protocol::verifier::opening::CombinedProof;
+use obelysk_protocol::verifier::proof::{Header, opening_shape, read_segment, write_claims};
 use serde::Serialize;
 use serde_json::json;
 
@@ -44,7 +45,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     let roots: Vec<String> = header.roots.iter().map(|r| hex(r)).collect();
     out.json(&json!({
         "version": header.version, "suite": header.suite, "mode": header.mode, "model_id": hex(&header.model_id),
-        "ids": header.ids, "sequences": sequences, "sampling": draws(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
+        "ids": hidden_text::known(&header.ids), "sequences": sequences, "sampling": draws(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
         "proof_bytes": bytes.len(), "header_bytes": header_bytes, "segments": segments,
         "joint_opening_bytes": joint, "verified": false,
     }));
@@ -53,7 +54,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     out.field("hash suite", header.suite);
     out.field("mode", header.mode);
     out.field("model id", hex(&header.model_id));
-    out.field("tokens", format_args!("{} {:?}", header.ids.len(), header.ids));
+    out.field("tokens", hidden_text::shown(&header.ids));
     if sequences.is_empty() {
         out.field("output", format_args!("{} channels", header.output.len()));
     } else {
@@ -87,16 +88,10 @@ fn segments(model: &ModelFolder, header: &Header, r: &mut Reader<'_>) -> Result<
     for segment in 0..segment_count(&model.registered.descriptor) {
         let c = &*statement.circuit(&model.registered, segment)?;
         let start = r.remaining();
-        read_claims(r, c, params.h as usize)?;
-        let middle = r.remaining();
-        let shape = opening_shape(c, &params);
-        if statement.mode.opens_each() {
-            OpeningProof::read(r, &shape)?;
-        } else {
-            OpeningProof::read_rows(r, &shape)?;
-            rows.extend(shape.row_counts());
-        }
-        let (claims, opening) = (start - middle, middle - r.remaining());
+        let mut claims = Vec::new();
+        write_claims(&read_segment(r, c, &params, statement.mode)?.claims, &mut claims);
+        rows.extend(opening_shape(c, &params).row_counts());
+        let (claims, opening) = (claims.len(), start - r.remaining() - claims.len());
         out.push(SegmentBytes { name: c.name.clone(), claims, opening, columns: c.columns.len() });
     }
     let start = r.remaining();

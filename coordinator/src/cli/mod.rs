@@ -21,6 +21,7 @@ mod endpoint;
 mod evidence;
 mod exit;
 mod generate;
+mod hidden_text;
 mod home;
 mod inspect;
 mod job;

@@ -9,7 +9,7 @@ use super::listed::ListedFiles;
 use super::output::{Out, hex, size};
 use super::prompts::{PromptSource, ids_instead};
 use super::texts::Texts;
-use super::{client, cluster, device, register};
+use super::{client, cluster, device, hidden_text, register};
 use obelysk_coordinator::JobResult;
 use obelysk_coordinator::checker::admit_registered;
 use obelysk_cuda::card::Card;
@@ -22,6 +22,7 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::aggregate::verify_drawn;
 use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::text::{self, Hide};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
@@ -60,9 +61,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         return Err(Failure::input("--device is for a proof in this process: leave it out, and give it to `node join`"));
     }
     let model = register::open(out, home, &args.model)?;
-    if model.registered.epoch.is_some() && mode != Mode::Forked {
-        return Err(Failure::input("hidden weights are proved in mode 1 only: leave --mode away"));
-    }
+    let hide = hidden_parts(&model, mode, args)?;
     let made = match model.registered.descriptor {
         Descriptor::Encoder(_) if args.chat.chat => {
             return Err(Failure::input("this model is an encoder, it takes part in no chat: give --text without --chat"));
@@ -81,29 +80,34 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     };
     args.completions.ids_out.iter().try_for_each(|path| made.write_ids(path))?;
     let Generated { ids, sequences, refused, ignored, .. } = made;
-    let mut spec = JobSpec { model: model.id, mode: mode as u8, ids, sequences, permit: None };
+    let mut spec = JobSpec { model: model.id, mode: mode as u8, ids: ids.clone(), sequences, permit: None };
+    let text = hide.map(|parts| hidden::hide(&mut spec, parts)).transpose()?;
     admit_registered(&model.registered, &spec)?;
     let texts = Texts::of(&ListedFiles::of(&model));
-    if args.nodes > 0 || args.coordinator.is_some() {
-        permit(&model, &mut spec)?;
+    if model.registered.epoch.is_some() {
+        spec.permit = Some(hidden::permit(&model, &spec, text)?);
     }
     let proved = match &args.coordinator {
         Some(address) => at_coordinator((out, home), &model, &spec, (address, args))?,
         None if args.nodes == 0 => on(out, home, &model, &spec, &args.device)?,
         None => on_nodes(out, home, &model, &spec, args.nodes)?,
     };
+    let opening = spec.text().map(|text| hidden_text::write(&args.out, text)).transpose()?;
     write_whole(&args.out, &proved.proof)?;
     let left = Count::of(&model).and_then(|count| count.left().ok());
     out.json(&serde_json::json!({
-        "proofs_left": left,
+        "proofs_left": left, "opening": opening,
         "seconds": proved.seconds, "core_seconds": proved.core_seconds, "peak_memory_bytes": proved.peak_memory_bytes,
         "proof_bytes": proved.proof.len(), "nodes": proved.nodes, "phases": proved.phases,
         "mode": spec.mode, "tokens": spec.ids.len(), "model_id": hex(&model.id), "proof": args.out,
-        "ids": spec.ids, "sequences": pairs(&spec.sequences), "sampling": draws(&spec.sequences), "texts": texts.of_sequences(&spec.ids, &spec.sequences),
-        "ends": texts.ends(&spec.ids, &spec.sequences), "refused": refused, "ignored": ignored,
+        "ids": ids, "sequences": pairs(&spec.sequences), "sampling": draws(&spec.sequences), "texts": texts.of_sequences(&ids, &spec.sequences),
+        "ends": texts.ends(&ids, &spec.sequences), "refused": refused, "ignored": ignored,
     }));
-    texts.print(out, &spec.ids, &spec.sequences);
+    texts.print(out, &ids, &spec.sequences);
     out.field("proof", args.out.display());
+    if let Some(path) = opening {
+        out.field("opening", format_args!("{}: whoever has it reads what the proof hides (verify --opening)", path.display()));
+    }
     print(out, &spec, &proved);
     let drawn = spec.sequences.first().and_then(|s| s.sampling).map_or_else(String::new, demand);
     if let Some(left) = left {
@@ -113,10 +117,34 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// What the proof is to leave out. Refuses what would tell it, or hidden weights, before a proof is counted.
+fn hidden_parts(model: &ModelFolder, mode: Mode, args: &ProveArgs) -> Result<Option<Hide>, Failure> {
+    let (hide, hidden) = (hidden_text::hide(&args.hide), model.registered.epoch.is_some());
+    let drawn = args.completions.sampling.temperature.is_some_and(|temperature| temperature > 0);
+    Err(Failure::input(match hide {
+        _ if hidden && mode != Mode::Forked => "hidden weights are proved in mode 1 only: leave --mode away",
+        Some(_) if !hidden => "proofs of this model show its activations, and these tell the text: register it with --hidden",
+        Some(Hide { prompt: true, .. }) if drawn => "draws follow from the prompt: leave --temperature or --hide prompt away",
+        _ => return Ok(hide),
+    }))
+}
+
+/// The verdict on a job's proof, which is also about the tokens that it hides.
+fn verdict(model: &ModelFolder, spec: &JobSpec, proof: &[u8]) -> anyhow::Result<()> {
+    let (model, stated) = (&model.registered, spec.input());
+    let (accepted, input) = match spec.text() {
+        Some(opening) => (text::verify_opened(model, proof, opening)?, opening.fill(model, &stated)?),
+        None => (verify_drawn(model, proof)?, stated),
+    };
+    let same = (accepted.ids, accepted.sequences) == (input.ids, input.sequences);
+    anyhow::ensure!(same, "the proof is for another input; do not use the coordinator or card that made it");
+    Ok(())
+}
+
 /// Counts a proof with hidden weights before other processes make it; of other models there is any number.
 pub fn permit(model: &ModelFolder, spec: &mut JobSpec) -> Result<(), Failure> {
     if model.registered.epoch.is_some() {
-        spec.permit = Some(hidden::permit(model, spec)?);
+        spec.permit = Some(hidden::permit(model, spec, None)?);
     }
     Ok(())
 }
@@ -230,12 +258,12 @@ fn with(out: &Out, model: &ModelFolder, spec: &JobSpec, cards: Vec<Card>) -> Res
         bar.set_message(phase);
         bar.inc(1);
     };
-    let outcome = loaded.prove(&spec.input(), mode, &progress);
+    let outcome = loaded.prove_job(spec, mode, &progress);
     bar.finish_and_clear();
     let (proof, phases) = outcome?;
     let bytes = proof.write();
     let checked = Instant::now();
-    verify_drawn(&model.registered, &bytes).code(Code::Internal)?;
+    verdict(model, spec, &bytes).code(Code::Internal)?;
     let times = phases.0.into_iter().chain([("verify", checked.elapsed())]);
     let time = |(name, t): (&str, Duration)| PhaseTime { name: name.into(), seconds: t.as_secs_f64(), core_seconds: None };
     Ok(Proved {
@@ -267,11 +295,7 @@ fn at_coordinator(
     let size = (segment_count(&model.registered.descriptor), args.priority);
     let result = cluster::submit(out, &address, identity.as_ref(), spec, size)?;
     // Bytes of a peer: believed when they verify, for the input asked for.
-    let accepted = verify_drawn(&model.registered, &result.proof).code(Code::Cluster)?;
-    if (&accepted.ids, &accepted.sequences) != (&spec.ids, &spec.sequences) {
-        let text = "the coordinator returned a proof for another input; do not use this coordinator";
-        return Err(Failure { code: Code::Cluster, error: anyhow::anyhow!(text) });
-    }
+    verdict(model, spec, &result.proof).code(Code::Cluster)?;
     Ok(proved(result, 0.0))
 }
 

@@ -58,6 +58,11 @@ impl Speller {
         Spelled { text, exact }
     }
 
+    /// Tokens that stand for a text that is not known, so that what follows is not spelled as a beginning.
+    pub fn anchor(&self) -> &[u32] {
+        &self.anchor
+    }
+
     /// Whether a token is one that a text has only if it is written out.
     pub fn is_special(&self, id: u32) -> bool {
         !self.is_silent(id) && self.adds_nothing(id, false)

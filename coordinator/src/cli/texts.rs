@@ -1,5 +1,6 @@
 //! Token ids as text, for people: what is proved is ids, and they are shown where no tokenizer speaks for the model.
 
+use super::hidden_text::is_hidden;
 use super::listed::{Held, ListedError, ListedFiles};
 use super::output::Out;
 use super::spelling::{Spelled, Speller};
@@ -18,6 +19,13 @@ pub struct SequenceText {
     pub tokens: [u32; 2],
     /// Whether the tokenizer makes these tokens of both texts.
     pub exact: [bool; 2],
+    /// Whether the proof leaves them out: such a text is empty here.
+    #[serde(skip_serializing_if = "is_stated")]
+    pub hidden: [bool; 2],
+}
+
+fn is_stated(hidden: &[bool; 2]) -> bool {
+    !hidden.contains(&true)
 }
 
 /// How a completion ends. A proof is of tokens that follow each other, of their number it says nothing.
@@ -86,7 +94,9 @@ impl Texts {
     /// How each completion ends, where end tokens are known.
     pub fn ends(&self, ids: &[u32], sequences: &[Sequence]) -> Vec<Option<End>> {
         let ends = self.ends.as_ref().ok().map(|ends| ends.content.as_slice()).filter(|ends| !ends.is_empty());
-        parts(ids, sequences).map(|(_, completion)| ends.map(|ends| End::of(completion, ends))).collect()
+        parts(ids, sequences)
+            .map(|(_, completion)| ends.filter(|_| !is_hidden(completion)).map(|ends| End::of(completion, ends)))
+            .collect()
     }
 
     /// An encoder's text; none without a tokenizer.
@@ -99,14 +109,22 @@ impl Texts {
         let told = |part: (&[u32], &[u32])| {
             let [prompt, completion] = self.spelled(part)?;
             let (tokens, exact) = ([part.0.len() as u32, part.1.len() as u32], [prompt.exact, completion.exact]);
-            Some(SequenceText { prompt: prompt.text, completion: completion.text, tokens, exact })
+            Some(SequenceText {
+                prompt: prompt.text,
+                completion: completion.text,
+                tokens,
+                exact,
+                hidden: [part.0, part.1].map(is_hidden),
+            })
         };
         parts(ids, sequences).filter_map(told).collect()
     }
 
     fn spelled(&self, (prompt, completion): (&[u32], &[u32])) -> Option<[Spelled; 2]> {
         let speller = self.speller.as_ref().ok()?;
-        Some([speller.whole(prompt), speller.rest(prompt, completion)])
+        let none = || Spelled { text: String::new(), exact: false };
+        let first = if is_hidden(prompt) { none() } else { speller.whole(prompt) };
+        Some([first, if is_hidden(completion) { none() } else { speller.rest(before(speller, prompt), completion) }])
     }
 
     /// Whether a completion has this text, with or without the token that ends it.
@@ -117,7 +135,7 @@ impl Texts {
             _ => speller.is_special(id),
         };
         let open = completion.split_last().filter(|&(&last, _)| ends(last)).map(|(_, open)| open);
-        [Some(completion), open].into_iter().flatten().any(|ids| speller.rest(prompt, ids).text == text)
+        [Some(completion), open].into_iter().flatten().any(|ids| speller.rest(before(speller, prompt), ids).text == text)
     }
 
     /// Prints what ids say: sequences, or an encoder's text; as ids where they have no text.
@@ -148,10 +166,17 @@ impl Texts {
     }
 }
 
+/// What a completion is spelled behind.
+fn before<'a>(speller: &'a Speller, prompt: &'a [u32]) -> &'a [u32] {
+    if is_hidden(prompt) { speller.anchor() } else { prompt }
+}
+
 /// A text with the number of its tokens, and that they are others than it seems, if so.
 fn line(out: &Out, name: &str, ids: &[u32], text: Option<&Spelled>) {
     let n = ids.len();
     match text {
+        _ if is_hidden(ids) && name == "prompt" => out.field(name, format_args!("hidden: any {n} tokens that the prover chose")),
+        _ if is_hidden(ids) => out.field(name, format_args!("hidden ({n} tokens)")),
         Some(Spelled { text, exact: true }) => out.field(name, format_args!("{text:?} ({n} tokens)")),
         Some(Spelled { text, exact: false }) => {
             out.field(name, format_args!("{text:?} ({n} tokens; the tokenizer gives this text others)"));

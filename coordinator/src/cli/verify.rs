@@ -4,16 +4,18 @@ use super::args::VerifyArgs;
 use super::demands::Demands;
 use super::exit::{Code, Failure};
 use super::generate::{draws, pairs};
+use super::hidden_text;
 use super::home::{Home, read_bounded};
 use super::listed::ListedFiles;
 use super::output::{Out, hex, size};
 use super::texts::Texts;
 use obelysk_model::embedding;
 use obelysk_node::ModelFolder;
-use obelysk_protocol::verifier::aggregate::{Accepted, verify_drawn};
+use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::text;
 use std::time::Instant;
 
 /// Far above any proof this version can make; a larger file is not read into memory.
@@ -35,8 +37,12 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     let remarks = [texts.remark(), sentence_remark(&model, &files)].into_iter().flatten().chain(demands.remarks.iter().cloned());
     let remarks: Vec<String> = remarks.collect();
     remarks.iter().for_each(|remark| out.note(remark));
+    let opening = args.opening.as_deref().map(hidden_text::read).transpose()?;
     let started = Instant::now();
-    let outcome = demands.of_model(&model.id).and_then(|()| Ok(verify_drawn(&model.registered, &bytes)?));
+    let outcome = demands.of_model(&model.id).and_then(|()| match &opening {
+        Some(opening) => Ok(text::verify_opened(&model.registered, &bytes, opening)?),
+        None => Ok(text::verify(&model.registered, &bytes)?),
+    });
     let seconds = started.elapsed().as_secs_f64();
     let mode = header.map(|header| header.mode);
     let outcome = outcome.and_then(|accepted| demands.met(&texts, &accepted).map(|()| accepted));
@@ -51,7 +57,7 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         "mode": mode,
         "reason": outcome.as_ref().err().map(ToString::to_string),
         "warnings": remarks,
-        "ids": accepted.map(|a| &a.ids),
+        "ids": accepted.map(|a| hidden_text::known(&a.ids)),
         "sequences": accepted.map(|a| pairs(&a.sequences)),
         "sampling": accepted.map(|a| draws(&a.sequences)),
         "texts": accepted.map(|a| texts.of_sequences(&a.ids, &a.sequences)),
@@ -100,7 +106,7 @@ pub fn print(out: &Out, (model, texts): (&ModelFolder, &Texts), accepted: &Accep
     if model.registered.epoch.is_some() {
         out.field("weights", "hidden: the same for every proof with this model id, and known to whoever registered them");
     }
-    out.field("tokens", format_args!("{} {:?}", accepted.ids.len(), accepted.ids));
+    out.field("tokens", hidden_text::shown(&accepted.ids));
     if let Some(vector) = embedding(model, accepted) {
         let first: Vec<String> = vector.iter().take(8).map(|v| format!("{v:+.5}")).collect();
         out.field("embedding", format_args!("[{}, …]", first.join(", ")));

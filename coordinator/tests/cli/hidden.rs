@@ -1,9 +1,14 @@
 //! Weights that stay with whoever registered them: what others need to verify, what they cannot learn, and how many proofs there are.
 
-use crate::nodes::{coordinator_with, node, token};
+use crate::nodes::{Running, coordinator_with, node, token};
 use crate::toy::Place;
 use obelysk_model::tiny::{self, Family, Options};
-use serde_json::Value;
+use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::aggregate::verify_drawn;
+use obelysk_protocol::verifier::registered::Registered;
+use serde_json::{Value, json};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Stdio;
 
 fn source(place: &Place, name: &str, family: Family) {
     std::fs::create_dir(place.path(name)).unwrap();
@@ -112,6 +117,88 @@ fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
     }
     let refused = nodes[0].run(&["prove", "--model", "mine", "--prompt", "Hi", "--nodes", "1", "--out", "r.obk"]).expect(2);
     assert!(refused.stderr.contains("copied"), "{}", refused.stderr);
+}
+
+const SECRET_PROMPT: &str = "The code is zebra";
+
+#[test]
+fn a_hidden_text_is_shown_to_whoever_has_its_opening() {
+    let place = registered();
+    let prove = |extra: &[&str]| {
+        let mut command = place.command(&["prove", "--model", "mine", "--prompt", SECRET_PROMPT, "--max-tokens", "3", "--json"]);
+        let output = command.args(extra).env("OBELYSK_LOG", "obelysk=trace").output().unwrap();
+        (serde_json::from_slice::<Value>(&output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+    };
+    let verify = |proof: &str, extra: &[&str]| place.run(&[&["verify", proof, "--model", "mine"], extra].concat());
+    let (made, log) = prove(&["--hide", "prompt", "--hide", "Completion", "--nodes", "2", "--out", "p.obk"]);
+    let ids = made["ids"].as_array().unwrap_or_else(|| panic!("{made}"));
+    let alone = verify("p.obk", &["--json"]).expect(0).json();
+    assert_eq!((&alone["ids"], &alone["ends"]), (&json!(vec![-1; ids.len()]), &json!([null])));
+    for demand in [&["--prompt", SECRET_PROMPT][..], &["--completion", ""], &["--ended"]] {
+        assert!(verify("p.obk", demand).expect(1).stdout.contains("--opening"));
+    }
+    let opened = verify("p.obk", &["--opening", "p.obk.opening", "--prompt", SECRET_PROMPT, "--json"]).expect(0).json();
+    assert_eq!((&opened["ids"], &opened["texts"]), (&made["ids"], &made["texts"]));
+    assert_eq!(place.path("p.obk.opening").metadata().unwrap().permissions().mode() & 0o77, 0);
+    // Programs that take ids for tokens, audits among them, are given no such statement.
+    let registration = Registered::read(&place.read("home/models/mine/registered.obr")).unwrap();
+    assert_eq!(verify_drawn(&registration, &place.read("p.obk")), Err(VerifyError::HiddenText));
+
+    let opening = String::from_utf8(place.read("p.obk.opening")).unwrap();
+    let salt = serde_json::from_str::<Value>(&opening).unwrap()["salt"].as_str().unwrap().to_owned();
+    let secret = String::from_utf8(place.read("home/models/mine/weights.secret")).unwrap();
+    let tokens: Vec<String> = ids[1..6].iter().map(Value::to_string).collect();
+    assert!(log.contains("accepted"), "{log}");
+    for shown in [log, place.run(&["inspect", "p.obk"]).expect(0).stdout, verify("p.obk", &[]).expect(0).stdout] {
+        for planted in ["zebra", &salt[..16], &secret[..16], &tokens.join(", "), &tokens.join(",")] {
+            assert!(!shown.contains(planted), "{planted} in {shown}");
+        }
+    }
+
+    prove(&["--hide", "prompt", "--out", "q.obk"]);
+    let shown = verify("q.obk", &["--json"]).expect(0).json();
+    assert_eq!((&shown["texts"][0]["hidden"], shown["ids"].as_array().unwrap().last()), (&json!([true, false]), ids.last()));
+    assert!(verify("q.obk", &["--opening", "p.obk.opening"]).expect(1).stdout.contains("not that of this proof"));
+    place.write("mailed", format!("\u{feff}\r\n{}\r\n", opening.replace(&salt, &salt.to_uppercase())).as_bytes());
+    verify("p.obk", &["--opening", "mailed"]).expect(0);
+    place.write("cut", &opening.as_bytes()[..90]);
+    assert!(verify("p.obk", &["--opening", "cut"]).expect(2).stderr.contains("prove --hide"));
+    let (refused, _) = prove(&["--hide", "prompt", "--temperature", "1", "--out", "r.obk"]);
+    assert!(refused["error"].as_str().unwrap().contains("--temperature"));
+    place.toy("toy", 1);
+    let open = place.run(&["prove", "--model", "toy", "--ids", "1", "--hide", "prompt", "--out", "r.obk"]).expect(2);
+    assert!(open.stderr.contains("--hidden"), "{}", open.stderr);
+}
+
+/// Sets the count of proofs as nothing but a machine that is set back does.
+fn set_count(place: &Place, proofs: u64) {
+    let file = "home/models/mine/proofs.count";
+    let text = String::from_utf8(place.read(file)).unwrap();
+    place.write(file, format!("{} {proofs}", text.rsplit_once(' ').unwrap().0).as_bytes());
+}
+
+#[test]
+fn the_last_permit_gives_the_same_bytes_in_a_cluster_that_loses_a_node() {
+    let place = registered();
+    let last = place.run(&["model", "show", "mine", "--json"]).expect(0).json()["proofs_left"].as_u64().unwrap() - 1;
+    let prove = ["prove", "--model", "mine", "--prompt", "Hi", "--max-tokens", "2", "--out"];
+    set_count(&place, last);
+    place.run(&[&prove[..], &["alone.obk"]].concat()).expect(0);
+    let refused = place.run(&[&prove[..], &["more.obk"]].concat()).expect(2);
+    assert!(refused.stderr.contains("model renew") && !place.path("more.obk").exists(), "{}", refused.stderr);
+
+    set_count(&place, last);
+    place.write("fast.toml", b"idle_timeout_ms = 2000\naway_grace_ms = 2000\n");
+    let (_coordinator, address) = coordinator_with(&place, &["--model", "mine", "--config", "fast.toml"]);
+    let join = |name| node(&place, &token(&place), &["--model", "mine", "--name", name]);
+    let mut first = join("first");
+    let mut client = place.command(&[&prove[..], &["cluster.obk", "--coordinator", &address]].concat());
+    let mut client = Running::new(client.stdout(Stdio::null()).spawn().unwrap());
+    crate::faults::until("a segment is being proved", || place.path("home/models/mine/seeds").exists());
+    first.kill();
+    let _others = ["second", "third"].map(join);
+    assert_eq!(client.exit_code(), Some(0));
+    assert!(place.read("cluster.obk") == place.read("alone.obk"));
 }
 
 #[test]

@@ -2,11 +2,11 @@
 
 use super::{Item, ProverEngine, commit_blob, job_error, same_root};
 use crate::engine::{EngineError, WorkKind};
-use crate::hidden::Permitted;
+use crate::hidden::{HiddenError, Permitted, bind_seed};
 use crate::job_bytes::{hidden_to_bytes, segment_to_bytes};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_shard::hiding::{Committed, Place};
-use obelysk_shard::job::{self, Backend};
+use obelysk_shard::job::Backend;
 use obelysk_shard::registration::code_shape;
 use std::sync::{Mutex, PoisonError};
 
@@ -25,7 +25,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let model = item.model;
         let dir = self.folders().get(&item.spec.model).map(|folder| folder.path.clone()).unwrap_or_default();
         // Also where nothing is proved: whoever gets layers computed can solve for their weights.
-        let permitted = Permitted::new(&dir, &model.registered, &item.spec).map_err(|e| EngineError::Malformed(e.to_string()))?;
+        let permitted = Permitted::new(&dir, &model.registered, &item.spec).map_err(refusal)?;
         let place = Place {
             backend: self.backend(),
             registered: &model.registered,
@@ -43,8 +43,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         };
         Ok(match kind {
             WorkKind::Forward => {
-                let after = job::forward(&*model.model, &item.input, item.segment, &item.before).map_err(job_error)?.hidden();
-                hidden_to_bytes(&model.registered.descriptor, &after.unwrap_or_default())
+                let after = place.forward(&item.input, (item.segment, &item.before), &permitted.keys).map_err(job_error)?;
+                hidden_to_bytes(&model.registered.descriptor, &after)
             }
             WorkKind::Commit => {
                 let kept = kept()?;
@@ -62,6 +62,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                 self.kept.sealed.remove(&item.key);
                 let committed = sealed.map_or_else(commit, Ok)?;
                 same_root(root, committed.root())?;
+                bind_seed(&dir, &permitted.keys.shared.key, &job.seed).map_err(refusal)?;
                 progress(500);
                 let (proof, around) =
                     place.prove_segment::<S>(&job.statement, &job.seed, item.segment, committed).map_err(job_error)?;
@@ -71,5 +72,13 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             WorkKind::Open => Vec::new(),
             WorkKind::Joint => return Err(EngineError::Malformed("a model with hidden weights has no joint steps".to_owned())),
         })
+    }
+}
+
+/// Whose fault it is: the job's, or that of this node's folder.
+fn refusal(error: HiddenError) -> EngineError {
+    match error {
+        HiddenError::Forbidden | HiddenError::SecondSeed => EngineError::Malformed(error.to_string()),
+        _ => EngineError::Model(error.to_string()),
     }
 }

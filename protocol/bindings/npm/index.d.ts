@@ -7,7 +7,7 @@ export interface Statement {
   mode: number;
   /** The model's id, 64 hexadecimal digits. */
   modelId: string;
-  /** Token ids: of all prompts and completions, or of an encoder's text. */
+  /** Token ids: of all prompts and completions, or of an encoder's text. With hidden weights, a token that the proof leaves out is -1. */
   ids: number[];
   /** Decoders: how many of the ids are each prompt and its completion, one pair after the other. */
   sequences: [prompt: number, completion: number][];

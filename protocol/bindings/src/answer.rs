@@ -2,25 +2,27 @@
 //!
 //! Written by hand: numbers, hexadecimal digits and one text do not call for a library in every page that verifies.
 
+use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{Accepted, verify_drawn, verify_registered};
+use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::text::verify as verify_any;
 use std::fmt::{Display, Write as _};
 
 /// Judges a proof. The answer is the proven statement or has a `reason`, why there is none; or `unusable`, why the registration is none.
 #[must_use]
 pub fn verify(registration: &[u8], proof: &[u8]) -> String {
-    judged(registration, proof, verify_registered)
+    judged(registration, proof, |model, proof| verify_any(model, proof)?.greedy())
 }
 
 /// As [`verify`], of answers that were drawn, too: `sampling` says how.
 #[must_use]
 pub fn verify_with_draws(registration: &[u8], proof: &[u8]) -> String {
-    judged(registration, proof, verify_drawn)
+    judged(registration, proof, verify_any)
 }
 
 type Judge = fn(&Registered, &[u8]) -> Result<Accepted, VerifyError>;
@@ -79,7 +81,7 @@ fn statement(model: &Registered, accepted: &Accepted) -> String {
 }
 
 fn input(out: &mut String, ids: &[u32], sequences: &[Sequence], output: &[i64]) {
-    field(out, "ids", list(ids));
+    field(out, "ids", list(ids.iter().map(|&id| if id == HIDDEN_ID { -1 } else { i64::from(id) })));
     field(out, "sequences", list(sequences.iter().map(|s| list([s.prompt, s.completion]))));
     field(out, "sampling", list(sequences.iter().map(|s| s.sampling.map_or_else(|| "null".to_owned(), sampling))));
     field(out, "output", list(output));

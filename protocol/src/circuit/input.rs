@@ -45,6 +45,9 @@ impl Sequence {
     }
 }
 
+/// In the place of a token that a statement leaves out.
+pub const HIDDEN_ID: u32 = u32::MAX;
+
 /// Public data of a job that a segment's circuit depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublicInput {
@@ -114,7 +117,50 @@ impl TokenBlocks {
     }
 }
 
+/// Where a statement's hidden tokens are; they are numbered in its order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TextLayout {
+    /// Of each its index in [`PublicInput::ids`].
+    pub places: Vec<u32>,
+    /// Of each real row the hidden token that it reads.
+    pub read: Vec<Option<u32>>,
+    /// Of each checked row the hidden token that follows it.
+    pub predicted: Vec<Option<u32>>,
+}
+
+impl TextLayout {
+    /// Of this statement.
+    #[must_use]
+    pub fn of(input: &PublicInput) -> Self {
+        let places: Vec<u32> = input.ids.iter().zip(0..).filter(|(id, _)| **id == HIDDEN_ID).map(|(_, at)| at).collect();
+        let number = |at: u32| places.binary_search(&at).ok().map(|k| k as u32);
+        let indices = PublicInput { ids: (0..input.ids.len() as u32).collect(), ..input.clone() };
+        let read = indices.rows().iter().map(|row| number(row.id)).collect();
+        let predicted = indices.checked().iter().map(|row| number(row.target)).collect();
+        Self { places, read, predicted }
+    }
+}
+
 impl PublicInput {
+    /// Number of tokens that are left out.
+    #[must_use]
+    pub fn hidden_tokens(&self) -> usize {
+        self.ids.iter().filter(|&&id| id == HIDDEN_ID).count()
+    }
+
+    /// Roots and boundary values that a proof has for them: one of each, or none.
+    #[must_use]
+    pub fn text_values(&self) -> usize {
+        self.hidden_tokens().min(1)
+    }
+
+    /// Variables of the list of them, if there are any.
+    #[must_use]
+    pub fn text_vars(&self) -> Option<usize> {
+        let tokens = self.hidden_tokens();
+        (tokens > 0).then(|| tokens.max(2).next_power_of_two().trailing_zeros() as usize)
+    }
+
     /// An encoder's text.
     #[must_use]
     pub fn text(ids: Vec<u32>) -> Self {

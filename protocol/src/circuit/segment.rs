@@ -5,6 +5,7 @@
 
 use super::expr::{Expr, Source};
 use super::functions::{FunctionLayout, claimed};
+use super::input::TextLayout;
 use super::sampling::LogitNoise;
 use super::table::Table;
 use std::sync::Arc;
@@ -200,6 +201,8 @@ pub struct Circuit {
     pub pooled: Option<usize>,
     /// Where function columns are opened; `None`: whoever verifies evaluates them.
     pub functions: Option<Arc<FunctionLayout>>,
+    /// Which tokens are hidden, in the segments that commit to them.
+    pub text: Option<Arc<TextLayout>>,
 }
 
 /// A public selection `sum eq(rho_t, t) eq(y, k)` over its entries.

@@ -16,6 +16,7 @@ use super::segment::{self, Boundary, ClaimsProof, OpeningClaims, SegmentInput, T
 use super::soundness;
 pub use super::statement::{Outline, Stated, Statement, check_input, check_suite};
 use crate::PROTOCOL_VERSION;
+use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::segment::Circuit;
 use crate::circuit::{PublicInput, Sequence, segment_count};
 use crate::field::QM31;
@@ -40,6 +41,19 @@ pub struct Accepted {
     pub output: Vec<i64>,
     /// Main transcript's final digest: names this proof.
     pub digest: Digest,
+}
+
+impl Accepted {
+    /// The same, if no answer was drawn.
+    ///
+    /// # Errors
+    /// [`VerifyError::Drawn`].
+    pub fn greedy(self) -> Result<Self, VerifyError> {
+        match self.sequences.iter().find_map(|s| s.sampling) {
+            Some(sampling) => Err(VerifyError::Drawn(sampling)),
+            None => Ok(self),
+        }
+    }
 }
 
 /// The main transcript with the statement absorbed.
@@ -85,11 +99,29 @@ pub fn absorb_roots<S: HashSuite>(t: &mut Transcript<S>, roots: &[Digest]) {
     }
 }
 
-/// The point at which segments `l` and `l + 1` open their copies of the hidden state.
+/// The segment before this one. Before the first is the last: hidden tokens are a boundary between them.
+#[must_use]
+pub fn segment_before(model: &Registered, index: usize) -> usize {
+    index.checked_sub(1).unwrap_or(segment_count(&model.descriptor) - 1)
+}
+
+/// Variables of the boundary after segment `l`.
+pub(super) fn boundary_vars(s: &impl Stated, model: &Registered, l: usize) -> usize {
+    let text = (l == segment_before(model, 0)).then(|| s.input().text_vars()).flatten();
+    text.unwrap_or_else(|| s.boundary_vars(model))
+}
+
+/// Boundary values of a proof of this input.
+#[must_use]
+pub fn boundary_count(model: &Registered, input: &PublicInput) -> usize {
+    (segment_count(&model.descriptor) - 1) * model.descriptor.boundary_columns(input.tokens()) + input.text_values()
+}
+
+/// The point at which segment `l` and the next one open their copies of what lies between them.
 #[must_use]
 pub fn boundary_point<S: HashSuite>(seed: &Seed, s: &impl Stated, model: &Registered, l: usize) -> Vec<QM31> {
     let mut t = fork::<S>(seed, PROTOCOL_VERSION, s.mode(), ForkKind::Boundary, l as u32);
-    t.draw_many("boundary.point", s.boundary_vars(model))
+    t.draw_many("boundary.point", boundary_vars(s, model, l))
 }
 
 /// A segment's view of a statement that has all circuits: circuit and boundaries.
@@ -113,13 +145,16 @@ pub fn segment_view<'a, S: HashSuite>(
     (index, circuit): (usize, &'a Circuit),
     (values_in, values_out): (&[QM31], &[QM31]),
 ) -> SegmentInput<'a> {
-    let boundary =
-        |l: usize, values: &[QM31]| Boundary { point: boundary_point::<S>(seed, s, model, l), values: values.to_vec() };
-    let last = segment_count(&model.descriptor) - 1;
+    let boundary = |l: usize, values: &[QM31]| {
+        if l == segment_before(model, 0) && s.input().text_values() == 0 {
+            return Boundary::default();
+        }
+        Boundary { point: boundary_point::<S>(seed, s, model, l), values: values.to_vec() }
+    };
     SegmentInput {
         circuit,
-        boundary_in: if index == 0 { Boundary::default() } else { boundary(index - 1, values_in) },
-        boundary_out: if index == last { Boundary::default() } else { boundary(index, values_out) },
+        boundary_in: boundary(segment_before(model, index), values_in),
+        boundary_out: boundary(index, values_out),
         output: &s.input().output,
         shape: RowShape { h: usize::from(model.descriptor.row_log()), g_fold: u32::from(model.security.g_fold) },
     }
@@ -271,10 +306,12 @@ pub fn verify_joint<S: HashSuite>(
     verify_combined(t, &params, reduced, proof).map_err(|e| VerifyError::Opening(e.to_string()))
 }
 
-/// Values of the boundaries before and after a segment, `limbs` each; empty where there is none.
+/// Values of the boundaries before and after a segment, `limbs` each. Before the first and after the last one is what is left over: nothing,
+/// or the value of hidden tokens, whose models have at least two limbs.
 #[must_use]
 pub fn neighbours(boundaries: &[QM31], limbs: usize, index: usize) -> (&[QM31], &[QM31]) {
-    let at = |i: Option<usize>| i.and_then(|i| boundaries.get(i * limbs..(i + 1) * limbs)).unwrap_or(&[]);
+    let text = boundaries.chunks_exact(limbs.max(1)).remainder();
+    let at = |i: Option<usize>| i.and_then(|i| boundaries.get(i * limbs..(i + 1) * limbs)).unwrap_or(text);
     (at(index.checked_sub(1)), at(Some(index)))
 }
 
@@ -297,10 +334,9 @@ pub fn open_statement<S: HashSuite>(model: &Registered, header: &Header) -> Resu
     let count = |step: &'static str, found: usize, expected: usize| {
         if found == expected { Ok(()) } else { Err(VerifyError::Count { step, found, expected }) }
     };
-    count("roots", header.roots.len(), segments)?;
     let input = PublicInput { ids: header.ids.clone(), sequences: header.sequences.clone(), output: header.output.clone() };
-    let columns = model.descriptor.boundary_columns(input.tokens());
-    count("boundaries", header.boundaries.len(), (segments - 1) * columns)?;
+    count("roots", header.roots.len(), segments + input.text_values())?;
+    count("boundaries", header.boundaries.len(), boundary_count(model, &input))?;
     let s = Outline::named(model, input, header.mode, model_id)?;
     let mut t = transcript_of::<S>(&registration, &s);
     absorb_roots(&mut t, &header.roots);
@@ -385,7 +421,7 @@ fn verify_with<'a, S: HashSuite>(
 ) -> Result<Accepted, VerifyError> {
     let mode = s.mode;
     let (mut start, mut reduced, mut security_bits) = (seed, Vec::new(), f64::INFINITY);
-    for (index, root) in header.roots.iter().enumerate() {
+    for (index, root) in header.roots.iter().take(segment_count(&model.descriptor)).enumerate() {
         let circuit = s.circuit(model, index)?;
         let segment = parts.segment(&circuit, mode)?;
         let around = neighbours(&header.boundaries, model.descriptor.boundary_columns(s.input.tokens()), index);
@@ -417,8 +453,14 @@ fn verify_with<'a, S: HashSuite>(
 ///
 /// # Errors
 /// [`VerifyError::Malformed`] for bytes that are no canonical proof, [`VerifyError::Hiding`], [`VerifyError::Security`] for a model registered with
-/// parameters below [`MINIMUM_SECURITY_BITS`], else as [`verify`].
+/// parameters below [`MINIMUM_SECURITY_BITS`], [`VerifyError::HiddenText`] for what [`super::text::verify`] is for, else as [`verify`].
 pub fn verify_bytes<S: HashSuite>(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
+    let accepted = verify_secure::<S>(model, bytes)?;
+    if accepted.ids.contains(&HIDDEN_ID) { Err(VerifyError::HiddenText) } else { Ok(accepted) }
+}
+
+/// As [`verify_bytes`], whatever the statement leaves out.
+pub(super) fn verify_secure<S: HashSuite>(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
     if model.epoch.is_some() && !model.descriptor.language().is_some_and(|d| d.hidden_weights) {
         return Err(VerifyError::Hiding);
     }
@@ -434,11 +476,7 @@ pub fn verify_bytes<S: HashSuite>(model: &Registered, bytes: &[u8]) -> Result<Ac
 /// # Errors
 /// As [`verify_bytes`]; [`VerifyError::Drawn`].
 pub fn verify_registered(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
-    let accepted = verify_drawn(model, bytes)?;
-    match accepted.sequences.iter().find_map(|s| s.sampling) {
-        Some(sampling) => Err(VerifyError::Drawn(sampling)),
-        None => Ok(accepted),
-    }
+    verify_drawn(model, bytes)?.greedy()
 }
 
 /// [`verify_bytes`] under the suite that the model is registered for.

@@ -82,6 +82,12 @@ pub enum VerifyError {
         "nobody can check the masked weights of this registration, and its circuits need that: ask for one with hidden weights"
     )]
     Hiding,
+    /// The proof holds, and leaves tokens out, which whoever asked did not say that he accepts.
+    #[error("the proof holds, but hides a prompt or a completion: here only proofs that state all their tokens are accepted")]
+    HiddenText,
+    /// Tokens or salt are not those that the proof hides.
+    #[error("the opening is not that of this proof's hidden text: ask its prover for the one that was written with the proof")]
+    TextOpening,
     /// The bytes are no canonical proof.
     #[error("malformed proof: {0}")]
     Malformed(String),

@@ -76,7 +76,7 @@ pub fn equation_count(c: &Circuit) -> usize {
 #[must_use]
 pub fn boundary_weight<S: HashSuite>(seed: &Seed, s: &impl Stated, model: &Registered, l: usize) -> QM31 {
     let mut t = fork::<S>(seed, PROTOCOL_VERSION, s.mode(), ForkKind::Boundary, l as u32);
-    t.draw_many("boundary.point", s.boundary_vars(model));
+    t.draw_many("boundary.point", aggregate::boundary_vars(s, model, l));
     t.draw("boundary.mask")
 }
 
@@ -97,7 +97,7 @@ pub fn segment_view<'a, S: HashSuite>(
         let form = |constant| Affine { constant, ..Affine::pad(pads.next().unwrap_or(u32::MAX)) * -weight };
         Boundary { point: boundary.point, values: boundary.values.into_iter().map(form).collect() }
     };
-    let boundary_in = under(boundary_in, index.saturating_sub(1));
+    let boundary_in = under(boundary_in, aggregate::segment_before(model, index));
     SegmentInput { circuit, boundary_in, boundary_out: under(boundary_out, index), output, shape }
 }
 

@@ -23,6 +23,7 @@ pub mod soundness;
 pub mod statement;
 pub mod sumcheck;
 pub mod tables;
+pub mod text;
 pub mod value;
 
 pub use error::VerifyError;

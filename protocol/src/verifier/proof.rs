@@ -47,11 +47,11 @@ pub struct Header {
     pub sequences: Vec<Sequence>,
     /// Encoder: claimed pooled sums.
     pub output: Vec<i64>,
-    /// Root of each segment's value oracle.
+    /// Root of each segment's value oracle; then that of hidden tokens, if there are any.
     pub roots: Vec<Digest>,
     /// Grinding before the seed.
     pub seed_nonce: u64,
-    /// Values of each boundary at its point, limb after limb; one boundary fewer than segments.
+    /// Values of each boundary at its point, limb after limb; one boundary fewer than segments, then one value if tokens are hidden.
     pub boundaries: Vec<QM31>,
 }
 

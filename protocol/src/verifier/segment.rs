@@ -80,9 +80,9 @@ pub struct Boundary<F = QM31> {
 pub struct SegmentInput<'a, F = QM31> {
     /// The circuit, built from the registered model and the public input.
     pub circuit: &'a Circuit,
-    /// Towards the previous segment; empty for the first.
+    /// Towards the previous segment; for the first, empty or of hidden tokens.
     pub boundary_in: Boundary<F>,
-    /// Towards the next segment; empty for the last.
+    /// Towards the next segment; for the last, likewise.
     pub boundary_out: Boundary<F>,
     /// Claimed pooled output (used by the last segment).
     pub output: &'a [i64],

@@ -8,6 +8,7 @@ use super::registered::Registered;
 use crate::circuit::attention::ExpTables;
 use crate::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use crate::circuit::functions::FunctionLayout;
+use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::segment::Circuit;
 use crate::circuit::{self, PublicInput, exp_tables, segment_count};
 use crate::transcript::{Digest, HashSuite};
@@ -88,6 +89,9 @@ impl Outline {
         })?;
         check_input(&model.descriptor, &input)?;
         check_output(&model.descriptor, &input)?;
+        if input.hidden_tokens() > 0 && model.epoch.is_none() {
+            return Err(VerifyError::Input("tokens are hidden, and this model's proofs say values in clear".to_owned()));
+        }
         Ok(Self { input, mode, model_id, tables: exp_tables(), functions: OnceLock::new() })
     }
 
@@ -192,7 +196,8 @@ fn no_segment(index: usize, segments: usize) -> VerifyError {
 /// [`VerifyError::Input`].
 pub fn check_input(d: &Descriptor, input: &PublicInput) -> Result<(), VerifyError> {
     let refuse = |reason: String| Err(VerifyError::Input(reason));
-    if let Some(id) = input.ids.iter().find(|&&id| id >= d.vocab()) {
+    let hides = d.language().is_some_and(|d| d.hidden_weights);
+    if let Some(id) = input.ids.iter().find(|&&id| id >= d.vocab() && !(hides && id == HIDDEN_ID)) {
         return refuse(format!("token id {id} is outside the vocabulary of {}", d.vocab()));
     }
     let longest = match d {
@@ -203,12 +208,30 @@ pub fn check_input(d: &Descriptor, input: &PublicInput) -> Result<(), VerifyErro
         Descriptor::Decoder(_) | Descriptor::Language(_) => check_sequences(input)?,
     };
     check_sampling(d, input)?;
+    check_hidden(input)?;
     if longest > d.positions() as usize {
         return refuse(format!("a sequence of {longest} tokens; this model takes up to {}", d.positions()));
     }
     let limit = d.max_tokens();
     if input.tokens() == 0 || input.tokens() > limit {
         return refuse(format!("{} tokens in one proof; it takes 1 to {limit}", input.tokens()));
+    }
+    Ok(())
+}
+
+/// A prompt or a completion is hidden as a whole; draws follow from their prompt, which must be stated then.
+fn check_hidden(input: &PublicInput) -> Result<(), VerifyError> {
+    let refuse = |reason: &str| Err(VerifyError::Input(reason.to_owned()));
+    let mut ids = input.ids.iter();
+    for s in &input.sequences {
+        let hidden = |tokens: u32| ids.by_ref().take(tokens as usize).filter(|&&id| id == HIDDEN_ID).count() as u32;
+        let [prompt, completion] = [s.prompt, s.completion].map(hidden);
+        if ![0, s.prompt].contains(&prompt) || ![0, s.completion].contains(&completion) {
+            return refuse("a prompt or a completion is hidden in part");
+        }
+        if prompt > 0 && s.sampling.is_some() {
+            return refuse("an answer is drawn, and draws follow from the prompt, which is hidden");
+        }
     }
     Ok(())
 }

@@ -94,6 +94,11 @@ fn a_link_is_of_equal_weights_only() {
         }
     });
     assert!(matches!(judge(&old, &other, &bytes), Err(VerifyError::Input(_))));
+    // A new epoch changes roots alone: with fewer queries its proofs would be easier to forge.
+    let security = SecurityParams { queries: 119, ..new.registered.security };
+    assert!(matches!(Link::new(&old.registered, &Registered { security, ..new.registered.clone() }), Err(VerifyError::Input(_))));
+    // The same weights in a third epoch need a link of their own.
+    assert!(judge(&old, &Case::new(5, |_| ()), &bytes).is_err());
     let open = Registered { epoch: None, ..new.registered.clone() };
     assert!(matches!(verify::<Blake2s>(&old.registered, &open, &bytes), Err(VerifyError::Input(_))));
 }

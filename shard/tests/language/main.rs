@@ -6,10 +6,13 @@ mod equations;
 mod hiding;
 mod link;
 mod long;
+mod padded;
 #[expect(dead_code, reason = "shared with the toy decoders' tests")]
 #[path = "../decoder/place.rs"]
 mod place;
+mod reader;
 mod segments;
+mod text;
 mod toys;
 #[path = "../../src/prover/tests/view.rs"]
 mod view;

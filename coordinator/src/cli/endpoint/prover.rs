@@ -15,6 +15,7 @@ use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::wire::Event;
+use std::collections::BTreeMap;
 
 /// Below that of whoever waits for a proof: nobody waits for these.
 const PRIORITY: u8 = 3;
@@ -34,14 +35,14 @@ pub struct Proving {
     mode: u8,
     /// Processes, with the model that they have.
     cluster: Option<(Digest, LocalCluster)>,
-    /// The last job with hidden weights: the same one again needs no other permit.
-    permitted: Option<JobSpec>,
+    /// Of each model with hidden weights the job that is counted, and for which nobody was there.
+    unanswered: BTreeMap<Digest, JobSpec>,
 }
 
 impl Proving {
     /// In this mode; processes are started when there is something to prove.
     pub const fn new(home: Home, place: Place, mode: u8) -> Self {
-        Self { home, place, mode, cluster: None, permitted: None }
+        Self { home, place, mode, cluster: None, unanswered: BTreeMap::new() }
     }
 
     /// The processes, which have this model.
@@ -57,19 +58,33 @@ impl Proving {
         Ok(&mut self.cluster.insert(cluster).1)
     }
 
-    /// A batch as a job.
-    fn job(&mut self, model: &Model, batch: &Batch) -> Result<JobSpec, Failure> {
-        let (ids, sequences) = (batch.ids.clone(), batch.sequences.clone());
-        let mut spec = JobSpec { model: model.id, mode: self.mode, ids, sequences, permit: None };
-        if model.about.registered.epoch.is_none() {
-            return Ok(spec);
+    /// Proves with hidden weights. A permit gives one proof, and none is taken while the cluster has not answered for the last one.
+    fn permitted(&mut self, model: &Model, mut spec: JobSpec, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
+        if let Some(last) = self.unanswered.remove(&model.id) {
+            let outcome = self.submit(model, &last, told);
+            if last.asked() == spec.asked() || matches!(outcome, Err(ProveError::Away(_))) {
+                return outcome;
+            }
         }
-        spec.mode = MODE_FORKED;
-        if let Some(last) = self.permitted.as_ref().filter(|last| last.asked() == spec.asked()) {
-            return Ok(last.clone());
+        let counted =
+            ModelFolder::open_any(&model.about.folder).map_err(Failure::from).and_then(|folder| permit(&folder, &mut spec));
+        counted.map_err(|failure| ProveError::Failed(failure.error.to_string()))?;
+        self.submit(model, &spec, told)
+    }
+
+    fn submit(&mut self, model: &Model, spec: &JobSpec, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
+        let outcome = match &self.place {
+            &Place::Here(nodes) => self.here(model, spec, nodes, told),
+            Place::There(address, client) => {
+                let (mut steps, segments) = (Steps::default(), segment_count(&model.about.registered.descriptor));
+                let on_event = |event: &Event| told(steps.percent(segments, &event.phase, (event.done, event.total)));
+                there((address, client.as_ref()), spec, on_event)
+            }
+        };
+        if spec.permit.is_some() && matches!(outcome, Err(ProveError::Away(_))) {
+            self.unanswered.insert(model.id, spec.clone());
         }
-        permit(&ModelFolder::open_any(&model.about.folder)?, &mut spec)?;
-        Ok(self.permitted.insert(spec).clone())
+        outcome
     }
 
     fn here(&mut self, model: &Model, spec: &JobSpec, nodes: u32, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
@@ -87,17 +102,16 @@ impl Proving {
 
 impl Prover for Proving {
     fn prove(&mut self, model: &Model, batch: &Batch, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
-        let spec = self.job(model, batch).map_err(|failure| ProveError::Failed(failure.error.to_string()))?;
-        match &self.place {
-            Place::Here(nodes) => {
-                let nodes = *nodes;
-                self.here(model, &spec, nodes, told)
-            }
-            Place::There(address, client) => {
-                let (mut steps, segments) = (Steps::default(), segment_count(&model.about.registered.descriptor));
-                let on_event = |event: &Event| told(steps.percent(segments, &event.phase, (event.done, event.total)));
-                there((address, client.as_ref()), &spec, on_event)
-            }
+        let spec = JobSpec {
+            model: model.id,
+            mode: self.mode,
+            ids: batch.ids.clone(),
+            sequences: batch.sequences.clone(),
+            permit: None,
+        };
+        match model.about.registered.epoch {
+            Some(_) => self.permitted(model, JobSpec { mode: MODE_FORKED, ..spec }, told),
+            None => self.submit(model, &spec, told),
         }
     }
 }

@@ -44,7 +44,7 @@ class Accepted:
     model_id: str
     """The id of the registered model, 64 hexadecimal digits: compare it with the one you expect."""
     ids: list[int]
-    """Token ids: of all prompts and completions, or of an encoder's text."""
+    """Token ids: of all prompts and completions, or of an encoder's text. One that the proof hides is -1."""
     sequences: list[Sequence]
     """Decoders: how the ids are cut into prompts and completions."""
     output: list[int]

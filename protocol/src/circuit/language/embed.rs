@@ -2,8 +2,10 @@
 
 use super::super::builder::Builder;
 use super::super::expr::Expr;
-use super::super::segment::{Factor, log2_ceil};
+use super::super::input::HIDDEN_ID;
+use super::super::segment::{Coord, Factor, Value, log2_ceil};
 use super::reader::Projection;
+use super::text::Text;
 use super::{Context, Limbs, hand_on, stream::bytes};
 
 /// Largest magnitude of an entry.
@@ -18,13 +20,16 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>) {
     }
     let bits = c.bits();
     let top_of_sum = tables.len() as i64 * ENTRY_TOP;
+    let text = Text::new(b, c, (Coord::BoundaryIn, Value::BoundaryIn(0)));
     for t in 0..c.tokens.count {
         let mine = rows.iter().skip(t << c.tokens.log).take(1 << c.tokens.log).zip(0u32..);
         let select = |b: &mut Builder, inputs: usize, position: bool| -> Factor {
-            let entries = mine.clone().map(|(row, t)| (t, if position { row.position } else { row.id })).collect();
-            b.selection(log2_ceil(inputs), entries)
+            let entries = mine.clone().map(|(row, t)| (t, if position { row.position } else { row.id }));
+            b.selection(log2_ceil(inputs), entries.filter(|&(_, k)| k != HIDDEN_ID).collect())
         };
-        let chosen: Vec<Factor> = tables.iter().map(|&(_, inputs, position)| select(b, inputs, position)).collect();
+        let mut chosen: Vec<_> = tables.iter().map(|(table, inputs, position)| (table, select(b, *inputs, *position))).collect();
+        // A row is in the public selection or in this one, so it has one entry all the same.
+        chosen.extend(text.as_ref().and_then(|text| text.selection(b, d, t)).map(|hidden| (&tables[0].0, hidden)));
         let mut limbs: [Vec<u32>; 3] = Default::default();
         for i in 0..blocks.count {
             let name = format!("x.{}", t * blocks.count + i);
@@ -33,7 +38,7 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>) {
             b.lookup(pair, vec![Expr::col(x0), Expr::col(x1)], n, false);
             let top = bits.limb_top(2);
             let x2 = b.bound_column(&format!("{name}.2"), n, (-top, top - 1));
-            let products = tables.iter().zip(&chosen).map(|((table, ..), rows)| table.product(i, rows)).collect();
+            let products = chosen.iter().map(|(table, rows)| table.product(i, rows)).collect();
             let entry = b.sum(&format!("{name}.sum"), products, n, (-top_of_sum, top_of_sum));
             b.constrain(&format!("{name}.entry"), Expr::weighted([(x0, 1), (x1, 1 << 8), (x2, 1 << 16)]) - entry, n, &[]);
             limbs.iter_mut().zip([x0, x1, x2]).for_each(|(limb, column)| limb.push(column));

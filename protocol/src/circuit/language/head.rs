@@ -7,10 +7,11 @@ use super::super::builder::Builder;
 use super::super::expr::Expr;
 use super::super::input::{Checked, TokenBlocks};
 use super::super::sampling::{LogitNoise, NOISE_TOP, Noise};
-use super::super::segment::{PublicColumn, Relation, Value};
+use super::super::segment::{Coord, PublicColumn, Relation, Value};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::super::table::{RowIndex, TableColumn};
 use super::reader::Projection;
+use super::text::Text;
 use super::{Context, norm, read, receive};
 use std::sync::Arc;
 
@@ -44,6 +45,7 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>) {
             (0..if read { blocks.count } else { 0 }).map(claim).collect()
         })
         .collect();
+    let text = Text::new(b, c, (Coord::BoundaryOut, Value::BoundaryOut(0)));
     for s in 0..rows.count {
         let mine: Vec<_> = checked.iter().skip(s << own).take(1 << own).collect();
         let from = |t: usize| -> Vec<(u32, u32)> {
@@ -69,7 +71,7 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>) {
             })
             .collect();
         let u = read(b, &format!("selected.{s}"), &Logical { blocks: columns, lo: n, hi: blocks.hi() });
-        largest(b, c, (s, &u, &mine), &matrix, logits);
+        largest(b, c, (s, &u, &mine), (&matrix, logits), text.as_ref());
     }
 }
 
@@ -84,8 +86,8 @@ fn largest(
     b: &mut Builder,
     c: &Context<'_>,
     (s, u, mine): (usize, &super::Factor, &[&Checked]),
-    matrix: &Projection,
-    logits: Blocks,
+    (matrix, logits): (&Projection, Blocks),
+    text: Option<&Text>,
 ) {
     let (model, rows) = (c.model, b.circuit().token_log);
     let n = rows + logits.log;
@@ -107,13 +109,13 @@ fn largest(
         .fold((i32::MIN, 0), |most, (&bias, j)| if bias > most.0 { (bias, j) } else { most });
     let mut targets: Vec<u32> = mine.iter().map(|c| c.target).collect();
     targets.resize(1 << rows, filling.1);
+    let hidden = text.and_then(|text| text.target(b, model, (s, &targets), logits));
     let mut gaps = [Vec::new(), Vec::new()];
     for i in 0..logits.count {
         let name = format!("gap.{}", s * logits.count + i);
         let parts = [b.bound_column(&format!("{name}.0"), n, (0, (1 << GAP_LOGS[0]) - 1)), upper(b, &format!("{name}.1"), n)];
         let first = (i << logits.log) as u32;
-        let thresholds = targets.iter().map(|&t| t.saturating_sub(first).min(1 << logits.log)).collect();
-        let before = b.public(PublicColumn::Below { thresholds: Arc::new(thresholds), log_channels: logits.log });
+        let before = hidden.as_ref().map_or_else(|| below(b, &targets, first, logits.log), |target| target.before(i));
         let real = (model.vocab.saturating_sub(first) as usize).min(1 << logits.log);
         let absent: Vec<i32> = (0..1usize << logits.log).map(|j| if j < real { 0 } else { ABSENT }).collect();
         let absent = if real < 1 << logits.log { Expr::param(b.param(&absent)) } else { Expr::default() };
@@ -121,17 +123,28 @@ fn largest(
         let gap = Expr::weighted([(parts[0], 1), (parts[1], 1 << GAP_LOGS[0])]);
         // Of a token that exists the logit is within its bound; of others it is ABSENT alone.
         let mut window = (-(1 << 29) - LOGIT_TOP - 1 - (1 << 30), 1 << 30);
-        let mut above = best.clone() - logit - Expr::public(before);
+        let mut above = best.clone() - logit - before;
         if drawn {
             let column = LogitNoise { rows: noise.clone(), first, count: real as u32, log_channels: logits.log };
             let (least, most) = column.window();
             window = (window.0 + best_from(true) - most, window.1 + best_from(true) - least);
             above = above - Expr::public(b.public(PublicColumn::Noise(column)));
         }
+        if let Some(target) = &hidden {
+            b.force_zero(&format!("{name}.own"), target.at(i) * gap.clone(), n);
+        }
         b.constrain_within(&name, above - gap, n, window);
         gaps.iter_mut().zip(parts).for_each(|(gaps, part)| gaps.push(part));
     }
-    own_gap(b, s, &targets, gaps, logits);
+    if hidden.is_none() {
+        own_gap(b, s, &targets, gaps, logits);
+    }
+}
+
+/// `[j < token]` of stated tokens, in the block of logits that begins with `first`.
+fn below(b: &mut Builder, targets: &[u32], first: u32, log_channels: usize) -> Expr {
+    let thresholds = targets.iter().map(|&t| t.saturating_sub(first).min(1 << log_channels)).collect();
+    Expr::public(b.public(PublicColumn::Below { thresholds: Arc::new(thresholds), log_channels }))
 }
 
 /// The upper part of a gap. With hidden weights it is never the largest one: two logits that are 2^30 - 1 apart would both be the largest mod p.

@@ -11,6 +11,7 @@ mod norm;
 mod reader;
 mod scale;
 mod stream;
+mod text;
 mod turn;
 
 #[cfg(test)]
@@ -21,6 +22,7 @@ pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_from};
 pub use reader::TOP as READER_TOP;
 pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
 pub use stream::{high_top, low_top};
+pub use text::vocabulary_blocks;
 pub use turn::{Turns, turns};
 
 use super::attention::ExpTables;

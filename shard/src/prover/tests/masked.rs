@@ -7,13 +7,14 @@ use crate::kernels::simd::Simd;
 use crate::kernels::{CodeShape, CommitKernels, Masks};
 use crate::prover::commitment::{CommittedValues, Oracle};
 use crate::prover::masked::prove_masked;
+use crate::prover::opening::ground_draw;
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, mle_eval_base};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Transcript};
 use obelysk_protocol::verifier::affine::{Affine, Padded};
 use obelysk_protocol::verifier::code::CodeDomain;
 use obelysk_protocol::verifier::opening::{
-    CombinedProof, FRESH_ROWS, Joined, MaskedClaims, OpeningError, OpeningParams, Reduced, Residual, verify_masked,
+    CombinedProof, FRESH_ROWS, Joined, MaskedClaims, OpeningError, OpeningParams, Reduced, Residual, label, verify_masked,
 };
 
 const H: u32 = 5;
@@ -141,6 +142,35 @@ fn the_pad_rows_value_is_said_before_its_weight_is_known() {
         assert!(case.verify::<S>(&proof).is_err());
         let (joined, _) = Joined::draw(&mut Transcript::<S>::new("test"), &case.params, &case.claims(), |_| proof.values[0]);
         proof.values[0] -= joined.weights[0];
+        case.verify::<S>(&proof).is_ok()
+    }
+    assert!(believed::<Fixed>() && !believed::<Blake2s>());
+}
+
+/// The same of the combination's value, and of χ.
+#[test]
+fn the_combinations_value_is_said_before_its_weight_is_known() {
+    /// What the joint rounds end at, and χ.
+    fn replayed<S: HashSuite>(case: &Case<Reference>, proof: &CombinedProof) -> (QM31, QM31) {
+        let t = &mut Transcript::<S>::new("test");
+        let claim = Joined::draw(t, &case.params, &case.claims(), |_| proof.values[0]).1;
+        let end = proof.joint.iter().fold(claim, |claim, poly| {
+            t.absorb_felts(label::JOINT_POLY, &poly.0);
+            poly.eval(claim, t.draw(label::ZETA))
+        });
+        for _ in 1..proof.theta_nonces.len() {
+            ground_draw(&Reference, t, case.params.g_fold, label::THETA);
+        }
+        t.absorb_felts(label::VALUES, &proof.values[1..]);
+        (end, ground_draw(&Reference, t, case.params.g_fold, label::CHI).1)
+    }
+    fn believed<S: HashSuite>() -> bool {
+        let mut case = Case::new::<S>(&Reference);
+        let mut proof = case.prove::<S>(&Reference);
+        let (right, chi) = replayed::<S>(&case, &proof);
+        case.claimed.oracles[0].residual.value.constant += ONE;
+        let wrong = replayed::<S>(&case, &proof).0;
+        proof.values[1] += (right - wrong) / chi;
         case.verify::<S>(&proof).is_ok()
     }
     assert!(believed::<Fixed>() && !believed::<Blake2s>());

@@ -29,6 +29,7 @@ pub(super) fn fill(f: &mut Filler<'_>, d: &LanguageModel, checked: &[Checked], t
     // Rows that only fill the last block continue with what an empty state continues with.
     let filling = (0..d.vocab as usize).rev().max_by_key(|&j| bias(j)).unwrap_or(0);
     let targets: Vec<usize> = (0..rows.rows()).map(|row| checked.get(row).map_or(filling, |c| c.target as usize)).collect();
+    super::text::targets(f, d, &targets);
     let best: Vec<i64> = targets.iter().enumerate().map(|(row, &target)| logit(target, row)).collect();
     for block in 0..rows.count {
         let mine = best[block << rows.log..(block + 1) << rows.log].iter().map(|v| v - from[block]);

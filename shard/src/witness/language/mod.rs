@@ -5,6 +5,7 @@
 mod attention;
 mod head;
 mod norm;
+mod text;
 
 use super::{Filler, WitnessError, counted};
 use obelysk_model::infer::language::{AddedTrace, LanguageEmbedTrace, LanguageHeadTrace, LanguageLayerTrace, ReadTrace};
@@ -38,7 +39,7 @@ pub enum Trace<'a> {
     },
 }
 
-/// All columns of a segment, in the circuit's order, and behind them the rows of its sums.
+/// All columns of a segment, in the circuit's order, and behind them the rows of its sums. `input` has the tokens that the circuit hides.
 ///
 /// # Errors
 /// [`WitnessError`] when circuit and trace do not belong together, or the model does not continue with the claimed tokens.
@@ -53,8 +54,10 @@ pub fn columns(d: &LanguageModel, c: &Circuit, input: &PublicInput, trace: Trace
 pub fn uncounted(d: &LanguageModel, c: &Circuit, input: &PublicInput, trace: Trace<'_>) -> Result<Vec<Vec<M31>>, WitnessError> {
     let mut f = Filler::new(c);
     let rows = TokenBlocks::of(input.tokens());
+    text::list(&mut f, input);
     match trace {
         Trace::Embed(t) => {
+            text::selection(&mut f, d, input);
             stream(&mut f, rows, "x", &t.x);
             f.cells(rows, ("x", ".sum"), &t.x);
             norm::fill(&mut f, rows, "next_norm", &t.x, &t.norm, d.norm_before(0).eps);

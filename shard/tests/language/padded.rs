@@ -1,0 +1,164 @@
+//! Whole proofs under pads from any columns and any random rows: what forgers of hidden texts and their readers work with.
+
+use crate::equations::{Columns, cell, recount};
+use obelysk_model::IntegerModel;
+use obelysk_model::infer::language::{LanguageTrace, normed, padded_rows, run};
+use obelysk_model::toy::{self, LanguageToy, language_of};
+use obelysk_protocol::PROTOCOL_VERSION;
+use obelysk_protocol::circuit::descriptor::{Descriptor, LanguageModel};
+use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables};
+use obelysk_protocol::field::{M31, signed};
+use obelysk_protocol::masks::Key;
+use obelysk_protocol::transcript::HashSuite;
+use obelysk_protocol::verifier::aggregate::{Outline, segment_before};
+use obelysk_protocol::verifier::mode::MODE_FORKED;
+use obelysk_protocol::verifier::proof::{Header, Proof};
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::text::TextOpening;
+use obelysk_shard::hiding::{Place, SharedKeys, random_rows, roots};
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::local::draw_seed;
+use obelysk_shard::witness::language::{Trace, uncounted};
+use obelysk_shard::witness::{centred, count};
+use tempfile::TempDir;
+
+pub const EMBED: usize = 0;
+pub const HEAD: usize = 2;
+
+/// A model with a change to its description.
+pub fn with(mut model: IntegerModel, change: impl FnOnce(&mut LanguageModel)) -> IntegerModel {
+    if let Descriptor::Language(d) = &mut model.descriptor {
+        change(d);
+    }
+    model
+}
+
+/// One layer, 21 tokens, rows that have room for the pads of short texts. Seeds give other weights, and the same description.
+pub fn model(seed: u64) -> IntegerModel {
+    let model = toy::language(&LanguageToy { seed, layers: 1, hidden_weights: true, ..LanguageToy::default() });
+    with(model, |d| (d.name, d.row_log) = ("toy".to_owned(), 14))
+}
+
+/// A registration by somebody who checks nothing.
+pub struct Registrar {
+    k: Simd,
+    pub model: IntegerModel,
+    pub registered: Registered,
+    pub secret: Key,
+    dir: TempDir,
+}
+
+/// Changes the random rows of a segment.
+pub type Tamper<'a> = &'a dyn Fn(usize, &mut [Vec<M31>]);
+
+impl Registrar {
+    pub fn new<S: HashSuite>(model: IntegerModel, secret: Key) -> Self {
+        let (descriptor, security) = (model.descriptor.clone(), SecurityParams { queries: 12, g_seed: 0, g_fold: 0, g_query: 0 });
+        let registered =
+            Registered { descriptor, roots: Vec::new(), tables: None, security, manifest: [7; 32], epoch: Some([1; 16]) };
+        let mut made = Self { k: Simd::default(), model, registered, secret, dir: tempfile::tempdir().unwrap() };
+        made.registered.roots = roots::<S, _>(&made.place(), &|_| ()).unwrap();
+        made
+    }
+
+    pub fn place(&self) -> Place<'_, Simd> {
+        Place { backend: &self.k, registered: &self.registered, model: &self.model, dir: self.dir.path(), secret: &self.secret }
+    }
+
+    /// Proves a witness, whatever it breaks. The opening gives the text's root and pad; a boundary's values are those of its sender.
+    pub fn prove<S: HashSuite>(&self, w: &Witness, (key, text): (&Key, &TextOpening), tamper: Tamper<'_>) -> Proof {
+        let (model, place) = (&self.registered, self.place());
+        let shared = SharedKeys { key: key.clone(), text: Some(text.clone()) };
+        let states = [w.get(EMBED, "text"), w.streams[0].clone(), w.streams[1].clone(), w.get(HEAD, "text")];
+        let committed = [0, 1, 2].map(|l| {
+            let (own, pads) =
+                (key.segment(l as u32), [segment_before(model, l), l].map(|l| shared.pads(model, w.stated.tokens(), l)));
+            let mut random = random_rows(&self.k, &own, model.descriptor.row_log().into(), &pads.concat());
+            tamper(l, &mut random);
+            place.seal::<S>(
+                w.circuits[l].clone(),
+                w.columns[l].clone(),
+                (&own, random),
+                (states[l].clone(), states[l + 1].clone()),
+            )
+        });
+        let roots: Vec<_> = committed.iter().map(|c| c.root()).chain([text.root()]).collect();
+        let s = Outline::new::<S>(model, w.stated.clone(), MODE_FORKED).unwrap();
+        let (seed, seed_nonce) = draw_seed::<S, _>(&self.k, model, &s, &roots);
+        let proved = committed.into_iter().enumerate().map(|(l, c)| place.prove_segment::<S>(&s, &seed, l, c).unwrap());
+        let (segments, around): (Vec<_>, Vec<_>) = proved.unzip();
+        let boundaries = around.into_iter().flat_map(|(_, after)| after).collect();
+        let (PublicInput { ids, sequences, output }, model_id) = (s.input, s.model_id);
+        let (version, suite, mode) = (PROTOCOL_VERSION, S::ID, MODE_FORKED);
+        Proof {
+            header: Header { version, suite, mode, model_id, ids, sequences, output, roots, seed_nonce, boundaries },
+            segments,
+            opening: None,
+        }
+    }
+}
+
+/// Columns of all segments for a statement.
+#[derive(Clone)]
+pub struct Witness {
+    pub stated: PublicInput,
+    pub circuits: [Circuit; 3],
+    pub columns: [Columns; 3],
+    streams: [Vec<i32>; 2],
+}
+
+impl Witness {
+    /// Of the model's run on `input`, whose completions may be false, and whose tokens may lie in what only fills the vocabulary.
+    pub fn new(model: &IntegerModel, stated: &PublicInput, input: &PublicInput) -> Self {
+        let d = language_of(model);
+        let wider = with(model.clone(), |d| d.vocab = d.embed_inputs().min(d.head_outputs()) as u32);
+        let LanguageTrace { embed, layers, head } = run(&wider, input).unwrap();
+        let streams = [embed.x.clone(), layers[0].ffn.x.clone()];
+        let norm = normed(d, 1, &streams[1], padded_rows(input));
+        let layer = Trace::Layer { spec: &d.layers[0], input: &embed.x, trace: &layers[0] };
+        let traces = [Trace::Embed(&embed), layer, Trace::Head { input: &streams[1], norm: &norm, trace: &head }];
+        let circuits = [0, 1, 2].map(|l| circuit::build(&model.descriptor, &exp_tables(), stated, l).unwrap());
+        let mut columns = [0, 1, 2].map(|l| uncounted(d, &circuits[l], input, traces[l]).unwrap());
+        circuits.iter().zip(&mut columns).for_each(|(c, columns)| recount(c, columns));
+        Self { stated: stated.clone(), circuits, columns, streams }
+    }
+
+    fn index(&self, segment: usize, name: &str) -> usize {
+        let c = &self.circuits[segment];
+        let mut names = c.columns.iter().map(|column| &column.name).chain(c.sums.iter().map(|sum| &sum.name));
+        names.position(|found| found == name).unwrap_or_else(|| panic!("no column {name}"))
+    }
+
+    /// A column, or the rows of a sum.
+    pub fn get(&self, segment: usize, name: &str) -> Vec<i32> {
+        self.columns[segment][self.index(segment, name)].iter().map(|&v| centred(v) as i32).collect()
+    }
+
+    /// Sets one cell.
+    pub fn set(&mut self, segment: usize, (name, at): (&str, usize), value: i64) {
+        let column = self.index(segment, name);
+        self.columns[segment][column][at] = signed(value);
+    }
+
+    /// Makes the head's gaps what their equations ask for, and counts its lookups again.
+    pub fn close_gaps(&mut self) {
+        let c = self.circuits[HEAD].clone();
+        for e in c.constraints.iter().filter(|e| e.name.strip_prefix("gap.").is_some_and(|i| i.parse::<u32>().is_ok())) {
+            let names = [0, 1].map(|part| format!("{}.{part}", e.name));
+            for row in 0..1 << e.log_size {
+                names.iter().for_each(|name| self.set(HEAD, (name, row), 0));
+                let gap = i64::from(cell(&c, &e.expr, row, &self.columns[HEAD]).0);
+                names.iter().zip([gap & 0xffff, gap >> 16]).for_each(|(name, part)| self.set(HEAD, (name, row), part));
+            }
+        }
+        recount(&c, &mut self.columns[HEAD]);
+    }
+
+    /// Constraints that a segment breaks, and `lookup` if it breaks any.
+    pub fn broken(&self, segment: usize) -> Vec<&str> {
+        let (c, columns) = (&self.circuits[segment], &self.columns[segment]);
+        let constraints =
+            c.constraints.iter().filter(|e| (0..1 << e.log_size).any(|row| cell(c, &e.expr, row, columns) != signed(0)));
+        constraints.map(|e| e.name.as_str()).chain(count(c, columns).err().map(|_| "lookup")).collect()
+    }
+}
