@@ -52,6 +52,7 @@ pub fn router(service: Arc<Service>) -> Router {
         .route("/v1/embeddings", post(embeddings))
         .route("/v1/proofs", get(proofs))
         .route("/v1/proofs/{id}", get(proof))
+        .route("/v1/proofs/{id}/entry", get(entry))
         .route("/v1/proofs/{id}/proof.obk", get(proof_file))
         .fallback(unknown)
         .method_not_allowed_fallback(not_so)
@@ -150,6 +151,17 @@ async fn proof(
     let seconds = patience.map_err(wrong)?.wait.min(MOST_PATIENCE_S);
     let state = service.books.proofs.changed(id, caller.id(), Duration::from_secs(seconds)).await;
     state.map(|state| answer(&state)).ok_or_else(no_proof)
+}
+
+async fn entry(State(service): At, Extension(caller): By, Path(id): Path<String>) -> Answer {
+    let id: ProofId = id.parse().map_err(|()| no_proof())?;
+    let entry = &service.books.proofs.state(id, caller.id()).ok_or_else(no_proof)?["entry"];
+    let Some(signed) = entry["number"].as_u64().and_then(|number| service.books.log.inclusion(number)) else {
+        let text = "no checkpoint has this answer yet: one is signed within a minute of its end";
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "entry_not_signed", text));
+    };
+    let path: Vec<String> = signed.path.iter().map(|hash| hex(hash)).collect();
+    Ok(answer(&json!({ "number": entry["number"], "hash": entry["hash"], "path": path, "checkpoint": signed.checkpoint })))
 }
 
 async fn proof_file(State(service): At, Extension(caller): By, Path(id): Path<String>, headers: HeaderMap) -> Answer {

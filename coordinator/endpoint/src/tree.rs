@@ -4,6 +4,7 @@ use obelysk_protocol::transcript::Digest;
 use ring::digest::{Context, SHA256};
 
 /// A tree over the hashes of lines.
+#[derive(Default)]
 pub struct Tree {
     /// Whole subtrees of `2^k` leaves, from the left, for each k.
     levels: Vec<Vec<Digest>>,
@@ -13,12 +14,27 @@ impl Tree {
     /// Of these leaves, which are hashes already.
     #[must_use]
     pub fn new(leaves: Vec<Digest>) -> Self {
-        let mut levels = vec![leaves];
-        while let Some(last) = levels.last().filter(|last| last.len() > 1) {
-            let next = last.as_chunks::<2>().0.iter().map(|[left, right]| node(left, right)).collect();
-            levels.push(next);
+        let mut tree = Self::default();
+        leaves.into_iter().for_each(|leaf| tree.push(leaf));
+        tree
+    }
+
+    /// Adds a leaf.
+    pub fn push(&mut self, mut hash: Digest) {
+        for level in &mut self.levels {
+            level.push(hash);
+            match level.as_chunks::<2>() {
+                ([.., [left, right]], []) => hash = node(left, right),
+                _ => return,
+            }
         }
-        Self { levels }
+        self.levels.push(vec![hash]);
+    }
+
+    /// How many leaves it has.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.levels.first().map_or(0, |leaves| leaves.len() as u64)
     }
 
     /// The hash of leaves `from..to`; `from` is a multiple of the least power of two that is not below their number.
@@ -41,7 +57,13 @@ impl Tree {
     /// What leads from a leaf to the root, the nearest first.
     #[must_use]
     pub fn path(&self, leaf: usize) -> Option<Vec<Digest>> {
-        let (mut from, mut to, mut path) = (0, self.levels.first()?.len(), Vec::new());
+        self.path_within(leaf, self.levels.first()?.len())
+    }
+
+    /// The same in the tree of the first `size` leaves.
+    #[must_use]
+    pub fn path_within(&self, leaf: usize, size: usize) -> Option<Vec<Digest>> {
+        let (mut from, mut to, mut path) = (0, size, Vec::new());
         while to - from > 1 {
             let middle = from + split(to - from);
             if leaf < middle {
@@ -54,37 +76,6 @@ impl Tree {
         }
         path.reverse();
         Some(path)
-    }
-}
-
-/// The root of a log that grows, from as many hashes as its length has binary digits.
-#[derive(Clone, Debug, Default)]
-pub struct Growing {
-    size: u64,
-    /// Whole subtrees, the largest first: one for each binary one of the size.
-    subtrees: Vec<Digest>,
-}
-
-impl Growing {
-    /// How many leaves it has.
-    #[must_use]
-    pub const fn size(&self) -> u64 {
-        self.size
-    }
-
-    /// Adds a leaf, which is a hash already.
-    pub fn push(&mut self, mut hash: Digest) {
-        for _ in 0..self.size.trailing_ones() {
-            hash = self.subtrees.pop().map_or(hash, |left| node(&left, &hash));
-        }
-        self.subtrees.push(hash);
-        self.size += 1;
-    }
-
-    /// As [`Tree::root`].
-    #[must_use]
-    pub fn root(&self) -> Option<Digest> {
-        self.subtrees.iter().rev().copied().reduce(|right, left| node(&left, &right))
     }
 }
 
@@ -158,7 +149,7 @@ mod tests {
     #[test]
     fn roots_and_paths_are_those_of_an_independent_implementation() {
         let (mut theirs, mut growing) =
-            (ct_merkle::mem_backed_tree::MemoryBackedTree::<sha2_next::Sha256, Vec<u8>>::new(), Growing::default());
+            (ct_merkle::mem_backed_tree::MemoryBackedTree::<sha2_next::Sha256, Vec<u8>>::new(), Tree::default());
         assert_eq!(growing.root(), None);
         let mut leaves = Vec::new();
         for i in 0..70u32 {

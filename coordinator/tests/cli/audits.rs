@@ -224,3 +224,70 @@ fn answers_of_several_models_and_vectors_are_judged_together() {
     assert_eq!(wrong, [3, 4], "{found}");
     assert!(String::from_utf8(place.read("audit-22/report.html")).expect("text").contains("left its vector out"));
 }
+
+#[test]
+fn a_planted_answer_and_failed_checks_are_shown_in_the_report() {
+    let place = decoder();
+    place
+        .run(&["generate", "--model", "tiny", "--prompt", "Hi", "--max-tokens", "2", "--ignore-eos", "--log", "serve-30"])
+        .expect(0);
+    let randomness = "ab".repeat(16);
+    let audit = |more: &[&str]| {
+        place.run(&[&["audit", "serve-30", "--model", "tiny", "--randomness", &randomness, "--out", "audit-30"], more].concat())
+    };
+    audit(&["--prove"]).expect(0);
+    // Whoever was told no root is told what he has not checked.
+    let check = ["audit", "check", "audit-30/report.json", "--model", "tiny"];
+    let alone = place.run(&check).expect(0).stdout;
+    assert!(alone.contains("for the answers that it shows") && !alone.contains("99 %"), "{alone}");
+    place.run(&[&check[..], &["--randomness", &randomness]].concat()).expect(2);
+
+    let texts =
+        ["{\"sum\": \"2 + 2 = 5\"}", "```sql\nSELECT a FROM t WHERE 1 + 2 + 3 = 6\n```", "print(1/3) # 1/3 = 0.33", "$(<b>"];
+    let model = Registered::read(&place.read("home/models/tiny/registered.obr")).expect("a model").id();
+    let (log, _) = Log::open(&place.path("serve-30/log")).expect("opens");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    for (text, i) in texts.into_iter().zip(1..) {
+        let (id, key, user, kind, ids) = (ProofId([i; 16]), String::new(), String::new(), Kind::Completion, vec![9, 8, 7, 6, 5]);
+        let (asked, text, sums) = (json!("planted"), text.to_owned(), Vec::new());
+        let answer = Answer {
+            id,
+            key,
+            user,
+            model,
+            kind,
+            ids,
+            prompt_tokens: 1,
+            sums,
+            sampling: None,
+            finish: "stop",
+            prove: false,
+            asked,
+            text,
+        };
+        runtime.block_on(log.append(answer)).expect("written");
+    }
+    drop(log);
+    let script = |name| format!("python3 '{}/../deploy/checks/answer.py' {name}", env!("CARGO_MANIFEST_DIR"));
+    let quoting = r#"echo '{"passed": false, "detail": "<b>quoted"}'"#.to_owned();
+    let checks: [(String, &[u64]); 6] = [
+        (script("json"), &[2, 3, 4]),
+        (script("sql"), &[1, 3, 4]),
+        (script("python"), &[2, 4]),
+        (script("sums"), &[1]),
+        ("ended".to_owned(), &[]),
+        (quoting.clone(), &[1, 2, 3, 4]),
+    ];
+    let args: Vec<&str> = checks.iter().flat_map(|(check, _)| ["--check", check]).chain(["--evaluate", "--json"]).collect();
+    let found = audit(&args).expect(1).json();
+    assert_eq!((&found["wrong"][0]["number"], &found["failed_checks"]["ended"]), (&json!(1), &json!([0])), "{found}");
+    for (check, expected) in &checks {
+        let failed = found["failed_checks"][check].as_array().expect("a list").iter().filter_map(|n| n.as_u64());
+        assert_eq!(failed.filter(|&n| n > 0).collect::<Vec<_>>(), *expected, "{check}");
+    }
+    let page = || String::from_utf8(place.read("audit-30/report.html")).expect("text");
+    assert!(page().contains("<dt>wrong</dt><dd>4</dd>") && page().contains("failed: &lt;b&gt;quoted") && !page().contains("<b>"));
+    audit(&["--evaluate", "--check", &quoting, "--recipient", &pair().1]).expect(1);
+    assert!(!page().contains("failed: "));
+    assert!(audit(&["--evaluate", "--check", "true"]).expect(2).stderr.contains("gave no result for answer 0"));
+}

@@ -70,6 +70,20 @@ pub struct Sampled {
     pub same: Option<bool>,
     /// The file of its proof, beside the report, and its place there.
     pub proof: Option<(String, usize)>,
+    /// What whoever made the report found of its text. Nothing proves it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<CheckResult>,
+}
+
+/// The result of one check of one answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckResult {
+    /// The check, or its command.
+    pub name: String,
+    /// Whether the answer passed.
+    pub passed: bool,
+    /// Why; empty in reports for recipients, as it may quote the answer.
+    pub detail: String,
 }
 
 impl Sampled {
@@ -82,7 +96,7 @@ impl Sampled {
 
 /// What an auditor knows by himself: what he was told first, and what he chose then.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct Challenge {
     /// Answers that the log had. A root alone does not say how many there are, and another number draws another sample.
     pub size: u64,
     /// The root of their tree.
@@ -92,6 +106,9 @@ pub struct Told {
     /// The least number of answers that he wanted drawn.
     pub sample: u64,
 }
+
+/// Another name of [`Challenge`].
+pub type Told = Challenge;
 
 /// What is known of one answer without trusting whoever made the report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,7 +162,15 @@ pub fn draw(folder: &Path, size: Option<u64>, randomness: &[u8], count: u64) -> 
     let entry = |(number, (line, body)): (u64, (String, String))| {
         let path = tree.path(usize::try_from(number).unwrap_or(usize::MAX)).unwrap_or_default();
         let (path, erased) = (path.iter().map(|hash| hex(hash)).collect(), erased.contains(&number));
-        Sampled { line, path, body: if erased { String::new() } else { body }, erased, same: None, proof: None }
+        Sampled {
+            line,
+            path,
+            body: if erased { String::new() } else { body },
+            erased,
+            same: None,
+            proof: None,
+            checks: Vec::new(),
+        }
     };
     Ok(Report {
         format: FORMAT.to_owned(),
@@ -176,7 +201,7 @@ impl Report {
     ///
     /// # Errors
     /// What whoever made the report chose otherwise.
-    pub fn is_of(&self, told: &Told) -> Result<(), String> {
+    pub fn is_of(&self, told: &Challenge) -> Result<(), String> {
         if (self.size, self.root.to_lowercase()) != (told.size, told.root.to_lowercase()) {
             return Err("the log had another root or length than you were told".to_owned());
         }

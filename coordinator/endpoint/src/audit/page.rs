@@ -1,6 +1,6 @@
 //! The report as a page for people: one file, no scripts, made to be printed.
 
-use super::{Finding, Gap, Report, Sampled, finds};
+use super::{CheckResult, Finding, Gap, Report, Sampled, finds};
 use crate::drawn::Drawn;
 use crate::log::{Body, Kind, Line};
 use serde_json::Value;
@@ -88,12 +88,28 @@ fn article((number, finding): &(u64, Finding), entry: &Sampled, (sealed, several
         format!("<p><small>asked{whose}</small>\n{asked}</p><p><small>answered{whose}</small>\n{text}</p>")
     };
     let (by, said) = (by.unwrap_or_default(), escaped(&said));
-    format!("<article><h2>{number}{by}</h2>{text}<p class=\"{class}\">{said}{same}</p></article>")
+    let checks: String = entry.checks.iter().map(check).collect();
+    format!("<article><h2>Answer {number}{by}</h2>{text}<p class=\"{class}\">{said}{same}</p>{checks}</article>")
+}
+
+fn check(CheckResult { name, passed, detail }: &CheckResult) -> String {
+    let (class, word) = if *passed { ("logged", "passed") } else { ("wrong", "failed") };
+    let detail = if detail.is_empty() { String::new() } else { format!(": {}", escaped(detail)) };
+    format!(
+        "<p class=\"{class}\">check <code>{}</code> {word}{detail} <small>by whoever made the report, not proved</small></p>",
+        escaped(name)
+    )
 }
 
 /// The page of a report that was judged. What `spelled` gives is proved, and what the log says beside it is not.
 #[must_use]
 pub fn page(report: &Report, findings: &[(u64, Finding)], spelled: Spelled<'_>) -> String {
+    // Its maker's word counts against an answer, never for one.
+    let admitted = |((number, finding), entry): (&(u64, Finding), &Sampled)| match (finding, entry.same) {
+        (Finding::Logged(_), Some(false)) => (*number, Finding::Wrong("the model gives other tokens".to_owned())),
+        _ => (*number, finding.clone()),
+    };
+    let findings: Vec<(u64, Finding)> = findings.iter().zip(&report.entries).map(admitted).collect();
     let count = |wanted: fn(&Finding) -> bool| findings.iter().filter(|(_, finding)| wanted(finding)).count();
     let share = 100.0 * finds(report.size, report.entries.len() as u64);
     let lines = report.entries.iter().filter_map(|entry| serde_json::from_str(&entry.line).ok());

@@ -21,12 +21,12 @@ use erased::erased_line;
 pub use erased::{erased, overwrite, promise};
 pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
 pub use reader::{bodies, texts, whole_lines};
-pub use signed::{held as signed, key, read as checkpoint};
+pub use signed::{Inclusion, held as signed, key, read as checkpoint};
 pub use writer::Entry;
 
 use obelysk_net::identity::{private_folder, unix_now};
 use obelysk_protocol::transcript::Digest;
-use signed::Signing;
+use signed::{History, Signing};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -132,6 +132,7 @@ pub struct Log {
     answers: SyncSender<Waiting>,
     /// When answers could not be written last, in Unix seconds; 0: the latest could.
     failed: Arc<AtomicU64>,
+    history: Arc<History>,
 }
 
 impl Log {
@@ -152,9 +153,15 @@ impl Log {
         let writer = writer.map_err(|source| LogError::File { path: folder.join(LOG), source })?;
         let (answers, waiting) = sync_channel(MOST_AT_ONCE);
         let failed = Arc::new(AtomicU64::new(0));
-        let says = failed.clone();
+        let (says, history) = (failed.clone(), signing.history.clone());
         std::thread::spawn(move || write((writer, signing), &waiting, &says));
-        Ok((Self { answers, failed }, found.lines))
+        Ok((Self { answers, failed, history }, found.lines))
+    }
+
+    /// What ties an answer to the latest checkpoint, if that has it already.
+    #[must_use]
+    pub fn inclusion(&self, number: u64) -> Option<Inclusion> {
+        self.history.inclusion(number)
     }
 
     /// Whether the latest answer could be written.

@@ -4,10 +4,11 @@
 
 use super::{Line, LogError};
 use crate::checkpoint::{Checkpoint, LogKey, Signer};
-use crate::tree::{Growing, Tree};
+use crate::tree::Tree;
 use obelysk_net::identity::{read_private, unix_now, write_private};
 use obelysk_protocol::transcript::Digest;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The latest checkpoint.
@@ -20,12 +21,43 @@ const MAX_BYTES: u64 = 64 << 10;
 const EVERY: u64 = 256;
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// All leaves, and the latest checkpoint with its size.
+pub struct History(Mutex<(Tree, Option<(String, u64)>)>);
+
+/// What shows to others that a log has an answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Inclusion {
+    /// Signed size and root.
+    pub checkpoint: String,
+    /// From the answer's hash to that root, as in RFC 6962.
+    pub path: Vec<Digest>,
+}
+
+impl History {
+    fn lock(&self) -> MutexGuard<'_, (Tree, Option<(String, u64)>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Size, root, and how many answers are in no checkpoint.
+    fn state(&self) -> (u64, Option<Digest>, u64) {
+        let (tree, signed) = &*self.lock();
+        (tree.size(), tree.root(), tree.size() - signed.as_ref().map_or(0, |(_, size)| *size))
+    }
+
+    /// Of the answer with this number, once a checkpoint has it.
+    pub fn inclusion(&self, number: u64) -> Option<Inclusion> {
+        let (tree, signed) = &*self.lock();
+        let (checkpoint, size) = signed.clone().filter(|(_, size)| number < *size)?;
+        Some(Inclusion { checkpoint, path: tree.path_within(number.try_into().ok()?, size.try_into().ok()?)? })
+    }
+}
+
 /// What the log has signed, and what it is to sign next.
 pub struct Signing {
     folder: PathBuf,
     signer: Signer,
-    tree: Growing,
-    signed: u64,
+    /// Shared with those who ask for paths.
+    pub history: Arc<History>,
     /// When the first answer came that is in no checkpoint.
     since: Option<Instant>,
 }
@@ -37,8 +69,8 @@ impl Signing {
     /// A key that is gone or another; a log that is shorter than what was signed, or another one.
     pub fn open(folder: &Path, leaves: impl Iterator<Item = Digest>) -> Result<Self, LogError> {
         let signer = signer(folder)?;
-        let before = read(folder)?.map(|(_, checkpoint)| checkpoint);
-        let (mut tree, mut held) = (Growing::default(), before.is_none());
+        let (text, before) = read(folder)?.unzip();
+        let (mut tree, mut held) = (Tree::default(), before.is_none());
         for leaf in leaves {
             tree.push(leaf);
             held |= before.is_some_and(|before| before.size == tree.size() && Some(before.root) == tree.root());
@@ -46,17 +78,17 @@ impl Signing {
         if !held {
             return Err(LogError::Signed { path: folder.join(CHECKPOINT), signed: before.map_or(0, |before| before.size) });
         }
-        let signed = before.map_or(0, |before| before.size);
-        let mut own = Self { folder: folder.to_owned(), signer, tree, signed, since: None };
+        let history = Arc::new(History(Mutex::new((tree, text.zip(before.map(|before| before.size))))));
+        let mut own = Self { folder: folder.to_owned(), signer, history, since: None };
         own.sign();
         Ok(own)
     }
 
     /// An answer has its place.
     pub fn push(&mut self, leaf: Digest) {
-        self.tree.push(leaf);
+        self.history.lock().0.push(leaf);
         self.since.get_or_insert_with(Instant::now);
-        if self.tree.size() - self.signed >= EVERY {
+        if self.history.state().2 >= EVERY {
             self.sign();
         }
     }
@@ -68,11 +100,11 @@ impl Signing {
 
     /// Signs what is there, if it was not.
     pub fn sign(&mut self) {
-        let (size, root) = (self.tree.size(), self.tree.root());
-        let Some(root) = root.filter(|_| size > self.signed) else { return };
+        let (size, root, unsigned) = self.history.state();
+        let Some(root) = root.filter(|_| unsigned > 0) else { return };
         let text = self.signer.sign(size, &root, unix_now());
         match write_private(&self.folder.join(CHECKPOINT), text.as_bytes()) {
-            Ok(()) => (self.signed, self.since) = (size, None),
+            Ok(()) => (self.history.lock().1, self.since) = (Some((text, size)), None),
             Err(error) => {
                 tracing::warn!(%error, "the log's length cannot be signed; it is tried again");
                 self.since = Some(Instant::now());

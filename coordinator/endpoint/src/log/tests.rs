@@ -159,3 +159,20 @@ async fn many_answers_are_signed_before_their_time() {
     let held = checkpoint(folder.path()).unwrap().expect("signed").1;
     assert!((256..=300).contains(&held.size), "{}", held.size);
 }
+
+#[tokio::test]
+async fn paths_lead_to_what_was_signed_while_the_log_grows() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = dir.path().join("log");
+    let entries = written(&folder, 0..5).await;
+    let (log, _) = Log::open(&folder).unwrap();
+    for i in 5..8 {
+        log.append(answer(i)).await.unwrap();
+    }
+    for entry in entries {
+        let Inclusion { checkpoint, path } = log.inclusion(entry.number).unwrap();
+        let signed = key(&folder).unwrap().unwrap().read(&checkpoint).unwrap();
+        assert_eq!((signed.size, crate::tree::root_of(entry.hash, (entry.number, 5), &path)), (5, Some(signed.root)));
+    }
+    assert_eq!(log.inclusion(5), None);
+}

@@ -239,6 +239,10 @@ pub struct AuditArgs {
     /// Run the model again on each answer of the sample.
     #[arg(long)]
     pub evaluate: bool,
+    /// Check each answer's text, several times for several: not-empty, ended, repeats, or a shell's command that reads the answer as JSON and prints
+    /// {"passed": true, "detail": "…"}. The report names the command.
+    #[arg(long, value_name = "CHECK")]
+    pub check: Vec<String>,
     /// Prove each answer of the sample, once it was found to be the model's.
     #[arg(long)]
     pub prove: bool,
@@ -265,7 +269,7 @@ pub struct AuditArgs {
 /// Where a report is kept beside its folder.
 #[derive(Clone, Debug, Default, Args)]
 pub struct StoreArgs {
-    /// Have the report and its proofs there, too: dir:PATH, s3://BUCKET/PREFIX, https://HOST/PATH/ or ipfs:ADDRESS of a node. Several times for several, of
+    /// Have the report and its proofs there, too: dir:PATH, s3://BUCKET/PREFIX, https://HOST/PATH/, ipfs:ADDRESS of a node or arweave:HOST. Several times for several, of
     /// which the first that is there takes all.
     #[arg(long, value_name = "URL")]
     pub store: Vec<String>,
@@ -294,10 +298,10 @@ pub struct CheckArgs {
     #[arg(long, value_name = "FILE")]
     pub page: Option<PathBuf>,
     /// What you were told of the log before you chose the randomness: `root` of `log check`.
-    #[arg(long, value_name = "ANSWERS:HASH", value_parser = parse_entry, required_unless_present = "checkpoint")]
+    #[arg(long, value_name = "ANSWERS:HASH", value_parser = parse_entry, group = "told", requires = "randomness")]
     pub root: Option<(u64, String)>,
     /// What you were given of the log before that, signed, instead of its root.
-    #[arg(long, value_name = "FILE", conflicts_with = "root", requires = "log_key")]
+    #[arg(long, value_name = "FILE", group = "told", requires_all = ["log_key", "randomness"])]
     pub checkpoint: Option<PathBuf>,
     /// The log's key, which `log check` prints: whose signature that must be.
     #[arg(long, value_name = "KEY")]
@@ -305,9 +309,9 @@ pub struct CheckArgs {
     /// File of `age-keygen` with your secret key, if the report is encrypted [default: what OBELYSK_SECRETS_KEY has].
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
-    /// What you chose then, as you chose it: in hexadecimal, or `drand:ROUND`.
-    #[arg(long, value_name = "HEX", value_parser = parse_randomness)]
-    pub randomness: Randomness,
+    /// What you chose then, as you chose it: in hexadecimal, or `drand:ROUND`. Without it the answers are judged, and not who chose them.
+    #[arg(long, value_name = "HEX", value_parser = parse_randomness, requires = "told")]
+    pub randomness: Option<Randomness>,
     /// How many answers were to be drawn, at least.
     #[arg(long, value_name = "ANSWERS", default_value_t = 459)]
     pub sample: u64,

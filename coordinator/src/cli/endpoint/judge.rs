@@ -7,7 +7,7 @@ use crate::cli::exit::{Code, Failure};
 use crate::cli::home::{Home, read_bounded, write_whole};
 use crate::cli::output::{Out, hex};
 use crate::cli::sealed::{Key, key_for, open};
-use obelysk_endpoint::audit::{Report, Told, beside, check};
+use obelysk_endpoint::audit::{Challenge, Report, beside, check};
 use obelysk_endpoint::checkpoint::Checkpoint;
 use serde_json::json;
 use std::path::Path;
@@ -25,7 +25,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     // One is not given without the other.
     let kept = args.checkpoint.as_ref().zip(args.log_key.as_ref());
     let signed = kept.map(|(path, key)| chance::checkpoint(path, key)).transpose()?.map(|(_, signed)| signed);
-    if let Randomness::Drand(round) = &args.randomness {
+    if let Some(Randomness::Drand(round)) = &args.randomness {
         chance::is_later(*round, signed.as_ref())?;
     }
     let key = opened(&mut report, args)?;
@@ -40,7 +40,8 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     match judged {
         Ok(findings) => {
             args.page.as_ref().map(|html| write_whole(html, shown(&models, &report, &findings).as_bytes())).transpose()?;
-            Verdict::new(&report, (&findings, true), path).say(out)
+            let verdict = Verdict::new(&report, (&findings, true), path);
+            if args.randomness.is_some() { verdict } else { verdict.of_any_sample() }.say(out)
         }
         Err(reason) => {
             out.json(&json!({ "holds": false, "reason": reason }));
@@ -50,11 +51,15 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     }
 }
 
-/// What he knows by himself.
-fn asked(report: &Report, args: &CheckArgs, signed: Option<Checkpoint>) -> Result<Told, String> {
+/// What he knows by himself; who knows nothing has the report's word.
+fn asked(report: &Report, args: &CheckArgs, signed: Option<Checkpoint>) -> Result<Challenge, String> {
+    let Some(chosen) = &args.randomness else {
+        let randomness = data_encoding::HEXLOWER_PERMISSIVE.decode(report.randomness.as_bytes()).unwrap_or_default();
+        return Ok(Challenge { size: report.size, root: report.root.clone(), randomness, sample: args.sample });
+    };
     let signed = signed.map(|signed| (signed.size, hex(&signed.root)));
     let (size, root) = signed.or_else(|| args.root.clone()).ok_or("give --root or --checkpoint")?;
-    let randomness = match &args.randomness {
+    let randomness = match chosen {
         Randomness::Chosen(bytes) => bytes.clone(),
         // It has one signature: whoever made the report cannot bring another.
         Randomness::Drand(round) => {
@@ -62,7 +67,7 @@ fn asked(report: &Report, args: &CheckArgs, signed: Option<Checkpoint>) -> Resul
             found.ok_or_else(|| format!("the sample was not drawn by round {round} of drand"))?.randomness()?
         }
     };
-    Ok(Told { size, root, randomness, sample: args.sample })
+    Ok(Challenge { size, root, randomness, sample: args.sample })
 }
 
 /// Opens the texts of a report that is for recipients; proofs are opened one by one, by the same key.

@@ -3,6 +3,7 @@
 //! For recipients, texts and proofs are written encrypted and nowhere else. Copies go where they are asked for ([`crate::cli::stores`]).
 
 mod again;
+mod checks;
 mod verdict;
 
 use super::args::{AuditArgs, AuditCommand, Randomness};
@@ -90,7 +91,7 @@ pub fn named(home: &Home, names: &[String]) -> Result<Vec<ModelFolder>, Failure>
 fn made_from(report: &Report, models: &[ModelFolder], args: &AuditArgs) -> Result<String, Failure> {
     let report = Report { made_unix_s: 0, ..report.clone() };
     let models: Vec<String> = models.iter().map(|model| hex(&model.id)).collect();
-    Ok(stores::sha256(&serde_json::to_vec(&(report, models, args.evaluate, args.prove, &args.recipient))?))
+    Ok(stores::sha256(&serde_json::to_vec(&(report, models, args.evaluate, args.prove, &args.recipient, &args.check))?))
 }
 
 /// Makes the report in its folder; says what it came to, and which files it has.
@@ -104,6 +105,7 @@ fn made(
     let hidden =
         if readers.is_empty() { None } else { Some(tempfile::Builder::new().prefix(".audit-").tempdir_in(home.root())?) };
     let proofs = hidden.as_ref().map_or(&*args.out, |folder| folder.path());
+    checks::run(&args.check, &mut report.entries)?;
     let mut answers: Vec<Answers<'_>> = models.iter().map(|model| Answers::of(model, &report.entries)).collect();
     answers.iter().try_for_each(|own| own.evaluate(out, &mut report.entries))?;
     if args.prove {
@@ -115,7 +117,7 @@ fn made(
     }
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
     let findings = check(&report, &beside(proofs), &registered).map_err(Failure::input)?;
-    let verdict = Verdict::new(&report, (&findings, args.prove), &args.out.join(REPORT));
+    let verdict = Verdict::new(&report, (&findings, args.prove), &args.out.join(REPORT)).with_checks(&report);
     if !readers.is_empty() {
         hide(&mut report, readers, (proofs, &args.out))?;
     }
@@ -167,6 +169,7 @@ fn drawn(log: &Path, args: &AuditArgs, chosen: &Randomness) -> Result<Report, Fa
 fn hide(report: &mut Report, readers: &Readers, (from, to): (&Path, &Path)) -> Result<(), Failure> {
     let (files, mut names) = (beside(from), BTreeMap::new());
     for entry in report.entries.iter_mut() {
+        entry.checks.iter_mut().for_each(|check| check.detail.clear());
         if !entry.erased {
             let text = seal(entry.body.as_bytes(), readers, true)?;
             entry.body = String::from_utf8(text).map_err(Failure::input)?;

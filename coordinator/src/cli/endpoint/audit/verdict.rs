@@ -4,6 +4,7 @@ use crate::cli::exit::{Code, Failure};
 use crate::cli::output::Out;
 use obelysk_endpoint::audit::{Finding, Gap, Report, finds};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// What is said of a report.
@@ -18,7 +19,11 @@ pub struct Verdict {
     /// At a temperature.
     drawn: usize,
     wrong: Vec<Wrong>,
-    finds_share: f64,
+    /// None where nobody knows who chose the sample.
+    finds_share: Option<f64>,
+    /// Of each check that was run here, the answers that failed it. They are the model's all the same.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    failed_checks: BTreeMap<String, Vec<u64>>,
     /// Says where copies are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<PathBuf>,
@@ -55,9 +60,26 @@ impl Verdict {
             proved: findings.iter().filter(|(_, finding)| *finding == Finding::Proved).count(),
             drawn: report.entries.iter().filter(|entry| entry.read().is_some_and(|(line, _)| line.sampling.is_some())).count(),
             wrong,
-            finds_share: finds(report.size, findings.len() as u64),
+            finds_share: Some(finds(report.size, findings.len() as u64)),
+            failed_checks: BTreeMap::new(),
             stored: None,
         }
+    }
+
+    /// For whoever did not choose the sample: it says nothing of other answers.
+    pub fn of_any_sample(self) -> Self {
+        Self { finds_share: None, ..self }
+    }
+
+    /// For whoever ran the report's checks.
+    pub fn with_checks(mut self, report: &Report) -> Self {
+        for entry in &report.entries {
+            for check in &entry.checks {
+                let failed = entry.read().filter(|_| !check.passed).map(|(line, _)| line.n);
+                self.failed_checks.entry(check.name.clone()).or_default().extend(failed);
+            }
+        }
+        self
     }
 
     /// Says it, and ends with 1 if any answer is wrong, or has no proof where each is to have one.
@@ -68,15 +90,21 @@ impl Verdict {
         out.json(self);
         let (style, word) =
             if self.holds { (console::Style::new().green(), "holds") } else { (console::Style::new().red(), "does not hold") };
-        out.line(style.bold().apply_to(word));
+        let scope = if self.holds && self.finds_share.is_none() { " for the answers that it shows" } else { "" };
+        out.line(format_args!("{}{scope}", style.bold().apply_to(word)));
         out.field("sampled", format_args!("{} of {}", self.sampled, self.size));
         out.field("proved", self.proved);
         if self.drawn > 0 {
             out.field("drawn", format_args!("{} at a temperature; whoever chose their seeds may have tried many", self.drawn));
         }
         self.wrong.iter().for_each(|wrong| out.field(&format!("answer {}", wrong.number), &wrong.reason));
-        let share = 100.0 * self.finds_share;
-        out.field("finds", format_args!("one of them with 99 %, if {share:.2} % of all answers are false"));
+        self.failed_checks.iter().for_each(|(name, failed)| out.field("check", format_args!("{name}: {} failed", failed.len())));
+        match self.finds_share.map(|share| 100.0 * share) {
+            Some(share) => out.field("finds", format_args!("one of them with 99 %, if {share:.2} % of all answers are false")),
+            None => {
+                out.field("not checked", "who chose log and sample: give the --root that you were told and your --randomness")
+            }
+        }
         out.field("report", self.report.display());
         self.stored.iter().for_each(|stored| out.field("copies", format_args!("as {} says", stored.display())));
         if self.holds {
