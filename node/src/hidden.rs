@@ -66,7 +66,7 @@ pub enum HiddenError {
     )]
     SecondSeed,
     /// Seeds cannot be noted.
-    #[error("{}: {source}; a node notes there what it proves of hidden weights, so let it write to the model's folder", path.display())]
+    #[error("{}: {source}; a node notes there what it proves of hidden weights, so let it write there, or use `obelysk model push`", path.display())]
     Seeds {
         /// Their folder.
         path: PathBuf,
@@ -236,8 +236,10 @@ pub fn hide(job: &mut JobSpec, parts: Hide) -> Result<TextOpening, HiddenError> 
     Ok(text)
 }
 
+/// Job and root stand in the proof: without the salt, whoever has the model's secret would find the permit, and by it the hidden text.
 fn digest(job: &JobSpec, text: Option<&TextOpening>) -> Digest {
-    blake3::Hasher::new().update(&job.asked()).update(&text.map(TextOpening::root).unwrap_or_default()).finalize().into()
+    let hidden = text.map_or_else(Vec::new, |text| [text.root(), *text.salt.bytes()].concat());
+    blake3::Hasher::new().update(&job.asked()).update(&hidden).finalize().into()
 }
 
 /// A model's secret on a node, and what it proves with.
@@ -270,9 +272,11 @@ pub(crate) fn commit_segment(folder: &ModelFolder, model: &StoredModel, segment:
     Place { backend, registered: &folder.registered, model, dir, secret: &secret }.commit_segment::<NodeSuite>(segment)
 }
 
-/// The secret of a model in this folder, for whoever shall prove with it.
-pub(crate) fn has_secret(folder: &Path) -> Result<(), HiddenError> {
-    kept(&folder.join(SECRET_FILE)).map(drop)
+/// Whether a node can prove with this folder: it has the secret, and seeds can be noted there.
+pub(crate) fn check_folder(folder: &Path) -> Result<(), HiddenError> {
+    kept(&folder.join(SECRET_FILE))?;
+    let path = folder.join(seeds::FOLDER);
+    std::fs::create_dir_all(&path).map_err(|source| HiddenError::Seeds { path, source })
 }
 
 /// Commits to weights that nobody else shall learn, into a new folder, with a secret and a count of their own.

@@ -147,7 +147,7 @@ impl ModelFolder {
     ) -> Result<LoadedModel<S, B>, ModelFolderError> {
         self.of_suite::<S>()?;
         if self.registered.epoch.is_some() {
-            hidden::has_secret(&self.path).map_err(|e| ModelFolderError::Hidden(e.to_string()))?;
+            hidden::check_folder(&self.path).map_err(|e| ModelFolderError::Hidden(e.to_string()))?;
         }
         let model = self.checked(weights_bytes, progress)?;
         Ok(LoadedModel::within(self.registered.clone(), model, self.path.clone(), tiles_bytes))

@@ -52,6 +52,8 @@ const CLAIMED_BYTES: usize = 1 << 28;
 /// Memory of verified segments that wait for the opening of all: a thousand of a large model.
 const CLOSED_BYTES: usize = 1 << 28;
 
+/// With hidden text the embedding has a cell for every row and token of the vocabulary: itself, its word, and what sumchecks fold of it.
+const SELECTION_CELL_BYTES: u64 = 36;
 /// Seeds kept: far more than a coordinator has jobs.
 const SEEDS: usize = 4096;
 
@@ -492,7 +494,11 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         let needs = Needs::estimate(d, d.layer_count() as u64, job.spec.ids.len(), DEFAULT_RATE);
         let Ok(needs) = needs else { return Vec::new() };
         let of = |s: &SegmentNeeds| std::iter::repeat_n(s.memory_bytes, usize::try_from(s.count).unwrap_or(0).min(MAX_SEGMENTS));
-        needs.segments.iter().flat_map(of).take(MAX_SEGMENTS).collect()
+        let mut bytes: Vec<u64> = needs.segments.iter().flat_map(of).take(MAX_SEGMENTS).collect();
+        if let Some((embedding, _)) = bytes.first_mut().zip(job.spec.text()) {
+            *embedding += job.spec.ids.len() as u64 * u64::from(d.vocab()) * SELECTION_CELL_BYTES;
+        }
+        bytes
     }
 
     fn trial(&self, number: u64) -> Option<Trial> {

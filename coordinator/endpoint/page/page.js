@@ -157,7 +157,7 @@ async function check(file) {
             ["model id", verdict.accepted.modelId],
             ["answers", verdict.accepted.sequences.length],
             ...verdict.accepted.sampling.flatMap((drawn, i) => (drawn ? [[`answer ${i}`, `${draws(drawn)}, of which whoever chose it may have tried many`]] : [])),
-            ["tokens", `${verdict.accepted.ids.length}: ${verdict.accepted.ids.slice(0, 24).map((id) => (id < 0 ? "hidden" : id)).join(" ")}${verdict.accepted.ids.length > 24 ? " …" : ""}`],
+            ["tokens", `${verdict.accepted.ids.length}: ${verdict.accepted.ids.slice(0, 24).join(" ")}${verdict.accepted.ids.length > 24 ? " …" : ""}`],
           ]
         : [[verdict.judged ? "verdict" : "no verdict", verdict.judged ? "rejected" : "", "rejected"], ["reason", verdict.reason]],
     ),

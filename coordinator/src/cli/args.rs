@@ -421,7 +421,8 @@ pub struct ProveArgs {
     /// Token ids instead of a text or prompt, for example 101,7592,102.
     #[arg(long, value_delimiter = ',')]
     pub ids: Option<Vec<u32>>,
-    /// With hidden weights: leave this out of the proof, too. OUT.opening shows it to whoever you give that file.
+    /// With hidden weights: leave this out of the proof, too. OUT.opening shows it to whoever you give that file. Whoever can
+    /// ask the model finds a hidden completion from a stated prompt.
     #[arg(long, value_name = "PART", value_delimiter = ',', ignore_case = true)]
     pub hide: Vec<super::hidden_text::TextPart>,
     /// Node processes to start on this machine; 0 proves in this process.

@@ -8,7 +8,7 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
 /// In a model's folder: a file for each permit that was worked on here, so no more than the registration has proofs.
-const FOLDER: &str = "seeds";
+pub(super) const FOLDER: &str = "seeds";
 
 /// Notes on disk that this permit's segments are proved for this seed, unless another one is noted.
 pub(crate) fn bind_seed(model: &Path, permit: &Key, seed: &Seed) -> Result<(), HiddenError> {

@@ -39,9 +39,10 @@ export interface Verifier {
   /**
    * Judges a proof, in up to a few seconds: call it in a worker where that would hold up a page.
    * @param options `drawn`: accept answers that were drawn, too. Whoever chose the seed may have tried many: look at `sampling`.
+   * `hidden`: accept proofs that leave prompts or completions out, too; their ids are -1.
    * @throws {Rejected} with the reason
    */
-  verify(proof: Bytes, options?: { drawn?: boolean }): Accepted;
+  verify(proof: Bytes, options?: { drawn?: boolean; hidden?: boolean }): Accepted;
   /**
    * What a proof says of itself; nothing is verified.
    * @throws {Rejected} where it is no proof

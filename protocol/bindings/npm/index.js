@@ -19,7 +19,7 @@ export async function createVerifier(registration, module) {
   const { model_id: modelId } = verifier.ask("obelysk_model", known);
   return Object.freeze({
     modelId,
-    verify: (proof, { drawn = false } = {}) => verifier.verify(bytesOf(proof, "the proof"), drawn),
+    verify: (proof, { drawn = false, hidden = false } = {}) => verifier.verify(bytesOf(proof, "the proof"), drawn, hidden),
     inspect: (proof) => named(verifier.ask("obelysk_inspect", bytesOf(proof, "the proof"))),
   });
 }
@@ -35,8 +35,8 @@ class Verifier {
     this.#registration = registration;
   }
 
-  verify(proof, drawn) {
-    return named(this.ask(drawn ? "obelysk_verify_with_draws" : "obelysk_verify", this.#registration, proof));
+  verify(proof, drawn, hidden) {
+    return named(this.ask(`obelysk_verify${hidden ? "_hidden" : ""}${drawn ? "_with_draws" : ""}`, this.#registration, proof));
   }
 
   /** Calls a function of the module with byte strings, and returns its answer or throws what it objects to. */

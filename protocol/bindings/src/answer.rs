@@ -6,7 +6,7 @@ use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::Accepted;
+use obelysk_protocol::verifier::aggregate::{Accepted, verify_drawn, verify_registered};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
@@ -16,13 +16,19 @@ use std::fmt::{Display, Write as _};
 /// Judges a proof. The answer is the proven statement or has a `reason`, why there is none; or `unusable`, why the registration is none.
 #[must_use]
 pub fn verify(registration: &[u8], proof: &[u8]) -> String {
-    judged(registration, proof, |model, proof| verify_any(model, proof)?.greedy())
+    judged(registration, proof, verify_registered)
 }
 
 /// As [`verify`], of answers that were drawn, too: `sampling` says how.
 #[must_use]
 pub fn verify_with_draws(registration: &[u8], proof: &[u8]) -> String {
-    judged(registration, proof, verify_any)
+    judged(registration, proof, verify_drawn)
+}
+
+/// As [`verify`] or [`verify_with_draws`], of proofs that hide prompts or completions, too: their ids are -1.
+#[must_use]
+pub fn verify_hidden(registration: &[u8], proof: &[u8], drawn: bool) -> String {
+    judged(registration, proof, if drawn { verify_any } else { |model, proof| verify_any(model, proof)?.greedy() })
 }
 
 type Judge = fn(&Registered, &[u8]) -> Result<Accepted, VerifyError>;

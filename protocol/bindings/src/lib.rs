@@ -5,7 +5,7 @@
 
 mod answer;
 
-pub use answer::{inspect, model, verify, verify_with_draws};
+pub use answer::{inspect, model, verify, verify_hidden, verify_with_draws};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Bytes of an answer's length.
@@ -64,6 +64,28 @@ pub unsafe extern "C" fn obelysk_verify_with_draws(
     // SAFETY: the caller vouches for both.
     let (registration, proof) = unsafe { (bytes(registration, registration_len), bytes(proof, proof_len)) };
     answered(|| verify_with_draws(registration, proof))
+}
+
+/// Judges a proof that may hide texts: [`verify_hidden`].
+///
+/// # Safety
+/// As [`obelysk_verify`].
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn obelysk_verify_hidden(model: *const u8, model_len: usize, proof: *const u8, len: usize) -> *mut u8 {
+    // SAFETY: the caller vouches for both.
+    let (model, proof) = unsafe { (bytes(model, model_len), bytes(proof, len)) };
+    answered(|| verify_hidden(model, proof, false))
+}
+
+/// Judges a proof that may hide texts, and have answers that were drawn: [`verify_hidden`].
+///
+/// # Safety
+/// As [`obelysk_verify`].
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn obelysk_verify_hidden_with_draws(model: *const u8, model_len: usize, proof: *const u8, len: usize) -> *mut u8 {
+    // SAFETY: the caller vouches for both.
+    let (model, proof) = unsafe { (bytes(model, model_len), bytes(proof, len)) };
+    answered(|| verify_hidden(model, proof, true))
 }
 
 /// What a proof says of itself, unverified: [`inspect`].

@@ -16,7 +16,9 @@ function verifierFor(registration) {
 for (const { name, registration, proof, drawn, verdict } of table) {
   test(name, async () => {
     const verifier = await verifierFor(registration);
-    const judge = () => verifier.verify(readFileSync(proof), { drawn });
+    const hidden = verdict.ids?.includes(-1);
+    if (hidden) assert.throws(() => verifier.verify(readFileSync(proof), { drawn }), /hides a prompt/);
+    const judge = () => verifier.verify(readFileSync(proof), { drawn, hidden });
     if (verdict.reason !== undefined) {
       const outdated = "otherwise than the native program: build the module anew with protocol/bindings/build module";
       assert.throws(judge, (error) => {
@@ -56,7 +58,7 @@ test("a trap is an error, and the verifier goes on", async () => {
 });
 
 test("bytes beyond its memory are an error, and the verifier goes on", async () => {
-  const { registration, proof, verdict } = table.find(({ drawn, verdict }) => verdict.reason === undefined && !drawn);
+  const { registration, proof, verdict } = table.find(({ drawn, verdict }) => verdict.reason === undefined && !drawn && !verdict.ids.includes(-1));
   const verifier = await createVerifier(readFileSync(registration));
   assert.throws(() => verifier.verify(new ArrayBuffer(2 ** 31)), /no memory for 2147483648 bytes/);
   assert.throws(() => verifier.verify("p.obk"), TypeError);

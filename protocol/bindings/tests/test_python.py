@@ -28,7 +28,11 @@ class Verdicts(unittest.TestCase):
                         obelysk.verify(proof, registration, drawn=row["drawn"])
                     self.assertEqual(str(rejected.exception), row["verdict"]["reason"])
                     continue
-                accepted = obelysk.verify(proof, registration, drawn=row["drawn"])
+                hidden = -1 in row["verdict"]["ids"]
+                accepted = obelysk.verify(proof, registration, drawn=row["drawn"], hidden=hidden)
+                if hidden:
+                    with self.assertRaisesRegex(obelysk.Rejected, "hides a prompt"):
+                        obelysk.verify(proof, registration)
                 if row["drawn"]:
                     with self.assertRaisesRegex(obelysk.Rejected, "an answer was drawn"):
                         obelysk.verify(proof, registration)

@@ -3,11 +3,12 @@
 use crate::registration::blank_input;
 use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::field::ZERO;
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{Outline, Stated as _, neighbours, segment_fork};
+use obelysk_protocol::verifier::aggregate::{Outline, Stated as _, boundary_count, neighbours, segment_fork};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::hiding;
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
@@ -36,7 +37,10 @@ pub(super) fn check(registered: &Registered) -> Result<(), VerifyError> {
     // One text alone reads more of itself than several of the same length together.
     let longest = d.max_tokens().min((d.positions() as usize).saturating_sub(1)).max(1);
     for rows in BTreeSet::from([1, longest, d.max_tokens()]) {
-        let s = Outline::new::<Blake2s>(&model, blank_input(d, rows), MODE_FORKED)?;
+        // Hidden tokens take more pads than stated ones.
+        let mut input = blank_input(d, rows);
+        input.ids.fill(HIDDEN_ID);
+        let s = Outline::new::<Blake2s>(&model, input, MODE_FORKED)?;
         for segment in distinct(d) {
             segment_fits(&model, &s, segment, &zeros)?;
         }
@@ -57,7 +61,7 @@ fn segment_fits(model: &Registered, s: &Outline, segment: usize, zeros: &[u8]) -
     let proof = read_segment(&mut Reader::new(zeros), &circuit, &params, Mode::Forked);
     let proof = proof.map_err(|e| VerifyError::Malformed(e.to_string()))?;
     let limbs = model.descriptor.boundary_columns(s.input().tokens());
-    let boundaries = vec![ZERO; limbs * (segment_count(&model.descriptor) - 1)];
+    let boundaries = vec![ZERO; boundary_count(model, s.input())];
     let around = neighbours(&boundaries, limbs, segment);
     let view = hiding::segment_view::<Blake2s>(model, s, &seed, (segment, &circuit), around);
     let mut t = segment_fork::<Blake2s>(&seed, s, segment);

@@ -9,7 +9,14 @@ from typing import Any, NamedTuple
 
 _LIBRARIES = {"win32": "obelysk_verify.dll", "darwin": "libobelysk_verify.dylib"}
 _LENGTH_BYTES = 4
-_FUNCTIONS = {"obelysk_verify": 2, "obelysk_verify_with_draws": 2, "obelysk_inspect": 1, "obelysk_model": 1}
+_FUNCTIONS = {
+    "obelysk_verify": 2,
+    "obelysk_verify_with_draws": 2,
+    "obelysk_verify_hidden": 2,
+    "obelysk_verify_hidden_with_draws": 2,
+    "obelysk_inspect": 1,
+    "obelysk_model": 1,
+}
 """Names, and how many byte strings each takes."""
 
 Bytes = bytes | bytearray | memoryview
@@ -71,13 +78,14 @@ class Header:
     sampling: list[Sampling | None]
 
 
-def verify(proof: Bytes, registration: Bytes, *, drawn: bool = False) -> Accepted:
+def verify(proof: Bytes, registration: Bytes, *, drawn: bool = False, hidden: bool = False) -> Accepted:
     """Judge a proof of the model whose file `registered.obr` is given.
 
     With `drawn`, answers that were drawn are accepted, too: whoever chose the seed may have tried many, so look at `sampling`.
+    With `hidden`, so are proofs that leave prompts or completions out: their ids are -1.
     Raises Rejected with the reason, and ValueError where the registration is none.
     """
-    name = "obelysk_verify_with_draws" if drawn else "obelysk_verify"
+    name = "obelysk_verify" + "_hidden" * hidden + "_with_draws" * drawn
     return Accepted(**_statement(_ask(name, registration, proof)))
 
 
