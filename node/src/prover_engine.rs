@@ -92,11 +92,11 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         self
     }
 
-    /// Shares out `bytes` of memory of its own where the backend has its values: an eighth each for committed values and for segments
+    /// Shares out `bytes` of memory of its own where the backend has its values: a third for committed values, an eighth for segments
     /// between joint steps, a quarter for tiles of weights; the rest is for the work itself.
     #[must_use]
     pub fn with_own_memory(mut self, bytes: usize) -> Self {
-        self.kept = Kept::new(bytes / 8, bytes / 8);
+        self.kept = Kept::new(bytes / 3, bytes / 8);
         self.tile_bytes = Some(bytes / TILES_PART);
         self
     }

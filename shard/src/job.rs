@@ -8,6 +8,7 @@ mod values;
 
 pub use committed::{Committed, KeptSegment};
 pub use opening::{Reduction, answer, open, open_from, reduce};
+pub(crate) use opening::{open_in, reduce_in, replayed};
 pub(crate) use values::columns;
 pub use values::hidden_after;
 
@@ -16,7 +17,7 @@ use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
 use crate::kernels::proof::{Kept, ProofKernels, Weights};
 use crate::prover::aggregate::join::AggregateError;
-use crate::prover::commitment::{CommittedValues, RegisteredOracle};
+use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
 use crate::prover::segment;
 use crate::registration::{RegisterError, code_shape, matrix_rows, open_oracle};
@@ -35,8 +36,9 @@ use obelysk_protocol::circuit::{BuildError, PublicInput, segment_count};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{Stated, boundary_point, segment_fork, segment_view};
+use obelysk_protocol::verifier::aggregate::{Stated, boundary_point, oracle_claims, segment_fork, segment_view};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
+use obelysk_protocol::verifier::opening::OracleClaim;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 use std::path::PathBuf;
@@ -301,7 +303,7 @@ fn narrow(hidden: &[i32]) -> Result<Vec<i16>, JobError> {
 }
 
 /// Encoded values that are kept until an opening asks for some of them; beyond, they are never in memory together.
-const WORDS_BYTES: usize = 64 << 20;
+pub(crate) const WORDS_BYTES: usize = 64 << 20;
 
 /// Computes a segment's values and commits to them.
 ///
@@ -329,16 +331,42 @@ pub fn commit_handing<S: HashSuite, B: Backend>(
     received: &[i32],
     hand: impl FnOnce(&[i32]),
 ) -> Result<Committed<B>, JobError> {
+    commit_as(k, model, input, (segment, received), Commitment::New { words_bytes: WORDS_BYTES }, |hidden, _| hand(hidden))
+}
+
+/// A hidden state where a backend has it.
+pub(crate) type State<B> = <B as CommitKernels>::Base;
+
+/// Where a segment's tree comes from.
+pub(crate) enum Commitment<B: Backend> {
+    /// From its words, which are kept if they take no more than this.
+    New { words_bytes: usize },
+    /// It was made of the same values before.
+    Made(CommittedTree<B>),
+}
+
+/// As [`commit_handing`]; `hand` is also given the state where the backend has it.
+pub(crate) fn commit_as<S: HashSuite, B: Backend>(
+    k: &B,
+    model: &LoadedModel<S, B>,
+    input: &PublicInput,
+    (segment, received): (usize, &[i32]),
+    commitment: Commitment<B>,
+    hand: impl FnOnce(&[i32], Option<State<B>>),
+) -> Result<Committed<B>, JobError> {
     if model.registered.epoch.is_some() {
         return Err(JobError::Epoch);
     }
-    let Values { circuit, columns, stacked, beside, handed } = values(k, model, input, segment, received)?;
-    hand(handed.as_deref().unwrap_or_default());
+    let Values { circuit, columns, stacked, beside, handed, state } = values(k, model, input, segment, received)?;
+    hand(handed.as_deref().unwrap_or_default(), state);
     let _span = tracing::info_span!("encode").entered();
     let code = code_shape(&model.registered.descriptor);
     let rows = value_rows(&circuit, code.h as usize);
     let words = (4 * rows) << code.log_n();
-    let values = CommittedValues::of_rows::<S>(k, code, stacked, (rows, words <= WORDS_BYTES));
+    let values = match commitment {
+        Commitment::New { words_bytes } => CommittedValues::of_rows::<S>(k, code, stacked, (rows, words <= words_bytes)),
+        Commitment::Made(tree) => tree.with_rows(stacked),
+    };
     let words = if values.has_words() { words } else { 0 };
     let bytes = ((4 * rows) << code.h) + beside + words + values.tree_bytes();
     let functions = model.registered.tables.is_some() && claimed(&circuit).next().is_some();
@@ -393,6 +421,24 @@ pub fn prove_from<S: HashSuite, B: Backend>(
     segment: usize,
     committed: &Committed<B>,
 ) -> Result<SegmentClaims, JobError> {
+    prove_forked(k, model, s, (seed, start), segment, committed).map(|(claims, _)| claims)
+}
+
+/// A segment's fork right after its claims, and what these leave to open.
+pub(crate) struct Fork<S: HashSuite> {
+    t: Transcript<S>,
+    oracles: Vec<OracleClaim>,
+}
+
+/// As [`prove_from`], with the fork as the prover leaves it.
+pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
+    k: &B,
+    model: &LoadedModel<S, B>,
+    s: &impl Stated,
+    (seed, start): (&Seed, &Seed),
+    segment: usize,
+    committed: &Committed<B>,
+) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let boundaries = boundaries(model, s, seed, segment, committed);
     let circuit = s.circuit(&model.registered, segment)?;
     let input = segment_view::<S>(&model.registered, s, seed, (segment, &circuit), (&boundaries.0, &boundaries.1));
@@ -411,9 +457,10 @@ pub fn prove_from<S: HashSuite, B: Backend>(
             segment::prove(&mut t, k, &input, &committed.columns, &matrices, &grinder)?
         }
     };
-    let at = proved.claims.weights.map(|w| w.point);
+    let at = proved.claims.weights.as_ref().map(|w| w.point.clone());
     *committed.partials.lock().unwrap_or_else(PoisonError::into_inner) = at.zip(proved.partials);
-    Ok(SegmentClaims { boundaries, proof })
+    let oracles = oracle_claims(&model.registered, &circuit, segment, committed.root(), proved.claims);
+    Ok((SegmentClaims { boundaries, proof }, Fork { t, oracles }))
 }
 
 fn boundaries<S: HashSuite, B: Backend>(

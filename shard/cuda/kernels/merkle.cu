@@ -112,6 +112,8 @@ extern "C" __global__ void grind(const Hash* prefix, u32 bits, u64 from, u64 cou
     for (u32 k = 0; k < 16; k++) block.m[k] = k < 8 ? prefix->h[k] : 0;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < count; i += step) {
         u64 nonce = from + i;
+        // It only ever falls: a value that is out of date costs a hash.
+        if (nonce > *(volatile u64*)found) return;
         block.m[8] = (u32)nonce;
         block.m[9] = (u32)(nonce >> 32);
         Hash state = hash_start(LEAF_0, GRIND_1);

@@ -52,6 +52,14 @@ pub enum DeviceError {
         /// What the compiler says.
         log: String,
     },
+    /// A card that others have filled.
+    #[error("{name} has only {} MiB free: stop what else uses the card (`nvidia-smi` lists it), or name another one", free >> 20)]
+    Occupied {
+        /// The card.
+        name: String,
+        /// Bytes that are free.
+        free: usize,
+    },
     /// No memory left on the device.
     #[error(
         "the card is full: {wanted} bytes more do not fit in the budget of {budget}, {used} of which are in use; stop what else uses the card, or prove a shorter text"
@@ -98,6 +106,9 @@ pub enum DeviceError {
         /// What is wrong.
         reason: String,
     },
+    /// Cards cannot copy to each other.
+    #[error("NCCL cannot be used, cards of one proof copy by way of the host: {0}")]
+    Link(String),
     /// Kernels cannot be compiled for the processor.
     #[error("kernels cannot be compiled for this processor: {0}; install g++, version 9 or newer")]
     HostCompiler(String),
@@ -156,6 +167,9 @@ impl Facts {
     }
 }
 
+/// Bytes up to which an upload joins the device's queue; a larger one waits for the work before it.
+pub const QUEUED_BYTES: usize = 64 << 10;
+
 /// A device with the kernels of [`crate::source`] loaded. Work is done in the order of calls.
 pub trait Device: Send + Sync + 'static {
     /// A piece of device memory, given back when dropped, after the work that was asked for before.
@@ -186,6 +200,20 @@ pub trait Device: Send + Sync + 'static {
     /// # Errors
     /// [`DeviceError::Failed`], also if there is less.
     fn download(&self, memory: &Self::Memory, at: usize, out: &mut [u8]) -> Result<(), DeviceError>;
+    /// Copies `bytes` to the start of `memory` from byte `at` on of another device's memory, not by way of the host, and waits for them. The work
+    /// that wrote them must have ended. Says whether the two devices have such a way; if not, `memory` is undefined.
+    ///
+    /// # Errors
+    /// [`DeviceError::Failed`], also if either has less.
+    fn fetch(
+        &self,
+        _memory: &Self::Memory,
+        _from: (&Self, &Self::Memory),
+        _at: usize,
+        _bytes: usize,
+    ) -> Result<bool, DeviceError> {
+        Ok(false)
+    }
     /// Compiles kernels that were written for one purpose; they are kept as the device's own are.
     ///
     /// # Errors

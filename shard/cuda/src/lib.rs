@@ -10,6 +10,7 @@
 pub mod backend;
 pub mod card;
 pub mod ceilings;
+pub mod counts;
 pub mod device;
 pub mod host;
 pub mod metered;

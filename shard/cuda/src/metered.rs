@@ -124,6 +124,10 @@ impl<D: Device> Device for Metered<D> {
         self.measured("download", out.len(), || self.device.download(memory, at, out))
     }
 
+    fn fetch(&self, memory: &D::Memory, from: (&Self, &D::Memory), at: usize, bytes: usize) -> Result<bool, DeviceError> {
+        self.device.fetch(memory, (&from.0.device, from.1), at, bytes)
+    }
+
     fn compile(&self, text: &str) -> Result<D::Module, DeviceError> {
         self.device.compile(text)
     }

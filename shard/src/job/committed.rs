@@ -45,6 +45,11 @@ impl<B: Backend> Committed<B> {
         self.bytes -= std::mem::take(&mut self.beside);
     }
 
+    /// Memory it holds without its words.
+    pub(crate) fn least_bytes(&self) -> usize {
+        self.bytes - self.words
+    }
+
     /// Root of the value oracle.
     #[must_use]
     pub fn root(&self) -> Digest {
@@ -114,6 +119,14 @@ impl<B: Backend> KeptSegment<B> {
         let bytes = waiting.bytes() + c.values.tree_bytes();
         let Committed { values, received, handed, functions, partials, .. } = c;
         Self::Resting(Resting { waiting, tree: values.without_rows(), received, handed, functions, partials, bytes })
+    }
+
+    /// Its tree alone: values that are computed again need not be committed again.
+    pub(crate) fn into_tree(self) -> CommittedTree<B> {
+        match self {
+            Self::Ready(c) => c.values.without_rows(),
+            Self::Resting(c) => c.tree,
+        }
     }
 
     /// The segment as it was, but for its words.

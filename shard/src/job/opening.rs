@@ -1,6 +1,6 @@
 //! Openings of a segment: whole, in its fork; or its rows there, and its part in the opening of all segments.
 
-use super::{Backend, Committed, JobError, LoadedModel, SegmentClaims};
+use super::{Backend, Committed, Fork, JobError, LoadedModel, SegmentClaims};
 use crate::prover::aggregate::Segment;
 use crate::prover::aggregate::part::{JointPart, answer as answer_trees};
 use crate::prover::commitment::{Oracle, RegisteredWords};
@@ -38,8 +38,19 @@ pub fn open_from<S: HashSuite, B: Backend>(
     segment: usize,
     about: (&Committed<B>, &SegmentClaims),
 ) -> Result<(OpeningProof, Digest), JobError> {
+    open_in(k, model, segment, about.0, replayed(model, s, forks, segment, about)?)
+}
+
+/// As [`open_from`], in a fork that is at hand.
+pub(crate) fn open_in<S: HashSuite, B: Backend>(
+    k: &B,
+    model: &LoadedModel<S, B>,
+    segment: usize,
+    committed: &Committed<B>,
+    fork: Fork<S>,
+) -> Result<(OpeningProof, Digest), JobError> {
     let _span = tracing::info_span!("open").entered();
-    with_inputs(k, model, s, forks, segment, about, |t, inputs| {
+    with_inputs(k, model, segment, committed, fork, |t, inputs| {
         let proof = opening::prove(k, t, &model.registered.opening(), inputs).map_err(failed)?;
         Ok((proof, t.digest()))
     })
@@ -69,9 +80,20 @@ pub fn reduce<S: HashSuite, B: Backend>(
     segment: usize,
     about: (&Committed<B>, &SegmentClaims),
 ) -> Result<Reduction<B>, JobError> {
+    reduce_in(k, model, segment, about.0, replayed(model, s, (seed, seed), segment, about)?)
+}
+
+/// As [`reduce`], in a fork that is at hand.
+pub(crate) fn reduce_in<S: HashSuite, B: Backend>(
+    k: &B,
+    model: &LoadedModel<S, B>,
+    segment: usize,
+    committed: &Committed<B>,
+    fork: Fork<S>,
+) -> Result<Reduction<B>, JobError> {
     let _span = tracing::info_span!("open").entered();
     let words = model.oracle(k, segment)?.as_ref().as_ref().map(|o| o.words().clone());
-    with_inputs(k, model, s, (seed, seed), segment, about, |t, inputs| {
+    with_inputs(k, model, segment, committed, fork, |t, inputs| {
         let (rows, residuals) = opening::prove_rows(k, t, &model.registered.opening(), inputs).map_err(failed)?;
         let claims = inputs.iter().zip(&residuals);
         let reduced = claims.map(|(i, r)| Reduced { root: i.oracle.root(), residual: r.clone() }).collect();
@@ -114,22 +136,33 @@ fn failed(e: OpeningError) -> JobError {
     JobError::Opening(e.to_string())
 }
 
-/// Runs `step` in the segment's fork, right after its claims, on the oracles and their claims.
-fn with_inputs<S: HashSuite, B: Backend, T>(
-    k: &B,
+/// The segment's fork as the verifier leaves it after these claims.
+pub(crate) fn replayed<S: HashSuite, B: Backend>(
     model: &LoadedModel<S, B>,
     s: &impl Stated,
     (seed, start): (&Seed, &Seed),
     segment: usize,
     (committed, claims): (&Committed<B>, &SegmentClaims),
-    step: impl FnOnce(&mut Transcript<S>, &[OpeningInput<'_, B>]) -> Result<T, JobError>,
-) -> Result<T, JobError> {
+) -> Result<Fork<S>, JobError> {
+    let _span = tracing::info_span!("open").entered();
     let circuit = s.circuit(&model.registered, segment)?;
     let around = (&claims.boundaries.0[..], &claims.boundaries.1[..]);
     let input = segment_view::<S>(&model.registered, s, seed, (segment, &circuit), around);
     let mut t = segment_fork::<S>(start, s, segment);
     let open = verify_claims(&mut t, &input, &claims.proof)?;
     let oracles = oracle_claims(&model.registered, input.circuit, segment, committed.root(), open);
+    Ok(Fork { t, oracles })
+}
+
+/// Runs `step` in the segment's fork, on the oracles and their claims.
+fn with_inputs<S: HashSuite, B: Backend, T>(
+    k: &B,
+    model: &LoadedModel<S, B>,
+    segment: usize,
+    committed: &Committed<B>,
+    Fork { mut t, oracles }: Fork<S>,
+    step: impl FnOnce(&mut Transcript<S>, &[OpeningInput<'_, B>]) -> Result<T, JobError>,
+) -> Result<T, JobError> {
     let (weights, functions) = (model.oracle(k, segment)?, model.functions(k, committed)?);
     // In the order of the claims on tiles.
     let mut registered = weights.as_ref().iter().chain(functions.iter().flat_map(|o| o.as_ref()));

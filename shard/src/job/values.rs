@@ -1,7 +1,7 @@
 //! A segment's committed values: from a trace of the forward pass, or by a backend that computes it by itself.
 
 use super::multiplied::forward_on;
-use super::{Backend, JobError, LoadedModel, SegmentTrace, narrow};
+use super::{Backend, JobError, LoadedModel, SegmentTrace, State, narrow};
 use crate::hidden::hidden_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{EncoderInput, HeadInput, Laid, LayerInput, LayerValues};
@@ -27,6 +27,8 @@ pub(super) struct Values<B: Backend> {
     pub(super) beside: usize,
     /// The hidden state handed to the next segment.
     pub(super) handed: Option<Vec<i32>>,
+    /// The same, if the backend has it.
+    pub(super) state: Option<State<B>>,
 }
 
 /// Computes a segment's values.
@@ -38,9 +40,9 @@ pub(super) fn values<S: HashSuite, B: Backend>(
     received: &[i32],
 ) -> Result<Values<B>, JobError> {
     if let Some((circuit, made)) = computed_on(k, model, input, segment, received) {
-        let LayerValues { columns, stacked, x } = made;
-        let beside = circuit.columns.iter().map(|column| 4usize << column.log_size).sum();
-        return Ok(Values { circuit, columns, stacked, beside, handed: x });
+        let LayerValues { columns, stacked, x, state } = made;
+        // Its columns lie in their stack.
+        return Ok(Values { circuit, columns, stacked, beside: 0, handed: x, state });
     }
     let trace = tracing::info_span!("forward").in_scope(|| forward_on(k, model, input, segment, received))?;
     let circuit = circuit::build(&model.registered.descriptor, &exp_tables(), input, segment)?;
@@ -51,7 +53,7 @@ pub(super) fn values<S: HashSuite, B: Backend>(
     let _span = tracing::info_span!("encode").entered();
     let h = usize::from(model.registered.descriptor.row_log());
     let Laid { columns, rows: stacked, beside } = k.laid(columns, &circuit.stack().0, value_rows(&circuit, h) << h);
-    Ok(Values { circuit, columns, stacked, beside, handed })
+    Ok(Values { circuit, columns, stacked, beside, handed, state: None })
 }
 
 /// Runs one segment of the integer model, on the backend as far as it can; gives the hidden state that the next segment receives, and

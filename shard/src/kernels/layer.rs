@@ -63,6 +63,8 @@ pub struct LayerValues<K: LayerKernels + ?Sized> {
     pub stacked: <K as CommitKernels>::Base,
     /// The hidden state after a layer; nothing follows the head.
     pub x: Option<Vec<i32>>,
+    /// The same where the backend has it, for [`LayerKernels::receiving`].
+    pub state: Option<<K as CommitKernels>::Base>,
 }
 
 /// A segment's committed columns, and the rows of its sums, where the backend keeps them.
@@ -95,6 +97,15 @@ pub trait LayerKernels: CommitKernels + ProofKernels {
 
     /// What [`Self::wait`] was given, from a backend that does this.
     fn wake(&self, _waiting: &Waiting) -> Option<Laid<Self>> {
+        None
+    }
+
+    /// This backend for the one segment that receives `state`, which it or another of its kind has computed: it reads that instead of the
+    /// host's copy. Nothing if the state can only come by way of the host.
+    fn receiving(&self, _state: &<Self as CommitKernels>::Base) -> Option<Self>
+    where
+        Self: Sized,
+    {
         None
     }
 

@@ -77,6 +77,10 @@ pub trait CommitKernels: Send + Sync {
     fn ext_len(&self, values: &Self::Ext) -> usize;
     /// Copies a buffer back.
     fn to_host(&self, values: &Self::Ext) -> Vec<QM31>;
+    /// Takes a vector that lies with another backend of this kind.
+    fn fetched(&self, from: &Self, values: &Self::Ext) -> Self::Ext {
+        self.ext(from.to_host(values))
+    }
 
     /// Encodes every row.
     fn encode_base(&self, rows: &Self::Base, code: CodeShape) -> Self::Words;
@@ -155,6 +159,14 @@ pub trait CommitKernels: Send + Sync {
     fn product_round(&self, f: &Self::Ext, k: &Self::Ext) -> [QM31; 2];
     /// As [`Self::product_round`], `[s(0), s(1), s(2)]`: for whoever checks `s(0) + s(1)` against a claim.
     fn product_round_full(&self, f: &Self::Ext, k: &Self::Ext) -> [QM31; 3];
+    /// [`Self::product_round`] of every pair, so that a device is waited for once.
+    fn product_rounds(&self, f: &[Self::Ext], k: &[Self::Ext]) -> Vec<[QM31; 2]> {
+        f.iter().zip(k).map(|(f, k)| self.product_round(f, k)).collect()
+    }
+    /// The same for [`Self::product_round_full`].
+    fn product_rounds_full(&self, f: &[Self::Ext], k: &[Self::Ext]) -> Vec<[QM31; 3]> {
+        f.iter().zip(k).map(|(f, k)| self.product_round_full(f, k)).collect()
+    }
     /// Binds the lowest variable to `r`.
     fn bind(&self, v: &Self::Ext, r: QM31) -> Self::Ext;
 

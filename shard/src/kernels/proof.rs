@@ -5,7 +5,7 @@
 
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape};
-use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 
@@ -45,6 +45,22 @@ impl<'a, K: ProofKernels> From<&'a Vec<&'a [i8]>> for Weights<'a, K> {
     }
 }
 
+/// One of the sums of a round, by the kernel that gives it alone.
+pub enum Sum<'a, K: ProofKernels + ?Sized> {
+    /// [`ProofKernels::first`].
+    First(&'a K::Ext),
+    /// [`ProofKernels::evaluate`].
+    Column(&'a K::Base, &'a K::Ext),
+    /// [`ProofKernels::linear_round`].
+    Linear(&'a K::Ext, &'a K::Ext),
+    /// [`ProofKernels::product_round`], with a claim [`ProofKernels::product_round_of`].
+    Product(Vec<&'a K::Ext>, Option<QM31>),
+    /// [`ProofKernels::chip_round`].
+    Chip(&'a K::Chip, &'a K::Ext),
+    /// [`ProofKernels::chip_value`].
+    ChipValue(&'a K::Chip),
+}
+
 /// Kernels over columns (`Base`) and extension vectors (`Ext`).
 pub trait ProofKernels: Send + Sync + 'static {
     /// A column of base-field elements, power-of-two length.
@@ -70,6 +86,11 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn first(&self, v: &Self::Ext) -> QM31;
     /// `eq(point, i)` for all i.
     fn eq(&self, point: &[QM31]) -> Self::Ext;
+    /// `eq(point, i)` over `vars` variables, of which those from `offset` on are i's.
+    fn eq_among(&self, point: &[QM31], offset: usize, vars: usize) -> Self::Ext {
+        let e = eq_vector(point);
+        self.vector(&(0..1usize << vars).map(|y| e[(y >> offset) & (e.len() - 1)]).collect::<Vec<_>>())
+    }
     /// `out[i] = v[2i] + v[2i+1]`: drops the lowest variable of an eq vector.
     fn drop_low(&self, v: &Self::Ext) -> Self::Ext;
     /// `(1 - r) v[2i] + r v[2i+1]`.
@@ -87,6 +108,24 @@ pub trait ProofKernels: Send + Sync + 'static {
     /// As [`Self::product_round`], given the sum of the values at 0 and 1.
     fn product_round_of(&self, factors: &[&Self::Ext], _claim: QM31) -> Evals {
         self.product_round(factors)
+    }
+
+    /// All sums of a round, so that a device is waited for once. Zeros follow the values of one that has fewer than four.
+    fn round_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
+        let alone = |value| [value, ZERO, ZERO, ZERO];
+        let values = |sum: &Sum<'_, Self>| match sum {
+            Sum::First(v) => alone(self.first(v)),
+            Sum::Column(column, eq) => alone(self.evaluate(column, eq)),
+            Sum::Linear(rest, l) => {
+                let [a, b] = self.linear_round(rest, l);
+                [a, b, ZERO, ZERO]
+            }
+            Sum::Product(factors, None) => self.product_round(factors),
+            Sum::Product(factors, Some(claim)) => self.product_round_of(factors, *claim),
+            Sum::Chip(chip, rest) => self.chip_round(chip, rest),
+            Sum::ChipValue(chip) => alone(self.chip_value(chip)),
+        };
+        sums.iter().map(values).collect()
     }
 
     /// Leaves of the LogUp tree, `2^tree_log` of them.
@@ -136,6 +175,10 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn sum_tiles(&self, shape: MatrixShape, tiles: &Self::Ext, high: &[QM31], vars: usize) -> Self::Ext;
     /// `<tiles[i 2^a..], eq(low)>` for every tile of `2^a` inputs, `a = low.len()`: a tile's value at its own point.
     fn tile_values(&self, tiles: &Self::Ext, low: &[QM31]) -> Vec<QM31>;
+    /// [`Self::tile_values`] of one matrix after the other.
+    fn all_tile_values(&self, matrices: &[Self::Ext], low: &[QM31]) -> Vec<QM31> {
+        matrices.iter().flat_map(|tiles| self.tile_values(tiles, low)).collect()
+    }
 
     /// Prepares the non-linear monomials of rows `2^log_size`.
     fn chip(&self, c: &Circuit, log_size: usize, terms: &[(QM31, Vec<Source>)], columns: &[Self::Base]) -> Self::Chip;

@@ -2,9 +2,12 @@
 
 use super::phases::Phases;
 use super::{Place, Progress};
-use crate::job::{self, Backend, Committed, JobError, KeptSegment, LoadedModel, Reduction};
+use crate::job::{
+    self, Backend, Commitment, Committed, Fork, JobError, KeptSegment, LoadedModel, Reduction, SegmentClaims, State,
+};
 use crate::prover::aggregate::Segment;
-use crate::prover::commitment::RegisteredWords;
+use crate::prover::commitment::{CommittedTree, RegisteredWords};
+use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
@@ -18,9 +21,11 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 /// Committed values that a place keeps in the machine's memory.
 const KEPT_BYTES: usize = 2 << 30;
-/// Their part of memory that a place has to itself: the rest is for the work on one segment, and for weights.
+/// Of memory that a place has to itself, they and the work on one segment have this part at least, and weights at most.
 const KEPT_PART: usize = 4;
-/// Phase of that.
+/// Memory for the work on a segment, in multiples of its values: the tree of its lookups alone takes nine.
+const WORK_TIMES: usize = 12;
+/// Phase in which values that were not kept are computed again.
 pub(super) const AGAIN: &str = "commit again";
 
 /// Committed values that a place keeps until they are needed no more; what does not fit is computed again from the boundary, so that memory
@@ -35,14 +40,23 @@ pub(super) struct Pipeline<'a, S: HashSuite, B: Backend> {
     pub model: &'a LoadedModel<S, B>,
     pub phases: Phases,
     own: Vec<Own<B>>,
+    /// Bytes of the largest segment so far, without its words.
+    largest: usize,
 }
+
+/// A hidden state, and the same where the backend that computed it has it.
+type Handed<B> = (Vec<i32>, Option<State<B>>);
 
 /// A segment of a place.
 struct Own<B: Backend> {
     segment: usize,
     /// The hidden state before it.
     received: Vec<i32>,
+    /// The place's backend with that state in its own memory.
+    receiving: Option<B>,
     kept: Option<KeptSegment<B>>,
+    /// What is left where values are not kept.
+    tree: Option<CommittedTree<B>>,
     words: Option<RegisteredWords>,
 }
 
@@ -56,12 +70,13 @@ pub(super) struct Opened<B: Backend> {
 
 /// One for each place.
 pub(super) fn pipelines<'a, S: HashSuite, B: Backend>(places: &[Place<'a, S, B>], segments: usize) -> Vec<Pipeline<'a, S, B>> {
-    let own = |segment| Own { segment, received: Vec::new(), kept: None, words: None };
+    let own = |segment| Own { segment, received: Vec::new(), receiving: None, kept: None, tree: None, words: None };
     let pipeline = |(at, place): (usize, &Place<'a, S, B>)| Pipeline {
         backend: place.backend,
         model: place.model,
         phases: Phases::default(),
         own: (at..segments).step_by(places.len()).map(own).collect(),
+        largest: 0,
     };
     places.iter().enumerate().map(pipeline).collect()
 }
@@ -136,21 +151,24 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     pub fn commit(
         &mut self,
         input: &PublicInput,
-        states: Vec<Ends<Vec<i32>>>,
+        states: Vec<Ends<Handed<B>>>,
         progress: &PhaseProgress<'_>,
     ) -> Result<Vec<Digest>, JobError> {
         let mut roots = Vec::new();
         for (at, (before, next)) in states.into_iter().enumerate() {
             let own = &mut self.own[at];
             if own.segment > 0 {
-                let Ok(received) = before.recv() else { break };
+                let Ok((received, state)) = before.recv() else { break };
                 own.received = received;
+                own.receiving = state.and_then(|state| self.backend.receiving(&state));
             }
             // Nobody listens after the last one.
-            let hand = |hidden: &[i32]| drop(next.send(hidden.to_vec()));
-            let (k, model) = (self.backend, self.model);
-            let made = || job::commit_handing(k, model, input, own.segment, &own.received, hand);
+            let hand = |hidden: &[i32], state| drop(next.send((hidden.to_vec(), state)));
+            let (k, model) = (own.receiving.as_ref().unwrap_or(self.backend), self.model);
+            let commitment = Commitment::New { words_bytes: k.own_memory().unwrap_or(job::WORDS_BYTES) };
+            let made = || job::commit_as(k, model, input, (own.segment, &own.received), commitment, hand);
             let committed = self.phases.time("commit", made)?;
+            self.largest = self.largest.max(committed.least_bytes());
             roots.push(committed.root());
             own.kept = Some(KeptSegment::Ready(committed));
             self.make_room(at);
@@ -159,11 +177,21 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Ok(roots)
     }
 
+    /// Bytes for what is kept: of memory that the place has to itself, all that its weights and the work on a segment leave.
+    fn room(&self) -> usize {
+        let least = kept_bytes(self.backend);
+        let Some(all) = self.backend.own_memory() else { return least };
+        let d = &self.model.registered.descriptor;
+        let shapes = self.own.iter().flat_map(|own| segment_shapes(d, own.segment));
+        let weights: usize = shapes.map(|(_, inputs, outputs)| inputs * outputs * d.weight_digits()).sum();
+        all.saturating_sub(weights.min(least) + (WORK_TIMES * self.largest).max(least)).max(least)
+    }
+
     /// Frees memory after segment number `last` of this place: first words, which are most of it and soon encoded again, then what values take
-    /// beyond their own width, then that segment.
+    /// beyond their own width, then that segment. In memory of its own a place gives up all values before any tree.
     fn make_room(&mut self, last: usize) {
-        let room = kept_bytes(self.backend);
-        let mut bytes: usize = self.own.iter().flat_map(|own| &own.kept).map(KeptSegment::bytes).sum();
+        let room = self.room();
+        let mut bytes: usize = self.own.iter().map(Own::bytes).sum();
         for rest in [false, true] {
             for own in &mut self.own {
                 if bytes <= room {
@@ -176,8 +204,19 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 own.kept = Some(less);
             }
         }
-        if bytes > room {
-            self.own[last].kept = None;
+        if self.backend.own_memory().is_none() {
+            self.own[last].kept.take_if(|_| bytes > room);
+            return;
+        }
+        for shed in [Own::forget_values, Own::forget_tree] {
+            for at in [last].into_iter().chain((0..self.own.len()).rev()) {
+                if bytes <= room {
+                    return;
+                }
+                bytes -= self.own[at].bytes();
+                shed(&mut self.own[at]);
+                bytes += self.own[at].bytes();
+            }
         }
     }
 
@@ -198,8 +237,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 *seed
             };
             let c = own.take(k, model, &s.input, &mut self.phases)?;
-            let claims = self.phases.time("prove", || job::prove_from(k, model, s, (seed, &start), own.segment, &c))?;
-            let made = || job::open_from(k, model, s, (seed, &start), own.segment, (&c, &claims));
+            let (claims, fork) = proved(k, model, (s, seed, &start), (own.segment, &c), &mut self.phases)?;
+            let made = || job::open_in(k, model, own.segment, &c, fork);
             let (opening, closing) = self.phases.time("open", made)?;
             let _ = next.send(chained(mode, start, closing));
             progress.one();
@@ -214,8 +253,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         for at in 0..self.own.len() {
             let own = &mut self.own[at];
             let mut c = own.take(k, model, &s.input, &mut self.phases)?;
-            let claims = self.phases.time("prove", || job::prove(k, model, s, seed, own.segment, &c))?;
-            let made = || job::reduce(k, model, s, seed, own.segment, (&c, &claims));
+            let (claims, fork) = proved(k, model, (s, seed, seed), (own.segment, &c), &mut self.phases)?;
+            let made = || job::reduce_in(k, model, own.segment, &c, fork);
             let Reduction { rows: opening, closing, segment, words } = self.phases.time("open", made)?;
             own.words = words;
             c.forget_columns();
@@ -240,7 +279,38 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     }
 }
 
+/// A segment's claims, and the fork to open them in. The processors verify them first; a device would stand still meanwhile, and is judged by
+/// its whole proof.
+fn proved<S: HashSuite, B: Backend>(
+    k: &B,
+    model: &LoadedModel<S, B>,
+    (s, seed, start): (&Outline, &Seed, &Seed),
+    (segment, c): (usize, &Committed<B>),
+    phases: &mut Phases,
+) -> Result<(SegmentClaims, Fork<S>), JobError> {
+    let (claims, mut fork) = phases.time("prove", || job::prove_forked(k, model, s, (seed, start), segment, c))?;
+    if k.own_memory().is_none() {
+        fork = phases.time("open", || job::replayed(model, s, (seed, start), segment, (c, &claims)))?;
+    }
+    Ok((claims, fork))
+}
+
 impl<B: Backend> Own<B> {
+    fn bytes(&self) -> usize {
+        let state = if self.receiving.is_some() { size_of_val(self.received.as_slice()) } else { 0 };
+        state + self.kept.as_ref().map_or(0, KeptSegment::bytes) + self.tree.as_ref().map_or(0, CommittedTree::bytes)
+    }
+
+    fn forget_values(&mut self) {
+        if let Some(kept) = self.kept.take() {
+            self.tree = Some(kept.into_tree());
+        }
+    }
+
+    fn forget_tree(&mut self) {
+        (self.tree, self.receiving) = (None, None);
+    }
+
     /// The segment's values, computed again if they were not kept.
     fn take<S: HashSuite>(
         &mut self,
@@ -249,10 +319,12 @@ impl<B: Backend> Own<B> {
         input: &PublicInput,
         phases: &mut Phases,
     ) -> Result<Committed<B>, JobError> {
-        match self.kept.take() {
-            Some(kept) => kept.wake(k),
-            None => phases.time(AGAIN, || job::commit(k, model, input, self.segment, &self.received)),
+        if let Some(kept) = self.kept.take() {
+            return kept.wake(k);
         }
+        let commitment = self.tree.take().map_or(Commitment::New { words_bytes: job::WORDS_BYTES }, Commitment::Made);
+        let k = self.receiving.as_ref().unwrap_or(k);
+        phases.time(AGAIN, || job::commit_as(k, model, input, (self.segment, &self.received), commitment, |_, _| ()))
     }
 }
 

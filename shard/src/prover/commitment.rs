@@ -58,6 +58,11 @@ pub struct CommittedTree<B: CommitKernels> {
 }
 
 impl<B: CommitKernels> CommittedTree<B> {
+    /// Memory it holds.
+    pub fn bytes(&self) -> usize {
+        64 << self.code.log_n()
+    }
+
     /// With its values again.
     pub fn with_rows(self, values: B::Base) -> CommittedValues<B> {
         let Self { code, rows, masks, tree, root } = self;

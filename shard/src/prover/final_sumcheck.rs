@@ -1,7 +1,7 @@
 //! Twin of the verifier's `final_sumcheck`: all claims of a segment down to one point r.
 
 use super::said::Said;
-use crate::kernels::proof::ProofKernels;
+use crate::kernels::proof::{Evals, ProofKernels, Sum};
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, signed_ext};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -56,10 +56,10 @@ pub fn prove_said<S: HashSuite, K: ProofKernels>(
     let mut r: Vec<QM31> = Vec::new();
     let rounds = c.max_log();
     let (mut said, of_columns) = said.split(4 * rounds);
-    let evaluate = |j: usize, r: &[QM31], out: &mut [QM31]| evaluate_ended(k, c, (j, r), columns, &of_columns, out);
+    let sums = |groups: &mut [Group<K>], r: &[QM31], out: &mut [QM31]| sums(k, (c, columns), groups, r, &of_columns, out);
     for j in 0..point_len(c, shape.h) {
-        let poly = (j < rounds).then(|| said.poly(&round(k, &mut groups, j, &mut done)));
-        evaluate(j, &r, &mut proof.columns);
+        let of_groups = sums(if j < rounds { &mut groups } else { &mut [] }, &r, &mut proof.columns);
+        let poly = (j < rounds).then(|| said.poly(&round(&mut groups, &of_groups, j, &mut done)));
         absorb_round(t, c, j, poly.as_ref(), &proof.columns);
         if j >= shape.h {
             proof.nonces.push(grinder.grind(t, shape.g_fold));
@@ -72,25 +72,32 @@ pub fn prove_said<S: HashSuite, K: ProofKernels>(
             groups.iter_mut().for_each(|g| g.bind(k, j, x));
         }
     }
-    evaluate(r.len(), &r, &mut proof.columns);
+    sums(&mut [], &r, &mut proof.columns);
     closing_columns(t, c, r.len(), &proof.columns);
     (proof, r)
 }
 
-/// Evaluates the columns of exactly `j` variables at `r[..j]`.
-fn evaluate_ended<K: ProofKernels>(
+/// Every group's sums in the round after the challenges `r`. With them, the columns of exactly as many variables are evaluated at `r`.
+fn sums<K: ProofKernels>(
     k: &K,
-    c: &Circuit,
-    (j, r): (usize, &[QM31]),
-    columns: &[K::Base],
+    (c, columns): (&Circuit, &[K::Base]),
+    groups: &mut [Group<K>],
+    r: &[QM31],
     said: &Said<'_>,
     out: &mut [QM31],
-) {
-    let mut eq = None;
-    for (i, _) in c.columns.iter().enumerate().filter(|(_, col)| col.log_size == j) {
-        let eq = eq.get_or_insert_with(|| k.eq(&r[..j]));
-        out[i] = said.nth(i, k.evaluate(&columns[i], eq));
+) -> Vec<Evals> {
+    let j = r.len();
+    for g in groups.iter_mut().filter(|g| j < g.point.len()) {
+        g.rest = k.drop_low(&g.rest);
     }
+    let ended: Vec<usize> = (0..c.columns.len()).filter(|&i| c.columns[i].log_size == j).collect();
+    let eq = (!ended.is_empty()).then(|| k.eq(r));
+    let of_columns = eq.iter().flat_map(|eq| ended.iter().map(move |&i| Sum::Column(&columns[i], eq)));
+    let mut values = k.round_sums(&groups.iter().map(|g| g.sum(j)).chain(of_columns).collect::<Vec<_>>());
+    for (&i, value) in ended.iter().zip(values.drain(groups.len()..)) {
+        out[i] = said.nth(i, value[0]);
+    }
+    values
 }
 
 fn groups<K: ProofKernels>(k: &K, c: &Circuit, plan: &Plan, columns: &[K::Base]) -> Vec<Group<K>> {
@@ -103,40 +110,38 @@ fn groups<K: ProofKernels>(k: &K, c: &Circuit, plan: &Plan, columns: &[K::Base])
 }
 
 /// The round polynomial of round j; moves groups without variables left into `done`.
-fn round<K: ProofKernels>(k: &K, groups: &mut Vec<Group<K>>, j: usize, done: &mut QM31) -> RoundPoly<4> {
-    groups.retain(|g| {
-        let ended = g.point.len() == j;
-        if ended {
-            *done += g.scale * g.value(k);
-        }
-        !ended
-    });
+fn round<K: ProofKernels>(groups: &mut Vec<Group<K>>, sums: &[Evals], j: usize, done: &mut QM31) -> RoundPoly<4> {
+    for (g, value) in groups.iter().zip(sums).filter(|(g, _)| g.point.len() == j) {
+        *done += g.scale * value[0];
+    }
     // s(X) at 0..=4; what has ended contributes done (1 - X).
     let mut s: [QM31; 5] = std::array::from_fn(|x| *done * signed_ext(1 - x as i64));
-    for g in groups.iter_mut() {
-        let z = g.point[j];
-        g.rest = k.drop_low(&g.rest);
-        let q = g.evals(k);
+    for (g, &sums) in groups.iter().zip(sums).filter(|(g, _)| j < g.point.len()) {
+        let (z, q) = (g.point[j], g.evals(sums));
         for (x, out) in s.iter_mut().enumerate() {
             *out += g.scale * ((ONE - z) + (z + z - ONE) * signed_ext(x as i64)) * q[x];
         }
     }
+    groups.retain(|g| j < g.point.len());
     RoundPoly::from_values(&s)
 }
 
 impl<K: ProofKernels> Group<K> {
+    /// What round j needs of it: its value once every variable is bound.
+    fn sum(&self, j: usize) -> Sum<'_, K> {
+        match (&self.body, self.point.len() == j) {
+            (Body::Linear(l), false) => Sum::Linear(&self.rest, l),
+            (Body::Linear(l), true) => Sum::First(l),
+            (Body::Chip(chip), false) => Sum::Chip(chip, &self.rest),
+            (Body::Chip(chip), true) => Sum::ChipValue(chip),
+        }
+    }
+
     /// The sum without its eq factor at X = 0..=4.
-    fn evals(&self, k: &K) -> [QM31; 5] {
-        match &self.body {
-            Body::Linear(l) => {
-                let [a, b] = k.linear_round(&self.rest, l);
-                std::array::from_fn(|x| a + (b - a) * signed_ext(x as i64))
-            }
-            Body::Chip(chip) => {
-                let [a, b, c, d] = k.chip_round(chip, &self.rest);
-                let e = signed_ext(4) * (d + b) - signed_ext(6) * c - a;
-                [a, b, c, d, e]
-            }
+    fn evals(&self, [a, b, c, d]: Evals) -> [QM31; 5] {
+        match self.body {
+            Body::Linear(_) => std::array::from_fn(|x| a + (b - a) * signed_ext(x as i64)),
+            Body::Chip(_) => [a, b, c, d, signed_ext(4) * (d + b) - signed_ext(6) * c - a],
         }
     }
 
@@ -146,14 +151,6 @@ impl<K: ProofKernels> Group<K> {
         match &mut self.body {
             Body::Linear(l) => *l = k.fold(l, x),
             Body::Chip(chip) => k.chip_fold(chip, x),
-        }
-    }
-
-    /// The summand's value once every variable is bound.
-    fn value(&self, k: &K) -> QM31 {
-        match &self.body {
-            Body::Linear(l) => k.first(l),
-            Body::Chip(chip) => k.chip_value(chip),
         }
     }
 }

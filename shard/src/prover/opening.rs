@@ -208,8 +208,7 @@ pub(crate) fn joint_rounds<S: HashSuite, B: CommitKernels>(
     for _ in 0..params.h {
         let current = if bound.is_empty() { folded } else { &bound };
         let mut evals = [ZERO; 2];
-        for (f, k) in current.iter().zip(&kernels) {
-            let [s0, s2] = backend.product_round(f, k);
+        for [s0, s2] in backend.product_rounds(current, &kernels) {
             evals = [evals[0] + s0, evals[1] + s2];
         }
         let poly = RoundPoly(evals);

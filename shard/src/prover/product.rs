@@ -1,7 +1,7 @@
 //! Twin of the verifier's `product`: all matrix products and sums of a segment in one sumcheck.
 
 use super::said::Said;
-use crate::kernels::proof::{Evals, ProofKernels, Weights};
+use crate::kernels::proof::{Evals, ProofKernels, Sum, Weights};
 use obelysk_protocol::circuit::segment::{Circuit, Factor, Product, log2_ceil};
 use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -63,27 +63,25 @@ pub fn prove_said<'a, S: HashSuite, K: ProofKernels + 'a>(
 ) -> Result<(ProductProof, Option<Vec<QM31>>), VerifyError> {
     let mut v = vectors(k, c, points, columns, &matrices.into())?;
     // Each product's polynomial of the current round, the first one from the beginning on.
-    let mut evals: Vec<Evals> = (0..c.products.len()).map(|m| k.product_round(&factors(&v, m))).collect();
-    let ended = |v: &Vectors<K::Ext>, m: usize| v.terms[m].iter().fold(ONE, |a, s| a * k.first(vector(v, *s)));
-    let accumulators: Vec<QM31> =
-        evals.iter().enumerate().map(|(m, e)| if c.products[m].vars == 0 { ended(&v, m) } else { e[0] + e[1] }).collect();
+    let mut evals: Vec<Evals> = vec![[ZERO; 4]; c.products.len()];
+    advance(k, c, &v, (0, None), &mut evals);
+    let accumulators: Vec<QM31> = evals.iter().map(|e| e[0] + e[1]).collect();
     let accumulators = said.values(&accumulators);
     let lambda = powers(absorb_accumulators(t, &accumulators), accumulators.len());
     let mut rounds = Vec::new();
     // done[m]: value of a product whose variables ran out, times prod (1 - kappa_j) since.
     let mut done: Vec<QM31> = vec![ZERO; c.products.len()];
     for j in 0..c.product_vars() {
+        if let Some(&r) = points.kappa.last() {
+            advance(k, c, &v, (j, Some(r)), &mut evals);
+        }
         let mut s = [ZERO; 4];
         for (m, p) in c.products.iter().enumerate() {
             if j < p.vars {
-                if let Some(&r) = points.kappa.last() {
-                    let claim = RoundPoly::<3>::from_values(&evals[m]).eval(evals[m][0] + evals[m][1], r);
-                    evals[m] = k.product_round_of(&factors(&v, m), claim);
-                }
                 (0..4).for_each(|x| s[x] += lambda[m] * evals[m][x]);
             } else {
                 if j == p.vars {
-                    done[m] = lambda[m] * ended(&v, m);
+                    done[m] = lambda[m] * evals[m][0];
                 }
                 // (1 - X) at 0, 1, 2, 3.
                 s[0] += done[m];
@@ -98,14 +96,36 @@ pub fn prove_said<'a, S: HashSuite, K: ProofKernels + 'a>(
         points.kappa.push(r);
         rounds.push(poly);
     }
-    let mut firsts = |e: &[K::Ext]| e.iter().map(|x| said.value(k.first(x))).collect::<Vec<_>>();
-    let proof = ProductProof { accumulators, rounds, claims: firsts(&v.claims), weights: firsts(&v.weights) };
+    let firsts = k.round_sums(&v.claims.iter().chain(&v.weights).map(Sum::First).collect::<Vec<_>>());
+    let mut claims: Vec<QM31> = firsts.iter().map(|first| said.value(first[0])).collect();
+    let weights = claims.split_off(v.claims.len());
+    let proof = ProductProof { accumulators, rounds, claims, weights };
     absorb_claims(t, &proof);
     if v.tiles.is_empty() {
         return Ok((proof, None));
     }
     let low = points.kappa_to(c.tile_k_log)?;
-    Ok((proof, Some(v.tiles.iter().flat_map(|tiles| k.tile_values(tiles, low)).collect())))
+    Ok((proof, Some(k.all_tile_values(&v.tiles, low))))
+}
+
+/// Every product's polynomial of round j, which follows challenge `r`; of one whose variables run out there, its value and zeros.
+fn advance<K: ProofKernels>(k: &K, c: &Circuit, v: &Vectors<K::Ext>, (j, r): (usize, Option<QM31>), evals: &mut [Evals]) {
+    let mut sums = Vec::new();
+    for (m, (p, e)) in c.products.iter().zip(&*evals).enumerate() {
+        if j < p.vars {
+            sums.push(Sum::Product(factors(v, m), r.map(|r| RoundPoly::<3>::from_values(e).eval(e[0] + e[1], r))));
+        } else if j == p.vars {
+            sums.extend(factors(v, m).into_iter().map(Sum::First));
+        }
+    }
+    let mut values = k.round_sums(&sums).into_iter();
+    for (p, e) in c.products.iter().zip(evals) {
+        if j < p.vars {
+            *e = values.next().unwrap_or_default();
+        } else if j == p.vars {
+            *e = [values.by_ref().take(p.factors.len()).fold(ONE, |all, first| all * first[0]), ZERO, ZERO, ZERO];
+        }
+    }
 }
 
 fn vector<E>(v: &Vectors<E>, s: Slot) -> &E {
@@ -140,7 +160,7 @@ fn vectors<K: ProofKernels>(
                 Factor::Claim(i) => Slot::Claim(*i),
                 Factor::Weight(i) => Slot::Weight(*i),
                 other => {
-                    public.push(k.vector(&public_rows(c, points, p, other)?));
+                    public.push(public_vector(k, c, points, p, other)?);
                     Slot::Public(public.len() - 1)
                 }
             });
@@ -198,22 +218,19 @@ fn fold_weights<K: ProofKernels>(
 }
 
 /// A public factor over all summed points.
-fn public_rows(c: &Circuit, points: &Points, p: &Product, f: &Factor) -> Result<Vec<QM31>, VerifyError> {
+fn public_vector<K: ProofKernels>(k: &K, c: &Circuit, points: &Points, p: &Product, f: &Factor) -> Result<K::Ext, VerifyError> {
     let size = 1usize << p.vars;
     Ok(match f {
-        Factor::Eq { offset, coords } => {
-            let e = eq_vector(&points.resolve(coords)?);
-            (0..size).map(|y| e[(y >> offset) & (e.len() - 1)]).collect()
-        }
+        Factor::Eq { offset, coords } => k.eq_among(&points.resolve(coords)?, *offset, p.vars),
         Factor::OneHot(i) => {
             let mut out = vec![ZERO; size];
             let rows = eq_vector(points.rho_range(0, c.token_log)?);
-            for &(t, k) in &c.selections[*i].entries {
-                out[k as usize] += rows[t as usize];
+            for &(t, at) in &c.selections[*i].entries {
+                out[at as usize] += rows[t as usize];
             }
-            out
+            k.vector(&out)
         }
-        _ => (0..size).map(|y| if y < c.tokens { ONE } else { ZERO }).collect(),
+        _ => k.vector(&(0..size).map(|y| if y < c.tokens { ONE } else { ZERO }).collect::<Vec<_>>()),
     })
 }
 

@@ -2,6 +2,7 @@
 //! refuses a card whose driver or memory makes other values; what a card gets wrong later is found by whoever checks the proof.
 
 use super::CudaBackend;
+use super::commit::HOST_BITS;
 use crate::device::{Device, DeviceError, attempt};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::field::{M31, QM31};
@@ -30,8 +31,8 @@ pub fn compared<D: Device>(device: D) -> Result<D, DeviceError> {
     if let Some(what) = attempt(|| backend.difference())? {
         return Err(DeviceError::Differs { name, what });
     }
-    let CudaBackend { device, tables, .. } = backend;
-    drop(tables);
+    let device = backend.device.clone();
+    drop(backend);
     let reason = || "buffers of the comparison are still in use".to_owned();
     Arc::into_inner(device).ok_or_else(|| DeviceError::Failed { at: "the comparison".to_owned(), reason: reason() })
 }
@@ -68,7 +69,7 @@ fn committed<K: CommitKernels>(k: &K) -> ([u8; 32], Vec<M31>, Vec<QM31>, u64) {
     let symbols = k.words_at(&words, CODE, &[0, 1, (1 << CODE.log_n()) - 1]);
     let coefficients: Vec<QM31> = (0..ROWS).map(extension).collect();
     let combined = k.to_host(&k.combine_base(&rows, CODE.h, &coefficients));
-    (root, symbols, combined, k.grind::<Blake2s>(&root, 6))
+    (root, symbols, combined, k.grind::<Blake2s>(&root, HOST_BITS + 1))
 }
 
 /// Products, folds, and a matrix of weights.

@@ -48,16 +48,17 @@ impl<D: Device> CudaBackend<D> {
         Chip { sources, terms: self.upload(cast_slice(&program)), count: terms.len() as u32, evaluator, kept }
     }
 
-    pub(super) fn chip_sums(&self, chip: &Chip<D>, rest: &Ext<D>) -> [QM31; 4] {
+    pub(super) fn chip_sums(&self, chip: &Chip<D>, rest: &Ext<D>, out: Arg) {
         let is_ext = chip.sources.iter().any(|s| s.is_ext != 0);
         let (sources, n) = (self.upload(cast_slice(&chip.sources)), rest.len as u64);
         if let Some((evaluator, coefficients)) = &chip.evaluator {
             let kernel = if is_ext { "chip_ext" } else { "chip_base" };
-            return self.sums_of(Some(evaluator), kernel, n, &[sources.arg(), coefficients.arg(), rest.data.arg(), Arg::U64(n)]);
+            let args = [sources.arg(), coefficients.arg(), rest.data.arg(), Arg::U64(n)];
+            return self.sums_of(Some(evaluator), kernel, n, &args, (4, out));
         }
         let kernel = if is_ext { "chip_round_ext" } else { "chip_round_base" };
         let args = [sources.arg(), chip.terms.arg(), Arg::U32(chip.count), rest.data.arg(), Arg::U64(n)];
-        self.sums(kernel, n, &args)
+        self.sums(kernel, n, &args, (4, out));
     }
 
     pub(super) fn bind_chip(&self, chip: &mut Chip<D>, r: QM31) {
@@ -89,11 +90,10 @@ impl<D: Device> CudaBackend<D> {
         chip.keep(out);
     }
 
-    pub(super) fn chip_end(&self, chip: &Chip<D>) -> QM31 {
-        let (sources, out) = (self.upload(cast_slice(&chip.sources)), self.empty_ext(1));
-        let args = [sources.arg(), chip.terms.arg(), Arg::U32(chip.count), out.data.arg()];
+    pub(super) fn chip_end(&self, chip: &Chip<D>, out: Arg) {
+        let sources = self.upload(cast_slice(&chip.sources));
+        let args = [sources.arg(), chip.terms.arg(), Arg::U32(chip.count), out];
         self.blocks("chip_value", 1, THREADS, THREADS as usize * EXT, &args);
-        out.to_host()[0]
     }
 }
 

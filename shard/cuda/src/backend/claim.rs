@@ -5,7 +5,7 @@ use super::run::{Column, EXT, Ext, THREADS, ext, threads_for};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::segment::{Coord, Eval};
-use obelysk_protocol::field::{ONE, ZERO};
+use obelysk_protocol::field::ONE;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::rows::place_bits;
@@ -40,7 +40,7 @@ impl<D: Device> CudaBackend<D> {
         let weights = self.eq_of(&points.resolve(&contracted)?);
         let (from, to, fixed) = bits(&eval.lo);
         let places = self.upload(cast_slice(&[from.as_slice(), &to, &fixed].concat()));
-        let out = self.vector_of(&vec![ZERO; 1 << vars]);
+        let out = Ext { data: self.zeros(4 << vars), len: 1 << vars };
         let summed = eval.hi.iter().all(|c| matches!(c, Coord::Kappa(_)));
         for (b, &column) in eval.blocks.iter().enumerate() {
             // A fixed block index weighs the block; a summed one places it.

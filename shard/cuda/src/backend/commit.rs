@@ -3,7 +3,7 @@
 use super::CudaBackend;
 use super::encode::{BASE, EXTENSION, INT8, Symbols};
 use super::fold::{Entries, Matrix};
-use super::run::{Buffer, Column, EXT, Ext, threads_for};
+use super::run::{Buffer, Column, EXT, Ext, THREADS, must, threads_for};
 use super::tree::{Tree, on_device};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
@@ -18,8 +18,12 @@ use rayon::prelude::*;
 const BATCH: usize = 64;
 /// Positions whose symbols are computed together.
 const POSITIONS: usize = 32;
-/// Nonces tried in one launch: a first one for short searches, then longer ones.
-const NONCES: [u64; 2] = [1 << 12, 1 << 22];
+/// Bits of grinding up to which the host's few hundred hashes spare a round its second wait.
+pub(super) const HOST_BITS: u32 = 8;
+/// log2 of the nonces of a launch over those expected, and at most: one search in nine million needs a second launch.
+const NONCES_LOGS: (u32, u32) = (4, 32);
+/// Blocks of a search: few enough to run at once, so that small nonces are tried first.
+const GRIND_BLOCKS: u64 = 512;
 /// Part of what is free that words may take until they are opened; larger ones are encoded again then. Most of the rest goes to lookups.
 const WORDS_SHARE: usize = 6;
 
@@ -122,13 +126,14 @@ impl<D: Device> CudaBackend<D> {
         self.each("absorb_rows", n as u64, &args);
     }
 
-    /// Symbols of `rows` words at positions, leaf after leaf.
-    fn gathered(&self, words: &Buffer<D>, (n, rows): (usize, usize), at: &Buffer<D>, positions: usize) -> Vec<M31> {
-        let total = rows * positions;
-        let out = self.buffer(4 * total);
-        let args = [words.arg(), Arg::U64(n as u64), Arg::U64(rows as u64), at.arg(), Arg::U64(total as u64), out.arg()];
-        self.each("gather_leaves", total as u64, &args);
-        out.words(0, total).into_iter().map(M31::from_u32_unchecked).collect()
+    /// Has the symbols of `rows` words at so many positions written to `out`, leaf after leaf.
+    fn gather(&self, words: &Buffer<D>, (n, rows): (usize, usize), (at, positions): (&Buffer<D>, usize), out: Arg) {
+        let total = (rows * positions) as u64;
+        self.each(
+            "gather_leaves",
+            total,
+            &[words.arg(), Arg::U64(n as u64), Arg::U64(rows as u64), at.arg(), Arg::U64(total), out],
+        );
     }
 
     /// The values that index bits multiply at a position: y, x, and x doubled again and again.
@@ -200,7 +205,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn ext(&self, values: Vec<QM31>) -> Ext<D> {
-        self.vector_of(&values)
+        Ext { data: self.upload(cast_slice(&super::run::words(&values))), len: values.len() }
     }
 
     fn ext_len(&self, values: &Ext<D>) -> usize {
@@ -209,6 +214,11 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
 
     fn to_host(&self, values: &Ext<D>) -> Vec<QM31> {
         values.to_host()
+    }
+
+    fn fetched(&self, from: &Self, values: &Ext<D>) -> Ext<D> {
+        must(from.device.synchronise());
+        self.brought(&values.data).map_or_else(|| self.ext(values.to_host()), |data| Ext { data, len: values.len })
     }
 
     fn encode_base(&self, rows: &Column<D>, code: CodeShape) -> Words<D> {
@@ -253,14 +263,27 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     fn words_at(&self, words: &Words<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
         let (n, count) = (1usize << code.log_n(), words.rows().words(code));
         let at = self.upload_positions(positions.iter().copied());
+        let (at, wanted) = ((&at, positions.len()), positions.len().max(1));
+        let room = |rows: usize| Column { data: self.buffer(4 * rows * at.1), len: rows * at.1 };
         if let Some(kept) = &words.kept {
-            return self.gathered(kept, (n, count), &at, positions.len());
+            let out = room(count);
+            self.gather(kept, (n, count), at, out.data.arg());
+            return out.to_host();
         }
-        let mut leaves = vec![M31::from_u32_unchecked(0); count * positions.len()];
+        // Queries are downloaded at once; all positions, for a tree on the host, a batch at a time, as there is no room for the words.
+        let group = if wanted * count <= n * BATCH { count.next_multiple_of(BATCH) } else { BATCH };
+        let (out, mut leaves) = (room(group.min(count)), vec![M31::from_u32_unchecked(0); count * at.1]);
         self.each_batch(&words.rows(), code, None, |first, words, batch| {
-            let symbols = self.gathered(words, (n, batch), &at, positions.len());
-            for (leaf, some) in leaves.chunks_exact_mut(count).zip(symbols.chunks_exact(batch)) {
-                leaf[first..first + batch].copy_from_slice(some);
+            self.gather(words, (n, batch), at, out.data.arg_at(4 * (first % group) * at.1));
+            let rows = first % group + batch;
+            if rows < group && first + batch < count {
+                return;
+            }
+            let symbols = Column { data: out.data.clone(), len: rows * at.1 }.to_host();
+            for (symbols, first) in symbols.chunks(BATCH * wanted).zip((first - first % group..).step_by(BATCH)) {
+                for (leaf, some) in leaves.chunks_exact_mut(count).zip(symbols.chunks_exact(symbols.len() / wanted)) {
+                    leaf[first..first + some.len()].copy_from_slice(some);
+                }
             }
         });
         leaves
@@ -336,11 +359,11 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn partials_base(&self, rows: &Column<D>, point: &[QM31]) -> Vec<QM31> {
-        self.dots("dots_base", &rows.data, rows.len, &self.eq_of(point))
+        self.dots("dots_base", &[(&rows.data, rows.len)], &self.eq_of(point))
     }
 
     fn partials_int8(&self, rows: &Column<D>, point: &[QM31]) -> Vec<QM31> {
-        self.dots("dots_int8", &rows.data, rows.len, &self.eq_of(point))
+        self.dots("dots_int8", &[(&rows.data, rows.len)], &self.eq_of(point))
     }
 
     fn outer(&self, low: &[QM31], high: &[QM31]) -> Ext<D> {
@@ -362,8 +385,15 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn product_round_full(&self, f: &Ext<D>, k: &Ext<D>) -> [QM31; 3] {
-        let n = (f.len / 2) as u64;
-        self.sums("pair_round", n, &[f.data.arg(), k.data.arg(), Arg::U64(n)])
+        self.written(|out| self.launch_pair(f, k, out))
+    }
+
+    fn product_rounds(&self, f: &[Ext<D>], k: &[Ext<D>]) -> Vec<[QM31; 2]> {
+        self.product_rounds_full(f, k).into_iter().map(|[s0, _, s2]| [s0, s2]).collect()
+    }
+
+    fn product_rounds_full(&self, f: &[Ext<D>], k: &[Ext<D>]) -> Vec<[QM31; 3]> {
+        self.together(f.iter().zip(k), |(f, k), out| self.launch_pair(f, k, out))
     }
 
     fn bind(&self, v: &Ext<D>, r: QM31) -> Ext<D> {
@@ -413,11 +443,16 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         if !on_device::<S>() {
             return (0..u64::MAX).into_par_iter().find_first(|&nonce| pow_ok::<S>(prefix, bits, nonce)).unwrap_or(u64::MAX);
         }
+        if bits <= HOST_BITS {
+            return (0..u64::MAX).find(|&nonce| pow_ok::<S>(prefix, bits, nonce)).unwrap_or(u64::MAX);
+        }
+        let count = 1u64 << (bits + NONCES_LOGS.0).min(NONCES_LOGS.1);
+        let blocks = (count / u64::from(THREADS)).min(GRIND_BLOCKS);
         let (prefix, mut from) = (self.upload(prefix), 0u64);
         while from < u64::MAX / 2 {
-            let count = NONCES[usize::from(from > 0)];
             let found = self.upload_u64(&[u64::MAX]);
-            self.each("grind", count, &[prefix.arg(), Arg::U32(bits), Arg::U64(from), Arg::U64(count), found.arg()]);
+            let args = [prefix.arg(), Arg::U32(bits), Arg::U64(from), Arg::U64(count), found.arg()];
+            self.blocks("grind", blocks, THREADS, 0, &args);
             let words = found.words(0, 2);
             let nonce = u64::from(words[0]) | u64::from(words[1]) << 32;
             if nonce < u64::MAX {

@@ -12,7 +12,7 @@ use std::sync::{Arc, PoisonError};
 const BASE_TILE: u32 = 11;
 /// The same of extension elements.
 const EXT_TILE: u32 = 9;
-/// log2 of the neighbours a tile takes with each symbol, when its symbols are far apart: one line of a cache.
+/// log2 of the neighbours a tile takes at least with each symbol, when its symbols are far apart: one line of a cache.
 const NEIGHBOURS: u32 = 4;
 /// Threads of an encoding block.
 const ENCODE_THREADS: u32 = 256;
@@ -47,14 +47,14 @@ pub(super) const INT8: Symbols = Symbols { first: "encode_int8_first", next: "en
 /// Extension elements.
 pub(super) const EXTENSION: Symbols = Symbols { first: "encode_ext_first", next: "encode_ext_next", tile: EXT_TILE, bytes: EXT };
 
-/// Passes over the layers below `h`, in the order they are done.
+/// Passes over the layers below `h`, in the order they are done. All have whole tiles: one with fewer layers takes more neighbours.
 fn passes(h: u32, tile: u32) -> Vec<Pass> {
     let lowest = Pass { low: 0, layers: h.min(tile), column: 0 };
     let mut out = vec![lowest];
     let mut low = lowest.layers;
-    while low < h {
-        let layers = (h - low).min(tile - NEIGHBOURS);
-        out.push(Pass { low, layers, column: NEIGHBOURS });
+    for left in (1..=(h - low).div_ceil(tile - NEIGHBOURS)).rev() {
+        let layers = (h - low).div_ceil(left);
+        out.push(Pass { low, layers, column: tile - layers });
         low += layers;
     }
     out.reverse();
@@ -129,12 +129,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passes_do_every_layer_once_from_the_top() {
+    fn passes_do_every_layer_once_from_the_top_in_tiles_of_one_size() {
         for h in 0..28 {
             for tile in [BASE_TILE, EXT_TILE] {
                 let mut below = h;
                 for p in passes(h, tile) {
-                    assert!(p.low + p.layers == below && p.low >= p.column && p.layers + p.column <= tile, "{h} {p:?}");
+                    assert!(p.low + p.layers == below && p.low >= p.column && p.layers + p.column == tile.min(h), "{h} {p:?}");
                     below = p.low;
                 }
                 assert_eq!(below, 0);

@@ -1,13 +1,19 @@
 //! Layers of the LogUp tree and their sumchecks. Binding a variable and evaluating the next round is one pass; eq weights are an
 //! outer product of two short vectors; of the constant leaves beyond the last table only the total weight is used: their share
-//! of a round is `mu (1 - the weights of those in memory)`.
+//! of a round is `mu (1 - the weights of those in memory)`. The last rounds of every layer are the host's.
 
 use super::CudaBackend;
-use super::run::{Buffer, EXT, Ext, ext};
+use super::run::{Buffer, EXT, Ext, elements, ext};
 use super::streamed::Streamed;
 use crate::device::{Arg, Device, DeviceError, leave};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
 use std::sync::Arc;
+
+/// Variables of a layer that are left to the host: one download of 8 KiB and some thousand products, instead of a wait for each.
+const HOST_VARIABLES: usize = 7;
+
+/// Numerators and denominators of an even and an odd fraction.
+type Children = [QM31; 4];
 
 /// One layer of the tree.
 pub struct Fractions<D: Device>(pub(super) Kept<D>);
@@ -39,6 +45,7 @@ pub struct Layer<D: Device> {
     weights: Vec<Weights<D>>,
     /// Challenges so far.
     bound: Vec<QM31>,
+    point: Vec<QM31>,
     mu: QM31,
 }
 
@@ -58,26 +65,11 @@ pub(super) enum Parts<D: Device> {
         stored: usize,
     },
     Streamed(Streamed<D>),
+    /// All that are left, the constant ones too.
+    Host(Vec<Children>),
 }
 
 impl<D: Device> Held<D> {
-    fn numerator(&self, i: usize) -> QM31 {
-        match &self.num {
-            _ if i >= self.stored => ZERO,
-            Numerators::Base(b) => QM31::from(M31::from_u32_unchecked(b.words(i, 1)[0])),
-            Numerators::Ext(e) => super::run::elements(&e.words(4 * i, 4))[0],
-        }
-    }
-
-    fn denominator(&self, i: usize) -> QM31 {
-        if i < self.stored { super::run::elements(&self.den.words(4 * i, 4))[0] } else { ONE }
-    }
-
-    /// Numerators and denominators of fractions 2i and 2i + 1.
-    pub(super) fn pair(&self, i: usize) -> [QM31; 4] {
-        [self.numerator(2 * i), self.numerator(2 * i + 1), self.denominator(2 * i), self.denominator(2 * i + 1)]
-    }
-
     fn args(&self) -> (bool, [Arg; 3]) {
         let (is_base, num) = match &self.num {
             Numerators::Base(b) => (true, b),
@@ -99,17 +91,7 @@ impl<D: Device> Parts<D> {
             Self::Layer(f) => f.stored.div_ceil(2),
             Self::Bound { stored, .. } => *stored,
             Self::Streamed(layer) => layer.stored().div_ceil(2),
-        }
-    }
-
-    fn at(&self, i: usize) -> [QM31; 4] {
-        match self {
-            Self::Layer(f) => f.pair(i),
-            Self::Bound { stored, .. } if i >= *stored => [ZERO, ZERO, ONE, ONE],
-            Self::Bound { data, room, .. } => {
-                std::array::from_fn(|k| super::run::elements(&data.words(4 * (k * room + i), 4))[0])
-            }
-            Self::Streamed(_) => not_kept("values"),
+            Self::Host(all) => all.len(),
         }
     }
 }
@@ -148,23 +130,64 @@ impl<D: Device> CudaBackend<D> {
 
     pub(super) fn children_of(&self, f: &Fractions<D>) -> [QM31; 4] {
         match &f.0 {
-            Kept::Whole(layer) => layer.pair(0),
-            Kept::Nothing(layer) => self.tile(layer, 0).pair(0),
+            Kept::Whole(layer) => self.pairs(layer, 1)[0],
+            Kept::Nothing(layer) => self.pairs(&self.tile(layer, 0), 1)[0],
+        }
+    }
+
+    /// The first `count` pairs of a layer's fractions.
+    fn pairs(&self, f: &Held<D>, count: usize) -> Vec<Children> {
+        let stored = f.stored.min(2 * count);
+        let (num, bytes) = match &f.num {
+            Numerators::Base(num) => (num, 4),
+            Numerators::Ext(num) => (num, EXT),
+        };
+        let words = self.read_all(&[f.den.piece(0, EXT * stored), num.piece(0, bytes * stored)]);
+        let (den, num) = words.split_at(4 * stored);
+        let lifted = || num.iter().map(|&word| M31::from_u32_unchecked(word).into()).collect();
+        let (mut num, mut den) = (if bytes == EXT { elements(num) } else { lifted() }, elements(den));
+        num.resize(2 * count, ZERO);
+        den.resize(2 * count, ONE);
+        num.chunks_exact(2).zip(den.chunks_exact(2)).map(|(n, d)| [n[0], n[1], d[0], d[1]]).collect()
+    }
+
+    /// All `count` children that are left.
+    fn left(&self, parts: &Parts<D>, count: usize) -> Vec<Children> {
+        match parts {
+            Parts::Layer(f) => self.pairs(f, count),
+            Parts::Bound { data, room, stored } => {
+                let all = elements(&data.words(0, 4 * 4 * room));
+                let at = |i| if i < *stored { std::array::from_fn(|k| all[k * room + i]) } else { [ZERO, ZERO, ONE, ONE] };
+                (0..count).map(at).collect()
+            }
+            Parts::Host(all) => all.clone(),
+            Parts::Streamed(_) => not_kept("values"),
         }
     }
 
     pub(super) fn layer(&self, f: Fractions<D>, point: &[QM31], mu: QM31) -> Layer<D> {
         let rest = point.get(1..).unwrap_or_default();
         let (low, high) = rest.split_at(rest.len() / 2);
-        let [low, high] = [low, high].map(|part| Arc::new(self.vector_of(&eq_vector(part))));
+        let [low, high] = [low, high].map(|part| Arc::new(self.eq_of(part)));
         let parts = match f.0 {
             Kept::Whole(layer) => Parts::Layer(layer),
             Kept::Nothing(layer) => Parts::Streamed(layer),
         };
-        Layer { parts, weights: vec![Weights { low, high }], bound: Vec::new(), mu }
+        Layer { parts, weights: vec![Weights { low, high }], bound: Vec::new(), point: point.to_vec(), mu }
     }
 
     pub(super) fn layer_round(&self, layer: &mut Layer<D>, bind: Option<QM31>) -> [QM31; 2] {
+        let variables = layer.point.len() - layer.bound.len();
+        if variables <= HOST_VARIABLES && matches!(layer.parts, Parts::Layer(_) | Parts::Bound { .. }) {
+            layer.parts = Parts::Host(self.left(&layer.parts, 1 << variables));
+        }
+        if let Parts::Host(all) = &mut layer.parts {
+            if let Some(r) = bind {
+                *all = all.chunks_exact(2).map(|pair| line(pair, r)).collect();
+                layer.bound.push(r);
+            }
+            return host_round(all, &layer.point[layer.bound.len() + 1..], layer.mu);
+        }
         if let (Some(r), Some(before)) = (bind, layer.weights.last()) {
             let next = self.without_lowest(before);
             if !matches!(layer.parts, Parts::Streamed(_)) {
@@ -176,11 +199,11 @@ impl<D: Device> CudaBackend<D> {
         let Some(weights) = layer.weights.last() else { not_kept("weights") };
         let ([at_zero, at_two, weight], bound) = match (&layer.parts, bind) {
             (Parts::Streamed(streamed), _) => self.streamed_round(streamed, &layer.weights, &layer.bound, layer.mu),
-            (parts, None) => (self.evaluate_layer(parts, &weights.args(0), layer.mu), None),
+            (parts, None) => (self.written(|sums| self.evaluate_layer(parts, &weights.args(0), layer.mu, sums)), None),
             (parts, Some(r)) => {
                 let kept = parts.stored().div_ceil(2);
                 let data = self.buffer(4 * EXT * kept);
-                let sums = self.bind_layer(parts, &weights.args(0), (layer.mu, r), (data.arg(), kept));
+                let sums = self.written(|sums| self.bind_layer(parts, &weights.args(0), (layer.mu, r), (data.arg(), kept), sums));
                 (sums, Some(Parts::Bound { data, room: kept, stored: kept }))
             }
         };
@@ -200,14 +223,14 @@ impl<D: Device> CudaBackend<D> {
         }
     }
 
-    /// The first round, from the layer itself.
-    pub(super) fn evaluate_layer(&self, parts: &Parts<D>, weights: &[Arg; 3], mu: QM31) -> [QM31; 3] {
+    /// The first round, from the layer itself; its three sums go to `sums`.
+    pub(super) fn evaluate_layer(&self, parts: &Parts<D>, weights: &[Arg; 3], mu: QM31, sums: Arg) {
         let n = parts.stored().div_ceil(2) as u64;
         let Parts::Layer(f) = parts else { not_kept("the first round") };
         let (is_base, head) = f.args();
         let kernel = if is_base { "gkr_first_base" } else { "gkr_first_ext" };
         let tail = [weights[0], weights[1], weights[2], ext(mu), Arg::U64(n)];
-        self.sums(kernel, n, &[head.as_slice(), &tail].concat())
+        self.sums(kernel, n, &[head.as_slice(), &tail].concat(), (3, sums));
     }
 
     /// Binds the lowest variable to `r`; what is left goes to `out`, four vectors that lie `room` apart.
@@ -217,7 +240,8 @@ impl<D: Device> CudaBackend<D> {
         weights: &[Arg; 3],
         (mu, r): (QM31, QM31),
         (out, room): (Arg, usize),
-    ) -> [QM31; 3] {
+        sums: Arg,
+    ) {
         let kept = parts.stored().div_ceil(2);
         let n = kept.div_ceil(2) as u64;
         let (kernel, head) = match parts {
@@ -228,15 +252,28 @@ impl<D: Device> CudaBackend<D> {
             Parts::Bound { data, room, stored } => {
                 ("gkr_bind_parts", [data.arg(), Arg::U64(*room as u64), Arg::U64(*stored as u64)])
             }
-            Parts::Streamed(_) => not_kept("binding"),
+            Parts::Streamed(_) | Parts::Host(_) => not_kept("binding"),
         };
         let tail =
             [weights[0], weights[1], weights[2], ext(mu), ext(r), Arg::U64(n), out, Arg::U64(room as u64), Arg::U64(kept as u64)];
-        self.sums(kernel, n, &[head.as_slice(), &tail].concat())
+        self.sums(kernel, n, &[head.as_slice(), &tail].concat(), (3, sums));
     }
 
-    pub(super) fn layer_end(layer: &Layer<D>, r: QM31) -> [QM31; 4] {
-        let (even, odd) = (layer.parts.at(0), layer.parts.at(1));
-        std::array::from_fn(|k| even[k] + r * (odd[k] - even[k]))
+    pub(super) fn layer_end(&self, layer: &Layer<D>, r: QM31) -> Children {
+        line(&self.left(&layer.parts, 2), r)
     }
+}
+
+/// The line through two neighbours, at `r`.
+fn line(pair: &[Children], r: QM31) -> Children {
+    std::array::from_fn(|k| pair[0][k] + r * (pair[1][k] - pair[0][k]))
+}
+
+/// A round's sums at 0 and 2; `rest` is the point of the variables after the current one.
+fn host_round(all: &[Children], rest: &[QM31], mu: QM31) -> [QM31; 2] {
+    let value = |[n0, n1, d0, d1]: Children| n0 * d1 + (n1 + mu * d1) * d0;
+    all.chunks_exact(2).zip(eq_vector(rest)).fold([ZERO; 2], |[at_zero, at_two], (pair, weight)| {
+        let two = std::array::from_fn(|k| pair[1][k] + pair[1][k] - pair[0][k]);
+        [at_zero + weight * value(pair[0]), at_two + weight * value(two)]
+    })
 }

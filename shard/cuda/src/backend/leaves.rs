@@ -10,6 +10,7 @@ use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Leaf, LeafKind, Lookup};
+use obelysk_protocol::circuit::table::Table;
 use obelysk_protocol::field::{QM31, signed, signed_ext};
 use obelysk_protocol::verifier::product::powers;
 use std::collections::BTreeMap;
@@ -100,14 +101,14 @@ impl<'a, D: Device> Readings<'a, D> {
             LeafKind::Table(i) => {
                 let mut program = Program { starts: vec![0], ..Program::default() };
                 let table = &self.circuit.tables[i];
-                for values in table.materialise() {
-                    let column = self.backend.upload_base(&values);
-                    program.sources.push(repeating(column.address(), values.len()));
-                    self.kept.push(column);
+                let (values, rows) = (self.backend.table(table), 1usize << table.log_size);
+                for column in 0..table.columns.len() {
+                    program.sources.push(repeating(values.address() + (4 * column * rows) as u64, rows));
                     let factors = [program.sources.len() as u32 - 1, 0, 0];
                     program.terms.push(BaseTerm { coef: 1, count: 1, factors, ..BaseTerm::default() });
                     program.starts.push(program.terms.len() as u32);
                 }
+                self.kept.push(values);
                 program.kind = MINUS_COLUMN;
                 program.numerator = self.place(&mut program, Source::Col(table.multiplicity));
                 (table.tag, program)
@@ -140,6 +141,11 @@ pub(super) struct Leaves<D: Device> {
 }
 
 impl<D: Device> CudaBackend<D> {
+    /// A table's columns, one after the other.
+    pub(super) fn table(&self, table: &Table) -> Buffer<D> {
+        self.constant(cast_slice(&table.materialise().concat()))
+    }
+
     pub(super) fn leaves_of(&self, c: &Circuit, columns: &[Column<D>], alpha: QM31, beta: QM31) -> Leaves<D> {
         let leaves = c.leaves();
         let stored = leaves.iter().map(|l| 1usize << l.log_size).sum();

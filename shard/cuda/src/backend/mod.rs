@@ -7,6 +7,7 @@ mod check;
 mod chip;
 mod claim;
 mod commit;
+mod constants;
 mod encode;
 mod evaluator;
 mod fold;
@@ -20,11 +21,13 @@ mod rates;
 mod run;
 mod sources;
 mod streamed;
+mod sums;
 mod tree;
 
 pub use check::compared;
 pub use chip::Chip;
 pub use commit::Words;
+pub(crate) use constants::LEAST_BYTES;
 pub use evaluator::evaluator_text;
 pub use gkr::{Fractions, Layer};
 pub use rates::Effort;
@@ -32,16 +35,21 @@ pub use run::{Column, Ext};
 pub use tree::Tree;
 
 use crate::device::Device;
+use constants::Constants;
 use encode::Tables;
 use evaluator::{Evaluators, WORTH_LOG};
+use run::Buffer;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-/// All kernels on one device. Keeps the twiddles of the word lengths it has seen, and the evaluators of chips.
+/// All kernels on one device. Keeps the twiddles of the word lengths it has seen, tables and parameters, and the evaluators of chips.
 pub struct CudaBackend<D: Device> {
     device: Arc<D>,
     tables: Arc<Mutex<BTreeMap<u32, Arc<Tables<D>>>>>,
     evaluators: Arc<Evaluators<D>>,
+    constants: Arc<Mutex<Constants<D>>>,
+    /// The hidden state before the one segment that this backend is for.
+    received: Option<Buffer<D>>,
     /// log2 of the rows from which on chips are evaluated by code of their own.
     evaluated_from: usize,
     /// Bytes that are taken for free, at most.
@@ -52,7 +60,7 @@ impl<D: Device> Clone for CudaBackend<D> {
     /// The same device and all that is kept on it.
     fn clone(&self) -> Self {
         let (device, tables, evaluators) = (self.device.clone(), self.tables.clone(), self.evaluators.clone());
-        Self { device, tables, evaluators, ..*self }
+        Self { device, tables, evaluators, constants: self.constants.clone(), received: self.received.clone(), ..*self }
     }
 }
 
@@ -64,7 +72,15 @@ impl<D: Device> CudaBackend<D> {
     }
 
     fn over(device: Arc<D>, evaluated_from: usize) -> Self {
-        Self { device, tables: Arc::default(), evaluators: Arc::default(), evaluated_from, room: usize::MAX }
+        Self {
+            device,
+            tables: Arc::default(),
+            evaluators: Arc::default(),
+            constants: Arc::default(),
+            received: None,
+            evaluated_from,
+            room: usize::MAX,
+        }
     }
 
     /// The same device, on which chips of `2^log` rows and more are evaluated by code that is generated for them, and shorter ones

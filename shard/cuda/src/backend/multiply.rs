@@ -34,7 +34,7 @@ impl<D: Device> CudaBackend<D> {
         (x, columns): (&[i16], usize),
     ) -> Vec<i32> {
         let matrices = Matrices { weights, places: &[(m, at)], tile_logs };
-        cast_vec(self.products_of(&matrices, &self.upload(cast_slice(x)), columns).words(0, m.outputs * columns))
+        cast_vec(self.products_of(&matrices, &self.constant(cast_slice(x)), columns).words(0, m.outputs * columns))
     }
 
     /// The same of 16-bit values on the device, outputs of one matrix after those of the other, 32 bits each.

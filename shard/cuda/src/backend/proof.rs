@@ -9,14 +9,11 @@ use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape};
-use obelysk_protocol::field::{M31, ONE, QM31, ZERO, signed_ext};
+use obelysk_protocol::field::{M31, ONE, QM31, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels as _;
-use obelysk_shard::kernels::proof::{Evals, Place, ProofKernels};
-
-/// Most factors of a product.
-const FACTORS: usize = 4;
+use obelysk_shard::kernels::proof::{Evals, Place, ProofKernels, Sum};
 
 impl<D: Device> ProofKernels for CudaBackend<D> {
     type Base = Column<D>;
@@ -46,6 +43,15 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         self.eq_of(point)
     }
 
+    fn eq_among(&self, point: &[QM31], offset: usize, vars: usize) -> Ext<D> {
+        let mut factors = vec![[ONE; 2]; offset];
+        factors.extend(point.iter().map(|&z| [ONE - z, z]));
+        // Bits beyond the last variable are zero.
+        let scale = factors.iter().skip(vars).fold(ONE, |scale, pair| scale * pair[0]);
+        factors.resize(vars, [ONE; 2]);
+        self.tensor(scale, &factors)
+    }
+
     fn drop_low(&self, v: &Ext<D>) -> Ext<D> {
         self.drop_low_of(v)
     }
@@ -59,9 +65,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn evaluate(&self, column: &Column<D>, eq: &Ext<D>) -> QM31 {
-        let n = column.len.min(eq.len) as u64;
-        let [sum] = self.sums("dot_base", n, &[column.data.arg(), eq.data.arg(), Arg::U64(n)]);
-        sum
+        self.alone(Sum::Column(column, eq))[0]
     }
 
     fn combine(&self, n: usize, terms: &[(&Column<D>, QM31)]) -> Ext<D> {
@@ -74,16 +78,15 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn linear_round(&self, rest: &Ext<D>, l: &Ext<D>) -> [QM31; 2] {
-        let n = (l.len / 2) as u64;
-        self.sums("linear_round", n, &[rest.data.arg(), l.data.arg(), Arg::U64(n)])
+        self.written(|out| self.launch_sum(&Sum::Linear(rest, l), out))
     }
 
     fn product_round(&self, factors: &[&Ext<D>]) -> Evals {
-        let Some(first) = factors.first() else { return [ZERO; 4] };
-        let n = (first.len / 2) as u64;
-        let at = |k: usize| factors.get(k).unwrap_or(first).data.arg();
-        let count = Arg::U32(factors.len().min(FACTORS) as u32);
-        self.sums("product_round", n, &[at(0), at(1), at(2), at(3), count, Arg::U64(n)])
+        self.alone(Sum::Product(factors.to_vec(), None))
+    }
+
+    fn round_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
+        self.together(sums.iter(), |sum, out| self.launch_sum(sum, out))
     }
 
     fn leaves(&self, c: &Circuit, columns: &[Column<D>], alpha: QM31, beta: QM31) -> Fractions<D> {
@@ -107,7 +110,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn gkr_end(&self, layer: Layer<D>, bind: QM31) -> [QM31; 4] {
-        Self::layer_end(&layer, bind)
+        self.layer_end(&layer, bind)
     }
 
     fn claim_vector(&self, eval: &Eval, columns: &[Column<D>], points: &Points, vars: usize) -> Result<Ext<D>, VerifyError> {
@@ -155,7 +158,11 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn tile_values(&self, tiles: &Ext<D>, low: &[QM31]) -> Vec<QM31> {
-        self.dots("dots_ext", &tiles.data, tiles.len, &self.eq_of(low))
+        self.all_tile_values(std::slice::from_ref(tiles), low)
+    }
+
+    fn all_tile_values(&self, matrices: &[Ext<D>], low: &[QM31]) -> Vec<QM31> {
+        self.dots("dots_ext", &matrices.iter().map(|tiles| (&tiles.data, tiles.len)).collect::<Vec<_>>(), &self.eq_of(low))
     }
 
     fn chip(&self, c: &Circuit, log_size: usize, terms: &[(QM31, Vec<Source>)], columns: &[Column<D>]) -> Chip<D> {
@@ -163,7 +170,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn chip_round(&self, chip: &Chip<D>, rest: &Ext<D>) -> Evals {
-        self.chip_sums(chip, rest)
+        self.alone(Sum::Chip(chip, rest))
     }
 
     fn chip_fold(&self, chip: &mut Chip<D>, r: QM31) {
@@ -171,6 +178,6 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn chip_value(&self, chip: &Chip<D>) -> QM31 {
-        self.chip_end(chip)
+        self.alone(Sum::ChipValue(chip))[0]
     }
 }

@@ -5,7 +5,8 @@ use super::evaluator::Evaluator;
 use crate::device::{Arg, Device, DeviceError, Shape, leave};
 use crate::source;
 use bytemuck::{cast_slice, cast_slice_mut};
-use obelysk_protocol::field::{M31, QM31, eq_vector};
+use obelysk_protocol::field::{M31, ONE, QM31};
+use obelysk_shard::kernels::proof::ProofKernels as _;
 use std::sync::Arc;
 
 /// Threads of a block.
@@ -18,6 +19,8 @@ const MOST_BLOCKS: u64 = 2048;
 const PER_THREAD: u64 = 4;
 /// Words that a thread sets to zero.
 const CLEARED: u64 = 16;
+/// Variables up to which the host computes an eq vector, of 2 KiB; longer ones are products of such.
+const UPLOADED_VARIABLES: usize = 7;
 /// Bytes of an extension element.
 pub(super) const EXT: usize = 16;
 
@@ -27,6 +30,13 @@ pub(super) struct Buffer<D: Device> {
     memory: Arc<D::Memory>,
     start: usize,
     bytes: usize,
+}
+
+impl<D: Device> Clone for Buffer<D> {
+    /// In the same place.
+    fn clone(&self) -> Self {
+        self.piece(0, self.bytes)
+    }
 }
 
 impl<D: Device> Buffer<D> {
@@ -61,7 +71,9 @@ impl<D: Device> Buffer<D> {
     }
 
     pub(super) fn read(&self, at: usize, out: &mut [u8]) {
-        must(self.device.download(&self.memory, self.start + at, out));
+        if !out.is_empty() {
+            must(self.device.download(&self.memory, self.start + at, out));
+        }
     }
 
     /// The first `count` 64-bit integers.
@@ -132,7 +144,12 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn buffer(&self, bytes: usize) -> Buffer<D> {
         // No device gives memory of no size.
         let bytes = bytes.max(EXT);
-        let memory = Arc::new(must(self.device.allocate(bytes)));
+        let mut memory = self.device.allocate(bytes);
+        if memory.as_ref().is_err_and(DeviceError::is_full) {
+            self.forget_constants();
+            memory = self.device.allocate(bytes);
+        }
+        let memory = Arc::new(must(memory));
         Buffer { memory, device: self.device.clone(), start: 0, bytes }
     }
 
@@ -150,12 +167,37 @@ impl<D: Device> CudaBackend<D> {
         buffer
     }
 
+    /// A buffer of any device on this one, if it is here or can come without the host. The work that wrote it has ended.
+    pub(super) fn brought(&self, from: &Buffer<D>) -> Option<Buffer<D>> {
+        if Arc::ptr_eq(&self.device, &from.device) {
+            return Some(from.clone());
+        }
+        let to = self.buffer(from.bytes);
+        must(self.device.fetch(&to.memory, (&from.device, &from.memory), from.start, from.bytes)).then_some(to)
+    }
+
+    /// Copies within the device.
+    pub(super) fn copy(&self, from: &Buffer<D>, to: Arg) {
+        let n = (from.bytes / 4) as u64;
+        self.each("copy_words", n, &[from.arg(), Arg::U64(n), to]);
+    }
+
+    /// Words of one buffer after those of the other, in one download.
+    pub(super) fn read_all(&self, buffers: &[Buffer<D>]) -> Vec<u32> {
+        let (all, mut at) = (self.buffer(buffers.iter().map(Buffer::len).sum()), 0);
+        for buffer in buffers {
+            self.copy(buffer, all.arg_at(at));
+            at += buffer.bytes;
+        }
+        all.words(0, at / 4)
+    }
+
     pub(super) fn upload_u64(&self, values: &[u64]) -> Buffer<D> {
         self.upload(cast_slice(values))
     }
 
     pub(super) fn upload_ext(&self, values: &[QM31]) -> Buffer<D> {
-        self.upload(cast_slice(&words(values)))
+        self.constant(cast_slice(&words(values)))
     }
 
     pub(super) fn upload_base(&self, values: &[M31]) -> Buffer<D> {
@@ -172,7 +214,7 @@ impl<D: Device> CudaBackend<D> {
 
     /// Positions as a kernel reads them.
     pub(super) fn upload_positions(&self, positions: impl Iterator<Item = usize>) -> Buffer<D> {
-        self.upload_u64(&positions.map(|p| p as u64).collect::<Vec<_>>())
+        self.constant(cast_slice(&positions.map(|p| p as u64).collect::<Vec<_>>()))
     }
 
     /// Runs a kernel over `n` elements, however many threads that takes.
@@ -209,34 +251,29 @@ impl<D: Device> CudaBackend<D> {
         must(unsafe { self.device.launch(of.map(|e| &e.module), kernel, shape, args) });
     }
 
-    /// Runs a kernel that sums over `n` elements, `K` sums per block, its last argument left to this function; returns the sums.
-    pub(super) fn sums<const K: usize>(&self, kernel: &'static str, n: u64, args: &[Arg]) -> [QM31; K] {
-        self.sums_of(None, kernel, n, args)
+    /// Runs a kernel that sums over `n` elements, its last argument left to this function. `to` says how many sums it has, and where they go.
+    pub(super) fn sums(&self, kernel: &'static str, n: u64, args: &[Arg], to: (usize, Arg)) {
+        self.sums_of(None, kernel, n, args, to);
     }
 
     /// The same of a generated kernel, if one is given.
-    pub(super) fn sums_of<const K: usize>(
+    pub(super) fn sums_of(
         &self,
         of: Option<&Evaluator<D>>,
         kernel: &'static str,
         n: u64,
         args: &[Arg],
-    ) -> [QM31; K] {
+        (count, out): (usize, Arg),
+    ) {
         let threads = threads_for(n);
         let blocks = n.div_ceil(u64::from(threads) * PER_THREAD).clamp(1, MOST_BLOCKS);
-        let partial = self.empty_ext(K * blocks as usize);
-        let all: Vec<Arg> = args.iter().copied().chain([partial.data.arg()]).collect();
-        self.blocks_of(of, kernel, (blocks, threads, K * threads as usize * EXT), &all);
-        let total = if blocks == 1 { partial } else { self.sum_partials(&partial, blocks as u32, K) };
-        let sums = elements(&total.data.words(0, 4 * K));
-        std::array::from_fn(|k| sums[k])
-    }
-
-    fn sum_partials(&self, partial: &Ext<D>, blocks: u32, count: usize) -> Ext<D> {
-        let total = self.empty_ext(count);
-        let args = [partial.data.arg(), Arg::U32(blocks), Arg::U32(count as u32), total.data.arg()];
-        self.blocks("sum_partials", count as u64, THREADS, THREADS as usize * EXT, &args);
-        total
+        let partial = (blocks > 1).then(|| self.buffer(EXT * count * blocks as usize));
+        let all = [args, &[partial.as_ref().map_or(out, Buffer::arg)]].concat();
+        self.blocks_of(of, kernel, (blocks, threads, count * threads as usize * EXT), &all);
+        if let Some(partial) = partial {
+            let (args, threads) = ([partial.arg(), Arg::U32(blocks as u32), Arg::U32(count as u32), out], threads_for(blocks));
+            self.blocks("sum_partials", count as u64, threads, threads as usize * EXT, &args);
+        }
     }
 
     /// `low[i mod len] * high[i / len]`.
@@ -255,8 +292,20 @@ impl<D: Device> CudaBackend<D> {
 
     /// `eq(point, i)` for all i.
     pub(super) fn eq_of(&self, point: &[QM31]) -> Ext<D> {
-        let (low, high) = point.split_at(point.len() / 2);
-        self.outer_of(&eq_vector(low), &eq_vector(high))
+        self.eq_among(point, 0, point.len())
+    }
+
+    /// `scale` times the product of `factors[b][bit b of i]`, for all i.
+    pub(super) fn tensor(&self, scale: QM31, factors: &[[QM31; 2]]) -> Ext<D> {
+        if factors.len() <= UPLOADED_VARIABLES {
+            let grow = |all: Vec<QM31>, pair: &[QM31; 2]| pair.iter().flat_map(|&f| all.iter().map(move |&v| v * f)).collect();
+            return self.vector_of(&factors.iter().fold(vec![scale], grow));
+        }
+        let (low, high) = factors.split_at(factors.len() / 2);
+        let (out, low_log) = (self.empty_ext(1 << factors.len()), Arg::U32(low.len() as u32));
+        let (low, high, n) = (self.tensor(scale, low), self.tensor(ONE, high), out.len as u64);
+        self.each("outer", n, &[low.data.arg(), high.data.arg(), low_log, Arg::U64(n), out.data.arg()]);
+        out
     }
 
     /// `v[2i] + v[2i+1]`.

@@ -43,7 +43,7 @@ impl<D: Device> CudaBackend<D> {
                     let len = 1usize << (c.token_log + log_channels);
                     let mut limits = thresholds.to_vec();
                     limits.resize(1 << c.token_log, 0);
-                    let (limits, out) = (self.upload(bytemuck::cast_slice(&limits)), self.buffer(4 * len));
+                    let (limits, out) = (self.constant(bytemuck::cast_slice(&limits)), self.buffer(4 * len));
                     let args = [limits.arg(), Arg::U32(c.token_log as u32), Arg::U64(len as u64), out.arg()];
                     self.each("below_column", len as u64, &args);
                     Reading { read: repeating(out.address(), len), own: Some(out) }
@@ -64,7 +64,7 @@ impl<D: Device> CudaBackend<D> {
         let len = 1usize << (2 * token_log + heads_log);
         let mut ends: Vec<u32> = visible.iter().flat_map(|&(first, end)| [first, end]).collect();
         ends.resize(2 << token_log, 0);
-        let (ends, out) = (self.upload(bytemuck::cast_slice(&ends)), self.buffer(4 * len));
+        let (ends, out) = (self.constant(bytemuck::cast_slice(&ends)), self.buffer(4 * len));
         let logs = [token_log, heads_log].map(|v| Arg::U32(v as u32));
         self.each("mask_column", len as u64, &[ends.arg(), logs[0], logs[1], Arg::U64(len as u64), out.arg()]);
         Reading { read: repeating(out.address(), len), own: Some(out) }
@@ -74,7 +74,7 @@ impl<D: Device> CudaBackend<D> {
     fn by_channel(&self, values: &[i32], (len, low, shift, high): (usize, usize, usize, usize)) -> Reading<D> {
         let mut all: Vec<M31> = values.iter().take(len).map(|&v| signed(i64::from(v))).collect();
         all.resize(len, signed(0));
-        let data = self.upload_base(&all);
+        let data = self.constant(bytemuck::cast_slice(&all));
         let (shift, place) = (shift as u32, low as u32);
         let read = Read { data: data.address(), low_mask: mask(low), shift, high_mask: mask(high), place, ..Read::default() };
         Reading { read, own: Some(data) }

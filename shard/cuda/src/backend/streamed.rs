@@ -109,31 +109,30 @@ impl<D: Device> CudaBackend<D> {
         let left = layer.stored().div_ceil(2 << rounds);
         let fits = left * BOUND <= layer.room / 2 || rounds + 1 == variables;
         let kept = (rounds > 0 && fits).then(|| self.buffer(BOUND * left));
-        let mut sums = [ZERO; 3];
-        for tile in 0..layer.tiles() {
+        // Sums of a tile's earlier rounds are overwritten by those of its last one.
+        let of_tiles: Vec<[QM31; 3]> = self.together(0..layer.tiles(), |tile, sums| {
             // Where the tile's share begins in a vector over `variables - round` of its variables.
             let begin = |round: usize| tile << (variables - round);
             let mut parts = Parts::Layer(self.tile(layer, tile));
-            let mut of_tile = [ZERO; 3];
             if rounds == 0 {
-                of_tile = self.evaluate_layer(&parts, &weights[0].args(begin(1)), mu);
+                self.evaluate_layer(&parts, &weights[0].args(begin(1)), mu, sums);
             }
             for (round, &r) in bound.iter().enumerate() {
                 let (weights, stored) = (weights[round + 1].args(begin(round + 2)), parts.stored().div_ceil(2));
                 match &kept {
                     Some(all) if round + 1 == rounds => {
                         let out = (all.arg_at(EXT * begin(rounds)), left);
-                        of_tile = self.bind_layer(&parts, &weights, (mu, r), out);
+                        self.bind_layer(&parts, &weights, (mu, r), out, sums);
                     }
                     _ => {
                         let data = self.buffer(BOUND * stored);
-                        of_tile = self.bind_layer(&parts, &weights, (mu, r), (data.arg(), stored));
+                        self.bind_layer(&parts, &weights, (mu, r), (data.arg(), stored), sums);
                         parts = Parts::Bound { data, room: stored, stored };
                     }
                 }
             }
-            sums = std::array::from_fn(|k| sums[k] + of_tile[k]);
-        }
+        });
+        let sums = std::array::from_fn(|k| of_tiles.iter().fold(ZERO, |sum, of_tile| sum + of_tile[k]));
         (sums, kept.map(|data| Parts::Bound { data, room: left, stored: left }))
     }
 }

@@ -1,7 +1,7 @@
 //! Memory of a card: from the driver's pool in the order of the stream, so that giving it back waits for nothing.
 
 use super::failed;
-use crate::device::DeviceError;
+use crate::device::{DeviceError, QUEUED_BYTES};
 use cudarc::driver::{CudaContext, CudaStream, DriverError, result, sys};
 use std::ffi::c_void;
 use std::sync::Arc;
@@ -34,6 +34,11 @@ impl CardMemory {
 
     pub(super) fn write(&self, at: usize, bytes: &[u8]) -> Result<(), DeviceError> {
         self.fits("upload", at, bytes.len())?;
+        if bytes.len() <= QUEUED_BYTES {
+            // SAFETY: the range lies in this memory. The bytes are pageable, so the driver has its own copy when the call returns.
+            let queued = unsafe { result::memcpy_htod_async(self.address + at as u64, bytes, self.stream.cu_stream()) };
+            return queued.map_err(failed("upload"));
+        }
         // SAFETY: the range lies in this memory; the call returns when the bytes are read.
         unsafe { result::memcpy_htod_sync(self.address + at as u64, bytes) }.map_err(failed("upload"))
     }
@@ -44,7 +49,7 @@ impl CardMemory {
         unsafe { result::memcpy_dtoh_sync(out, self.address + at as u64) }.map_err(failed("download"))
     }
 
-    fn fits(&self, at: &str, from: usize, bytes: usize) -> Result<(), DeviceError> {
+    pub(super) fn fits(&self, at: &str, from: usize, bytes: usize) -> Result<(), DeviceError> {
         let end = from.checked_add(bytes).filter(|&end| end <= self.bytes);
         let beyond = || DeviceError::Failed { at: at.to_owned(), reason: format!("{bytes} bytes at {from} of {}", self.bytes) };
         end.map(|_| ()).ok_or_else(beyond)

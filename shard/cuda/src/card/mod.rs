@@ -7,6 +7,7 @@
 pub mod cache;
 pub mod compile;
 mod memory;
+pub mod nccl;
 pub mod preset;
 pub mod probe;
 
@@ -25,6 +26,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Memory left to the driver, the display and what else runs on the card, in hundredths of what is free.
 const RESERVE_PERCENT: usize = 8;
+/// Free memory below which a card is refused: it would be full at every item of any model but a toy.
+pub const LEAST_FREE_BYTES: usize = 256 << 20;
 
 /// A card with kernels loaded.
 pub struct Card {
@@ -34,6 +37,8 @@ pub struct Card {
     compiler: Compiler,
     facts: Facts,
     used: Arc<AtomicUsize>,
+    /// Its way to other cards, and its rank among them.
+    link: Option<(Arc<nccl::Link>, usize)>,
 }
 
 /// Kernels by name.
@@ -87,7 +92,7 @@ impl Card {
     /// now less a reserve, and for known cards no more than their preset says.
     ///
     /// # Errors
-    /// [`DeviceError`] for a missing or old driver or compiler, a card that is not there or too old, kernels that do not compile.
+    /// [`DeviceError`] for a missing or old driver or compiler, a card that is not there, too old or full, kernels that do not compile.
     pub fn open(ordinal: usize, folder: &Path, budget: Option<usize>) -> Result<Self, DeviceError> {
         let driver = probe::driver(ordinal)?;
         let found = probe::count()?;
@@ -99,6 +104,9 @@ impl Card {
         if card.architecture < compile::OLDEST {
             return Err(DeviceError::Architecture { name: card.name, found: card.architecture, needed: compile::OLDEST });
         }
+        if card.free < LEAST_FREE_BYTES {
+            return Err(DeviceError::Occupied { name: card.name, free: card.free });
+        }
         let (version, target) = (compile::version()?, compile::target(card.architecture)?);
         let compiler = Compiler { folder: folder.to_owned(), target, version, driver };
         let kernels = compiler.load(&context, source::text())?;
@@ -108,7 +116,7 @@ impl Card {
         let free = card.free / 100 * (100 - RESERVE_PERCENT);
         let budget = budget.unwrap_or(known.min(free)).min(card.memory);
         let facts = Facts { name: card.name, architecture: card.architecture, memory: card.memory, budget };
-        Ok(Self { context, stream, kernels, compiler, facts, used: Arc::default() })
+        Ok(Self { context, stream, kernels, compiler, facts, used: Arc::default(), link: None })
     }
 
     fn bound(&self) -> Result<(), DeviceError> {
@@ -158,6 +166,24 @@ impl Device for Card {
     fn download(&self, memory: &CardMemory, at: usize, out: &mut [u8]) -> Result<(), DeviceError> {
         self.bound()?;
         memory.read(at, out)
+    }
+
+    fn fetch(
+        &self,
+        memory: &CardMemory,
+        (other, from): (&Self, &CardMemory),
+        at: usize,
+        bytes: usize,
+    ) -> Result<bool, DeviceError> {
+        let (Some((link, rank)), Some((theirs, their_rank))) = (&self.link, &other.link) else { return Ok(false) };
+        if !Arc::ptr_eq(link, theirs) || rank == their_rank {
+            return Ok(false);
+        }
+        memory.fits("fetching", 0, bytes).and(from.fits("fetching", at, bytes))?;
+        // Memory of the pool is there for another stream once this one has come to its allocation.
+        self.synchronise()?;
+        // SAFETY: both ranges lie in memory of these cards, which is borrowed until the copy has ended.
+        Ok(unsafe { link.copy((*their_rank, from.address() + at as u64), (*rank, memory.address()), bytes) })
     }
 
     fn compile(&self, text: &str) -> Result<CardModule, DeviceError> {

@@ -25,6 +25,7 @@ pub(super) type Run = unsafe extern "C" fn(u32, u32, usize, *mut *mut c_void, u3
 /// Kernels in a shared library.
 pub struct Kernels {
     runs: BTreeMap<String, Run>,
+    pub(super) path: PathBuf,
     // Dropped after what points into it.
     _library: Library,
 }
@@ -50,7 +51,7 @@ impl Kernels {
             let run = unsafe { library.get::<Run>(format!("run_{kernel}").as_bytes()) }.map_err(refused)?;
             runs.insert(kernel.to_owned(), *run);
         }
-        Ok(Self { runs, _library: library })
+        Ok(Self { runs, path, _library: library })
     }
 
     pub(super) fn get(&self, kernel: &str) -> Result<&Run, DeviceError> {

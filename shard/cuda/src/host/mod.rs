@@ -1,10 +1,12 @@
 //! Kernels on the processor, for tests: compiled by a C++ compiler, every thread a fiber, in any order a seed gives.
 //!
 //! Memory has guards on both sides and begins with a pattern that is no field element, so that what a kernel reads or writes
-//! beside its buffers shows. It is for correctness; it says nothing about speed.
+//! beside its buffers shows. It is for correctness; it says nothing about speed, but it counts what a card would be asked for.
 
 mod build;
+mod tally;
 
+use crate::counts::Counts;
 use crate::device::{Arg, Device, DeviceError, Facts, Shape};
 use crate::source;
 pub use build::Kernels;
@@ -14,8 +16,9 @@ use std::collections::BTreeSet;
 use std::ffi::c_void;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+use tally::Tally;
 
 /// Bytes on both sides of every piece of memory that nobody may write.
 const GUARD: usize = 64;
@@ -27,12 +30,14 @@ const BLOCKS_PER_TASK: u32 = 8;
 /// The processor as a device.
 pub struct Host {
     folder: PathBuf,
-    kernels: Arc<Kernels>,
+    /// None on a device that only counts.
+    kernels: Option<Arc<Kernels>>,
     order: u64,
     budget: usize,
     used: Arc<AtomicUsize>,
     most: AtomicUsize,
     gone: bool,
+    tally: Mutex<Tally>,
     launched: Mutex<BTreeSet<&'static str>>,
 }
 
@@ -50,31 +55,45 @@ impl Host {
     /// # Errors
     /// [`DeviceError::HostCompiler`].
     pub fn of_text(folder: &Path, text: &str, order: u64) -> Result<Self, DeviceError> {
-        let kernels = Arc::new(Kernels::compile(folder, text)?);
-        Ok(Self {
-            folder: folder.to_owned(),
-            kernels,
-            order,
+        let kernels = Some(Arc::new(Kernels::compile(folder, text)?));
+        Ok(Self { folder: folder.to_owned(), kernels, order, ..Self::counting() })
+    }
+
+    /// A device that only counts, at any size: it has no memory, runs no kernel, and every download is zeros. What is made on it is no proof.
+    #[must_use]
+    pub fn counting() -> Self {
+        Self {
+            folder: PathBuf::new(),
+            kernels: None,
+            order: 0,
             budget: usize::MAX,
             used: Arc::default(),
             most: AtomicUsize::new(0),
             gone: false,
+            tally: Mutex::default(),
             launched: Mutex::default(),
-        })
+        }
     }
 
     /// The same kernels on a device that did nothing yet.
     fn fresh(&self) -> Self {
-        Self {
-            folder: self.folder.clone(),
-            kernels: self.kernels.clone(),
-            order: self.order,
-            budget: self.budget,
-            used: Arc::default(),
-            most: AtomicUsize::new(0),
-            gone: false,
-            launched: Mutex::default(),
-        }
+        let (folder, kernels) = (self.folder.clone(), self.kernels.clone());
+        Self { folder, kernels, order: self.order, budget: self.budget, ..Self::counting() }
+    }
+
+    /// The shared library of its kernels.
+    #[must_use]
+    pub fn library(&self) -> Option<&Path> {
+        self.kernels.as_ref().map(|kernels| kernels.path.as_path())
+    }
+
+    /// What it was asked for since this was last called.
+    pub fn take_counts(&self) -> Counts {
+        std::mem::take(&mut self.tally().counts)
+    }
+
+    fn tally(&self) -> MutexGuard<'_, Tally> {
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The same kernels in another order of threads.
@@ -115,6 +134,8 @@ impl Host {
 /// Memory of the processor with its guards.
 pub struct HostMemory {
     base: *mut u8,
+    /// Whether there is any; a device that only counts has addresses alone.
+    real: bool,
     bytes: usize,
     used: Arc<AtomicUsize>,
 }
@@ -147,6 +168,9 @@ impl HostMemory {
 impl Drop for HostMemory {
     fn drop(&mut self) {
         self.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        if !self.real {
+            return;
+        }
         let whole = self.is_whole();
         if let Some(layout) = Self::layout(self.bytes) {
             // SAFETY: allocated with this layout, given back once.
@@ -163,7 +187,7 @@ fn failed(at: &str, reason: &str) -> DeviceError {
 impl Device for Host {
     type Memory = HostMemory;
     type Mark = Instant;
-    type Module = Kernels;
+    type Module = Option<Kernels>;
 
     fn facts(&self) -> Facts {
         Facts { name: "host".to_owned(), architecture: 0, memory: self.budget, budget: self.budget }
@@ -180,16 +204,20 @@ impl Device for Host {
             self.used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(DeviceError::Full { wanted: bytes, used, budget: self.budget });
         };
+        self.most.fetch_max(used + bytes, Ordering::Relaxed);
+        if self.kernels.is_none() {
+            let base = std::ptr::without_provenance_mut(self.tally().addresses(layout.pad_to_align().size()));
+            return Ok(HostMemory { base, real: false, bytes, used: self.used.clone() });
+        }
         // SAFETY: the layout is not empty.
         let base = unsafe { alloc(layout) };
         if base.is_null() {
             self.used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(DeviceError::Full { wanted: bytes, used, budget: self.budget });
         }
-        self.most.fetch_max(used + bytes, Ordering::Relaxed);
         // SAFETY: freshly allocated with this size.
         unsafe { base.write_bytes(PATTERN, layout.size()) };
-        Ok(HostMemory { base, bytes, used: self.used.clone() })
+        Ok(HostMemory { base, real: true, bytes, used: self.used.clone() })
     }
 
     fn address(&self, memory: &HostMemory) -> u64 {
@@ -201,6 +229,10 @@ impl Device for Host {
         if at.checked_add(bytes.len()).is_none_or(|end| end > memory.bytes) {
             return Err(failed("upload", "more than fits"));
         }
+        self.tally().upload(bytes, memory.real);
+        if !memory.real {
+            return Ok(());
+        }
         // SAFETY: the range lies inside the buffer, and source and target cannot overlap: nobody else has a reference into it.
         unsafe { memory.data().add(at).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
         Ok(())
@@ -211,25 +243,32 @@ impl Device for Host {
         if at.checked_add(out.len()).is_none_or(|end| end > memory.bytes) {
             return Err(failed("download", "more than there is"));
         }
+        self.tally().download(out.len());
+        if !memory.real {
+            out.fill(0);
+            return Ok(());
+        }
         // SAFETY: as in upload; every byte was at least filled when the memory was made.
         unsafe { out.as_mut_ptr().copy_from_nonoverlapping(memory.data().add(at), out.len()) };
         if memory.is_whole() { Ok(()) } else { Err(failed("download", "a kernel wrote beside this buffer")) }
     }
 
-    fn compile(&self, text: &str) -> Result<Kernels, DeviceError> {
+    fn compile(&self, text: &str) -> Result<Option<Kernels>, DeviceError> {
         self.there("compilation")?;
-        Kernels::compile(&self.folder, text)
+        self.kernels.as_ref().map(|_| Kernels::compile(&self.folder, text)).transpose()
     }
 
     unsafe fn launch(
         &self,
-        module: Option<&Kernels>,
+        module: Option<&Option<Kernels>>,
         kernel: &'static str,
         shape: Shape,
         args: &[Arg],
     ) -> Result<(), DeviceError> {
         self.there(kernel)?;
-        let run = *module.unwrap_or(&self.kernels).get(kernel)?;
+        self.tally().launch(kernel, shape, args);
+        let Some(kernels) = module.map_or(self.kernels.as_deref(), Option::as_ref) else { return Ok(()) };
+        let run = *kernels.get(kernel)?;
         self.launched.lock().unwrap_or_else(PoisonError::into_inner).insert(kernel);
         let tasks = shape.blocks.div_ceil(BLOCKS_PER_TASK);
         let faults = (0..tasks).into_par_iter().map(|task| {
@@ -249,6 +288,7 @@ impl Device for Host {
     }
 
     fn synchronise(&self) -> Result<(), DeviceError> {
+        self.tally().counts.waits += 1;
         self.there("waiting")
     }
 

@@ -3,6 +3,7 @@
 use obelysk_model::infer::draw_batch;
 use obelysk_model::toy::{self, DecoderToy, LanguageToy, Prng};
 use obelysk_model::{IntegerModel, infer};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{self, PublicInput, Sampling, Sequence, exp_tables, segment_count};
 
@@ -16,6 +17,15 @@ pub fn decoders() -> [DecoderToy; 2] {
         DecoderToy { seed: 1, accumulators: 2, group: 1, kv_heads: 2, head_dim: 12, head_norm: true, limbs: 2, ..plain },
         DecoderToy { seed: 2, group: 3, head_dim: 24, cap: true, window: 3, branch_norm: true, ..plain },
     ]
+}
+
+/// A decoder whose rows are long enough for the shim to be quick.
+pub fn plain_decoder(layers: usize) -> IntegerModel {
+    let mut model = toy::decoder(&DecoderToy { layers, ..DecoderToy::default() });
+    if let Descriptor::Decoder(d) = &mut model.descriptor {
+        d.row_log = 10;
+    }
+    model
 }
 
 /// Language models that together have every option.

@@ -8,8 +8,11 @@ mod chance;
 mod checked;
 mod circuits;
 mod commit;
+mod counts;
 mod generated;
 mod layers;
+#[cfg(target_os = "linux")]
+mod nccl;
 mod places;
 mod pocket;
 mod proof;

@@ -13,7 +13,7 @@ fn required(variable: &str) -> bool {
 }
 
 /// A place, or why there is none.
-fn place<D>(found: Result<D, DeviceError>, variable: &str) -> Option<D> {
+pub fn place<D>(found: Result<D, DeviceError>, variable: &str) -> Option<D> {
     found.map_or_else(
         |error| {
             assert!(!required(variable), "{variable}=1, and {error}");

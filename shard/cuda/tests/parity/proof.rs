@@ -36,6 +36,13 @@ pub fn layouts<D: Device>(k: &CudaBackend<D>) {
 }
 
 pub fn vectors<D: Device>(k: &CudaBackend<D>) {
+    for (len, offset, vars) in [(0, 0, 0), (3, 2, 9), (15, 0, 15), (4, 6, 8)] {
+        let point = Rng(5).felts(len);
+        assert!(
+            k.to_host(&k.eq_among(&point, offset, vars)) == Reference.eq_among(&point, offset, vars),
+            "{len} {offset} {vars}"
+        );
+    }
     for n in [0usize, 1, 2, 5, 8, 11] {
         let mut rng = Rng(n as u64);
         let (v, w, r, column) = (rng.felts(1 << n), rng.felts(1 << n), rng.felt(), rng.bases(1 << n));

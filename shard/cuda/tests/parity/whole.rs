@@ -18,7 +18,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{Place, prove_at, prove_in};
 use obelysk_shard::registration::{Codewords, register_with};
 
-const TOY_SECURITY: SecurityParams = SecurityParams { queries: 12, g_seed: 3, g_fold: 2, g_query: 4 };
+pub const TOY_SECURITY: SecurityParams = SecurityParams { queries: 12, g_seed: 3, g_fold: 2, g_query: 4 };
 
 /// Registers, proves, verifies.
 pub fn whole_at<S: HashSuite, B: Backend>(

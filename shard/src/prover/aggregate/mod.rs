@@ -68,7 +68,7 @@ pub fn open_all<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
     Ok(joint.finish(main)?)
 }
 
-/// A vector where `to` has its own: by way of the host, unless it is there.
+/// A vector where `to` has its own.
 fn moved<B: CommitKernels>(from: &B, to: &B, v: B::Ext) -> B::Ext {
-    if std::ptr::eq(from, to) { v } else { to.ext(from.to_host(&v)) }
+    if std::ptr::eq(from, to) { v } else { to.fetched(from, &v) }
 }

@@ -63,8 +63,8 @@ impl<B: CommitKernels> PartRounds<B> {
             self.bind(backend, z);
         }
         let mut sum = [ZERO; 3];
-        for (f, k) in self.current().iter().zip(&self.kernels) {
-            for (sum, s) in sum.iter_mut().zip(backend.product_round_full(f, k)) {
+        for of_oracle in backend.product_rounds_full(self.current(), &self.kernels) {
+            for (sum, s) in sum.iter_mut().zip(of_oracle) {
                 *sum += s;
             }
         }

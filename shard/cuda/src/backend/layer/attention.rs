@@ -164,7 +164,7 @@ impl<D: Device> Run<'_, D> {
     /// First and end of the keys that each row sees.
     fn visible(&self) -> Buffer<D> {
         let visible: Vec<u32> = self.circuit.visible.iter().flat_map(|&(first, end)| [first, end]).collect();
-        self.backend.upload(cast_slice(&visible))
+        self.backend.constant(cast_slice(&visible))
     }
 
     fn mixed(&mut self, input: &LayerInput<'_>, scores: &Places<D>, v: &Cells<D>) -> Option<Cells<D>> {

@@ -31,7 +31,13 @@ impl<D: Device> Run<'_, D> {
 
     /// Integers as a kernel reads them.
     pub(super) fn integers(&self, values: &[i32]) -> Buffer<D> {
-        self.backend.upload(cast_slice(values))
+        self.backend.constant(cast_slice(values))
+    }
+
+    /// The received hidden state, which may be on the device already.
+    pub(super) fn state(&self, x: &[i32]) -> Cells<D> {
+        let here = self.backend.received.clone().filter(|state| state.len() == size_of_val(x));
+        Cells { data: here.unwrap_or_else(|| self.backend.upload(cast_slice(x))), len: x.len() }
     }
 
     /// 16-bit values as a matrix reads them; limbs are further columns.

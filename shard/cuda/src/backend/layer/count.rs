@@ -38,8 +38,8 @@ impl<D: Device> CudaBackend<D> {
         let mut readings = Readings::new(self, c, columns);
         let missing = self.zeros(1);
         for (i, table) in c.tables.iter().enumerate() {
-            let values = self.upload_base(&table.materialise().concat());
-            let rule = self.upload(cast_slice(&rule(&table.index)?));
+            let values = self.table(table);
+            let rule = self.constant(cast_slice(&rule(&table.index)?));
             let near = table.log_size <= NEAR_LOG;
             let shared = if near { 4 << table.log_size } else { 0 };
             let counts = &columns[table.multiplicity as usize].data;

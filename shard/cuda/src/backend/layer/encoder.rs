@@ -34,7 +34,7 @@ impl<D: Device> Run<'_, D> {
         if !narrow || input.x.len() != width * rows || self.circuit.visible.len() != rows {
             return None;
         }
-        let u = Cells { data: self.integers(input.x), len: input.x.len() };
+        let u = self.state(input.x);
         self.column(&u, &self.stream("input"), "")?;
         let acc = self.products(3, &self.matrix_inputs(&u, 1), rows)?;
         if acc.len != 3 * u.len {

@@ -16,7 +16,7 @@ impl<D: Device> Run<'_, D> {
     pub(super) fn head(&mut self, input: &HeadInput<'_>) -> Option<()> {
         let (d, selected) = (input.decoder, self.selected(input)?);
         self.received(input.x)?;
-        let x = Cells { data: self.integers(&selected), len: selected.len() };
+        let x = Cells { data: self.backend.upload(cast_slice(&selected)), len: selected.len() };
         self.limbs(&x, &self.stream("x"), LIMBS)?;
         let u = self.stream_norm("norm", &x, d.head.norm.eps)?;
         let acc = self.products(1, &self.matrix_inputs(&u, 1), 1 << self.token_log())?;

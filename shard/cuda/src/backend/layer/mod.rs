@@ -20,7 +20,8 @@ use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encoder};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::shape::Blocks;
-use obelysk_shard::kernels::layer::{EncoderInput, HeadInput, LayerInput, LayerKernels, LayerValues};
+use obelysk_protocol::field::{M31, signed};
+use obelysk_shard::kernels::layer::{EncoderInput, HeadInput, Laid, LayerInput, LayerKernels, LayerValues};
 
 /// Limbs of the residual stream.
 const LIMBS: usize = 3;
@@ -80,6 +81,25 @@ struct Run<'a, D: Device> {
 }
 
 impl<D: Device> LayerKernels for CudaBackend<D> {
+    fn laid(&self, columns: Vec<Vec<M31>>, offsets: &[usize], len: usize) -> Laid<Self> {
+        let mut stack = vec![signed(0); len];
+        for (column, &at) in columns.iter().zip(offsets) {
+            stack[at..at + column.len()].copy_from_slice(column);
+        }
+        let rows = Column { data: self.upload_base(&stack), len };
+        let column = |(i, values): (usize, &Vec<M31>)| {
+            let data = offsets.get(i).map_or_else(|| self.upload_base(values), |at| rows.data.piece(4 * at, 4 * values.len()));
+            Column { data, len: values.len() }
+        };
+        let beside = columns.iter().skip(offsets.len()).map(|column| 4 * column.len()).sum();
+        Laid { columns: columns.iter().enumerate().map(column).collect(), rows, beside }
+    }
+
+    fn receiving(&self, state: &Column<D>) -> Option<Self> {
+        // The work that wrote it has ended, as the host has its copy.
+        Some(Self { received: Some(self.brought(&state.data)?), ..self.clone() })
+    }
+
     fn layer(&self, input: LayerInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
         let rows = 1usize << input.circuit.token_log;
         if input.x.len() != input.decoder.width as usize * rows || input.circuit.visible.len() != rows {
@@ -119,7 +139,8 @@ impl<'a, D: Device> Run<'a, D> {
     fn finish(self, x: Option<&Cells<D>>) -> Option<LayerValues<CudaBackend<D>>> {
         let (columns, stacked) = self.filling.finish()?;
         self.backend.counted(self.circuit, &columns)?;
-        Some(LayerValues { columns, stacked, x: x.map(|x| cast_vec(x.data.words(0, x.len))) })
+        let state = x.map(|x| Column { data: x.data.clone(), len: x.len });
+        Some(LayerValues { columns, stacked, x: x.map(|x| cast_vec(x.data.words(0, x.len))), state })
     }
 
     /// The residual stream after the layer.
@@ -138,7 +159,7 @@ impl<'a, D: Device> Run<'a, D> {
 
     /// The received residual stream, with its columns.
     fn received(&mut self, x: &[i32]) -> Option<Cells<D>> {
-        let x = Cells { data: self.integers(x), len: x.len() };
+        let x = self.state(x);
         self.limbs(&x, &self.stream("input"), LIMBS)?;
         Some(x)
     }
