@@ -225,12 +225,27 @@ impl Bucket {
             known => known?,
         };
         if known == cluster.as_bytes() {
-            return Ok(());
+            // Who founds nothing is one of several.
+            return if founds { Ok(()) } else { self.honours_conditions(known).await };
         }
         Err(Fault::Refused(format!(
             "it belongs to the cluster {}, and this is {cluster}; give each cluster a prefix of its own (`store`), or remove all objects there",
             String::from_utf8_lossy(&known).chars().take(80).collect::<String>()
         )))
+    }
+
+    /// Two writes that the server must refuse. Both are of what the object holds already, so one that it takes changes nothing.
+    async fn honours_conditions(&self, cluster: Vec<u8>) -> Result<(), Fault> {
+        let another = UpdateVersion { e_tag: Some(format!("\"{}\"", self.own)), version: None };
+        for (header, mode) in [("If-None-Match", PutMode::Create), ("If-Match", PutMode::Update(another))] {
+            if self.put_if(CLUSTER, cluster.clone(), mode).await? {
+                return Err(Fault::Refused(format!(
+                    "its server ignores {header} in writes, so several coordinators might remove each other's blobs; use a server with \
+                     conditional writes, or one coordinator"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Whoever removes says so first, and then looks who the holder is; here it is the other way round. So one of the two sees the other.

@@ -158,8 +158,8 @@ impl Blobs {
     /// not found it: its place is there already.
     ///
     /// # Errors
-    /// [`BlobError::Refused`]: it is another's, or nobody's and this coordinator founds nothing. [`BlobError::Unreached`],
-    /// [`BlobError::Store`].
+    /// [`BlobError::Refused`]: it is another's, or this coordinator founds nothing and it is nobody's or on a server that ignores
+    /// conditions of writes. [`BlobError::Unreached`], [`BlobError::Store`].
     pub async fn claim(&self, cluster: &str, founds: bool) -> Result<(), BlobError> {
         match &*self.0 {
             Inner::Memory(_) => Ok(()),

@@ -38,7 +38,7 @@ pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
             None if replica::is_one(&state) => return Err(needs_peer_listen(&state)),
             None => {
                 let part = Part::alone(&files, &state, opened(&config).await?)?;
-                part.claim().await?;
+                part.claim(true).await?;
                 part
             }
             Some(place) => {
@@ -46,7 +46,10 @@ pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
                 if !replica::is_one(&state) {
                     // What older releases left is taken over first; and the place is the cluster's before it is one of several, who only
                     // go on where it is.
-                    Part::alone(&files, &state, blobs.clone())?.claim().await?;
+                    let part = Part::alone(&files, &state, blobs.clone())?;
+                    part.claim(true).await?;
+                    // A store that does not serve several is refused while this one can still go on alone.
+                    part.claim(false).await?;
                 }
                 Part::among_others(Replica::open(&state, &place, &blobs)?)
             }
@@ -125,11 +128,11 @@ impl Part {
         Ok(Self { facts, replica: None })
     }
 
-    /// Has the store of blobs be this cluster's, which begins here.
-    async fn claim(&self) -> Result<(), Failure> {
+    /// Has the store of blobs be this cluster's, which begins here if it `founds` it.
+    async fn claim(&self, founds: bool) -> Result<(), Failure> {
         let admissions = Admissions::open(Arc::new(self.facts.storage()))?;
         match &self.facts.blobs {
-            Some(blobs) => blobs.claim(&admissions.cluster().to_string(), true).await.map_err(unusable),
+            Some(blobs) => blobs.claim(&admissions.cluster().to_string(), founds).await.map_err(unusable),
             None => Ok(()),
         }
     }

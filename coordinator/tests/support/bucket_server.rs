@@ -21,6 +21,12 @@ pub const SECRET: &str = "a-secret-that-nobody-sees";
 /// The bucket that there is.
 pub const BUCKET: &str = "blobs-of-tests";
 
+/// Below `ignores/HEADER/`, it says yes to every write that has this condition, as servers do that do not know it.
+fn ignores_condition(request: &Request<Incoming>) -> bool {
+    let header = request.uri().path().split('/').skip_while(|&part| part != "ignores").nth(1);
+    request.method() == "PUT" && header.is_some_and(|header| request.headers().contains_key(header))
+}
+
 /// The server. Dropped, it is gone with all its connections, as if killed.
 pub struct BucketServer {
     address: SocketAddr,
@@ -53,6 +59,9 @@ impl BucketServer {
                     async move {
                         if away {
                             return Ok(Response::builder().status(403).body(s3s::Body::empty()).expect("an answer"));
+                        }
+                        if ignores_condition(&request) {
+                            return Ok(Response::builder().header("etag", "\"0\"").body(s3s::Body::empty()).expect("an answer"));
                         }
                         service.call(request.map(s3s::Body::from)).await
                     }

@@ -132,6 +132,20 @@ async fn what_is_wrong_with_the_settings_is_said_with_its_remedy_and_without_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_ignores_conditions_serves_one_coordinator_only() {
+    let bucket = Bucket::start().await;
+    for header in ["If-None-Match", "If-Match"] {
+        let place = format!("{BUCKET}/ignores/{header}");
+        let objects = bucket.folder.path().join("s3").join(&place);
+        std::fs::create_dir_all(&objects).and_then(|()| std::fs::write(objects.join("cluster"), "a")).expect("written");
+        let blobs = Blobs::open(&StoreSettings { place: format!("s3://{place}"), ..bucket.settings() }, 0).await.expect("opens");
+        blobs.claim("a", true).await.expect("is alone");
+        let error = blobs.claim("a", false).await.expect_err("is one of several");
+        assert!(error.is_setting() && error.to_string().contains(&format!("ignores {header} in writes")), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_is_away_is_not_a_blob_that_is_missing() {
     let mut bucket = Bucket::start().await;
     let (blobs, settings) = (bucket.open().await, bucket.settings());
