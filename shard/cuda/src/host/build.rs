@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const SHIM: &str = include_str!("shim.h");
 /// Options of the compiler. Fibers keep their thread-local state in the library's own, small block.
 const OPTIONS: [&str; 7] = ["-std=c++17", "-O2", "-g1", "-shared", "-fPIC", "-fno-strict-aliasing", "-ftls-model=initial-exec"];
+/// A text that begins with this line is compiled without optimisation: for kernels that take longer to compile than to run.
+pub const UNOPTIMISED: &str = "// Not optimised.\n";
 /// Compilers to try.
 const COMPILERS: [&str; 3] = ["g++", "c++", "clang++"];
 
@@ -41,7 +43,7 @@ impl Kernels {
         let path = folder.join(format!("obelysk-kernels-{}.so", name(&unit)));
         if !path.exists() {
             std::fs::create_dir_all(folder).map_err(refused)?;
-            build(&unit, &path)?;
+            build(&unit, &path, text.starts_with(UNOPTIMISED).then_some("-O0"))?;
         }
         // SAFETY: the library is what was compiled from our text and has no initialisers.
         let library = unsafe { Library::new(&path) }.map_err(refused)?;
@@ -78,19 +80,19 @@ fn name(unit: &str) -> String {
 }
 
 /// Compiles beside the target and moves it there whole, so that others may do the same at the same time.
-fn build(unit: &str, target: &Path) -> Result<(), DeviceError> {
+fn build(unit: &str, target: &Path, option: Option<&str>) -> Result<(), DeviceError> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let own = format!("{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     let (source, made) = (target.with_extension(format!("{own}.cpp")), target.with_extension(format!("{own}.so")));
     std::fs::write(&source, unit).map_err(refused)?;
-    let result = compile(&source, &made).and_then(|()| std::fs::rename(&made, target).map_err(refused));
+    let result = compile(&source, &made, option).and_then(|()| std::fs::rename(&made, target).map_err(refused));
     let _ = std::fs::remove_file(&source);
     result
 }
 
-fn compile(source: &PathBuf, made: &PathBuf) -> Result<(), DeviceError> {
+fn compile(source: &PathBuf, made: &PathBuf, option: Option<&str>) -> Result<(), DeviceError> {
     for compiler in COMPILERS {
-        match Command::new(compiler).args(OPTIONS).arg("-o").arg(made).arg(source).output() {
+        match Command::new(compiler).args(OPTIONS).args(option).arg("-o").arg(made).arg(source).output() {
             Ok(output) if output.status.success() => return Ok(()),
             Ok(output) => return Err(refused(format!("{compiler}: {}", String::from_utf8_lossy(&output.stderr)))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}

@@ -9,7 +9,7 @@ mod tally;
 use crate::counts::Counts;
 use crate::device::{Arg, Device, DeviceError, Facts, Shape};
 use crate::source;
-pub use build::Kernels;
+pub use build::{Kernels, UNOPTIMISED};
 use rayon::prelude::*;
 use std::alloc::{Layout, alloc, dealloc};
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! Kernels that measure what a device can do compute what they should, or there is no rate.
 
 use crate::places::{folder, host};
-use obelysk_cuda::host::Host;
+use obelysk_cuda::host::{Host, UNOPTIMISED};
 use obelysk_cuda::{CudaBackend, Device, DeviceError, Effort, source};
 
 /// More than one block, and little of everything.
@@ -25,7 +25,7 @@ fn a_rate_of_wrong_results_is_none() {
     ];
     for (right, wrong) in slips {
         assert!(source::text().contains(right), "{right}");
-        let slipped = Host::of_text(folder(), &source::text().replace(right, wrong), 0).unwrap();
+        let slipped = Host::of_text(folder(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0).unwrap();
         assert!(matches!(CudaBackend::new(slipped).ceilings(LITTLE, 7), Err(DeviceError::Differs { .. })), "{right}");
     }
 }

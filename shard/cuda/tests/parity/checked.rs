@@ -2,7 +2,7 @@
 
 use crate::places::{folder, host};
 use crate::{ceilings, commit, layers, proof};
-use obelysk_cuda::host::Host;
+use obelysk_cuda::host::{Host, UNOPTIMISED};
 use obelysk_cuda::{CudaBackend, DeviceError, answers, compared, source};
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ fn a_device_is_taken_if_it_computes_what_the_processor_does() {
     assert!(device.launched().contains("fold_packed"), "weights are folded by digits");
     for (right, wrong, shows) in SLIPS {
         assert!(source::text().contains(right), "{right}");
-        let slipped = Host::of_text(folder(), &source::text().replace(right, wrong), 0).unwrap();
+        let slipped = Host::of_text(folder(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0).unwrap();
         assert!(matches!(compared(slipped), Err(DeviceError::Differs { what, .. }) if what == shows), "{right}");
     }
     assert!(matches!(compared(device.within(1 << 12)), Err(DeviceError::Full { .. })));
