@@ -120,10 +120,10 @@ pub enum TransportError {
     #[error("no longer wanted")]
     Unwanted,
     /// The peer was silent too long.
-    #[error("no answer within {0} s; check the network and the peer's load")]
+    #[error("no answer within {0} s; check that UDP (not TCP) reaches the peer, and its load")]
     Timeout(u64),
     /// A local socket or TLS set-up failed.
-    #[error("cannot set up the endpoint: {0}; check the address and that the port is free")]
+    #[error("cannot set up the endpoint: {0}; check the address, that the port is free, and that UDP is allowed here")]
     Setup(String),
 }
 

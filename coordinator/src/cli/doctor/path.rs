@@ -87,6 +87,7 @@ fn unreachable(name: &str, error: &TransportError) -> Check {
         }
         TransportError::NoCommonVersion => "install the coordinator's release on this machine",
         TransportError::Clock { .. } => "set this machine's clock, for example by NTP",
+        TransportError::Setup(_) => "let this process open UDP sockets: some containers and sandboxes have TCP only",
         _ => "see the coordinator's log",
     };
     Check::failed(format!("reach {name}"), error, remedy)
