@@ -5,7 +5,7 @@ use super::exit::Failure;
 use super::home::Home;
 use super::output::{Out, size};
 use obelysk_cuda::Device as _;
-use obelysk_cuda::card::Card;
+use obelysk_cuda::card::{Card, nccl};
 use obelysk_node::DeviceChoice;
 
 /// The device that options name.
@@ -27,5 +27,16 @@ pub fn tell(out: &Out, cards: &[Card]) {
     for facts in cards.iter().map(Card::facts) {
         let (budget, memory) = (size(facts.budget as u64), size(facts.memory as u64));
         out.field("card", format_args!("{}, sm_{}, {budget} of {memory}", facts.name, facts.architecture));
+    }
+}
+
+/// Lets the cards of one proof copy to each other, or says why they cannot.
+pub fn link(out: &Out, cards: &mut [Card]) {
+    if cards.len() < 2 {
+        return;
+    }
+    match nccl::link(cards).and_then(|()| nccl::version()) {
+        Ok((major, minor)) => out.field("between cards", format_args!("NCCL {major}.{minor}")),
+        Err(error) => out.note(&error.to_string()),
     }
 }

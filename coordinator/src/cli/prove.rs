@@ -179,11 +179,12 @@ fn check_ids(model: &ModelFolder, ids: &[u32]) -> Result<(), Failure> {
 
 /// In this process, on cards if any are chosen.
 fn on(out: &Out, home: &Home, model: &ModelFolder, spec: &JobSpec, args: &DeviceArgs) -> Result<Proved, Failure> {
-    let cards = device::open(home, &device::chosen(args)?)?;
+    let mut cards = device::open(home, &device::chosen(args)?)?;
     if cards.is_empty() {
         return here(out, model, spec);
     }
     device::tell(out, &cards);
+    device::link(out, &mut cards);
     let on_cards = attempt(|| with(out, model, spec, cards));
     settled(on_cards, args.gpu_only, |error| {
         out.note(&format!("the card did not get through, proving on the CPU: {error}"));

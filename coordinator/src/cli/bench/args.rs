@@ -17,7 +17,8 @@ pub struct BenchArgs {
     /// Token counts, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "8,32,128,512", value_parser = parse_tokens)]
     pub tokens: Vec<usize>,
-    /// cuda:N to measure the card of that number, beside its own ceilings and the processors [default: cpu].
+    /// cuda:N to measure the card of that number, beside its own ceilings and the processors; shim to count what a card would be
+    /// asked for, with its kernels on the processors [default: cpu].
     #[arg(long, value_name = "DEVICE")]
     pub device: Option<String>,
 }
@@ -146,4 +147,10 @@ pub struct LayerArgs {
     /// Whether words of encoded weights are kept on disk or recomputed where a proof opens them.
     #[arg(long, value_enum, default_value_t = KeepWords::Auto)]
     pub codewords: KeepWords,
+    /// shim to count what a card would be asked for, at any size: nothing is computed or timed.
+    #[arg(long, value_name = "DEVICE", value_parser = [super::shim::NAME])]
+    pub device: Option<String>,
+    /// Memory that this card has for buffers [default: 128, an H200's].
+    #[arg(long, requires = "device", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub card_gib: Option<u32>,
 }

@@ -27,7 +27,7 @@ const RUNS: u32 = 3;
 /// Kernels that are printed, those that take most; `--json` has all.
 const PRINTED: usize = 12;
 /// Part of a card's memory for tiles of weights, as a node has it.
-const TILES: usize = 4;
+pub(super) const TILES: usize = 4;
 
 /// One phase of proofs of one length.
 #[derive(Debug, Serialize)]

@@ -21,7 +21,7 @@ use std::time::Instant;
 /// Memory read to measure the stream: more than caches hold.
 const STREAM_BYTES: usize = 1 << 29;
 /// Seed of the weights: every run proves the same model.
-const SEED: u64 = 1;
+pub(super) const SEED: u64 = 1;
 /// What reads weights, once per segment: name of the span, and what it is.
 const READS: [(&str, &str); 5] = [
     ("forward", "forward"),
@@ -67,6 +67,9 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
         Err(wrong) if args.shape.contains(',') => return Err(Failure::input(wrong.to_string())),
         Err(_) => Shape::from(&preset::named(&args.shape)?),
     };
+    if args.device.is_some() {
+        return super::shim::layers(out, home, args, &shape);
+    }
     let ceilings = measured(out)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let begin = Instant::now();

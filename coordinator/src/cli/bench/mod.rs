@@ -10,6 +10,7 @@ mod cluster;
 mod fit;
 mod generate;
 mod layer;
+mod shim;
 mod spans;
 mod transfer;
 
@@ -79,6 +80,9 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
         Some(BenchCommand::Brain(args)) => return brain::run(out, args),
         Some(BenchCommand::Transfer(args)) => return transfer::run(out, args),
         None => {}
+    }
+    if args.device.as_deref() == Some(shim::NAME) {
+        return shim::run(out, home, args);
     }
     let device: DeviceChoice = args.device.as_deref().map_or(Ok(DeviceChoice::Cpu), str::parse).map_err(Failure::input)?;
     if device != DeviceChoice::Cpu {

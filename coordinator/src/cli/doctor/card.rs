@@ -5,14 +5,28 @@ use super::Check;
 use crate::cli::output::size;
 use obelysk_cuda::DeviceError;
 use obelysk_cuda::card::compile::{OLDEST, target};
-use obelysk_cuda::card::probe::{Found, Report};
+use obelysk_cuda::card::probe::{self, Found, Report};
+use obelysk_cuda::card::{LEAST_FREE_BYTES, nccl};
 use obelysk_node::DeviceChoice;
 
 /// What to do where no card is asked for.
 const OPTIONAL: &str = "nothing, if this node is to prove on its processors";
 
-/// Looks at what there is, for `wanted`.
-pub fn all(wanted: &DeviceChoice, report: &Report) -> Vec<Check> {
+/// Looks at this machine, for `wanted`.
+pub fn here(wanted: &DeviceChoice) -> Vec<Check> {
+    let report = probe::report();
+    let mut checks = all(wanted, &report);
+    if (0..report.cards.len()).filter(|&ordinal| wanted.names(ordinal)).count() > 1 {
+        checks.push(match nccl::version() {
+            Ok((major, minor)) => Check::passed("nccl", format_args!("{major}.{minor}")),
+            Err(error) => Check::warned("nccl", error, "nothing for nodes: only `prove` on several cards uses it"),
+        });
+    }
+    checks
+}
+
+/// Judges what there is.
+fn all(wanted: &DeviceChoice, report: &Report) -> Vec<Check> {
     let asked = *wanted != DeviceChoice::Cpu;
     let mut checks = Vec::new();
     match &report.driver {
@@ -56,6 +70,9 @@ fn judge(card: &Found, asked: bool, compiler: bool) -> Check {
         return problem(asked, &name, &error);
     }
     let (free, memory) = (size(card.free as u64), size(card.memory as u64));
+    if card.free < LEAST_FREE_BYTES {
+        return problem(asked, &name, &DeviceError::Occupied { name: card.name.clone(), free: card.free });
+    }
     let mut detail = format!("{}, sm_{}, {free} of {memory} free", card.name, card.architecture);
     if compiler {
         match target(card.architecture) {
@@ -77,6 +94,12 @@ mod tests {
 
     fn outcomes(wanted: &DeviceChoice, report: &Report) -> Vec<(String, Outcome)> {
         all(wanted, report).into_iter().map(|c| (c.name, c.outcome)).collect()
+    }
+
+    #[test]
+    fn a_card_that_others_fill_fails() {
+        let full = Found { free: 1 << 20, ..card(0, 90).unwrap() };
+        assert_eq!([true, false].map(|asked| judge(&full, asked, false).outcome), [Outcome::Failed, Outcome::Warned]);
     }
 
     #[test]

@@ -120,7 +120,7 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
     checks.push(machine::space(home.root()));
     checks.push(machine::writable(&state));
     checks.extend(machine::memory(home, &args.model));
-    checks.extend(card::all(&device, &probe::report()));
+    checks.extend(card::here(&device));
     tell(out, &checks)
 }
 
@@ -131,7 +131,7 @@ pub fn here(out: &Out, (home, folder): (&Home, &Path), models: &[String], device
     if !models.is_empty() {
         checks.extend(machine::memory(home, models));
     }
-    checks.extend(card::all(&device, &probe::report()));
+    checks.extend(card::here(&device));
     tell(out, &checks)
 }
 

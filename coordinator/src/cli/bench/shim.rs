@@ -1,0 +1,121 @@
+//! `obelysk bench --device shim` and `bench layer --device shim`: what a proof asks of a card, counted without one. They give no times.
+
+use super::super::exit::{Code, Coded as _, Failure};
+use super::super::home::Home;
+use super::super::output::{Out, size};
+use super::args::{BenchArgs, LayerArgs};
+use super::card::TILES;
+use super::layer::SEED;
+use super::{Model, input};
+use crate::cli::args::Weights;
+use obelysk_cuda::counts::{BUDGET_BYTES, SegmentCounts, counted};
+use obelysk_cuda::host::Host;
+use obelysk_cuda::{CudaBackend, attempt};
+use obelysk_model::WeightSource as _;
+use obelysk_model::shaped::{Shape, Shaped};
+use obelysk_model::source::WEIGHT_BYTES;
+use obelysk_node::{NodeSuite, whole};
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::verifier::aggregate::check_input;
+use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_shard::job::LoadedModel;
+use obelysk_shard::registration::register_with;
+use serde::Serialize;
+
+/// What `--device` calls it.
+pub const NAME: &str = "shim";
+
+/// One proof on a card that had nothing before.
+#[derive(Debug, Serialize)]
+struct Row {
+    tokens: usize,
+    /// Most of the card's memory in use at once.
+    card_bytes: usize,
+    segments: Vec<SegmentCounts>,
+}
+
+/// Runs the kernels of a card on the processors; the proof must be the usual one.
+pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
+    let folder = home.open(&args.model)?;
+    let model: Model = folder.load()?;
+    let host = Host::new(&home.cache().join("shim"), 0)?;
+    let mut rows = Vec::new();
+    for &tokens in &args.tokens {
+        let (input, on_shim) = (input(&model, tokens)?, folder.load_parted((WEIGHT_BYTES / 2, BUDGET_BYTES / TILES), &|_| ())?);
+        let (proof, row) = count(out, host.within(BUDGET_BYTES), &on_shim, &input)?;
+        if proof != whole::prove(&model, &input)?.0.write() {
+            return Err(Failure {
+                code: Code::Internal,
+                error: anyhow::anyhow!("the shim's proof is not the processors': report this"),
+            });
+        }
+        out.field("proof", format_args!("{}, the same bytes as the processors'", size(proof.len() as u64)));
+        rows.push(row);
+    }
+    out.json(&serde_json::json!({ "device": NAME, "rows": rows }));
+    Ok(())
+}
+
+/// Counts for layers of a shape, and runs no kernel.
+pub fn layers(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<(), Failure> {
+    if matches!(args.weights, Weights::Int16) {
+        return Err(Failure::input(
+            "16-bit layers cannot be counted without computing them: use `bench --device shim --model NAME`",
+        ));
+    }
+    let budget = args.card_gib.map_or(BUDGET_BYTES, |gib| (gib as usize) << 30);
+    std::fs::create_dir_all(home.root())?;
+    let mut models = Vec::new();
+    for &layers in &args.layers {
+        let random = Shaped::new(&Shape { layers, vocab: args.vocab, ..*shape }, SEED);
+        let dir = tempfile::Builder::new().prefix(".bench-").tempdir_in(home.root())?;
+        let (k, security) = (CudaBackend::new(Host::counting()), SecurityParams::standard(random.descriptor().blowup_log()));
+        let (bar, to) = (out.bar(random.segments(), "registering"), (dir.path(), args.codewords.into()));
+        let registered = register_with::<NodeSuite, _>(&k, &random, security, [0; 32], to, &|done| bar.set_position(done as u64));
+        bar.finish_and_clear();
+        let registered = registered.code(Code::Input)?;
+        let mut rows = Vec::new();
+        for &tokens in &args.tokens {
+            let ids = (0..=tokens as u32).map(|i| i % args.vocab).collect();
+            let input = PublicInput { ids, sequences: vec![Sequence::greedy(tokens as u32, 1)], output: Vec::new() };
+            check_input(random.descriptor(), &input).code(Code::Input)?;
+            let model = LoadedModel::within(registered.clone(), random.clone(), dir.path().to_owned(), budget / TILES);
+            rows.push(count(out, Host::counting().within(budget), &model, &input)?.1);
+        }
+        models.push(serde_json::json!({ "layers": layers, "rows": rows }));
+    }
+    out.json(&serde_json::json!({ "shape": args.shape, "device": NAME, "models": models }));
+    Ok(())
+}
+
+fn count(
+    out: &Out,
+    device: Host,
+    model: &LoadedModel<NodeSuite, CudaBackend<Host>>,
+    input: &PublicInput,
+) -> Result<(Vec<u8>, Row), Failure> {
+    // Chips are interpreted, in as many launches: their own code takes a C++ compiler minutes.
+    let k = CudaBackend::new(device).evaluating_from(usize::MAX);
+    let spinner = out.spinner(format!("counting {} tokens", input.tokens()));
+    let outcome = attempt(|| counted(&k, model, input));
+    spinner.finish_and_clear();
+    let (proof, segments) = outcome??;
+    let row = Row { tokens: input.tokens(), card_bytes: k.device().most_used(), segments };
+    print_row(out, &row);
+    Ok((proof.write(), row))
+}
+
+fn print_row(out: &Out, row: &Row) {
+    out.heading(&format!("{} tokens", row.tokens));
+    out.line("  segment  launches   waits      copied  of fewest  uploaded twice  committed twice  encoded twice");
+    for (segment, s) in row.segments.iter().enumerate() {
+        let (launches, waits, times) =
+            (s.counts.launches, s.counts.waits, s.counts.copied_bytes() as f64 / s.fewest_bytes as f64);
+        let bytes = [s.counts.copied_bytes(), s.counts.uploaded_twice_bytes, s.committed_twice_bytes, s.encoded_twice_bytes];
+        let [copied, uploaded, committed, encoded] = bytes.map(|bytes| size(bytes as u64));
+        out.line(format_args!(
+            "  {segment:>7} {launches:>9} {waits:>7} {copied:>11} {times:>9.2}x {uploaded:>15} {committed:>16} {encoded:>14}"
+        ));
+    }
+    out.field("card's memory", format_args!("{} at most", size(row.card_bytes as u64)));
+}
