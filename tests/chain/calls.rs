@@ -120,6 +120,7 @@ fn a_tree_that_no_transaction_holds_is_opened_in_runs() {
     let (model, proof) = Ready::<Poseidon252>::new(model, SECURITY).proved(&input, Mode::Aggregated);
     let s = session(&model, &proof).unwrap();
     assert!(s.openings[0].data.trees.iter().any(|tree| tree.len() > MAX_TRANSACTION));
+    assert!(crate::needs::is_foreseen(&model, &proof));
     assert!(matches!(whole_call(&model, &proof, &s), Err(CallError::Split(_))));
     let calls = session_calls(&model, &proof, &s, Felt::from(SALT)).unwrap();
     let carry = [Felt::from_bytes_be(&s.opened.1.0), Felt::from_bytes_be(&s.opened.0)];

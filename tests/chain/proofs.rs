@@ -163,6 +163,7 @@ fn encoders_are_read_the_same_by_their_programs() {
     for ids in [vec![3, 1, 4, 1, 5], vec![2; 8], vec![1]] {
         let (model, proof) = ready.proved(&PublicInput::text(ids), Mode::Aggregated);
         whole(&model, &proof);
+        crate::needs::is_foreseen(&model, &proof);
     }
 }
 

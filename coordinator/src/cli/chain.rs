@@ -7,27 +7,40 @@ use super::output::Out;
 use super::verify::MAX_PROOF_BYTES;
 use obelysk_starknet::ChainError;
 use obelysk_starknet::command::{self, ChainCommand, KeyArgs, Report, SubmitArgs};
+use obelysk_starknet::terminal::Terminal;
 use obelysk_starknet::variables::{self, Given};
+use std::io::IsTerminal as _;
 use std::path::Path;
+
+const TERMINAL: Terminal = Terminal { note: |text| Out::silent().note(text), secret };
 
 /// Runs a command of `chain`.
 pub fn run(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), Failure> {
     let _given = given(chain.secrets())?;
-    let read = chain.about().map(|about| open(home, about)).transpose()?;
+    let read = match chain.model_alone() {
+        Some(model) => Some((home.open(model)?, Vec::new())),
+        None => chain.about().map(|about| open(home, about)).transpose()?,
+    };
     let about = read.as_ref().map(|(model, proof)| (&model.registered, proof.as_slice()));
-    tell(out, runtime()?.block_on(command::run(chain, about, home.root())))
+    tell(out, runtime()?.block_on(TERMINAL.attend(command::run(chain, about, home.root()))))
 }
 
 /// Runs `submit`.
 pub fn submit(out: &Out, home: &Home, args: &SubmitArgs) -> Result<(), Failure> {
     let _given = given(args.pay.node.secrets.as_deref())?;
     let (model, proof) = open(home, &args.about)?;
-    tell(out, runtime()?.block_on(command::submit(args, (&model.registered, &proof), home.root())))
+    tell(out, runtime()?.block_on(TERMINAL.attend(command::submit(args, (&model.registered, &proof), home.root()))))
 }
 
 /// Has the command find what it reads from the environment in an encrypted file, if one was named.
 fn given(secrets: Option<&Path>) -> Result<Option<Given>, Failure> {
     secrets.map(|file| super::secrets::values(file).map(variables::give)).transpose()
+}
+
+/// Asks only where somebody can both read and answer.
+fn secret(question: &str) -> Option<String> {
+    let terminal = Some(console::Term::stderr()).filter(|terminal| terminal.is_term() && std::io::stdin().is_terminal())?;
+    terminal.write_str(question).and_then(|()| terminal.read_secure_line()).ok()
 }
 
 fn open(home: &Home, about: &KeyArgs) -> Result<(obelysk_node::ModelFolder, Vec<u8>), Failure> {

@@ -23,6 +23,7 @@ use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::registration::{self, Codewords};
+use obelysk_starknet::forecast::CHAIN_RATE;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
@@ -131,9 +132,6 @@ pub fn local_folder(out: &Out, home: &Home, text: &str) -> Result<PathBuf, Failu
     }
     Ok(dest)
 }
-
-/// log2 of the inverse rate of models for a contract: the fewest queries, which is what calldata and gas are paid for.
-const CHAIN_RATE: u8 = 4;
 
 /// Quantises the float model in `source` into `dest`: integer model, tokenizer, fidelity report, manifest; its rate is `2^-rate` or the
 /// default, and a decoder's weights are as wanted or as its architecture allows. Returns the report, which is not kept of hidden weights.
@@ -371,6 +369,12 @@ fn commit(
     if needed > free {
         let remedy = "free some, pass --home on another disk, or --codewords recomputed";
         return Err(Failure::input(format!("{} of disk are needed and {} are free: {remedy}", size(needed), size(free))));
+    }
+    if suite == Poseidon252::ID {
+        out.note(&format!(
+            "{} segments are hashed with Poseidon, which takes a core half a minute or more for each",
+            model.segments()
+        ));
     }
     let bar = out.bar(model.segments(), "committing weights");
     let progress = |done: usize| bar.set_position(done as u64);

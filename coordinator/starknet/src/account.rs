@@ -1,8 +1,10 @@
-//! Who signs: an address and a Stark key from a file, from the environment or from a keystore. No key is ever shown or written.
+//! Who signs: an address and a Stark key from a file, from the environment or from a keystore. No key is ever shown.
 
 mod foreign;
 
+use crate::fee::Bid;
 use crate::paymaster::Paymaster;
+use crate::terminal::{note, secret};
 use crate::variables::variable;
 use crate::{ChainError, keystore};
 use foreign::Key;
@@ -32,6 +34,7 @@ pub struct Account {
     address: Felt,
     key: Zeroizing<[u8; 32]>,
     paymaster: Option<Paymaster>,
+    bid: Bid,
 }
 
 impl fmt::Debug for Account {
@@ -57,6 +60,16 @@ pub struct Source {
     pub address: Option<String>,
 }
 
+/// Whether files must be their owner's alone: other tools write them for all to read.
+#[derive(Clone, Copy)]
+pub(crate) enum Rights {
+    Demanded,
+    Advised,
+}
+
+/// An account, and the keystore that its key was in.
+pub(crate) type Loaded = (Account, Option<Zeroizing<Vec<u8>>>);
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AccountFile {
@@ -76,13 +89,28 @@ impl Account {
         if !key_below(key) {
             return Err(bad("private key", "it is no key of the Stark curve: check where it was copied from"));
         }
-        Ok(Self { address, key: Zeroizing::new(key.to_bytes_be()), paymaster: None })
+        Ok(Self { address, key: Zeroizing::new(key.to_bytes_be()), paymaster: None, bid: Bid::default() })
     }
 
     /// Has this service carry in and pay for the calls of sessions. Declarations are sent by the account itself.
     #[must_use]
     pub fn carried_by(self, paymaster: Option<Paymaster>) -> Self {
         Self { paymaster, ..self }
+    }
+
+    /// Has its transactions offer this.
+    #[must_use]
+    pub fn bidding(self, bid: Bid) -> Self {
+        Self { bid, ..self }
+    }
+
+    pub(crate) fn bid(&self) -> Bid {
+        self.bid
+    }
+
+    /// The key as account files hold it.
+    pub(crate) fn key_text(&self) -> Zeroizing<String> {
+        Zeroizing::new(format!("{:#x}", Felt::from_bytes_be(&self.key)))
     }
 
     /// Who carries calls in, if not the account itself.
@@ -95,8 +123,13 @@ impl Account {
     /// # Errors
     /// Nothing is given, a file is missing, readable by others or malformed, the password is wrong. No message holds what was read.
     pub fn load(source: &Source) -> Result<Self, ChainError> {
+        Ok(Self::read(source, Rights::Demanded)?.0)
+    }
+
+    /// As [`Self::load`], with the keystore's bytes if the key was in one.
+    pub(crate) fn read(source: &Source, rights: Rights) -> Result<Loaded, ChainError> {
         if let Some(path) = &source.file {
-            return Self::from_file(path, source);
+            return Self::from_file(path, source, rights);
         }
         // Never the one's address with the other's key.
         let (address, key) = if variable(ADDRESS).or(variable(KEY)).is_some() { (ADDRESS, KEY) } else { OTHERS };
@@ -106,17 +139,17 @@ impl Account {
         };
         let address = parse("address", &address)?;
         if let Some(path) = &source.keystore {
-            return Self::new(address, &open_keystore(path, source)?);
+            return open_keystore(address, path, source, rights);
         }
         match variable(key) {
-            Some(text) => Self::new(address, &parse(key, &text)?),
+            Some(text) => plain(address, &parse(key, &text)?),
             None => Err(bad("account", format!("an address without a key: set {KEY}, or give --keystore FILE"))),
         }
     }
 
-    fn from_file(path: &Path, source: &Source) -> Result<Self, ChainError> {
+    fn from_file(path: &Path, source: &Source, rights: Rights) -> Result<Loaded, ChainError> {
         let name = path.display().to_string();
-        let bytes = read_private(path)?;
+        let bytes = read_private(path, rights)?;
         // serde's messages may quote the value they stumble over, so they are not passed on.
         let file: AccountFile = match serde_json::from_slice(&bytes) {
             Ok(file) => file,
@@ -127,11 +160,9 @@ impl Account {
                 let found = found.ok_or_else(|| bad(&name, format!("{place}: {form}")))?.map_err(|reason| bad(&name, reason))?;
                 let address = parse(&format!("address in {name}"), &found.address)?;
                 return match (found.key, &source.keystore) {
-                    (_, Some(keystore)) => Self::new(address, &open_keystore(keystore, source)?),
-                    (Key::Here(key), None) => Self::new(address, &parse(&format!("private_key in {name}"), &key)?),
-                    (Key::Keystore(Some(keystore)), None) => {
-                        Self::new(address, &open_keystore(&beside(path, &keystore), source)?)
-                    }
+                    (_, Some(keystore)) => open_keystore(address, keystore, source, rights),
+                    (Key::Here(key), None) => plain(address, &parse(&format!("private_key in {name}"), &key)?),
+                    (Key::Keystore(Some(keystore)), None) => open_keystore(address, &beside(path, &keystore), source, rights),
                     (Key::Keystore(None), None) => Err(bad(&name, "its key is in a keystore: give --keystore FILE, too")),
                 };
             }
@@ -141,8 +172,8 @@ impl Account {
         }
         let address = parse(&format!("address in {name}"), &file.address)?;
         match (file.private_key, file.keystore) {
-            (Some(key), None) => Self::new(address, &parse(&format!("private_key in {name}"), &key)?),
-            (None, Some(keystore)) => Self::new(address, &open_keystore(&beside(path, &keystore), source)?),
+            (Some(key), None) => plain(address, &parse(&format!("private_key in {name}"), &key)?),
+            (None, Some(keystore)) => open_keystore(address, &beside(path, &keystore), source, rights),
             _ => Err(bad(&name, "give either \"private_key\" or \"keystore\", not both and not none")),
         }
     }
@@ -188,23 +219,28 @@ fn parse(what: &str, text: &str) -> Result<Felt, ChainError> {
     number.ok_or_else(|| bad(what, "it is not a hexadecimal number that begins with 0x"))
 }
 
-fn open_keystore(path: &Path, source: &Source) -> Result<Felt, ChainError> {
+fn plain(address: Felt, key: &Felt) -> Result<Loaded, ChainError> {
+    Ok((Account::new(address, key)?, None))
+}
+
+fn open_keystore(address: Felt, path: &Path, source: &Source, rights: Rights) -> Result<Loaded, ChainError> {
+    let bytes = read_private(path, rights)?;
     let password = match &source.password_file {
         Some(file) => {
-            let bytes = read_private(file)?;
+            let bytes = read_private(file, Rights::Demanded)?;
             let text = std::str::from_utf8(&bytes).map_err(|_| bad(&file.display().to_string(), "it holds no text"))?;
             Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned())
         }
-        None => variable(PASSWORD).ok_or_else(|| {
+        None => variable(PASSWORD).or_else(|| secret(&format!("password of {}: ", path.display()))).ok_or_else(|| {
             bad(&path.display().to_string(), format!("no password: set {PASSWORD} or give --password-file FILE"))
         })?,
     };
-    let bytes = read_private(path)?;
-    keystore::open(&bytes, password.as_bytes()).map_err(|reason| bad(&path.display().to_string(), reason))
+    let key = keystore::open(&bytes, password.as_bytes()).map_err(|reason| bad(&path.display().to_string(), reason))?;
+    Ok((Account::new(address, &key)?, Some(bytes)))
 }
 
 /// A file that only its owner may read.
-fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, ChainError> {
+fn read_private(path: &Path, rights: Rights) -> Result<Zeroizing<Vec<u8>>, ChainError> {
     let name = path.display().to_string();
     let failed = |e: std::io::Error| bad(&name, format!("cannot be read ({e})"));
     let file = std::fs::File::open(path).map_err(failed)?;
@@ -213,7 +249,11 @@ fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, ChainError> {
         use std::os::unix::fs::PermissionsExt as _;
         let mode = file.metadata().map_err(failed)?.permissions().mode();
         if mode & 0o077 != 0 {
-            return Err(bad(&name, format!("others may read it (mode {:03o}): run `chmod 600 {name}`", mode & 0o777)));
+            let open = bad(&name, format!("others may read it (mode {:03o}): run `chmod 600 {name}`", mode & 0o777));
+            match rights {
+                Rights::Demanded => return Err(open),
+                Rights::Advised => note(&open.to_string()),
+            }
         }
     }
     let mut bytes = Zeroizing::new(Vec::new());

@@ -13,6 +13,8 @@ use starknet_rust_core::types::{Event, FeeEstimate, Felt};
 pub(crate) const STRK: Felt = Felt::from_hex_unchecked("0x4718f5a0fc34cc1af16a1cdee98ffb20c31f5cd61d6ab07201858f4287c938d");
 /// Lowest minor version of interface 0 that knows blocks before their confirmation by that name.
 const OLDEST_INTERFACE: u32 = 9;
+/// First version of Sierra that networks charge by gas.
+const SIERRA_WITH_GAS: [u128; 2] = [1, 7];
 /// State with everything that the sequencer has executed.
 const NOW: &str = "pre_confirmed";
 
@@ -65,6 +67,8 @@ pub(crate) enum Sent {
     BadNonce(String),
     /// Taken under another hash than the one that was signed: nothing that this node says can be relied on.
     Renamed(String),
+    /// Not passed on by the provider's proxy, which says nothing about an earlier sending.
+    Blocked(String),
     /// Nobody knows.
     Lost(String),
 }
@@ -93,7 +97,7 @@ impl Chain {
         // Local nodes use the identifiers of public networks; only they know this method.
         let local = match rpc.read::<Value>("devnet_getConfig", json!({})).await {
             Ok(_) => true,
-            Err(ChainError::Unreachable { node, reason }) => return Err(ChainError::Unreachable { node, reason }),
+            Err(error @ (ChainError::Unreachable { .. } | ChainError::Throttled { .. })) => return Err(error),
             Err(_) => false,
         };
         let network = Network { id, local };
@@ -138,6 +142,22 @@ impl Chain {
         block["timestamp"].as_u64().ok_or_else(bad)
     }
 
+    /// Fri for a unit of L2 gas in the latest block.
+    pub(crate) async fn l2_price(&self) -> Result<u128, ChainError> {
+        let method = "starknet_getBlockWithTxHashes";
+        let block: Value = self.rpc.read(method, json!({ "block_id": "latest" })).await?;
+        let price = number(&block["l2_gas_price"]["price_in_fri"]);
+        price.ok_or_else(|| ChainError::Answer { method, reason: "a block without a price".to_owned() })
+    }
+
+    /// Whether there is an account whose class has the network count Cairo steps, also in all that it calls.
+    pub(crate) async fn is_charged_by_steps(&self, account: Felt) -> Result<bool, ChainError> {
+        let params = json!({ "block_id": NOW, "contract_address": account });
+        let class: Option<Value> = optional(self.rpc.read("starknet_getClassAt", params).await, code::CONTRACT_NOT_FOUND)?;
+        // A program begins with its version; classes before Cairo 1 have none.
+        Ok(class.is_some_and(|class| [0, 1].map(|i| number(&class["sierra_program"][i])) < SIERRA_WITH_GAS.map(Some)))
+    }
+
     /// Whether an account would still execute a message with this nonce (SNIP-9).
     pub(crate) async fn is_free(&self, account: Felt, nonce: Felt) -> Result<bool, ChainError> {
         let answer = self.call(&Call::new(account, "is_valid_outside_execution_nonce", vec![nonce])?).await;
@@ -163,6 +183,13 @@ impl Chain {
     pub async fn nonce(&self, account: Felt) -> Result<Felt, ChainError> {
         let params = json!({ "block_id": NOW, "contract_address": account });
         self.rpc.read("starknet_getNonce", params).await.map_err(|e| missing(e, code::CONTRACT_NOT_FOUND, account))
+    }
+
+    /// The same after a block, or after the latest; zero before the account was there.
+    pub(crate) async fn nonce_after(&self, account: Felt, block: Option<u64>) -> Result<Felt, ChainError> {
+        let block = block.map_or(json!("latest"), |number| json!({ "block_number": number }));
+        let params = json!({ "block_id": block, "contract_address": account });
+        Ok(optional(self.rpc.read("starknet_getNonce", params).await, code::CONTRACT_NOT_FOUND)?.unwrap_or(Felt::ZERO))
     }
 
     /// What the account can pay with, in fri; above 2^128 - 1 as that.
@@ -272,6 +299,9 @@ impl Chain {
             Err(ChainError::Rpc { code: code::DUPLICATE, .. }) => Sent::Taken,
             Err(ChainError::Rpc { code: code::BAD_NONCE, message, .. }) => Sent::BadNonce(message),
             Err(ChainError::Rpc { code, message, .. }) if code::REFUSALS.contains(&code) => Sent::Refused(message),
+            Err(error @ (ChainError::Throttled { .. } | ChainError::RequestTooLarge { .. } | ChainError::Denied { .. })) => {
+                Sent::Blocked(error.to_string())
+            }
             Err(error) => Sent::Lost(error.to_string()),
         }
     }
@@ -378,6 +408,10 @@ struct RawTransaction {
     sender_address: Option<Felt>,
     nonce: Option<Felt>,
     calldata: Option<Vec<Felt>>,
+}
+
+fn number(value: &Value) -> Option<u128> {
+    u128::from_str_radix(value.as_str()?.strip_prefix("0x")?, 16).ok()
 }
 
 fn optional<T>(answer: Result<T, ChainError>, missing: i64) -> Result<Option<T>, ChainError> {

@@ -74,5 +74,5 @@ impl Artifact {
     }
 }
 
-/// A local node charges Sierra gas only for classes that name this version; others it charges by Cairo steps, up to four times off.
+/// Networks charge Sierra gas from this version on, and read it from the program; a local node reads it from the field beside it.
 pub(crate) const PRICED_BY_GAS: &str = "1.7.0";

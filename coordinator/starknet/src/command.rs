@@ -1,12 +1,14 @@
 //! Commands that deal with a chain: arguments in, one report out. They print nothing and choose no exit code.
 
 use crate::account::Source;
-use crate::chain::{Chain, Landed, Network};
+use crate::chain::{Chain, Network};
 use crate::class::Artifact;
 use crate::deploy::Deployment;
-use crate::fee::{parse_strk, strk};
+use crate::fee::{Bid, parse_strk, strk};
 use crate::paymaster::Paymaster;
-use crate::session::{Estimate, Options};
+use crate::release::VERIFIER_ADDRESS;
+use crate::session::Options;
+use crate::terminal::note;
 use crate::variables::variable;
 use crate::{Account, ChainError, declare, deploy};
 use clap::{Args, Subcommand};
@@ -18,11 +20,16 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
 mod account;
+mod cost;
+mod publish;
 mod record;
+mod report;
 mod submission;
 
-pub use account::{AccountCommand, CreateArgs, DeployAccountArgs};
+pub use account::{AccountCommand, CreateArgs, DeployAccountArgs, ImportArgs};
 pub use record::RecordArgs;
+use report::done;
+pub use report::rehearsed;
 pub use submission::{register_and_deliver, submit};
 
 /// Environment variable with a node's address.
@@ -33,9 +40,13 @@ pub(crate) const OTHER_RPC: &str = "STARKNET_RPC";
 /// What can be done with a chain.
 #[derive(Clone, Debug, Subcommand)]
 pub enum ChainCommand {
-    /// An account of one's own, where there is none yet.
+    /// Make an account, or take one over from another tool.
     #[command(subcommand)]
     Account(AccountCommand),
+    /// Say what the contracts and a model's proofs will cost; needs no account and no proof.
+    Cost(CostArgs),
+    /// Declare and deploy this release's contracts, at addresses that all users share; nothing happens if they are there.
+    Publish(PublishArgs),
     /// Declare a compiled contract; nothing happens if it is declared.
     Declare(DeclareArgs),
     /// Deploy a declared contract; nothing happens if it is there.
@@ -53,7 +64,7 @@ pub enum ChainCommand {
 /// Which node, of which chain.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
-    /// Address of a node; else that in OBELYSK_RPC.
+    /// Address of a node, or several with commas to be tried in order; else OBELYSK_RPC, else a public node of mainnet or sepolia.
     #[arg(long, value_name = "URL")]
     pub rpc: Option<String>,
     /// Chain that it must serve: mainnet, sepolia, devnet (a local node) or an identifier.
@@ -73,7 +84,7 @@ pub struct AccountArgs {
     /// Which account, where the file has several.
     #[arg(long, value_name = "NAME", requires = "account")]
     pub account_name: Option<String>,
-    /// Encrypted key; the password is in OBELYSK_STARKNET_PASSWORD.
+    /// Encrypted key; the password is in OBELYSK_STARKNET_PASSWORD, or is asked for.
     #[arg(long, value_name = "FILE")]
     pub keystore: Option<PathBuf>,
     /// File with the keystore's password.
@@ -96,6 +107,15 @@ pub struct FeeArgs {
     /// Try transactions again that failed on chain in an earlier run.
     #[arg(long)]
     pub retry_reverted: bool,
+    /// Fri (10^-18 STRK) on top of each unit of L2 gas; a full network takes higher tips first.
+    #[arg(long, value_name = "FRI", default_value_t = 0)]
+    pub tip: u64,
+    /// How much more gas than estimated a transaction may use; one that runs out fails and is paid [default: 30].
+    #[arg(long, value_name = "PERCENT")]
+    pub gas_margin: Option<u16>,
+    /// How far prices may rise until a transaction is in a block; with less, the account needs to hold less [default: 100].
+    #[arg(long, value_name = "PERCENT")]
+    pub price_margin: Option<u16>,
 }
 
 /// Where something is sent, who signs and pays, and what it may cost.
@@ -110,6 +130,46 @@ pub struct PayArgs {
     /// What it may cost.
     #[command(flatten)]
     pub fee: FeeArgs,
+}
+
+/// Arguments of `cost`.
+#[derive(Args, Clone, Debug)]
+pub struct CostArgs {
+    /// Registered name or folder of a model with int8 weights, of any suite.
+    #[arg(long)]
+    pub model: Option<String>,
+    /// Tokens of the prompt, or of an encoder's text.
+    #[arg(long, value_name = "N", default_value_t = 7)]
+    pub prompt_tokens: u32,
+    /// Tokens of the completion.
+    #[arg(long, value_name = "N", default_value_t = 13)]
+    pub max_tokens: u32,
+    /// Fri for a unit of L2 gas [default: the network's, or the least of any].
+    #[arg(long, value_name = "FRI")]
+    pub gas_price: Option<u128>,
+    /// Chain to ask for its price and contracts: mainnet, sepolia, devnet (a local node) or an identifier.
+    #[arg(long, value_name = "NAME")]
+    pub network: Option<String>,
+    /// Address of a node; else OBELYSK_RPC, else a public node of mainnet or sepolia.
+    #[arg(long, value_name = "URL", requires = "network")]
+    pub rpc: Option<String>,
+    /// An account whose STRK are shown.
+    #[arg(long, value_name = "HEX", value_parser = felt, requires = "network")]
+    pub account: Option<Felt>,
+}
+
+/// Arguments of `publish`.
+#[derive(Args, Clone, Debug)]
+pub struct PublishArgs {
+    /// Folder with the compiled contracts.
+    #[arg(long, value_name = "DIR", default_value = "protocol/cairo/artifacts")]
+    pub artifacts: PathBuf,
+    /// List to enter them in once they are there, such as deploy/starknet/addresses.json.
+    #[arg(long, value_name = "FILE")]
+    pub addresses: Option<PathBuf>,
+    /// Where it is sent, and who pays.
+    #[command(flatten)]
+    pub pay: PayArgs,
 }
 
 /// Arguments of `declare`.
@@ -174,8 +234,8 @@ pub struct SubmitArgs {
     /// Which proof of which model.
     #[command(flatten)]
     pub about: KeyArgs,
-    /// The verifier contract.
-    #[arg(long, value_name = "HEX", value_parser = felt)]
+    /// The verifier contract; by default where `chain publish` puts it.
+    #[arg(long, value_name = "HEX", value_parser = felt, default_value = VERIFIER_ADDRESS)]
     pub contract: Felt,
     /// Tells apart sessions of one account for one proof.
     #[arg(long, value_name = "FELT", value_parser = felt, default_value = "0x0")]
@@ -216,14 +276,20 @@ impl ChainCommand {
         match self {
             Self::Key(args) => Some(args),
             Self::RegisterModel(args) => Some(&args.about),
-            Self::Account(_) | Self::Declare(_) | Self::Deploy(_) | Self::Status(_) | Self::Record(_) => None,
+            _ => None,
         }
+    }
+
+    /// The model of a command that is about no proof, for the caller to read and to give with no bytes of one.
+    pub fn model_alone(&self) -> Option<&str> {
+        if let Self::Cost(args) = self { args.model.as_deref() } else { None }
     }
 
     /// The encrypted file with variables, for the caller to open: [`crate::variables::give`].
     pub fn secrets(&self) -> Option<&Path> {
         let node = match self {
-            Self::Key(_) => return None,
+            Self::Key(_) | Self::Cost(_) => return None,
+            Self::Publish(args) => &args.pay.node,
             Self::Account(command) => command.node()?,
             Self::Declare(args) => &args.pay.node,
             Self::Deploy(args) => &args.pay.node,
@@ -243,6 +309,8 @@ pub fn run<'a>(command: &'a ChainCommand, about: Option<About<'a>>, home: &'a Pa
     Box::pin(async move {
         match command {
             ChainCommand::Account(command) => account::run(command).await,
+            ChainCommand::Cost(args) => cost::cost(args, about.map(|(model, _)| model)).await,
+            ChainCommand::Publish(args) => publish::publish(args, home).await,
             ChainCommand::Declare(args) => declare(args).await,
             ChainCommand::Deploy(args) => deploy(args, home).await,
             ChainCommand::Status(args) => status(args).await,
@@ -258,21 +326,32 @@ fn needed(about: Option<About<'_>>) -> Result<About<'_>, ChainError> {
 }
 
 impl NodeArgs {
-    /// Connects and compares the chain.
+    /// Connects to the first node that answers, and compares the chain.
     ///
     /// # Errors
     /// No address, or all that [`Chain::connect`] meets.
     pub async fn connect(&self) -> Result<Chain, ChainError> {
         let network: Network = self.network.parse()?;
-        Chain::connect(&self.url()?, &network).await
+        let urls = self.url()?;
+        let mut rest = urls.as_str();
+        loop {
+            // An address may have commas of its own.
+            let (url, others) = rest.find(",http").map_or((rest, ""), |at| (&rest[..at], &rest[at + 1..]));
+            match Chain::connect(url, &network).await {
+                Err(error) if error.is_network() && !others.is_empty() => note(&format!("the next node is tried, as {error}")),
+                found => return found,
+            }
+            rest = others;
+        }
     }
 
-    /// The address given, or that in the environment.
+    /// The address given, or that in the environment, or that of a public node of the network.
     ///
     /// # Errors
-    /// Neither is there.
+    /// None is there.
     pub fn url(&self) -> Result<String, ChainError> {
         let url = self.rpc.clone().or_else(|| variable(RPC).or(variable(OTHER_RPC)).map(|url| url.to_string()));
+        let url = url.or_else(|| self.network.parse::<Network>().ok()?.public_node());
         url.ok_or_else(|| ChainError::Input(format!("no node: give --rpc URL, or set {RPC}")))
     }
 }
@@ -304,7 +383,7 @@ impl PayArgs {
     /// # Errors
     /// All that [`Account::load`] meets.
     pub fn load(&self) -> Result<Account, ChainError> {
-        Account::load(&self.account.source(Some(&self.node.network)))
+        Ok(Account::load(&self.account.source(Some(&self.node.network)))?.bidding(self.fee.bid()))
     }
 }
 
@@ -320,6 +399,15 @@ impl SubmitArgs {
 }
 
 impl FeeArgs {
+    fn bid(&self) -> Bid {
+        let usual = Bid::default();
+        Bid {
+            tip: self.tip,
+            gas_margin: self.gas_margin.unwrap_or(usual.gas_margin),
+            price_margin: self.price_margin.unwrap_or(usual.price_margin),
+        }
+    }
+
     /// As a session takes them.
     pub fn options(&self) -> Options {
         Options { max_fee: self.max_fee, retry_reverted: self.retry_reverted, ..Options::default() }
@@ -355,10 +443,13 @@ async fn deploy(args: &DeployArgs, home: &Path) -> Result<Report, ChainError> {
         let found = deploy::estimate(&chain, &account, &deployment).await?;
         return Ok(rehearsed(&format!("contract {address:#x}"), "deployed", facts, found.as_slice()));
     }
-    let name = format!("deploy-{:#x}-{address:#x}-{:#x}.journal", chain.id(), account.address());
-    let journal = home.join("chain").join(name);
+    let journal = deployment.journal(&chain, &account, home);
     let landed = deploy::run(&chain, &account, &deployment, args.pay.fee.options(), &journal).await?;
-    Ok(done(&chain, &format!("contract {address:#x}"), "deployed", facts, landed.as_ref()))
+    let mut report = done(&chain, &format!("contract {address:#x}"), "deployed", facts, landed.as_ref());
+    if let Some(page) = chain.network().contract_page(address) {
+        let _ = write!(report.text, "\n{page}");
+    }
+    Ok(report)
 }
 
 async fn status(args: &StatusArgs) -> Result<Report, ChainError> {
@@ -379,49 +470,6 @@ async fn status(args: &StatusArgs) -> Result<Report, ChainError> {
         facts["contract"] = json!({ "address": address, "class": class, "entry_points": names });
     }
     Ok(Report { text, json: facts })
-}
-
-/// What estimates say, for `--dry-run`.
-pub fn rehearsed(what: &str, verb: &str, mut facts: Value, estimates: &[Estimate]) -> Report {
-    facts["sent"] = json!(false);
-    facts["transactions"] = json!(estimates);
-    if estimates.is_empty() {
-        return Report { text: format!("{what} is {verb} already; nothing would be sent"), json: facts };
-    }
-    let mut text = format!("{what} would be {verb}; nothing was sent");
-    for e in estimates {
-        let (fee, worst) = (strk(e.fee), strk(e.worst));
-        let _ = write!(text, "\n  {}: {} felts, {} L2 gas, {fee} STRK, at most {worst}", e.label, e.felts, e.l2_gas);
-    }
-    let sum = |part: fn(&Estimate) -> u128| estimates.iter().map(part).fold(0, u128::saturating_add);
-    let (fee, worst) = (strk(sum(|e| e.fee)), strk(sum(|e| e.worst)));
-    let _ = write!(text, "\n  together {fee} STRK, at most {worst}");
-    facts["fee_strk"] = json!(fee);
-    facts["worst_strk"] = json!(worst);
-    Report { text, json: facts }
-}
-
-fn done(chain: &Chain, what: &str, verb: &str, mut facts: Value, landed: Option<&Landed>) -> Report {
-    let text = match landed {
-        None => format!("{what} is {verb} already; nothing was sent"),
-        Some(l) => {
-            facts["transaction"] = json!({ "hash": l.hash, "block": l.block, "l2_gas": l.l2_gas, "fee_strk": strk(l.fee) });
-            let mut text = format!(
-                "{what} is {verb}: transaction {:#x} in block {}, {} L2 gas, {} STRK",
-                l.hash,
-                l.block,
-                l.l2_gas,
-                strk(l.fee)
-            );
-            if let Some(page) = chain.network().explorer(l.hash) {
-                let _ = write!(text, "\n{page}");
-                facts["transaction"]["page"] = json!(page);
-            }
-            text
-        }
-    };
-    facts["sent"] = json!(landed.is_some());
-    Report { text, json: facts }
 }
 
 /// A felt as people write it: hexadecimal with 0x, or decimal.

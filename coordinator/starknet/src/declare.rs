@@ -4,13 +4,16 @@ use crate::chain::{Chain, Landed, Sent};
 use crate::class::Artifact;
 use crate::fee::Bounds;
 use crate::rpc::code;
-use crate::session::{Estimate, Options, check_cost};
+use crate::session::{Estimate, Options, allowed, check_signer};
 use crate::settle::{Outcome, Pending, settle};
 use crate::transaction::{Frame, Signed, declare as sign};
 use crate::{Account, ChainError};
 use starknet_rust_core::types::Felt;
+use std::time::{Duration, Instant};
 
 const LABEL: &str = "declaring the class";
+/// Between two looks at the nonce: a third of a block.
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// What declaring this class would cost; `None` if it is declared already. Sends nothing.
 ///
@@ -21,17 +24,16 @@ pub async fn estimate(chain: &Chain, account: &Account, artifact: &Artifact) -> 
         return Ok(None);
     }
     let nonce = chain.nonce(account.address()).await?;
-    let signed = made(chain, account, artifact, nonce, Bounds::REHEARSAL, true)?;
+    let signed = made(chain, account, artifact, &Frame::rehearsal(chain.id(), nonce))?;
     let found = match chain.estimate(std::slice::from_ref(&signed)).await {
         Err(ChainError::Rpc { code: code::ALREADY_DECLARED, .. }) => return Ok(None),
-        Err(ChainError::Rpc { message, .. }) => return Err(ChainError::WouldRevert { label: LABEL.to_owned(), reason: message }),
+        Err(ChainError::Rpc { message, .. }) => {
+            check_signer(chain, account).await?;
+            return Err(ChainError::WouldRevert { label: LABEL.to_owned(), reason: message });
+        }
         other => other?,
     };
-    let Some(estimate) = found.first() else { return Ok(None) };
-    let l2_gas = estimate.l2_gas_consumed;
-    let bounds = Bounds::around_declaration(estimate);
-    let worst = bounds.worst().unwrap_or(u128::MAX);
-    Ok(Some(Estimate { label: LABEL.to_owned(), felts: 0, l2_gas, fee: estimate.overall_fee, worst, bounds }))
+    found.first().map(|found| Estimate::new(LABEL, 0, found, account.bid(), u64::MAX)).transpose()
 }
 
 /// Declares a class unless it is declared; returns its transaction, or `None` if there was nothing to do.
@@ -40,17 +42,27 @@ pub async fn estimate(chain: &Chain, account: &Account, artifact: &Artifact) -> 
 /// It would cost more than `options` allow or the account has, the network refuses it, or its fate is not known yet.
 pub async fn run(chain: &Chain, account: &Account, artifact: &Artifact, options: &Options) -> Result<Option<Landed>, ChainError> {
     let Some(estimate) = estimate(chain, account, artifact).await? else { return Ok(None) };
-    let bounds = options.bounds.unwrap_or(estimate.bounds);
-    check_cost(chain, account.address(), &[bounds], 0, options.max_fee).await?;
+    send(chain, account, artifact, allowed(chain, account, &estimate, options).await?, options.patience).await
+}
+
+/// As [`run`], under bounds that were checked.
+pub(crate) async fn send(
+    chain: &Chain,
+    account: &Account,
+    artifact: &Artifact,
+    bounds: Bounds,
+    patience: Duration,
+) -> Result<Option<Landed>, ChainError> {
     let block = chain.block().await?;
-    let nonce = chain.nonce(account.address()).await?;
-    let signed = made(chain, account, artifact, nonce, bounds, false)?;
+    let nonce = settled_nonce(chain, account.address(), patience).await?;
+    let signed =
+        made(chain, account, artifact, &Frame { chain: chain.id(), nonce, bounds, tip: account.bid().tip, estimate: false })?;
     let refused = |reason| ChainError::Refused { label: LABEL.to_owned(), reason };
     let taken = match chain.send_declare(&signed).await {
         Sent::Taken => true,
         Sent::Lost(_) => false,
         Sent::Renamed(reason) => return Err(ChainError::Unknown { label: LABEL.to_owned(), hash: signed.hash, reason }),
-        Sent::Refused(reason) | Sent::BadNonce(reason) => {
+        Sent::Refused(reason) | Sent::Blocked(reason) | Sent::BadNonce(reason) => {
             // Somebody else may have been faster.
             return if chain.is_declared(artifact.hash()).await? { Ok(None) } else { Err(refused(reason)) };
         }
@@ -65,7 +77,7 @@ pub async fn run(chain: &Chain, account: &Account, artifact: &Artifact, options:
         kin: Vec::new(),
         taken,
     };
-    match settle(chain, &pending, options.patience, || chain.send_declare(&signed)).await? {
+    match settle(chain, &pending, patience, || chain.send_declare(&signed)).await? {
         Outcome::Landed(landed) => Ok(Some(landed)),
         Outcome::Refused(_) if chain.is_declared(artifact.hash()).await? => Ok(None),
         Outcome::Refused(reason) => Err(refused(reason)),
@@ -73,14 +85,18 @@ pub async fn run(chain: &Chain, account: &Account, artifact: &Artifact, options:
     }
 }
 
-fn made(
-    chain: &Chain,
-    account: &Account,
-    artifact: &Artifact,
-    nonce: Felt,
-    bounds: Bounds,
-    estimate: bool,
-) -> Result<Signed, ChainError> {
-    let frame = Frame { chain: chain.id(), nonce, bounds, estimate };
-    sign(account, &frame, &artifact.declared(chain.is_local()), artifact.casm_hash())
+/// The account's next nonce, once all its transactions are in a block: gateways take no declaration before that.
+async fn settled_nonce(chain: &Chain, account: Felt, patience: Duration) -> Result<Felt, ChainError> {
+    let start = Instant::now();
+    loop {
+        let nonce = chain.nonce(account).await?;
+        if chain.nonce_after(account, None).await? >= nonce || start.elapsed() >= patience {
+            return Ok(nonce);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn made(chain: &Chain, account: &Account, artifact: &Artifact, frame: &Frame) -> Result<Signed, ChainError> {
+    sign(account, frame, &artifact.declared(chain.is_local()), artifact.casm_hash())
 }

@@ -2,10 +2,10 @@
 
 use crate::chain::{Chain, Landed};
 use crate::session::{self, Estimate, Options, Step, estimate as estimate_steps};
-use crate::transaction::{Call, contract_address};
+use crate::transaction::{Call, contract_address, encode};
 use crate::{Account, ChainError};
 use starknet_rust_core::types::Felt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The universal deployer, at the same address on every network.
 const DEPLOYER: Felt = Felt::from_hex_unchecked("0x2ceed65a4bd731034c01113685c831b01c15d7d432f71afb1cf1634b53a2125");
@@ -25,6 +25,16 @@ impl Deployment {
     /// Where it will be.
     pub fn address(&self) -> Felt {
         contract_address(self.salt, self.class, &self.arguments)
+    }
+
+    /// Where an account's journal of it lies below `home`.
+    pub(crate) fn journal(&self, chain: &Chain, account: &Account, home: &Path) -> PathBuf {
+        home.join("chain").join(format!("deploy-{:#x}-{:#x}-{:#x}.journal", chain.id(), self.address(), account.address()))
+    }
+
+    /// Felts of its transaction.
+    pub(crate) fn felts(&self) -> Result<usize, ChainError> {
+        Ok(encode(&self.step()?.calls).len())
     }
 
     fn step(&self) -> Result<Step, ChainError> {

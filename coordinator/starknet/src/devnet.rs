@@ -4,6 +4,7 @@
 
 use crate::chain::{Chain, Network};
 use crate::class::PRICED_BY_GAS;
+use crate::fee::LEAST_L2_PRICE;
 use crate::{Account, ChainError};
 use serde_json::{Value, json};
 use starknet_rust_core::types::Felt;
@@ -21,6 +22,8 @@ pub const REQUIRED: &str = "REQUIRE_DEVNET";
 const ACCOUNT: &[u8] = include_bytes!("../../../protocol/cairo/artifacts/account.sierra.json");
 /// Fri that each of them has: enough for any test.
 const BALANCE: &str = "1000000000000000000000000000000";
+/// Its option for the price of L2 gas, which by itself is an eighth of the least that networks have.
+const PRICE: &str = "--l2-gas-price-fri";
 /// What it prints before its address.
 const LISTENING: &str = "listening on ";
 /// How long it may take to start; it does in a second, on a machine that builds at the same time in several.
@@ -77,6 +80,9 @@ impl Devnet {
         let mut command = Command::new(program);
         command.args(["--host", "127.0.0.1", "--port", "0", "--seed", "7", "--accounts", "3", "--timeout", "600"]);
         command.args(["--initial-balance", BALANCE, "--account-class-custom"]).arg(&class).args(arguments);
+        if !arguments.contains(&PRICE) {
+            command.args([PRICE, &LEAST_L2_PRICE.to_string()]);
+        }
         command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let child = command.spawn().map_err(|e| bad(format!("{e}: is it the program for this machine?")))?;
         let mut started = Started(Some(child));

@@ -46,6 +46,35 @@ pub enum ChainError {
         /// Size of the request.
         bytes: usize,
     },
+    /// The provider counts requests, and waiting did not help.
+    #[error(
+        "the provider at {node} takes no more requests for now (HTTP status 429): wait {wait_s} s, or name another with --rpc"
+    )]
+    Throttled {
+        /// Host and port.
+        node: String,
+        /// Seconds that it asks for, or that were waited last.
+        wait_s: u64,
+    },
+    /// The provider does not serve this client.
+    #[error("the provider at {node} denies access (HTTP status {status}): check the access key and its quota, or name another")]
+    Denied {
+        /// Host and port.
+        node: String,
+        /// 401, 402 or 403.
+        status: u16,
+    },
+    /// The account executes nothing that the key signs.
+    #[error(
+        "account {account:#x} refuses what this key signs ({reason}): it has another key, or wants more than one Stark key, such as a guardian's; \
+         give its key, or make an account with `obelysk chain account create`"
+    )]
+    Signer {
+        /// Its address.
+        account: Felt,
+        /// What it said.
+        reason: String,
+    },
     /// The node answered with something else than its interface promises.
     #[error("the node's answer to {method} makes no sense ({reason}): is this a Starknet node with interface 0.9 or later?")]
     Answer {
@@ -55,7 +84,7 @@ pub enum ChainError {
         reason: String,
     },
     /// The node serves another chain.
-    #[error("the node serves {found}, not {expected}: give the address of a node of {expected}, or the other --network")]
+    #[error("the node serves {found}, not {expected}: give the address of a node of {expected}, or --network {}", crate::network::option_for(.found))]
     Network {
         /// What was asked for.
         expected: String,
@@ -84,7 +113,9 @@ pub enum ChainError {
         reason: String,
     },
     /// There is no contract at an address.
-    #[error("there is no contract at {address:#x} on this network: deploy it, or check address and network")]
+    #[error(
+        "there is no contract at {address:#x} on this network: check address and network, or deploy it: the verifier with `chain publish`, an account with `chain account deploy`"
+    )]
     NoContract {
         /// The address.
         address: Felt,
@@ -175,7 +206,7 @@ pub enum ChainError {
     },
     /// It could cost more than was allowed.
     #[error(
-        "this could cost up to {need} STRK, the bound is {bound}: nothing more was sent; raise --max-fee or wait for a lower price"
+        "this could cost up to {need} STRK, the bound is {bound}: nothing more was sent; raise --max-fee, or lower --price-margin"
     )]
     FeeAboveBound {
         /// STRK, what was already paid included.
@@ -266,7 +297,7 @@ pub enum ChainError {
     #[error("the proof is not ready for the chain: {0}")]
     NotReady(String),
     /// The contract does not know the model.
-    #[error("the contract has no model {0:#x}: run `chain register-model` for this proof first")]
+    #[error("the contract has no model {0:#x}: add --register, or run `chain register-model` for this proof first")]
     NotRegistered(Felt),
     /// The journal could not be read or written.
     #[error("journal {path}: {reason}")]
@@ -308,6 +339,14 @@ impl ChainError {
         matches!(self, Self::WouldRevert { .. } | Self::Reverted { .. } | Self::SameCalls { .. })
     }
 
+    /// Whether it says that the step was done before, in the verifier's words for that.
+    pub(crate) fn says_done(&self) -> bool {
+        match self {
+            Self::WouldRevert { reason, .. } | Self::Reverted { reason, .. } => REPEATED.iter().any(|word| reason.contains(word)),
+            other => matches!(other, Self::SameCalls { .. }),
+        }
+    }
+
     /// Whether the same command will never succeed, whatever becomes of the network, the account and the contract.
     pub fn is_final(&self) -> bool {
         let about_the_proof = matches!(self, Self::NotAccepted(_) | Self::NotReady(_));
@@ -319,6 +358,8 @@ impl ChainError {
         matches!(
             self,
             Self::Unreachable { .. }
+                | Self::Throttled { .. }
+                | Self::Denied { .. }
                 | Self::Rpc { .. }
                 | Self::Answer { .. }
                 | Self::Refused { .. }
@@ -345,6 +386,9 @@ pub(crate) fn reason(text: &str) -> String {
     }
     if found.is_empty() { shortened(text) } else { shortened(&found.join(", ")) }
 }
+
+/// What `protocol/cairo/src/session.cairo` says to a call that it has had.
+const REPEATED: [&str; 4] = ["session: exists", "segment: twice", "join: twice", "opening: state"];
 
 /// Reasons that only say that an inner call failed.
 const WRAPPING: [&str; 2] = ["ENTRYPOINT_FAILED", "argent/multicall-failed"];

@@ -9,10 +9,49 @@ use starknet_rust_core::types::{FeeEstimate, ResourceBounds, ResourceBoundsMappi
 pub const FRI_PER_STRK: u128 = 1_000_000_000_000_000_000;
 /// L2 gas that the network gives one transaction. Declarations, which pay for every felt of their class, have no such limit.
 pub const MAX_L2_GAS: u64 = 1_110_000_000;
-/// Amounts in bounds over amounts estimated, in percent: what is executed may differ from the rehearsal by a storage slot or two.
-const AMOUNT_PERCENT: u64 = 130;
-/// Prices in bounds over prices now, in percent: a session may last many blocks, and a price may rise by an eighth in each.
-const PRICE_PERCENT: u128 = 200;
+/// Fri that L2 gas costs at least, on every public network.
+pub const LEAST_L2_PRICE: u128 = 8_000_000_000;
+/// Percent more gas than estimated: what is executed may differ from the rehearsal by a storage slot or two.
+const GAS_MARGIN: u16 = 30;
+/// Percent above the prices now: that of L2 gas rises by at most a 48th in a block, so it takes 34 full ones to double.
+const PRICE_MARGIN: u16 = 100;
+
+/// What an account offers above an estimate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bid {
+    /// Fri on top of each unit of L2 gas; a full network takes higher tips first.
+    pub tip: u64,
+    /// Percent by which amounts in bounds exceed those estimated.
+    pub gas_margin: u16,
+    /// Percent by which prices in bounds exceed the present ones.
+    pub price_margin: u16,
+}
+
+impl Default for Bid {
+    fn default() -> Self {
+        Self { tip: 0, gas_margin: GAS_MARGIN, price_margin: PRICE_MARGIN }
+    }
+}
+
+impl Bid {
+    /// What was used, with the margins; L2 gas never above `limit`.
+    pub(crate) fn bounds(&self, used: &Bounds, limit: u64) -> Bounds {
+        let wider = |used: Bound, limit: u64| Bound {
+            amount: used.amount.saturating_mul(100 + u64::from(self.gas_margin)).div_ceil(100).min(limit),
+            price: used.price.saturating_mul(100 + u128::from(self.price_margin)).div_ceil(100),
+        };
+        Bounds {
+            l1_gas: wider(used.l1_gas, u64::MAX),
+            l1_data_gas: wider(used.l1_data_gas, u64::MAX),
+            l2_gas: wider(used.l2_gas, limit),
+        }
+    }
+
+    /// Fri for these amounts at these prices, with the tip; the largest number if it is none.
+    pub(crate) fn cost(&self, of: &Bounds) -> u128 {
+        of.worst().unwrap_or(u128::MAX).saturating_add(u128::from(self.tip) * u128::from(of.l2_gas.amount))
+    }
+}
 
 /// The most of one resource, and the most per unit of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,17 +77,17 @@ pub struct Bounds {
 impl Bounds {
     /// An estimate with room for what may change until it is executed; L2 gas never above the network's limit.
     pub fn around(estimate: &FeeEstimate) -> Self {
-        let mut bounds = Self::around_declaration(estimate);
-        bounds.l2_gas.amount = bounds.l2_gas.amount.min(MAX_L2_GAS);
-        bounds
+        Bid::default().bounds(&Self::used(estimate), MAX_L2_GAS)
     }
 
     /// As [`Self::around`], of what no limit but the account's balance holds for.
     pub fn around_declaration(estimate: &FeeEstimate) -> Self {
-        let bound = |amount: u64, price: u128| Bound {
-            amount: amount.saturating_mul(AMOUNT_PERCENT).div_ceil(100),
-            price: price.saturating_mul(PRICE_PERCENT).div_ceil(100),
-        };
+        Bid::default().bounds(&Self::used(estimate), u64::MAX)
+    }
+
+    /// An estimate as it is.
+    pub(crate) fn used(estimate: &FeeEstimate) -> Self {
+        let bound = |amount, price| Bound { amount, price };
         Self {
             l1_gas: bound(estimate.l1_gas_consumed, estimate.l1_gas_price),
             l1_data_gas: bound(estimate.l1_data_gas_consumed, estimate.l1_data_gas_price),
@@ -63,10 +102,9 @@ impl Bounds {
         l2_gas: Bound { amount: MAX_L2_GAS, price: 0 },
     };
 
-    /// Whether a transaction with these bounds waits for lower prices than those that `now` was made around.
+    /// Whether a transaction with these bounds waits for lower prices than those of `now`.
     pub(crate) fn is_outbid(&self, now: &Self) -> bool {
-        let below =
-            |own: Bound, now: Bound| own.amount > 0 && own.price.saturating_mul(PRICE_PERCENT) < now.price.saturating_mul(100);
+        let below = |own: Bound, now: Bound| own.amount > 0 && own.price < now.price;
         below(self.l2_gas, now.l2_gas) || below(self.l1_data_gas, now.l1_data_gas) || below(self.l1_gas, now.l1_gas)
     }
 
@@ -87,6 +125,12 @@ impl Bounds {
 pub fn strk(fri: u128) -> String {
     let (whole, rest) = (fri / FRI_PER_STRK, fri % FRI_PER_STRK);
     if rest == 0 { whole.to_string() } else { format!("{whole}.{rest:018}").trim_end_matches('0').to_owned() }
+}
+
+/// Fri as STRK with four digits, or all before the point. Rounded up, so that it will do as a bound.
+pub fn about(fri: u128) -> String {
+    let unit = 10_u128.pow(fri.checked_ilog10().unwrap_or(0).saturating_sub(3)).min(FRI_PER_STRK);
+    strk(fri.div_ceil(unit).saturating_mul(unit))
 }
 
 /// STRK as written by people, like `12` or `0.25`, in fri.
@@ -131,6 +175,16 @@ mod tests {
         for bad in ["", ".5", "5.", "-1", "1e3", "0x10", "1.0000000000000000001", "999999999999999999999999999999999999999"] {
             assert!(parse_strk(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn amounts_for_people_are_short_and_never_too_low() {
+        for (exact, shown) in
+            [("0", "0"), ("13.6801", "13.69"), ("0.0296001", "0.02961"), ("99.999", "100"), ("12345.1", "12346")]
+        {
+            assert_eq!(about(parse_strk(exact).unwrap()), shown);
+        }
+        assert_eq!(about(u128::MAX), strk(u128::MAX));
     }
 
     #[test]

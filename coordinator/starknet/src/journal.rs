@@ -59,6 +59,9 @@ pub struct Attempt {
     pub nonce: Felt,
     /// Its bounds; with these and the step's calls it can be made again, byte for byte.
     pub bounds: Bounds,
+    /// Its tip, in fri for each unit of L2 gas.
+    #[serde(default)]
+    pub tip: u64,
     /// Latest block when it was signed.
     pub block: u64,
     /// Of a message that a paymaster carries in: what it offered. Hash and nonce are the message's, and it has no bounds.

@@ -2,7 +2,7 @@
 //!
 //! Only `submit` knows what a proof is. It trusts no node with more than news: every transaction is hashed and signed here, written to a journal
 //! before it is sent, and never sent under a second nonce while the first could still be used. It does not choose what is sent, keeps no
-//! key longer than an [`Account`] lives, and writes none anywhere.
+//! key longer than an [`Account`] lives, and writes one only where `chain account` is told to.
 
 pub mod abi;
 pub mod account;
@@ -14,6 +14,7 @@ pub mod deploy;
 pub mod devnet;
 mod error;
 pub mod fee;
+pub mod forecast;
 pub mod journal;
 mod keystore;
 mod network;
@@ -21,10 +22,12 @@ pub mod new_account;
 pub mod outside;
 pub mod paymaster;
 pub mod receipt;
+pub mod release;
 mod rpc;
 pub mod session;
 mod settle;
 pub mod submit;
+pub mod terminal;
 pub mod transaction;
 pub mod variables;
 

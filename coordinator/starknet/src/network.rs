@@ -7,6 +7,19 @@ use std::str::FromStr;
 
 const SN_MAIN: Felt = Felt::from_hex_unchecked("0x534e5f4d41494e");
 const SN_SEPOLIA: Felt = Felt::from_hex_unchecked("0x534e5f5345504f4c4941");
+/// Where Sepolia's STRK are given away.
+pub(crate) const FAUCET: &str = "https://starknet-faucet.vercel.app";
+
+struct Public {
+    id: Felt,
+    name: &'static str,
+    explorer: &'static str,
+}
+
+static PUBLIC: [Public; 2] = [
+    Public { id: SN_MAIN, name: "mainnet", explorer: "https://voyager.online" },
+    Public { id: SN_SEPOLIA, name: "sepolia", explorer: "https://sepolia.voyager.online" },
+];
 
 /// Which chain is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,15 +39,54 @@ impl Network {
         let public = [SN_MAIN, SN_SEPOLIA].contains(&self.id);
         self.id == wanted.id && (self.local == wanted.local || self.local && !public)
     }
-}
 
-impl Network {
     /// The page of a transaction, for people to look at; none of chains that have no public explorer.
     #[must_use]
     pub fn explorer(&self, hash: Felt) -> Option<String> {
-        let sites = [(SN_MAIN, "voyager.online"), (SN_SEPOLIA, "sepolia.voyager.online")];
-        let known = sites.iter().find(|(id, _)| *id == self.id && !self.local);
-        known.map(|(_, site)| format!("https://{site}/tx/{hash:#x}"))
+        self.public().map(|public| format!("{}/tx/{hash:#x}", public.explorer))
+    }
+
+    /// The same of a contract or an account.
+    #[must_use]
+    pub fn contract_page(&self, address: Felt) -> Option<String> {
+        self.public().map(|public| format!("{}/contract/{address:#x}", public.explorer))
+    }
+
+    /// A node that serves anybody without an access key.
+    #[must_use]
+    pub fn public_node(&self) -> Option<String> {
+        // The provider that sncast asks by default.
+        self.public_name().map(|name| format!("https://api.zan.top/public/starknet-{name}/rpc/v0_10"))
+    }
+
+    /// `mainnet` or `sepolia`, if it is one of them.
+    pub(crate) fn public_name(&self) -> Option<&'static str> {
+        self.public().map(|public| public.name)
+    }
+
+    /// Where its STRK cost nothing.
+    pub(crate) fn faucet(&self) -> Option<&'static str> {
+        (self.id == SN_SEPOLIA && !self.local).then_some(FAUCET)
+    }
+
+    /// The time of its next block, in seconds, from that of its latest and this machine's. Public networks make blocks all the time, so a clock
+    /// that is off counts for nothing there; other chains may have stood still.
+    pub(crate) fn time(&self, latest: u64, here: u64) -> u64 {
+        if self.public().is_some() { latest } else { latest.max(here) }
+    }
+
+    fn public(&self) -> Option<&'static Public> {
+        PUBLIC.iter().find(|public| public.id == self.id && !self.local)
+    }
+}
+
+/// What `--network` calls the chain that is shown so.
+pub(crate) fn option_for(shown: &str) -> &str {
+    match shown {
+        "SN_MAIN" => "mainnet",
+        "SN_SEPOLIA" => "sepolia",
+        "SN_SEPOLIA (local node)" => "devnet",
+        other => other.trim_end_matches(" (local node)"),
     }
 }
 
@@ -80,6 +132,16 @@ mod tests {
         assert!(
             !local.serves(&sepolia) && !sepolia.serves(&local) && !own(false).serves(&own(true)) && !local.serves(&own(true))
         );
+    }
+
+    #[test]
+    fn only_public_networks_have_a_node_and_a_clock_of_their_own() {
+        for (name, public) in [("mainnet", true), ("sepolia", true), ("devnet", false), ("MY_CHAIN", false)] {
+            let network: Network = name.parse().expect("known");
+            assert_eq!(option_for(&network.to_string()), name);
+            assert_eq!(network.public_node().map(|url| url.ends_with(&format!("{name}/rpc/v0_10"))), public.then_some(true));
+            assert_eq!((network.time(100, 5), network.time(100, 900)), (100, if public { 100 } else { 900 }));
+        }
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! An account that nobody has deployed yet: its address follows from key and class, STRK can be sent there, and with these it deploys itself.
 
 use crate::account::{Account, key_below};
-use crate::chain::{Chain, Landed, Sent};
-use crate::fee::{Bounds, MAX_L2_GAS};
+use crate::chain::{Chain, Landed, Sent, Status};
+use crate::fee::MAX_L2_GAS;
 use crate::rpc::code;
-use crate::session::{Estimate, Options, check_cost};
+use crate::session::{Estimate, Options, allowed};
+use crate::settle::GRACE;
 use crate::transaction::{Frame, contract_address, deploy_account};
 use crate::{ChainError, Felt};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -66,20 +67,14 @@ pub async fn estimate(chain: &Chain, account: &Account, class: Felt) -> Result<O
     if !chain.is_declared(class).await? {
         return Err(ChainError::NotDeclared(class));
     }
-    let frame = Frame { chain: chain.id(), nonce: Felt::ZERO, bounds: Bounds::REHEARSAL, estimate: true };
+    let frame = Frame::rehearsal(chain.id(), Felt::ZERO);
     let found = chain.estimate(&[deploy_account(account, &frame, class)?]).await.map_err(|error| match error {
         ChainError::Rpc { code: code::CONTRACT_ERROR | code::EXECUTION_ERROR, message, .. } => {
             ChainError::WouldRevert { label: LABEL.to_owned(), reason: message }
         }
         other => other,
     })?;
-    let Some(found) = found.first() else { return Ok(None) };
-    if found.l2_gas_consumed > MAX_L2_GAS {
-        return Err(ChainError::TooMuchGas { label: LABEL.to_owned(), gas: found.l2_gas_consumed, limit: MAX_L2_GAS });
-    }
-    let bounds = Bounds::around(found);
-    let worst = bounds.worst().unwrap_or(u128::MAX);
-    Ok(Some(Estimate { label: LABEL.to_owned(), felts: 1, l2_gas: found.l2_gas_consumed, fee: found.overall_fee, worst, bounds }))
+    found.first().map(|found| Estimate::new(LABEL, 1, found, account.bid(), MAX_L2_GAS)).transpose()
 }
 
 /// Deploys the account unless it is there; returns its transaction, or `None` if there was nothing to do. Its first nonce can be used once, so
@@ -89,20 +84,20 @@ pub async fn estimate(chain: &Chain, account: &Account, class: Felt) -> Result<O
 /// Too little STRK at its address, more than `options` allow, a refusal, or a fate that is not known yet.
 pub async fn deploy(chain: &Chain, account: &Account, class: Felt, options: &Options) -> Result<Option<Landed>, ChainError> {
     let Some(estimate) = estimate(chain, account, class).await? else { return Ok(None) };
-    let bounds = options.bounds.unwrap_or(estimate.bounds);
-    check_cost(chain, account.address(), &[bounds], 0, options.max_fee).await?;
-    let frame = Frame { chain: chain.id(), nonce: Felt::ZERO, bounds, estimate: false };
+    let bounds = allowed(chain, account, &estimate, options).await?;
+    let frame = Frame { chain: chain.id(), nonce: Felt::ZERO, bounds, tip: account.bid().tip, estimate: false };
     let signed = deploy_account(account, &frame, class)?;
     let unknown = |reason: String| ChainError::Unknown { label: LABEL.to_owned(), hash: signed.hash, reason };
-    match chain.send_deploy_account(&signed).await {
-        Sent::Taken | Sent::Lost(_) => {}
+    let lost = match chain.send_deploy_account(&signed).await {
+        Sent::Taken => None,
+        Sent::Lost(reason) => Some(reason),
         Sent::Renamed(reason) => return Err(unknown(reason)),
-        Sent::Refused(reason) | Sent::BadNonce(reason) => {
+        Sent::Refused(reason) | Sent::Blocked(reason) | Sent::BadNonce(reason) => {
             // An earlier run's may have been faster.
             let there = chain.class_hash_at(account.address()).await?.is_some();
             return if there { Ok(None) } else { Err(ChainError::Refused { label: LABEL.to_owned(), reason }) };
         }
-    }
+    };
     let started = Instant::now();
     while started.elapsed() < options.patience {
         if let Some(landed) = chain.receipt(signed.hash).await.map_err(|e| unknown(e.to_string()))? {
@@ -110,6 +105,11 @@ pub async fn deploy(chain: &Chain, account: &Account, class: Felt, options: &Opt
                 Some(reason) => Err(ChainError::Refused { label: LABEL.to_owned(), reason: reason.clone() }),
                 None => Ok(Some(landed)),
             };
+        }
+        if let Some(reason) = lost.as_ref().filter(|_| started.elapsed() >= GRACE)
+            && chain.status(signed.hash).await? == Status::Unknown
+        {
+            return Err(unknown(reason.clone()));
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -12,7 +12,9 @@ use starknet_rust_core::types::Felt;
 
 /// Environment variable with the key for a service, which then pays by itself; without one it is paid in STRK.
 pub const KEY: &str = "OBELYSK_PAYMASTER_KEY";
-/// Where services expect it.
+/// Environment variable that says who pays where there is a key: `sponsored`, the service, or `default`, the account.
+pub const MODE: &str = "OBELYSK_PAYMASTER_MODE";
+/// Where services expect the key.
 const KEY_HEADER: &str = "x-paymaster-api-key";
 
 /// What a service offers to carry in, as it says it: sent back as it came.
@@ -39,7 +41,18 @@ impl Paymaster {
     /// The address is none, or the key no text that a header can hold.
     pub fn new(url: &str) -> Result<Self, ChainError> {
         let key = variable(KEY);
-        Self::with_key(url, key.as_deref().map(String::as_str))
+        Self::with_key(url, key.as_deref().map(String::as_str))?.in_mode(variable(MODE).as_deref().map(String::as_str))
+    }
+
+    /// By the names of SNIP-29.
+    fn in_mode(self, mode: Option<&str>) -> Result<Self, ChainError> {
+        match mode {
+            None => Ok(self),
+            Some(mode @ ("sponsored" | "default")) => Ok(Self { sponsored: mode == "sponsored", ..self }),
+            Some(_) => {
+                Err(ChainError::Input(format!("{MODE} names no mode: give `sponsored`, or `default` for the account to pay")))
+            }
+        }
     }
 
     /// As [`Self::new`], with this key.
@@ -87,4 +100,17 @@ impl Paymaster {
 #[derive(Deserialize)]
 struct Executed {
     transaction_hash: Felt,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_may_be_for_a_service_that_is_paid() {
+        let service = Paymaster::with_key("http://127.0.0.1:1", Some("key")).unwrap();
+        let sponsored = [None, Some("sponsored"), Some("default"), Some("free")]
+            .map(|mode| Some(service.clone().in_mode(mode).ok()?.sponsored));
+        assert_eq!(sponsored, [Some(true), Some(true), Some(false), None]);
+    }
 }

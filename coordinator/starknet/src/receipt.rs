@@ -111,11 +111,19 @@ impl Receipt {
     /// # Errors
     /// The folder is not there or cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), ChainError> {
-        let failed = |e: std::io::Error| ChainError::Write { path: path.to_owned(), reason: e.to_string() };
-        let folder = path.parent().filter(|f| !f.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let text = serde_json::to_string_pretty(self).map_err(|e| failed(e.into()))?;
-        let mut file = tempfile::NamedTempFile::new_in(folder).map_err(failed)?;
-        writeln!(file, "{text}").and_then(|()| file.as_file().sync_all()).map_err(failed)?;
-        file.persist(path).map(|_| ()).map_err(|e| failed(e.error))
+        let text = serde_json::to_string_pretty(self);
+        replace(path, &text.map_err(|e| ChainError::Write { path: path.to_owned(), reason: e.to_string() })?)
     }
+}
+
+/// Writes a text and a line break; a file that is there is replaced in one step, and keeps its rights.
+pub(crate) fn replace(path: &Path, text: &str) -> Result<(), ChainError> {
+    let failed = |e: std::io::Error| ChainError::Write { path: path.to_owned(), reason: e.to_string() };
+    let folder = path.parent().filter(|f| !f.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut file = tempfile::NamedTempFile::new_in(folder).map_err(failed)?;
+    if let Ok(old) = path.metadata() {
+        file.as_file().set_permissions(old.permissions()).map_err(failed)?;
+    }
+    writeln!(file, "{text}").and_then(|()| file.as_file().sync_all()).map_err(failed)?;
+    file.persist(path).map(|_| ()).map_err(|e| failed(e.error))
 }

@@ -4,7 +4,8 @@
 
 use crate::ChainError;
 use crate::error::{reason, shortened};
-use reqwest::header::{HeaderMap, HeaderValue};
+use crate::terminal::note;
+use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -19,6 +20,10 @@ const CONNECT_TIME: Duration = Duration::from_secs(10);
 const READS: u32 = 3;
 /// Pause after the first failed read; it doubles.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
+/// How often one request waits for a provider that counts them: from a second on and doubling, a minute in all, which is what most count by.
+const MAX_WAITS: u32 = 6;
+/// A provider that asks for more has a quota that is used up.
+const LONGEST_WAIT_S: u64 = 60;
 
 /// A node.
 #[derive(Clone)]
@@ -73,31 +78,54 @@ impl Rpc {
 
     /// Asks something that changes nothing; tried again if the connection fails.
     pub(crate) async fn read<T: DeserializeOwned>(&self, method: &'static str, params: Value) -> Result<T, ChainError> {
-        let mut pause = FIRST_PAUSE;
-        for _ in 1..READS {
-            match self.once(method, &params).await {
-                Err(ChainError::Unreachable { .. }) => tokio::time::sleep(pause).await,
-                done => return done,
-            }
-            pause *= 2;
-        }
-        self.once(method, &params).await
+        typed(method, self.insist(method, &params, READS).await?)
     }
 
     /// Asks once. After a failed connection nobody knows whether the node has it.
     pub(crate) async fn once<T: DeserializeOwned>(&self, method: &'static str, params: &Value) -> Result<T, ChainError> {
-        let result = self.answer(method, params).await?;
-        serde_json::from_value(result).map_err(|e| ChainError::Answer { method, reason: shortened(&e.to_string()) })
+        typed(method, self.insist(method, params, 1).await?)
     }
 
-    /// Whatever the result is.
-    async fn answer(&self, method: &'static str, params: &Value) -> Result<Value, ChainError> {
+    /// Asks until `tries` connections have failed. A provider that says to wait has passed nothing on, so that is no try.
+    async fn insist(&self, method: &'static str, params: &Value, tries: u32) -> Result<Value, ChainError> {
+        let (mut failed, mut waits) = (0, 0);
+        loop {
+            let pause = match self.answer(method, params, 1 << waits).await {
+                Err(ChainError::Unreachable { .. }) if failed + 1 < tries => {
+                    failed += 1;
+                    FIRST_PAUSE * (1 << (failed - 1))
+                }
+                Err(ChainError::Throttled { wait_s, .. }) if waits < MAX_WAITS && wait_s <= LONGEST_WAIT_S => {
+                    waits += 1;
+                    note(&format!("{} has had too many requests: waiting {wait_s} s", self.node));
+                    Duration::from_secs(wait_s)
+                }
+                done => return done,
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Whatever the result is; `wait_s` stands for the time that a provider does not name.
+    async fn answer(&self, method: &'static str, params: &Value, wait_s: u64) -> Result<Value, ChainError> {
         let body = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }).to_string();
         let request = self.http.post(self.url.clone()).headers(self.headers.clone());
         let size = body.len();
         let request = request.header("content-type", "application/json").body(body);
         let mut answer = request.send().await.map_err(|e| self.unreachable(e))?;
         let status = answer.status();
+        let node = self.node.clone();
+        match status.as_u16() {
+            413 => return Err(ChainError::RequestTooLarge { node, method, bytes: size }),
+            429 => {
+                let named = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
+                return Err(ChainError::Throttled { node, wait_s: named.unwrap_or(wait_s) });
+            }
+            status @ 401..=403 => return Err(ChainError::Denied { node, status }),
+            // Overloaded and restarting nodes answer through a proxy of theirs, which does not speak JSON-RPC.
+            500.. => return Err(ChainError::Unreachable { node, reason: format!("HTTP status {status}") }),
+            _ => {}
+        }
         let mut bytes = Vec::new();
         while let Some(part) = answer.chunk().await.map_err(|e| self.unreachable(e))? {
             if bytes.len() + part.len() > MAX_ANSWER_BYTES {
@@ -105,15 +133,14 @@ impl Rpc {
             }
             bytes.extend_from_slice(&part);
         }
-        // Overloaded and restarting nodes answer through a proxy of theirs, which does not speak JSON-RPC.
-        if status.is_server_error() || status.as_u16() == 429 {
-            return Err(ChainError::Unreachable { node: self.node.clone(), reason: format!("HTTP status {status}") });
-        }
-        if status.as_u16() == 413 {
-            return Err(ChainError::RequestTooLarge { node: self.node.clone(), method, bytes: size });
-        }
         let garbled = |reason: String| ChainError::Answer { method, reason };
-        let mut answer: Value = serde_json::from_slice(&bytes).map_err(|_| garbled(format!("no JSON, HTTP status {status}")))?;
+        let instead = match bytes.trim_ascii_start().first() {
+            _ if status.is_redirection() => "a redirect, which is not followed",
+            Some(b'<') => "a web page; addresses of nodes mostly end in /rpc/v0_10",
+            _ => "no JSON",
+        };
+        let mut answer: Value =
+            serde_json::from_slice(&bytes).map_err(|_| garbled(format!("HTTP status {status} and {instead}")))?;
         if let Some(error) = answer.get("error").filter(|e| !e.is_null()) {
             return Err(refusal(method, error));
         }
@@ -123,6 +150,10 @@ impl Rpc {
     fn unreachable(&self, error: reqwest::Error) -> ChainError {
         ChainError::Unreachable { node: self.node.clone(), reason: chain_of(&error.without_url()) }
     }
+}
+
+fn typed<T: DeserializeOwned>(method: &'static str, result: Value) -> Result<T, ChainError> {
+    serde_json::from_value(result).map_err(|e| ChainError::Answer { method, reason: shortened(&e.to_string()) })
 }
 
 /// Codes of the interface that are told apart.
@@ -136,6 +167,9 @@ pub(crate) mod code {
     pub(crate) const ALREADY_DECLARED: i64 = 51;
     pub(crate) const BAD_NONCE: i64 = 52;
     pub(crate) const DUPLICATE: i64 = 59;
+    const VALIDATION_FAILURE: i64 = 55;
+    /// A rehearsed transaction failed, in the account or in what it calls.
+    pub(crate) const FAILURES: [i64; 3] = [CONTRACT_ERROR, EXECUTION_ERROR, VALIDATION_FAILURE];
     /// After these the node certainly did not take what was sent.
     pub(crate) const REFUSALS: [i64; 16] = [-32602, -32601, 51, 52, 53, 54, 55, 56, 57, 58, 60, 61, 62, 64, 65, 66];
 }

@@ -1,18 +1,21 @@
 //! Transactions of one account in a fixed order, each sent when the one before it is in a block; resumable after any crash.
 //!
 //! A step is signed under a new nonce only when every earlier transaction of it is certain never to be executed. Nothing is sent whose
-//! worst case, together with what was paid and what is still to come, exceeds the caller's bound or the account's balance.
+//! worst case, together with what was paid and what is known to come, exceeds the caller's bound or the account's balance.
 
 mod carried;
+mod rehearsal;
+
+pub use rehearsal::{Estimate, estimate};
+pub(crate) use rehearsal::{allowed, announce, check_cost, check_signer, together};
 
 use crate::chain::{Chain, Landed, Sent, Status};
-use crate::fee::{Bounds, MAX_L2_GAS, strk};
+use crate::fee::{Bounds, about};
 use crate::journal::{Attempt, Entry, Fate, Header, Journal, Record};
-use crate::rpc::code;
 use crate::settle::{Outcome, Pending, settle};
+use crate::terminal::note;
 use crate::transaction::{Call, Frame, Signed, check_felts, digest, encode, invoke};
 use crate::{Account, ChainError};
-use serde::Serialize;
 use starknet_rust_core::types::Felt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -52,61 +55,6 @@ impl Default for Options {
     fn default() -> Self {
         Self { max_fee: None, bounds: None, retry_reverted: false, patience: PATIENCE }
     }
-}
-
-/// What a transaction would cost.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Estimate {
-    /// What messages call it.
-    pub label: String,
-    /// Felts of calldata, the account's encoding included.
-    pub felts: usize,
-    /// L2 gas.
-    pub l2_gas: u64,
-    /// Fri at present prices.
-    #[serde(serialize_with = "crate::fee::decimal::serialize")]
-    pub fee: u128,
-    /// Fri at most, under the bounds it would be sent with.
-    #[serde(serialize_with = "crate::fee::decimal::serialize")]
-    pub worst: u128,
-    #[serde(skip)]
-    pub(crate) bounds: Bounds,
-}
-
-/// What transactions would cost, executed one after the other on a copy of the present state. Sends nothing.
-///
-/// # Errors
-/// Too many felts or too much gas for a transaction, `WouldRevert`, no answer.
-pub async fn estimate(chain: &Chain, account: &Account, steps: &[Step]) -> Result<Vec<Estimate>, ChainError> {
-    let first = chain.nonce(account.address()).await?;
-    let mut signed = Vec::new();
-    let mut nonce = first;
-    for step in steps {
-        let calldata = encode(&step.calls);
-        check_felts(&step.label, calldata.len())?;
-        signed.push(invoke(account, &Frame { chain: chain.id(), nonce, bounds: Bounds::REHEARSAL, estimate: true }, calldata)?);
-        nonce += Felt::ONE;
-    }
-    if steps.is_empty() {
-        return Ok(Vec::new());
-    }
-    let found = chain.estimate(&signed).await.map_err(|error| match error {
-        ChainError::Rpc { code: code::CONTRACT_ERROR | code::EXECUTION_ERROR, message, index, .. } => {
-            let label = steps.get(index.unwrap_or(0)).map_or_else(|| "the session".to_owned(), |s| s.label.clone());
-            ChainError::WouldRevert { label, reason: message }
-        }
-        other => other,
-    })?;
-    let one = |(step, estimate): (&Step, &starknet_rust_core::types::FeeEstimate)| {
-        let (label, l2_gas) = (step.label.clone(), estimate.l2_gas_consumed);
-        if l2_gas > MAX_L2_GAS {
-            return Err(ChainError::TooMuchGas { label, gas: l2_gas, limit: MAX_L2_GAS });
-        }
-        let bounds = Bounds::around(estimate);
-        let worst = bounds.worst().unwrap_or(u128::MAX);
-        Ok(Estimate { label, felts: encode(&step.calls).len(), l2_gas, fee: estimate.overall_fee, worst, bounds })
-    };
-    steps.iter().zip(&found).map(one).collect()
 }
 
 /// Runs the session whose journal is at `journal`; returns its transactions and what it has cost, in fri.
@@ -162,12 +110,18 @@ pub async fn run_rest(
         let session = Session::open(chain, account, steps, options, journal)?;
         (session.paid(), session.records().iter().take_while(|r| r.done.is_some()).count())
     };
+    let mut repeated = error.says_done();
     for from in stuck + 1..steps.len() {
         let (rest, journal) = (&steps[from..], journal.with_extension(format!("from-{from}.journal")));
         // A rest that begins too early repeats a step, one that begins too late lacks one: only one can be executed to its end.
         if !journal.exists() {
             match estimate(chain, account, rest).await {
-                Err(ChainError::WouldRevert { .. }) => continue,
+                Err(refusal @ ChainError::WouldRevert { .. }) => {
+                    repeated &= refusal.says_done();
+                    continue;
+                }
+                // Its end is out of sight, so the contract must have said of each step before it that it is done.
+                Ok(found) if !repeated && found.iter().any(|e| !e.rehearsed) => break,
                 found => drop(found?),
             }
             tracing::info!(from, steps = steps.len(), "the steps before were done by this account elsewhere");
@@ -247,31 +201,40 @@ impl<'a> Session<'a> {
         {
             return Err(self.reverted(failed.0, &failed.1));
         }
-        if todo.is_empty() {
-            return Ok(self.done());
-        }
-        let bounds = self.bounds(&todo).await?;
-        if let Some(paymaster) = self.account.paymaster() {
+        let paymaster = self.account.paymaster();
+        if paymaster.is_some() {
             // All before the first: whoever pays for some of them wants the rest, too.
             todo.iter().try_for_each(|&step| self.check_carried(step))?;
-            for step in todo {
-                self.carry(step, paymaster).await?;
-            }
-            return Ok(self.done());
         }
-        self.check_cost(&bounds).await?;
-        for (step, bounds) in todo.into_iter().zip(bounds) {
-            self.bring(step, bounds).await?;
+        let mut left = todo.as_slice();
+        while !left.is_empty() {
+            let part = self.next_part(left, left.len() == todo.len()).await?;
+            for (&step, &bounds) in left.iter().zip(&part) {
+                match paymaster {
+                    Some(paymaster) => self.carry(step, paymaster).await?,
+                    None => self.bring(step, bounds).await?,
+                }
+                self.tell(step);
+            }
+            left = &left[part.len()..];
         }
         Ok(self.done())
     }
 
-    /// Whether a transaction that no node keeps was signed for lower prices than there are now.
+    /// Says that one of several steps is done.
+    fn tell(&self, step: usize) {
+        if let Some(landed) = self.journal.records()[step].done.as_ref().filter(|_| self.steps.len() > 1) {
+            let page = self.chain.network().explorer(landed.hash).map(|page| format!(": {page}")).unwrap_or_default();
+            note(&format!("{} of {} is in block {}{page}", step + 1, self.steps.len(), landed.block));
+        }
+    }
+
+    /// Whether a transaction that no node keeps was signed for lower prices than there are now, or with a lower tip.
     async fn is_outbid(&self, step: usize, hash: Felt) -> Result<bool, ChainError> {
         let attempts = &self.journal.records()[step].attempts;
         let Some((attempt, _)) = attempts.iter().find(|(attempt, _)| attempt.hash == hash) else { return Ok(false) };
         let now = estimate(self.chain, self.account, std::slice::from_ref(&self.steps[step])).await?;
-        Ok(now.iter().any(|now| attempt.bounds.is_outbid(&now.bounds)))
+        Ok(attempt.tip < self.account.bid().tip || now.iter().any(|now| attempt.bounds.is_outbid(&now.used)))
     }
 
     fn done(&self) -> Vec<Landed> {
@@ -293,17 +256,32 @@ impl<'a> Session<'a> {
         Err(ChainError::OtherChain { path: self.journal.path().to_owned(), hash: last.hash })
     }
 
-    async fn bounds(&self, todo: &[usize]) -> Result<Vec<Bounds>, ChainError> {
-        if let Some(bounds) = self.options.bounds {
-            return Ok(vec![bounds; todo.len()]);
+    /// Bounds of as many of these steps as can be rehearsed now, at least one, if they may be paid. What is projected of the others counts
+    /// before the `first` part only: no guess stops a session that is half paid.
+    async fn next_part(&self, todo: &[usize], first: bool) -> Result<Vec<Bounds>, ChainError> {
+        let (chain, account, max_fee) = (self.chain, self.account, self.options.max_fee);
+        let (bounds, whole) = match self.options.bounds {
+            Some(bounds) => (vec![bounds; todo.len()], None),
+            None => {
+                let steps: Vec<Step> = todo.iter().map(|i| self.steps[*i].clone()).collect();
+                let all = estimate(chain, account, &steps).await?;
+                (all.iter().take_while(|e| e.rehearsed).map(|e| e.bounds).collect(), first.then_some(all))
+            }
+        };
+        match (account.paymaster(), whole) {
+            (None, Some(all)) => announce(chain, account, &all, self.paid(), max_fee).await?,
+            (None, None) => check_cost(chain, account, &bounds, self.paid(), max_fee).await?,
+            (Some(service), Some(all)) => {
+                note(&format!(
+                    "{} will charge the paymaster at {} about {} STRK",
+                    chain.network(),
+                    service.host(),
+                    about(together(&all).0)
+                ));
+            }
+            (Some(_), None) => {}
         }
-        let steps: Vec<Step> = todo.iter().map(|i| self.steps[*i].clone()).collect();
-        Ok(estimate(self.chain, self.account, &steps).await?.into_iter().map(|e| e.bounds).collect())
-    }
-
-    async fn check_cost(&self, bounds: &[Bounds]) -> Result<(), ChainError> {
-        let paid = self.paid();
-        check_cost(self.chain, self.account.address(), bounds, paid, self.options.max_fee).await
+        Ok(bounds)
     }
 
     /// Sends a step until it is in a block.
@@ -314,7 +292,7 @@ impl<'a> Session<'a> {
             match self.chain.send_invoke(&attempt).await {
                 Sent::Taken => self.taken = Some(attempt.hash),
                 Sent::Lost(reason) => tracing::warn!(step, hash = %format!("{:#x}", attempt.hash), reason, "sent, but no answer"),
-                Sent::Refused(reason) => {
+                Sent::Refused(reason) | Sent::Blocked(reason) => {
                     self.journal.push(Entry::Refused { step, hash: attempt.hash, reason: reason.clone() })?;
                     return Err(ChainError::Refused { label: self.steps[step].label.clone(), reason });
                 }
@@ -353,8 +331,10 @@ impl<'a> Session<'a> {
                 return Ok(None);
             }
         }
-        let signed = self.make(step, nonce, bounds)?;
-        self.journal.push(Entry::Signed { step, attempt: Attempt { hash: signed.hash, nonce, bounds, block, offer: None } })?;
+        let tip = self.account.bid().tip;
+        let signed = self.make(step, nonce, bounds, tip)?;
+        self.journal
+            .push(Entry::Signed { step, attempt: Attempt { hash: signed.hash, nonce, bounds, tip, block, offer: None } })?;
         Ok(Some(signed))
     }
 
@@ -381,8 +361,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn make(&self, step: usize, nonce: Felt, bounds: Bounds) -> Result<Signed, ChainError> {
-        let frame = Frame { chain: self.chain.id(), nonce, bounds, estimate: false };
+    fn make(&self, step: usize, nonce: Felt, bounds: Bounds, tip: u64) -> Result<Signed, ChainError> {
+        let frame = Frame { chain: self.chain.id(), nonce, bounds, tip, estimate: false };
         invoke(self.account, &frame, encode(&self.steps[step].calls))
     }
 
@@ -406,7 +386,7 @@ impl<'a> Session<'a> {
         if let Some(offer) = &attempt.offer {
             return self.settle_carried(step, attempt, offer).await;
         }
-        let signed = self.make(step, attempt.nonce, attempt.bounds)?;
+        let signed = self.make(step, attempt.nonce, attempt.bounds, attempt.tip)?;
         if signed.hash != attempt.hash {
             let reason = "a transaction in it cannot be made again: it was changed; look its hashes up and move it away";
             return Err(ChainError::Journal { path: self.journal.path().to_owned(), reason: reason.to_owned() });
@@ -444,24 +424,4 @@ impl<'a> Session<'a> {
         let reason = landed.reverted.clone().unwrap_or_default();
         ChainError::Reverted { label: self.steps[step].label.clone(), hash: landed.hash, reason }
     }
-}
-
-/// Checks what could be paid against what may be, and against what the account has.
-pub(crate) async fn check_cost(
-    chain: &Chain,
-    account: Felt,
-    bounds: &[Bounds],
-    paid: u128,
-    max_fee: Option<u128>,
-) -> Result<(), ChainError> {
-    let worst = bounds.iter().try_fold(0_u128, |sum, b| sum.checked_add(b.worst()?)).unwrap_or(u128::MAX);
-    let need = worst.saturating_add(paid);
-    if let Some(bound) = max_fee.filter(|bound| need > *bound && worst > 0) {
-        return Err(ChainError::FeeAboveBound { need: strk(need), bound: strk(bound) });
-    }
-    let have = chain.balance(account).await?;
-    if have < worst {
-        return Err(ChainError::Balance { account, have: strk(have), need: strk(worst) });
-    }
-    Ok(())
 }

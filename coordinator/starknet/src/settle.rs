@@ -15,12 +15,14 @@ const FIRST_PAUSE: Duration = Duration::from_millis(40);
 /// Longest pause between two questions: less than a block takes.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// How long a node may not know what it has just taken: gateways pass on within seconds.
-const GRACE: Duration = Duration::from_secs(15);
+pub(crate) const GRACE: Duration = Duration::from_secs(15);
 /// Pause before the first repeated sending; it doubles, for nodes that count requests.
 const RESEND_PAUSE: Duration = Duration::from_secs(1);
 /// How often one transaction is sent again before the caller is told.
 const MAX_RESENDS: u32 = 3;
-/// Blocks that are searched for the transaction that used a nonce; with a block every few seconds, about an hour.
+/// Blocks that are read one by one for the transaction that used a nonce; among more, the right one is found by halving.
+const FEW_BLOCKS: u64 = 8;
+/// The same at a node that keeps no former states; with a block every 1.5 seconds, 25 minutes.
 const MAX_BLOCKS: u64 = 1_000;
 
 /// A transaction that may have been sent.
@@ -96,7 +98,7 @@ where
                     // The nonce moved on between question and sending: the next round looks why.
                     Sent::Taken | Sent::BadNonce(_) => {}
                     Sent::Refused(reason) => return Ok(Outcome::Refused(reason)),
-                    Sent::Renamed(reason) => return Err(unknown(reason)),
+                    Sent::Renamed(reason) | Sent::Blocked(reason) => return Err(unknown(reason)),
                     Sent::Lost(reason) => {
                         last = reason;
                         may_resend = Instant::now() + RESEND_PAUSE * 2u32.pow(resends - 1);
@@ -116,13 +118,24 @@ where
 /// The transaction that used the nonce, looked for in blocks not searched yet.
 async fn user(chain: &Chain, pending: &Pending<'_>, searched: &mut u64) -> Result<Option<(Felt, Vec<Felt>)>, ChainError> {
     let latest = chain.block().await?;
-    if latest.saturating_sub(*searched) > MAX_BLOCKS {
+    // The nonce was unused before `searched`, and is used after `last` if in any block.
+    let mut last = latest;
+    while last.saturating_sub(*searched) > FEW_BLOCKS {
+        let middle = searched.midpoint(last);
+        match chain.nonce_after(pending.account, Some(middle)).await {
+            Ok(nonce) if nonce > pending.nonce => last = middle,
+            Ok(_) => *searched = middle + 1,
+            Err(ChainError::Rpc { .. }) => break,
+            Err(error) => return Err(error),
+        }
+    }
+    if last.saturating_sub(*searched) > MAX_BLOCKS {
         return Err(ChainError::Input(format!(
-            "another transaction used its nonce more than {MAX_BLOCKS} blocks ago; look the hash up in an explorer of the network, and move \
-             the journal away if it is not there"
+            "another transaction used its nonce more than {MAX_BLOCKS} blocks ago; name a node that keeps former states, or look the \
+             hash up in an explorer of the network and move the journal away if it is not there"
         )));
     }
-    while *searched <= latest {
+    while *searched <= last {
         if let Some(user) = chain.used_in(*searched, pending.account, pending.nonce).await? {
             return Ok(Some(user));
         }

@@ -76,11 +76,17 @@ pub(crate) struct Frame {
     pub(crate) chain: Felt,
     pub(crate) nonce: Felt,
     pub(crate) bounds: Bounds,
+    /// Fri on top of each unit of L2 gas.
+    pub(crate) tip: u64,
     /// Only to be estimated, never to be executed.
     pub(crate) estimate: bool,
 }
 
 impl Frame {
+    pub(crate) const fn rehearsal(chain: Felt, nonce: Felt) -> Self {
+        Self { chain, nonce, bounds: Bounds::REHEARSAL, tip: 0, estimate: true }
+    }
+
     fn hash(&self, kind: &[u8], sender: Felt, content: &[Felt]) -> Felt {
         let none = poseidon_hash_many(&[]);
         let resource = |name: &[u8; 7], bound: crate::fee::Bound| {
@@ -91,7 +97,7 @@ impl Frame {
             Felt::from_bytes_be(&bytes)
         };
         let fee = poseidon_hash_many(&[
-            Felt::ZERO,
+            Felt::from(self.tip),
             resource(b"\0L1_GAS", self.bounds.l1_gas),
             resource(b"\0L2_GAS", self.bounds.l2_gas),
             resource(b"L1_DATA", self.bounds.l1_data_gas),
@@ -126,7 +132,7 @@ pub(crate) fn invoke(account: &Account, frame: &Frame, calldata: Vec<Felt>) -> R
         signature: account.sign(hash)?,
         nonce: frame.nonce,
         resource_bounds: frame.bounds.mapping(),
-        tip: 0,
+        tip: frame.tip,
         paymaster_data: Vec::new(),
         account_deployment_data: Vec::new(),
         nonce_data_availability_mode: DataAvailabilityMode::L1,
@@ -153,7 +159,7 @@ pub(crate) fn declare(
         nonce: frame.nonce,
         contract_class: class.clone(),
         resource_bounds: frame.bounds.mapping(),
-        tip: 0,
+        tip: frame.tip,
         paymaster_data: Vec::new(),
         account_deployment_data: Vec::new(),
         nonce_data_availability_mode: DataAvailabilityMode::L1,
@@ -174,7 +180,7 @@ pub(crate) fn deploy_account(account: &Account, frame: &Frame, class: Felt) -> R
         constructor_calldata: vec![key],
         class_hash: class,
         resource_bounds: frame.bounds.mapping(),
-        tip: 0,
+        tip: frame.tip,
         paymaster_data: Vec::new(),
         nonce_data_availability_mode: DataAvailabilityMode::L1,
         fee_data_availability_mode: DataAvailabilityMode::L1,
@@ -228,12 +234,18 @@ mod tests {
     #[test]
     fn whatever_is_signed_changes_the_hash() {
         let bound = Bound { amount: 7, price: 9 };
-        let frame =
-            Frame { chain: Felt::ONE, nonce: Felt::TWO, bounds: Bounds { l2_gas: bound, ..Bounds::default() }, estimate: false };
+        let frame = Frame {
+            chain: Felt::ONE,
+            nonce: Felt::TWO,
+            bounds: Bounds { l2_gas: bound, ..Bounds::default() },
+            tip: 0,
+            estimate: false,
+        };
         let base = frame.hash(INVOKE, Felt::ONE, &[Felt::ZERO]);
         let others = [
             Frame { chain: Felt::TWO, ..frame }.hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
             Frame { nonce: Felt::ONE, ..frame }.hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
+            Frame { tip: 1, ..frame }.hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
             Frame { estimate: true, ..frame }.hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
             Frame { bounds: Bounds { l1_gas: bound, ..Bounds::default() }, ..frame }.hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
             Frame { bounds: Bounds { l1_data_gas: bound, ..Bounds::default() }, ..frame }.hash(INVOKE, Felt::ONE, &[Felt::ZERO]),

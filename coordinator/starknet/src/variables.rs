@@ -10,8 +10,14 @@ use std::sync::{PoisonError, RwLock};
 use zeroize::Zeroizing;
 
 /// All of them, each with its name in older scripts, if it had one.
-const NAMES: [(&str, Option<&str>); 5] =
-    [(RPC, Some(OTHER_RPC)), (ADDRESS, Some(OTHERS.0)), (KEY, Some(OTHERS.1)), (PASSWORD, None), (paymaster::KEY, None)];
+const NAMES: [(&str, Option<&str>); 6] = [
+    (RPC, Some(OTHER_RPC)),
+    (ADDRESS, Some(OTHERS.0)),
+    (KEY, Some(OTHERS.1)),
+    (PASSWORD, None),
+    (paymaster::KEY, None),
+    (paymaster::MODE, None),
+];
 
 static GIVEN: RwLock<BTreeMap<&str, Zeroizing<String>>> = RwLock::new(BTreeMap::new());
 

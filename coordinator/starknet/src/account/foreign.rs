@@ -1,6 +1,7 @@
 //! Files that other tools keep accounts in: sncast's, with the accounts of all networks, in both of its forms, and starkli's, whose key is in a
 //! keystore.
 
+use crate::network::Network;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -76,8 +77,8 @@ pub(super) fn read(bytes: &[u8], network: Option<&str>, name: Option<&str>) -> O
         Err(_) => serde_json::from_slice(bytes).ok()?,
     };
     // What sncast calls networks; a local node has the chain of the first.
-    let theirs = match network {
-        Some("sepolia" | "devnet") => Some(["alpha-sepolia", "SN_SEPOLIA"]),
+    let theirs = match network.and_then(|name| Network { local: false, ..name.parse().ok()? }.public_name()) {
+        Some("sepolia") => Some(["alpha-sepolia", "SN_SEPOLIA"]),
         Some("mainnet") => Some(["alpha-mainnet", "SN_MAIN"]),
         _ => None,
     };

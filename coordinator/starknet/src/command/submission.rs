@@ -7,7 +7,7 @@ use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
 use crate::submit::{ChainModel, EVENT, Submission, preflight};
 use crate::{Account, ChainError, Felt};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -102,8 +102,10 @@ async fn submitted(args: &SubmitArgs, (model, proof): About<'_>, home: &Path) ->
     let registered = submission.model.is_registered(&chain, args.contract).await?;
     match (registered, args.register, args.pay.fee.dry_run) {
         (false, false, _) => return Err(ChainError::NotRegistered(submission.model.key())),
-        // What the proof costs is known once the contract has the model.
-        (false, true, true) => return register(args, (model, proof), home).await,
+        (false, true, true) => {
+            let steps = [&[submission.model.registration(args.contract)?][..], &submission.steps].concat();
+            return Ok(rehearsed("the proof", "submitted", facts(args, &submission), &estimate(&chain, &account, &steps).await?));
+        }
         (_, true, false) => return register_and_deliver(args, &account, &submission, home).await,
         _ => {}
     }
@@ -119,7 +121,7 @@ async fn deliver(
     home: &Path,
 ) -> Result<Report, ChainError> {
     let named = &submission.model;
-    let facts = json!({ "key": named.key(), "claim": named.claim(), "session": submission.session, "contract": args.contract });
+    let facts = facts(args, submission);
     let journal = journal(home, "submit", [chain.id(), args.contract, account.address(), submission.session]);
     let fullest = began(chain, account, &submission.fullest, &journal);
     let steps: &[Step] = if fullest { &submission.fullest } else { &submission.steps };
@@ -153,7 +155,15 @@ async fn deliver(
         );
     }
     let _ = write!(text, "\n  together {} STRK", receipt.paid);
+    if let Some(page) = landed.last().and_then(|last| chain.network().explorer(last.hash)) {
+        let _ = write!(text, "\n{page}");
+    }
     Ok(Report { text, json: json!(receipt) })
+}
+
+fn facts(args: &SubmitArgs, submission: &Submission) -> Value {
+    let named = &submission.model;
+    json!({ "key": named.key(), "claim": named.claim(), "session": submission.session, "contract": args.contract })
 }
 
 /// A journal for each chain, contract, payer and object.

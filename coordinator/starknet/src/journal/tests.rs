@@ -7,7 +7,7 @@ fn header() -> Header {
 }
 
 fn attempt(hash: u64) -> Attempt {
-    Attempt { hash: Felt::from(hash), nonce: Felt::from(9), bounds: Bounds::default(), block: 4, offer: None }
+    Attempt { hash: Felt::from(hash), nonce: Felt::from(9), bounds: Bounds::default(), tip: 0, block: 4, offer: None }
 }
 
 fn landed(hash: u64, reverted: Option<&str>) -> Landed {
@@ -104,4 +104,11 @@ fn two_processes_never_share_one() {
     assert!(Journal::open(&path, &header()).expect_err("is open").to_string().contains("another process"));
     drop(first);
     Journal::open(&path, &header()).expect("opens again");
+}
+
+#[test]
+fn an_attempt_that_names_no_tip_has_none() {
+    let mut line = serde_json::to_value(attempt(1)).expect("JSON");
+    line.as_object_mut().expect("fields").remove("tip").expect("is written");
+    assert_eq!(serde_json::from_value::<Attempt>(line).expect("reads"), attempt(1));
 }

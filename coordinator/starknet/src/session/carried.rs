@@ -54,8 +54,7 @@ impl Session<'_> {
         let (account, label) = (self.account.address(), self.steps[step].label.clone());
         for _ in 0..MAX_OFFERS {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-            // A local node's clock may be ahead.
-            let before = now.max(self.chain.time().await?) + LIFE_S;
+            let before = self.chain.network().time(self.chain.time().await?, now).saturating_add(LIFE_S);
             let offer = paymaster.build(account, &self.steps[step].calls, STRK, before).await?;
             // Who pays by an agreement has nothing to ask of the account.
             let bound = self.options.max_fee.filter(|_| !paymaster.is_sponsored());
@@ -65,7 +64,7 @@ impl Session<'_> {
                 return Err(ChainError::Paymaster("its message has a nonce that was used".to_owned()));
             }
             let (hash, block) = (outside.hash(self.chain.id(), account), self.chain.block().await?);
-            let attempt = Attempt { hash, nonce: outside.nonce, bounds: Bounds::default(), block, offer: Some(offer) };
+            let attempt = Attempt { hash, nonce: outside.nonce, bounds: Bounds::default(), tip: 0, block, offer: Some(offer) };
             self.journal.push(Entry::Signed { step, attempt })?;
             self.settle_open(step).await?;
             if self.journal.records()[step].done.is_some() {
@@ -131,7 +130,7 @@ impl Session<'_> {
                         tracing::info!(label, hash = %format!("{hash:#x}"), "a paymaster has it");
                         carrier = Some(hash);
                     }
-                    Err(error @ ChainError::Unreachable { .. }) => last = error.to_string(),
+                    Err(error @ (ChainError::Unreachable { .. } | ChainError::Throttled { .. })) => last = error.to_string(),
                     // It may say so because it was carried in a moment ago.
                     Err(error) if self.chain.is_free(account, outside.nonce).await? => {
                         return Err(ChainError::Refused { label, reason: error.to_string() });

@@ -1,11 +1,13 @@
 //! The commands, parsed from words as the shell gives them, against a node.
 
 use crate::ground::{Ground, deployment, quick};
+use crate::proxy::Proxy;
 use clap::Parser;
 use obelysk_starknet::ChainError;
 use obelysk_starknet::command::{ChainCommand, Report, run};
 use obelysk_starknet::devnet::Devnet;
-use obelysk_starknet::session::Session;
+use obelysk_starknet::release::{ACCOUNT, Publication, RECORDS};
+use obelysk_starknet::session::{Options, Session};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -78,6 +80,47 @@ async fn somebody_without_an_account_gets_one() {
     // An account that another tool made is not taken for one of this class.
     let other = desk.run("account deploy", true).await.expect_err("another class or salt").to_string();
     assert!(other.contains("--class"), "{other}");
+    imported(&desk, serde_json::from_str(&key).expect("JSON")).await;
+}
+
+/// On the same node: from a file that all may read, as sncast writes it, and only with the account's own key.
+async fn imported(desk: &Desk, account: serde_json::Value) {
+    let [theirs, ours] = ["sncast.json", "imported.json"].map(|name| desk.folder.path().join(name));
+    let wrong = serde_json::json!({ "address": account["address"], "private_key": "0x5" });
+    std::fs::write(&theirs, serde_json::json!({ "alpha-sepolia": { "a": account, "b": wrong } }).to_string()).expect("written");
+    let import = |name: &str| format!("account import {} --account {} --account-name {name}", ours.display(), theirs.display());
+    let refused = desk.run(&import("b"), false).await;
+    assert!(matches!(refused, Err(ChainError::Signer { .. })) && !ours.exists(), "{refused:?}");
+    let report = desk.run(&import("a"), false).await.expect("imports");
+    assert!(report.json["address"] == account["address"] && report.text.contains("a third more"), "{}", report.text);
+    assert!(matches!(desk.run(&import("a"), false).await, Err(ChainError::Write { .. })));
+    let deploy = format!("deploy {:#x} 0x1 --tip 7 --price-margin 5 --account {}", deployment().class, ours.display());
+    assert_eq!(desk.run(&deploy, false).await.expect("signs").json["sent"], true);
+}
+
+/// With the small contracts: the verifier takes a node many seconds to compile.
+#[tokio::test]
+async fn contracts_are_published_once_and_for_what_was_said() {
+    let Some(desk) = Desk::new("contracts_are_published_once_and_for_what_was_said").await else { return };
+    let (chain, account, home) = (desk.node.chain(), desk.node.account(0).await.expect("an account"), desk.folder.path());
+    let artifacts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol/cairo/artifacts");
+    let plan = async || Publication::plan(chain, &account, &[RECORDS, ACCOUNT], &artifacts).await.expect("estimates");
+    // The first of two nodes denies access.
+    let closed = Proxy::new(desk.node.url()).await;
+    closed.guard(|_| Some("403 Forbidden"));
+    let words = ["obelysk", "cost", "--network", "devnet", "--rpc", &format!("{},{}", closed.url, desk.node.url())];
+    let cost = Cli::try_parse_from(words).expect("parses").command;
+    let missing = async || run(&cost, None, home).await.expect("answers").json["publish"]["l2_gas"].as_u64().expect("gas");
+    let (first, before) = (plan().await, missing().await);
+    let worst: u128 = first.estimates().iter().map(|e| e.worst).sum();
+    let within = |bound| Options { max_fee: Some(bound), ..quick() };
+    assert!(matches!(first.send(chain, &account, within(worst - 1), home).await, Err(ChainError::FeeAboveBound { .. })));
+    assert_eq!(missing().await, before);
+    let sent = first.send(chain, &account, within(worst), home).await.expect("sends");
+    assert_eq!(sent.iter().map(|(label, _)| *label).collect::<Vec<_>>(), ["declaring records", "deploying records"]);
+    let (used, said) = (sent.iter().map(|(_, landed)| landed.l2_gas).sum::<u64>(), before - missing().await);
+    assert!((used..used * 6 / 5).contains(&said), "{used} used, {said} said");
+    assert!(plan().await.estimates().is_empty());
 }
 
 #[tokio::test]

@@ -112,7 +112,7 @@ async fn a_transaction_that_prices_left_behind_is_replaced() {
         assert_eq!(session.records()[1].attempts.len(), 1, "prices are as they were");
     }
     proxy.set(Fault::None, 0);
-    let prices = serde_json::json!({ "l2_gas_price_fri": 9_000_000_000_u64, "generate_block": true });
+    let prices = serde_json::json!({ "l2_gas_price_fri": 17_000_000_000_u64, "generate_block": true });
     ground.node.ask("devnet_setGasPrice", prices).await.expect("prices");
     proxy.set(Fault::LoseRequest, 0);
     let mut session = Session::open(&chain, &ground.account, &steps, quick(), &ground.journal()).expect("opens");

@@ -12,6 +12,7 @@ use obelysk_starknet::submit::Submission;
 use obelysk_starknet::transaction::Call;
 use obelysk_starknet::{Account, Felt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Transactions of [`Ground::steps`].
@@ -81,8 +82,10 @@ impl Verifier {
 
 /// The test's contract as the compilers wrote it.
 pub fn artifact() -> Artifact {
+    static READ: OnceLock<Artifact> = OnceLock::new();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/artifacts");
-    Artifact::read(&folder.join("steps.sierra.json"), &folder.join("steps.casm.json")).expect("compiled")
+    READ.get_or_init(|| Artifact::read(&folder.join("steps.sierra.json"), &folder.join("steps.casm.json")).expect("compiled"))
+        .clone()
 }
 
 /// The contract that every test deploys.

@@ -6,6 +6,7 @@ mod crashes;
 mod ground;
 mod paymaster;
 mod prices;
+mod providers;
 mod proxy;
 mod recompile;
 mod refusals;

@@ -25,7 +25,10 @@ pub enum Fault {
     Forget,
 }
 
+type Guard = Box<dyn FnMut(&str) -> Option<&'static str> + Send>;
+
 struct State {
+    guard: Guard,
     fault: Fault,
     /// Sends that still pass before the fault.
     passing: usize,
@@ -46,7 +49,7 @@ impl Proxy {
     pub async fn new(target: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let url = format!("http://{}/rpc", listener.local_addr().expect("bound"));
-        let state = Arc::new(Mutex::new(State { fault: Fault::None, passing: 0, sends: Vec::new() }));
+        let state = Arc::new(Mutex::new(State { guard: Box::new(|_| None), fault: Fault::None, passing: 0, sends: Vec::new() }));
         let proxy = Self { state, hung: Arc::new(Notify::new()), url };
         let host = target.trim_start_matches("http://").trim_end_matches("/rpc").to_owned();
         let own = proxy.clone();
@@ -65,6 +68,11 @@ impl Proxy {
         let mut state = self.state.lock().expect("lock");
         state.fault = fault;
         state.passing = passing;
+    }
+
+    /// Answers with a page, and passes nothing on, where `guard` has a status and headers for a request's body.
+    pub fn guard(&self, guard: impl FnMut(&str) -> Option<&'static str> + Send + 'static) {
+        self.state.lock().expect("lock").guard = Box::new(guard);
     }
 
     /// Waits until a client hangs.
@@ -94,6 +102,11 @@ impl Proxy {
     async fn serve(&self, mut client: TcpStream, host: &str) -> std::io::Result<()> {
         let request = read_request(&mut client).await?;
         let body = request.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+        let status = (self.state.lock().expect("lock").guard)(body);
+        if let Some(status) = status {
+            let page = format!("HTTP/1.1 {status}\r\ncontent-length: 6\r\nconnection: close\r\n\r\n<html>");
+            return client.write_all(page.as_bytes()).await;
+        }
         let fault = self.fault(body);
         if matches!(fault, Fault::LoseRequest | Fault::Gone) {
             return Ok(());

@@ -120,6 +120,7 @@ async fn other_networks_contracts_and_interfaces() {
     for other in ["mainnet", "sepolia", "OTHER"] {
         let error = Chain::connect(ground.node.url(), &other.parse().expect("a network")).await.expect_err(other);
         assert!(error.to_string().contains("serves SN_SEPOLIA (local node)"), "{error}");
+        assert!(error.to_string().ends_with("--network devnet"), "{error}");
     }
     let abi = ground.abi().await;
     abi.require("step", &[U32, FELTS]).expect("is there");
@@ -139,7 +140,7 @@ async fn other_networks_contracts_and_interfaces() {
     // The right account with another key.
     let wrong = Account::new(ground.account.address(), &key).expect("a key");
     let error = estimate(chain, &wrong, &ground.steps()).await.expect_err("not signed by it");
-    assert!(error.to_string().contains("bad signature"), "{error}");
+    assert!(matches!(&error, ChainError::Signer { reason, .. } if reason.contains("bad signature")), "{error}");
 
     let undeclared = Deployment { class: Felt::from(9), ..deployment() };
     let journal = ground.folder.path().join("none.journal");
