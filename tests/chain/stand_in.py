@@ -1,15 +1,18 @@
-"""A published Llama-shaped decoder with its first layers and tokens only: shorten.py SOURCE DEST LAYERS TOKENS.
+"""A stand-in for a published Llama-shaped decoder in bf16: stand_in.py SOURCE DEST LAYERS TOKENS SHIFT.
 
-Its answers mean nothing. Its layers are the published ones, and its head fits a call, so a contract shows what they cost.
+It keeps the first LAYERS layers and TOKENS tokens, and divides queries by 2^SHIFT, so that scores fit the int8 circuits. Its answers mean
+nothing; its circuits have the sizes of the published model's, and show what these cost on chain.
 """
 
 import json
 import sys
+from array import array
 from pathlib import Path
 
-if len(sys.argv) != 5:
+if len(sys.argv) != 6:
     sys.exit(__doc__)
-source, dest, layers, tokens = Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4])
+source, dest = map(Path, sys.argv[1:3])
+layers, tokens, shift = map(int, sys.argv[3:])
 dest.mkdir()
 
 config = json.loads((source / "config.json").read_text())
@@ -33,7 +36,13 @@ for name, tensor in json.loads(stored[8:start]).items():
         end = first + (end - first) // tensor["shape"][0] * tokens
         tensor["shape"][0] = tokens
     kept[name] = tensor | {"data_offsets": [len(data), len(data) + end - first]}
-    data += stored[start + first : start + end]
+    if tensor["dtype"] != "BF16":
+        sys.exit(f"{name} is not in bf16")
+    values = array("H", stored[start + first : start + end])
+    if ".q_proj." in name:
+        # The exponent lies above seven bits of fraction.
+        values = array("H", (v - (shift << 7) if v >> 7 & 255 > shift else 0 for v in values))
+    data += values.tobytes()
 header = json.dumps(kept).encode()
 header += b" " * (-len(header) % 8)
 (dest / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + data)
