@@ -146,7 +146,7 @@ pub struct CostArgs {
     pub max_tokens: u32,
     /// Fri for a unit of L2 gas [default: the network's, or the least of any].
     #[arg(long, value_name = "FRI")]
-    pub gas_price: Option<u128>,
+    pub gas_price: Option<u64>,
     /// Chain to ask for its price and contracts: mainnet, sepolia, devnet (a local node) or an identifier.
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,

@@ -17,8 +17,8 @@ use serde::Serialize;
 /// log2 of the inverse rate of models for a contract: the fewest queries, which is what calldata and gas are paid for.
 pub const CHAIN_RATE: u8 = 4;
 /// L2 gas for a felt of a call that opens trees, and of any other: `docs/onchain.md`, "Costs".
-const TREE_FELT_GAS: u64 = 27_000;
-const OTHER_FELT_GAS: u64 = 110_000;
+pub(crate) const TREE_FELT_GAS: u64 = 25_000;
+const OTHER_FELT_GAS: u64 = 145_000;
 /// Felts of a descriptor before its sequences and segments.
 const DESCRIPTOR_FELTS: usize = 17;
 const TREES: &str = "trees";

@@ -21,7 +21,7 @@ pub(super) async fn cost(args: &CostArgs, model: Option<&Registered>) -> Result<
         None => None,
     };
     let (price, whose) = match (args.gas_price, &chain) {
-        (Some(price), _) => (price, "as given".to_owned()),
+        (Some(price), _) => (price.into(), "as given".to_owned()),
         (None, Some(chain)) => (chain.l2_price().await?, format!("on {} through {}", chain.network(), chain.node())),
         (None, None) => (LEAST_L2_PRICE, "the least of any public network; --network asks a node".to_owned()),
     };

@@ -6,12 +6,14 @@
 use super::Step;
 use crate::chain::{Chain, STRK};
 use crate::fee::{Bid, Bounds, MAX_L2_GAS, about, strk};
+use crate::forecast::TREE_FELT_GAS;
 use crate::rpc::code;
 use crate::terminal::note;
 use crate::transaction::{Call, Frame, Signed, check_felts, encode, invoke};
 use crate::{Account, ChainError, Felt};
 use serde::Serialize;
 use starknet_rust_core::types::FeeEstimate;
+use starknet_rust_core::utils::starknet_keccak;
 
 /// Most felts in one request: 4 MB of JSON, where nodes take 10 MiB unless told otherwise, and seconds of execution.
 const PART_FELTS: usize = 60_000;
@@ -70,7 +72,7 @@ pub(crate) fn together(estimates: &[Estimate]) -> (u128, u128) {
 
 /// What transactions would cost, executed one after the other on a copy of the present state. Sends nothing.
 ///
-/// As many are executed as the node takes in one request, at least one; the others get the same gas for a felt.
+/// As many are executed as the node takes in one request, at least one; the gas of the others is projected from their felts.
 ///
 /// # Errors
 /// Too many felts or too much gas for a transaction, `WouldRevert`, an account that refuses its key, no answer.
@@ -111,6 +113,8 @@ fn first_part(chain: &Chain, account: &Account, steps: &[Step], first: Felt) -> 
 }
 
 fn priced(steps: &[Step], found: &[FeeEstimate], bid: Bid) -> Result<Vec<Estimate>, ChainError> {
+    // These calls end a proof's session, and a felt of theirs takes a fifth of the gas of those before them.
+    let open_trees = starknet_keccak(b"open_trees");
     let (mut all, mut gas, mut felts) = (Vec::<Estimate>::new(), 0, 0);
     for (index, step) in steps.iter().enumerate() {
         let own = encode(&step.calls).len();
@@ -118,7 +122,9 @@ fn priced(steps: &[Step], found: &[FeeEstimate], bid: Bid) -> Result<Vec<Estimat
             all.push(Estimate::new(&step.label, own, found, bid, MAX_L2_GAS)?);
             (gas, felts) = (gas + found.l2_gas_consumed, felts + own as u64);
         } else if let Some(before) = all.last() {
-            all.push(before.projected(&step.label, own, gas.div_ceil(felts) * own as u64, bid));
+            let trees: usize = step.calls.iter().filter(|call| call.selector == open_trees).map(|call| call.data.len()).sum();
+            let projected = TREE_FELT_GAS * trees as u64 + gas.div_ceil(felts) * (own - trees) as u64;
+            all.push(before.projected(&step.label, own, projected, bid));
         }
     }
     Ok(all)
