@@ -84,12 +84,15 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     let text = hide.map(|parts| hidden::hide(&mut spec, parts)).transpose()?;
     admit_registered(&model.registered, &spec)?;
     let texts = Texts::of(&ListedFiles::of(&model));
+    // Before a proof is counted for them.
+    let here = args.nodes == 0 && args.coordinator.is_none();
+    let cards = if here { device::open(home, &device::chosen(&args.device)?)? } else { Vec::new() };
     if model.registered.epoch.is_some() {
         spec.permit = Some(hidden::permit(&model, &spec, text)?);
     }
     let proved = match &args.coordinator {
         Some(address) => at_coordinator((out, home), &model, &spec, (address, args))?,
-        None if args.nodes == 0 => on(out, home, &model, &spec, &args.device)?,
+        None if args.nodes == 0 => on(out, cards, &model, &spec, &args.device)?,
         None => on_nodes(out, home, &model, &spec, args.nodes)?,
     };
     let opening = spec.text().map(|text| hidden_text::write(&args.out, text)).transpose()?;
@@ -206,8 +209,7 @@ fn check_ids(model: &ModelFolder, ids: &[u32]) -> Result<(), Failure> {
 }
 
 /// In this process, on cards if any are chosen.
-fn on(out: &Out, home: &Home, model: &ModelFolder, spec: &JobSpec, args: &DeviceArgs) -> Result<Proved, Failure> {
-    let mut cards = device::open(home, &device::chosen(args)?)?;
+fn on(out: &Out, mut cards: Vec<Card>, model: &ModelFolder, spec: &JobSpec, args: &DeviceArgs) -> Result<Proved, Failure> {
     if cards.is_empty() {
         return here(out, model, spec);
     }

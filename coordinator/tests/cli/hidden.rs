@@ -194,7 +194,9 @@ fn the_last_permit_gives_the_same_bytes_in_a_cluster_that_loses_a_node() {
     let mut first = join("first");
     let mut client = place.command(&[&prove[..], &["cluster.obk", "--coordinator", &address]].concat());
     let mut client = Running::new(client.stdout(Stdio::null()).spawn().unwrap());
-    crate::faults::until("a segment is being proved", || place.path("home/models/mine/seeds").read_dir().is_ok_and(|seeds| seeds.count() > 0));
+    crate::faults::until("a segment is being proved", || {
+        place.path("home/models/mine/seeds").read_dir().is_ok_and(|seeds| seeds.count() > 0)
+    });
     first.kill();
     let _others = ["second", "third"].map(join);
     assert_eq!(client.exit_code(), Some(0));

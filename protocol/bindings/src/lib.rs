@@ -82,7 +82,12 @@ pub unsafe extern "C" fn obelysk_verify_hidden(model: *const u8, model_len: usiz
 /// # Safety
 /// As [`obelysk_verify`].
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_verify_hidden_with_draws(model: *const u8, model_len: usize, proof: *const u8, len: usize) -> *mut u8 {
+pub unsafe extern "C" fn obelysk_verify_hidden_with_draws(
+    model: *const u8,
+    model_len: usize,
+    proof: *const u8,
+    len: usize,
+) -> *mut u8 {
     // SAFETY: the caller vouches for both.
     let (model, proof) = unsafe { (bytes(model, model_len), bytes(proof, len)) };
     answered(|| verify_hidden(model, proof, true))

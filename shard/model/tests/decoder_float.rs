@@ -5,8 +5,7 @@
 //! multiplies by the factors instead of dividing and has no amplitude; the alternation of windows in Gemma2 and its own score
 //! scale. Its windows are one key wider than published, so it is given one less.
 
-mod plain;
-
+use crate::plain;
 use candle_core::{DType, Device, Tensor};
 use candle_nn::VarBuilder;
 use candle_transformers::models::{gemma2, llama, mistral, phi3, qwen2, qwen3};

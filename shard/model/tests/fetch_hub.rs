@@ -1,7 +1,6 @@
 //! Fetching from a hub that works, breaks off, lies and refuses. Nothing here leaves this machine.
 
-mod hub;
-
+use crate::hub;
 use hub::{COMMIT, Server, sha256};
 use obelysk_model::fetch::{FetchError, Hub, Progress, Record, Source, fetch};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,6 @@
 //! Our float executor against candle's BERT on the real weights: two implementations by different people.
 
-mod real;
-
+use crate::real;
 use candle_core::{DType, Device, Tensor};
 use candle_nn::VarBuilder;
 use candle_transformers::models::bert::{BertModel, Config};

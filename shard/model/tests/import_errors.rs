@@ -1,7 +1,6 @@
 //! Folders that must be refused, each by an error that names the cause. The weights are a tiny generated encoder.
 
-mod encoder;
-
+use crate::encoder;
 use encoder::{CONFIG, Tensors, tensors, write};
 use obelysk_model::calibrate::calibrate_ids;
 use obelysk_model::graph::Graph;

@@ -1,7 +1,6 @@
 //! The whole path on the real weights: import, calibrate, quantise, infer, fidelity, storage.
 
-mod real;
-
+use crate::real;
 use obelysk_model::calibrate::{self, calibrate};
 use obelysk_model::graph::Graph;
 use obelysk_model::import::{Imported, import};

@@ -1,7 +1,6 @@
 //! Encoders as sentence-transformers publishes them, in the layouts of its releases: what it reads, we read.
 
-mod encoder;
-
+use crate::encoder;
 use encoder::{CONFIG, tensors, write};
 use obelysk_model::calibrate::{self, calibrate, calibrate_ids};
 use obelysk_model::embedding::embedding;

@@ -1,9 +1,9 @@
 //! Provers who claim a completion that the model does not give. Their witnesses are as true as they can be made, so that each
 //! lie is refused for itself, by the head.
 
-use crate::forger::Forger;
-use crate::place::Place;
-use crate::toys::{CUTS, input, toys};
+use super::forger::Forger;
+use super::place::Place;
+use super::toys::{CUTS, input, toys};
 use obelysk_model::IntegerModel;
 use obelysk_model::toy;
 use obelysk_protocol::circuit::{PublicInput, segment_count};

@@ -1,8 +1,8 @@
 //! A prover who need not be honest: its witness is whatever a model computes, true or not, and it writes the proof through to
 //! its end. What it says is as consistent as it can be made, so that each lie is refused for itself.
 
+use super::place::Place;
 use crate::equations;
-use crate::place::Place;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{DecoderTrace, run};
 use obelysk_model::toy;

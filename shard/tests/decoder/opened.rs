@@ -1,9 +1,9 @@
 //! Function tables that are opened: provers who look up what is in no table, claim other values of it, or open other functions.
 //! Everything after the lie is computed again for it, so that the opening alone can refuse it.
 
-use crate::forger::trace_of;
-use crate::place::Place;
-use crate::toys::{CUTS, input, toys};
+use super::forger::trace_of;
+use super::place::Place;
+use super::toys::{CUTS, input, toys};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{DecoderTrace, run};
 use obelysk_model::toy::{self, decoder_mut, decoder_of};

@@ -1,9 +1,9 @@
 //! Segments through prover and verifier, without openings. Every lookup, constraint and relation is looked at on its own
 //! first, so that what fails has a name.
 
+use super::forger::trace_of;
+use super::toys::{CUTS, input, toys};
 use crate::equations;
-use crate::forger::trace_of;
-use crate::toys::{CUTS, input, toys};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{DecoderTrace, run};
 use obelysk_model::toy;

@@ -1,8 +1,8 @@
 //! Whole toy proofs: every option, several sequences, any backend and number of threads; and completions the model does not
 //! give.
 
-use crate::place::Place;
-use crate::toys::{CUTS, input, toys};
+use super::place::Place;
+use super::toys::{CUTS, input, toys};
 use obelysk_model::toy::{self, DecoderToy};
 use obelysk_protocol::circuit::functions::FunctionLayout;
 use obelysk_protocol::circuit::{build, exp_tables, segment_count};

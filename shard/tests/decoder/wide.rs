@@ -1,10 +1,10 @@
 //! Norms so wide that their sums of products are split: whole proofs, and provers who split or carry them otherwise.
 
+use super::forger::Forger;
+use super::place::Place;
+use super::segments::{broken, run_segments, segment_at};
+use super::toys::{CUTS, input, wide};
 use crate::equations;
-use crate::forger::Forger;
-use crate::place::Place;
-use crate::segments::{broken, run_segments, segment_at};
-use crate::toys::{CUTS, input, wide};
 use obelysk_model::IntegerModel;
 use obelysk_model::check::check;
 use obelysk_protocol::circuit::norm::NormShape;

@@ -3,7 +3,7 @@
 //! Random models give nearly even logits, so a choice between two can turn on the last bit of either model; cosines and the
 //! divergence of the distributions do not hang on that.
 
-use crate::models::{Made, made, made_of, options, rest};
+use super::models::{Made, made, made_of, options, rest};
 use obelysk_model::IntegerModel;
 use obelysk_model::fidelity::{DecoderFidelity, measure_decoder};
 use obelysk_model::tiny::{FAMILIES, Family};

@@ -1,8 +1,8 @@
 //! Provers with another model: they run, multiply and open it honestly, and say that it is the registered one.
 
-use crate::forger::Forger;
-use crate::models::{Made, made, made_of, options};
-use crate::place::Place;
+use super::models::{Made, made, made_of, options};
+use crate::decoder::forger::Forger;
+use crate::decoder::place::Place;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{generate_batch, run};
 use obelysk_model::tiny::{Family, Options, Rope};

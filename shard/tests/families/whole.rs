@@ -1,7 +1,7 @@
 //! The whole way, family by family.
 
-use crate::models::{Made, files, made, options};
-use crate::place::{Place, TOY_SECURITY};
+use super::models::{Made, files, made, options};
+use crate::decoder::place::{Place, TOY_SECURITY};
 use obelysk_model::infer::decoder::decode::Fed;
 use obelysk_model::infer::decoder::{Session, generate_batch, run, run_reference};
 use obelysk_model::tiny::FAMILIES;

@@ -1,6 +1,6 @@
 //! The longest text of a proof, and one token more.
 
-use crate::place::TOY_SECURITY;
+use crate::decoder::place::TOY_SECURITY;
 use obelysk_model::WeightSource;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::shaped::{Shape, Shaped};

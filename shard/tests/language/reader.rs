@@ -1,7 +1,7 @@
 //! What a reader can do with many proofs, or with a list of likely texts and weights: nothing, unless what is random is left out.
 
-use crate::padded::{Registrar, Tamper, Witness, model};
-use crate::toys::input;
+use super::padded::{Registrar, Tamper, Witness, model};
+use super::toys::input;
 use crate::view::Fixed;
 use obelysk_protocol::field::signed;
 use obelysk_protocol::masks::Key;

@@ -1,8 +1,8 @@
 //! Segments through prover and verifier, without openings. Every lookup, constraint, sum and relation is looked at on its own first, so that
 //! what fails has a name.
 
+use super::toys::{CUTS, input, toys};
 use crate::equations;
-use crate::toys::{CUTS, input, toys};
 use obelysk_model::infer::language::{LanguageTrace, normed, padded_rows, run};
 use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::circuit::segment::Circuit;

@@ -1,7 +1,7 @@
 //! Hidden texts: proofs that leave them out verify and open, and a prover who cheats about them in one place is refused there.
 
-use crate::padded::{EMBED, HEAD, Registrar, Witness, model, with};
-use crate::toys::input;
+use super::padded::{EMBED, HEAD, Registrar, Witness, model, with};
+use super::toys::input;
 use obelysk_model::toy::{self, LanguageToy};
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::{PublicInput, Sequence};

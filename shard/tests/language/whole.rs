@@ -1,7 +1,7 @@
 //! Whole toy proofs: every option, several sequences, any backend and number of threads; and completions the model does not give.
 
-use crate::place::Place;
-use crate::toys::{CUTS, input, toys};
+use super::toys::{CUTS, input, toys};
+use crate::decoder::place::Place;
 use obelysk_model::toy::{self, LanguageToy};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::Outline;

@@ -1,0 +1,11 @@
+//! Toy language models through witness, prover and verifier: every equation on its own, whole proofs, false completions.
+
+mod hiding;
+mod link;
+mod long;
+mod padded;
+mod reader;
+mod segments;
+mod text;
+mod toys;
+mod whole;
