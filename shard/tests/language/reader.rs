@@ -9,7 +9,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::text::{Hide, TextOpening};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CodeShape, CommitKernels as _, Masks};
-use obelysk_shard::prover::commitment::{CommittedValues, Oracle as _};
+use obelysk_shard::prover::commitment::CommittedValues;
 
 /// Proofs of both witnesses together, unless this variable names another number.
 const PROOFS: (&str, u32) = ("OBELYSK_READER_PROOFS", 64);
