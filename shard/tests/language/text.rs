@@ -82,7 +82,8 @@ fn what_is_hidden_is_not_in_the_proof_and_is_opened() {
         ..LanguageToy::default()
     };
     let [drawn, long] = [toy::language(&drawn), model(0)].map(|m| Registrar::new::<Blake2s>(with(m, |d| d.row_log = 15), key(1)));
-    let cases: [(&Registrar, &[(u32, u32)], Hide); 7] = [
+    type Cuts = &'static [(u32, u32)];
+    let cases: [(&Registrar, Cuts, Hide); 7] = [
         (&TOY, &[(1, 1)], PROMPT),
         (&TOY, &[(1, 1)], COMPLETION),
         (&TOY, &[(3, 2), (2, 1)], BOTH),
