@@ -110,7 +110,8 @@ fn a_rotation_that_is_killed_at_a_write_leaves_the_file() {
         command.args(["--recipient", &other]).current_dir(place.path("")).env("OBELYSK_SECRETS_KEY", &old);
         command.output().expect("prlimit is there").status
     };
-    for bytes in [0, 1, 4096, before.len() / 2, before.len() - 1] {
+    // Every header has a stanza of random length, so the new file may be some hundred bytes shorter.
+    for bytes in [0, 1, 4096, before.len() / 2, before.len() - 1024] {
         let status = rotate(bytes);
         assert!(std::os::unix::process::ExitStatusExt::signal(&status).is_some(), "{bytes}: {status}");
         assert_eq!(place.read(".env.age"), before, "{bytes}");
