@@ -335,6 +335,10 @@ pub fn open_statement<S: HashSuite>(model: &Registered, header: &Header) -> Resu
         if found == expected { Ok(()) } else { Err(VerifyError::Count { step, found, expected }) }
     };
     let input = PublicInput { ids: header.ids.clone(), sequences: header.sequences.clone(), output: header.output.clone() };
+    if input.hidden_tokens() > 0 {
+        // To a model that hides nothing such an id is outside the vocabulary, and no root is missing.
+        check_input(&model.descriptor, &input)?;
+    }
     count("roots", header.roots.len(), segments + input.text_values())?;
     count("boundaries", header.boundaries.len(), boundary_count(model, &input))?;
     let s = Outline::named(model, input, header.mode, model_id)?;
