@@ -10,6 +10,7 @@ pub mod rows;
 pub mod simd;
 pub mod waiting;
 
+mod hasher;
 mod masks;
 mod tree;
 
@@ -20,6 +21,7 @@ mod speed;
 #[cfg(test)]
 mod tests;
 
+pub use hasher::Hasher;
 pub use masks::Masks;
 pub use tree::HostTree;
 

@@ -11,7 +11,7 @@ use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::masks::Stream;
 use obelysk_protocol::transcript::{Digest, HashSuite, pow_ok};
 use obelysk_protocol::verifier::code::{CodeDomain, double_x};
-use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks};
+use obelysk_shard::kernels::{CodeShape, CommitKernels, Hasher, Masks};
 use rayon::prelude::*;
 
 /// Rows encoded before they are hashed, a multiple of a hash's block.
@@ -441,7 +441,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
 
     fn grind<S: HashSuite>(&self, prefix: &Digest, bits: u32) -> u64 {
         if !on_device::<S>() {
-            return (0..u64::MAX).into_par_iter().find_first(|&nonce| pow_ok::<S>(prefix, bits, nonce)).unwrap_or(u64::MAX);
+            return Hasher::of::<S>().grind(prefix, bits);
         }
         if bits <= HOST_BITS {
             return (0..u64::MAX).find(|&nonce| pow_ok::<S>(prefix, bits, nonce)).unwrap_or(u64::MAX);

@@ -7,7 +7,7 @@ use bytemuck::cast_slice_mut;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite};
 use obelysk_protocol::verifier::merkle::flat_index;
-use rayon::prelude::*;
+use obelysk_shard::kernels::Hasher;
 
 /// log2 of the nodes from which on one block does all levels.
 const TOP_LOG: u32 = 8;
@@ -52,12 +52,11 @@ impl<D: Device> CudaBackend<D> {
 
     /// A tree of a suite that the device does not hash, over leaves of `per_leaf` symbols.
     pub(super) fn host_tree<S: HashSuite>(symbols: &[M31], per_leaf: usize) -> Tree<D> {
-        let mut nodes: Vec<Digest> = symbols.par_chunks_exact(per_leaf).map(S::leaf).collect();
+        let hasher = Hasher::of::<S>();
+        let mut nodes = hasher.blocks(symbols, per_leaf);
         let depth = nodes.len().trailing_zeros();
         for level in 0..depth {
-            let below = &nodes[flat_index(depth, level, 0)..];
-            let up: Vec<Digest> = below.par_chunks_exact(2).map(|p| S::node(&p[0], &p[1])).collect();
-            nodes.extend(up);
+            nodes.extend(hasher.level(&nodes[flat_index(depth, level, 0)..]));
         }
         Tree { depth, nodes: Nodes::Host(nodes) }
     }

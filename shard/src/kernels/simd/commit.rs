@@ -1,28 +1,23 @@
-//! Commitment kernels, SIMD tier: which path each size takes, and the Merkle trees.
+//! Commitment kernels, SIMD tier: which path each size takes.
 
 use super::encode::{aligned, encode_at, encode_row, encode_tailed, is_small, packs};
-use super::hash::{self, BLOCK, Lane, State};
+use super::hash;
 use super::shared::StackedRows;
 use super::{Simd, SimdExt, combine, ext, int8};
-use crate::kernels::reference::{Reference, code, joined};
-use crate::kernels::{CodeShape, CommitKernels, HostTree, Masks};
-use crate::packed::{N_LANES, PackedM31, Registers, vectorised};
+use crate::kernels::reference::{Reference, code};
+use crate::kernels::{CodeShape, CommitKernels, Hasher, HostTree, Masks};
+use crate::packed::{N_LANES, PackedM31};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_model::wide;
 use obelysk_protocol::field::{M31, P, QM31, signed};
 use obelysk_protocol::masks::{Key, Stream};
-use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, pow_ok};
+use obelysk_protocol::transcript::{Digest, HashSuite};
 use rayon::prelude::*;
-
-/// Groups of 16 positions one hashing task handles: long enough reads of every word, states still in the first-level cache.
-const GROUPS: usize = 16;
-/// Rows encoded before they are written position-major: one Blake2s block of every leaf.
-const BATCH: usize = BLOCK;
 
 /// Words of all rows, row after row, aligned for 16 lanes.
 #[derive(Clone, Debug)]
 pub struct AlignedWords {
-    packs: Vec<PackedM31>,
+    pub(super) packs: Vec<PackedM31>,
     len: usize,
 }
 
@@ -34,101 +29,8 @@ impl AlignedWords {
     }
 }
 
-fn is_blake<S: HashSuite>() -> bool {
-    S::ID == Blake2s::ID
-}
-
-/// Builds a tree with 16-lane levels as long as they are wide enough.
-fn tree<S: HashSuite>(on: Registers, leaves: Vec<Digest>) -> HostTree {
-    HostTree::build(leaves, |below, up| {
-        if is_blake::<S>() && below.len() >= 32 {
-            *up = hash::level(on, below);
-        } else {
-            up.extend(below.par_chunks_exact(2).map(|p| S::node(&p[0], &p[1])).collect::<Vec<_>>());
-        }
-    })
-}
-
-/// Leaf digests of 16-lane words: every word is `packs_per_word` packs, one after the other.
-fn leaf_digests(on: Registers, words: &[PackedM31], packs_per_word: usize) -> Vec<Digest> {
-    let rows = words.len() / packs_per_word;
-    let mut out = vec![[0u8; 32]; packs_per_word * N_LANES];
-    out.par_chunks_mut(GROUPS * N_LANES).enumerate().for_each(|(task, out)| {
-        let mut states = [hash::leaf_state(); GROUPS];
-        vectorised!(on, U => {
-            for first in (0..rows).step_by(BLOCK) {
-                let (from, count) = (first * packs_per_word + task * GROUPS, BLOCK.min(rows - first));
-                for (g, state) in states.iter_mut().enumerate().take(out.len() / N_LANES) {
-                    let block = block_of(&words[from + g..], packs_per_word, count);
-                    hash::compress::<U>(state, &block, 4 * (first + count), first + count == rows);
-                }
-            }
-            for (out, state) in out.as_chunks_mut().0.iter_mut().zip(&states) {
-                *out = hash::digests::<U>(state);
-            }
-        });
-    });
-    out
-}
-
-/// A block's words at 16 positions: the first pack of each of `count` words that follow each other.
-#[inline]
-fn block_of(words: &[PackedM31], packs_per_word: usize, count: usize) -> [Lane; BLOCK] {
-    let mut block = [hash::ZERO; BLOCK];
-    for (lane, pack) in block.iter_mut().zip(words.iter().step_by(packs_per_word)).take(count) {
-        *lane = bytemuck::cast(*pack);
-    }
-    block
-}
-
-/// A batch of encoded rows, of `rows` in all, the first of them number `first`.
-struct Batch<'a> {
-    words: &'a [PackedM31],
-    packs_per_word: usize,
-    first: usize,
-    rows: usize,
-}
-
-impl Batch<'_> {
-    /// Hashes it into the states.
-    fn absorb(&self, on: Registers, states: &mut [State]) {
-        let count = self.words.len() / self.packs_per_word;
-        let end = self.first + count;
-        states.par_chunks_mut(GROUPS).enumerate().for_each(|(task, states)| {
-            vectorised!(on, U => {
-                for (g, state) in states.iter_mut().enumerate() {
-                    let block = block_of(&self.words[task * GROUPS + g..], self.packs_per_word, count);
-                    hash::compress::<U>(state, &block, 4 * end, end == self.rows);
-                }
-            });
-        });
-    }
-
-    /// Writes it position-major.
-    fn keep(&self, on: Registers, leaves: &mut [u8]) {
-        let (count, leaf) = (self.words.len() / self.packs_per_word, 4 * self.rows);
-        leaves.par_chunks_mut(N_LANES * leaf).with_min_len(GROUPS).enumerate().for_each(|(group, leaves)| {
-            let block = block_of(&self.words[group..], self.packs_per_word, count);
-            let block = vectorised!(on, U => hash::transpose::<U>(&block));
-            for (symbols, out) in block.iter().zip(leaves.chunks_exact_mut(leaf)) {
-                out[4 * self.first..][..4 * count].copy_from_slice(&cast_slice::<u32, u8>(symbols)[..4 * count]);
-            }
-        });
-    }
-}
-
-/// Copies whole words to their places among leaves.
-fn keep_words(words: &[M31], n: usize, leaves: &mut [u8]) {
-    let bytes = leaves.len() / n;
-    leaves.par_chunks_exact_mut(bytes.max(1)).enumerate().for_each(|(position, leaf)| {
-        for (out, word) in leaf.chunks_exact_mut(4).zip(words.chunks_exact(n)) {
-            out.copy_from_slice(&word[position].0.to_le_bytes());
-        }
-    });
-}
-
 /// Row `row` of `count`, from its digits.
-fn join(rows: &[i8], (digits, count, row): (usize, usize, usize), out: &mut [M31]) {
+pub(super) fn join(rows: &[i8], (digits, count, row): (usize, usize, usize), out: &mut [M31]) {
     let size = out.len();
     let digit = |d: usize| &rows[(d * count + row) * size..][..size];
     match digits {
@@ -182,54 +84,8 @@ impl Simd {
     }
 
     /// The tail of a row.
-    fn tail(&self, masks: &Masks, row: usize) -> Vec<M31> {
+    pub(super) fn tail(&self, masks: &Masks, row: usize) -> Vec<M31> {
         self.random(&masks.key, Stream::Tail(row as u32), masks.tail as usize)
-    }
-
-    /// Blake2s tree over the words of rows that `fill` writes, of which no more than a batch are there at once, and of salts. `leaves` takes them all.
-    fn tree_of<S: HashSuite>(
-        &self,
-        (rows, masks): (usize, Option<&Masks>),
-        shape: CodeShape,
-        mut leaves: Option<&mut [u8]>,
-        fill: impl Fn(usize, &mut [M31]) + Sync,
-    ) -> HostTree {
-        let count = rows + masks.map_or(0, |masks| masks.salt as usize);
-        let tables = self.tables(shape.log_n());
-        let per_word = packs(1 << shape.log_n());
-        let mut states = vec![hash::leaf_state(); per_word];
-        let mut scratch = aligned(BATCH << shape.log_n());
-        for first in (0..count).step_by(BATCH) {
-            let scratch = &mut scratch[..BATCH.min(count - first) * per_word];
-            scratch.par_chunks_exact_mut(per_word).enumerate().for_each_init(
-                || aligned(1 << shape.h),
-                |src, (row, dst)| {
-                    let row = first + row;
-                    if let (Some(masks), Some(salt)) = (masks, row.checked_sub(rows)) {
-                        return hash::symbols(self.on, &masks.key, Stream::Salt(salt as u32), 0, cast_slice_mut(dst));
-                    }
-                    fill(row, &mut cast_slice_mut(src)[..1 << shape.h]);
-                    match masks {
-                        Some(masks) => encode_tailed(self.on, &tables, shape, (src, dst), &self.tail(masks, row), None),
-                        None => encode_row(self.on, &tables, shape, src, dst),
-                    }
-                },
-            );
-            let batch = Batch { words: scratch, packs_per_word: per_word, first, rows: count };
-            batch.absorb(self.on, &mut states);
-            if let Some(leaves) = &mut leaves {
-                batch.keep(self.on, leaves);
-            }
-        }
-        let on = self.on;
-        let digests =
-            states.par_iter().with_min_len(GROUPS).flat_map_iter(|state| vectorised!(on, U => hash::digests::<U>(state)));
-        tree::<S>(on, digests.collect())
-    }
-
-    fn small_tree<S: HashSuite>(&self, words: &[M31], n: usize) -> HostTree {
-        let leaf = |i| S::leaf(&words.chunks_exact(n).map(|w| w[i]).collect::<Vec<_>>());
-        tree::<S>(self.on, (0..n).into_par_iter().map(leaf).collect())
     }
 }
 
@@ -307,28 +163,15 @@ impl CommitKernels for Simd {
     }
 
     fn words_tree<S: HashSuite>(&self, words: &AlignedWords, shape: CodeShape) -> HostTree {
-        let n = 1usize << shape.log_n();
-        if !is_blake::<S>() || n < N_LANES {
-            return self.small_tree::<S>(words.symbols(), n);
-        }
-        tree::<S>(self.on, leaf_digests(self.on, &words.packs, packs(n)))
+        self.tree_of_words(Hasher::of::<S>(), words, shape)
     }
 
     fn base_tree<S: HashSuite>(&self, rows: &StackedRows, shape: CodeShape) -> HostTree {
-        if !is_blake::<S>() || is_small(shape) {
-            return self.words_tree::<S>(&self.encode_base(rows, shape), shape);
-        }
-        let size = 1usize << shape.h;
-        self.tree_of::<S>((rows.len() / size, None), shape, None, |row, out| out.copy_from_slice(&rows[row * size..][..size]))
+        self.tree_of_rows(Hasher::of::<S>(), rows, shape, None)
     }
 
     fn masked_tree<S: HashSuite>(&self, rows: &StackedRows, shape: CodeShape, masks: &Masks) -> HostTree {
-        if !is_blake::<S>() || is_small(shape) {
-            return self.words_tree::<S>(&self.encode_masked(rows, shape, masks), shape);
-        }
-        let size = 1usize << shape.h;
-        let fill = |row: usize, out: &mut [M31]| out.copy_from_slice(&rows[row * size..][..size]);
-        self.tree_of::<S>((rows.len() / size, Some(masks)), shape, None, fill)
+        self.tree_of_rows(Hasher::of::<S>(), rows, shape, Some(masks))
     }
 
     fn random(&self, key: &Key, stream: Stream, count: usize) -> Vec<M31> {
@@ -354,15 +197,7 @@ impl CommitKernels for Simd {
     }
 
     fn encode_int8<S: HashSuite>(&self, rows: &Vec<i8>, digits: usize, shape: CodeShape, leaves: Option<&mut [u8]>) -> HostTree {
-        if !is_blake::<S>() || is_small(shape) {
-            let words = self.encode_base(&StackedRows::new(&joined(rows, digits)), shape);
-            if let Some(leaves) = leaves {
-                keep_words(words.symbols(), 1 << shape.log_n(), leaves);
-            }
-            return self.words_tree::<S>(&words, shape);
-        }
-        let count = (rows.len() / digits) >> shape.h;
-        self.tree_of::<S>((count, None), shape, leaves, |row, out| join(rows, (digits, count, row), out))
+        self.tree_of_digits(Hasher::of::<S>(), rows, digits, shape, leaves)
     }
 
     fn symbols_int8(&self, rows: &Vec<i8>, shape: CodeShape, positions: &[usize]) -> Vec<M31> {
@@ -467,31 +302,7 @@ impl CommitKernels for Simd {
     }
 
     fn blocks_tree<S: HashSuite>(&self, word: &SimdExt, step: u32) -> HostTree {
-        let symbols: Vec<M31> =
-            word.packs.par_iter().flat_map_iter(|p| p.to_array().map(|v| v.to_m31_array())).flatten_iter().collect();
-        let symbols = &symbols[..4 * word.len];
-        let per_leaf = 4usize << step;
-        let leaves = word.len >> step;
-        if !is_blake::<S>() || leaves < N_LANES {
-            return tree::<S>(self.on, symbols.par_chunks_exact(per_leaf).map(S::leaf).collect());
-        }
-        let on = self.on;
-        let group = |leaves: &[M31]| {
-            let bytes: &[u8] = cast_slice(leaves);
-            vectorised!(on, U => {
-                let mut state = hash::leaf_state();
-                for first in (0..per_leaf).step_by(BLOCK) {
-                    let end = per_leaf.min(first + BLOCK);
-                    let mut block = [hash::ZERO; BLOCK];
-                    for (i, message) in block.iter_mut().enumerate() {
-                        *message = hash::message(&bytes[4 * (i * per_leaf + first)..4 * (i * per_leaf + end)]);
-                    }
-                    hash::compress::<U>(&mut state, &hash::transpose::<U>(&block), 4 * end, end == per_leaf);
-                }
-                hash::digests::<U>(&state)
-            })
-        };
-        tree::<S>(on, symbols.par_chunks_exact(per_leaf * N_LANES).flat_map_iter(group).collect())
+        self.tree_of_blocks(Hasher::of::<S>(), word, step)
     }
 
     fn blocks_at(&self, word: &SimdExt, step: u32, blocks: &[usize]) -> Vec<QM31> {
@@ -499,9 +310,7 @@ impl CommitKernels for Simd {
     }
 
     fn grind<S: HashSuite>(&self, prefix: &Digest, bits: u32) -> u64 {
-        if is_blake::<S>() {
-            return hash::grind(self.on, prefix, bits);
-        }
-        (0..u64::MAX).into_par_iter().find_first(|&nonce| pow_ok::<S>(prefix, bits, nonce)).unwrap_or(u64::MAX)
+        let hasher = Hasher::of::<S>();
+        if hasher.is_blake() { hash::grind(self.on, prefix, bits) } else { hasher.grind(prefix, bits) }
     }
 }

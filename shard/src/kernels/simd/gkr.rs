@@ -5,16 +5,20 @@
 //! `n1 + mu d1` is stored from then on, so a round costs three products per evaluation; eq weights are an outer product of two
 //! short vectors (Dao and Thaler 2024, "More optimizations to sum-check proving"); and of the constant 0/1 leaves beyond the
 //! last table only the total weight is used: their share of a round is `mu (1 - sum of the stored eq weights)`.
+//!
+//! Of a layer that is too large to be stored, every round computes all tiles again and binds them anew, until what is left is small enough.
 
 use super::SimdExt;
 use super::ext::{outer, total};
-use super::fractions::{Fractions, Nodes, element};
+use super::fractions::{Fractions, Tile, element, halved};
 use crate::packed::{N_LANES, Packed, PackedM31, PackedQM31, Registers, Unit, seen, seen_mut, vectorised};
 use obelysk_protocol::field::{ONE, QM31, ZERO, eq_vector, fold};
 use rayon::prelude::*;
 
 /// log2 of the weights of one task: 256 packs, whose layer packs stay in the second-level cache.
 const BLOCK_LOG: usize = 12;
+/// Bound packs that are made together of a layer that is not stored.
+const TILE: usize = 64;
 
 /// `eq(point, i)` for all i.
 pub(super) fn eq(on: Registers, point: &[QM31]) -> SimdExt {
@@ -45,8 +49,10 @@ type Parts = [Vec<PackedQM31>; 4];
 
 /// A layer in its sumcheck. Stored packs come in pairs; beyond them n0 = 0, n1 + mu d1 = mu, d0 = d1 = 1.
 pub struct Layer {
-    /// The layer itself, until a variable is bound.
+    /// The layer itself, until its parts are stored.
     source: Option<Fractions>,
+    /// The challenges that it has been bound by meanwhile.
+    challenges: Vec<QM31>,
     parts: Parts,
     /// Buffers of the round before.
     spare: Parts,
@@ -80,7 +86,8 @@ impl Weights {
 impl Layer {
     pub(super) fn start(source: Fractions, point: &[QM31], mu: QM31) -> Self {
         let empty = || std::array::from_fn(|_| Vec::new());
-        let mut layer = Self { source: None, parts: empty(), spare: empty(), point: point.to_vec(), bound: 0, mu };
+        let mut layer =
+            Self { source: None, challenges: Vec::new(), parts: empty(), spare: empty(), point: point.to_vec(), bound: 0, mu };
         if layer.is_small() {
             let (n, d) = source.host();
             let every = |v: &[QM31], odd: usize| v.iter().skip(odd).step_by(2).copied().collect::<Vec<_>>();
@@ -143,17 +150,15 @@ impl Layer {
         // Four packs of the layer are two of its parts, hence one of weights.
         let (block, stored) = (4 * weights.low.len(), layer.packs());
         let tasks = (0..stored.div_ceil(block)).into_par_iter().map(|task| {
-            let (range, low) = (block * task..stored.min(block * (task + 1)), &weights.low);
             let mut sums = [ZERO; 2];
-            if let Nodes::Inner(n, d) = &layer.nodes {
-                let (n, d) = (&n[range.clone()], &d[range]);
-                sums = vectorised!(on, U => first_round::<U, PackedQM31<U>>(seen(n), seen(d), seen(low), self.mu));
-            } else {
-                layer.leaves(range, |at, n, d| {
-                    let low = &low[at / 4..];
-                    add(&mut sums, vectorised!(on, U => first_round::<U, PackedM31<U>>(seen(n), seen(d), seen(low), self.mu)));
+            layer.read(on, block * task..block * (task + 1), &mut |at, tile| {
+                let low = &weights.low[at / 4..];
+                let part = vectorised!(on, U => match tile {
+                    Tile::Leaves(n, d) => first_round::<U, PackedM31<U>>(seen(n), seen(d), seen(low), self.mu),
+                    Tile::Inner(n, d) => first_round::<U, PackedQM31<U>>(seen(n), seen(d), seen(low), self.mu),
                 });
-            }
+                add(&mut sums, part);
+            });
             sums.map(|s| weights.high[task] * s)
         });
         self.complete(&weights, stored.div_ceil(4), total(tasks))
@@ -162,61 +167,83 @@ impl Layer {
     /// Binds the lowest variable and evaluates the next one in the same pass.
     fn bind_and_evaluate(&mut self, on: Registers, r: QM31) -> [QM31; 2] {
         let weights = Weights::new(on, &self.point[self.bound + 1..]);
-        let stored = self.source.as_ref().map_or(self.parts[0].len(), |f| f.packs() / 2);
+        self.challenges.push(r);
         let mut out = std::mem::take(&mut self.spare);
-        for part in &mut out {
-            resize(part, stored.div_ceil(2).next_multiple_of(2));
-        }
+        let packs = match &self.source {
+            Some(layer) => self.challenges.iter().fold(layer.packs() / 2, |packs, _| halved(packs)),
+            None => halved(self.parts[0].len()),
+        };
         // A pack of weights is a pair of packs.
         let block = 2 * weights.low.len();
+        let bind = |task: usize, out: [&mut [PackedQM31]; 4]| {
+            let sums = match &self.source {
+                Some(layer) => self.bind_layer(on, (layer, &self.challenges), out, (task * block, &weights.low)),
+                None => self.bind_parts(on, (&self.parts, r), out, (task * block, &weights.low)),
+            };
+            sums.map(|s| weights.high[task] * s)
+        };
+        // Four parts are twice a layer's numerators and denominators.
+        if self.source.as_ref().is_some_and(|layer| 2 * packs > layer.stored && layer.computed().is_some()) && !self.is_small() {
+            let task = |task: usize| bind(task, self.constant(block.min(packs - task * block)).each_mut().map(Vec::as_mut_slice));
+            return self.complete(&weights, packs / 2, total((0..packs.div_ceil(block)).into_par_iter().map(task)));
+        }
+        out.iter_mut().for_each(|part| resize(part, packs));
         let [n0, n1, d0, d1] = &mut out;
         let chunks = n0.par_chunks_mut(block).zip(n1.par_chunks_mut(block)).zip(d0.par_chunks_mut(block));
-        let tasks = chunks.zip(d1.par_chunks_mut(block)).zip(&weights.high).enumerate();
-        let sums = tasks.map(|(task, ((((n0, n1), d0), d1), &h))| {
-            let (at, low, out) = (task * block, &weights.low, [n0, n1, d0, d1]);
-            let sums = match &self.source {
-                Some(layer) => self.bind_layer(on, layer, out, (at, low), r),
-                None => {
-                    vectorised!(on, U => pass(out.map(seen_mut), at, seen(low), &Bound::<U>::new(&self.parts, self.fill(), r)))
-                }
-            };
-            sums.map(|s| h * s)
-        });
-        let sums = total(sums);
-        let packs = out[0].len() / 2;
+        let tasks = chunks.zip(d1.par_chunks_mut(block)).enumerate();
+        let sums = total(tasks.map(|(task, (((n0, n1), d0), d1))| bind(task, [n0, n1, d0, d1])));
         self.spare = std::mem::replace(&mut self.parts, out);
         self.source = None;
-        self.complete(&weights, packs, sums)
+        self.complete(&weights, packs / 2, sums)
     }
 
-    /// The same of the layer itself, for the packs from `at` on.
+    /// Parts of so many packs beyond the stored ones.
+    fn constant(&self, packs: usize) -> Parts {
+        self.fill().map(|value| vec![PackedQM31::broadcast(value); packs])
+    }
+
+    /// Writes what binding makes of parts from pack `at` on, and sums up the round as far as there are weights.
+    fn bind_parts(
+        &self,
+        on: Registers,
+        (parts, r): (&Parts, QM31),
+        out: [&mut [PackedQM31]; 4],
+        (at, low): (usize, &[PackedQM31]),
+    ) -> [QM31; 2] {
+        vectorised!(on, U => pass(out.map(seen_mut), at, seen(low), &Bound::<U>::new(parts, self.fill(), r)))
+    }
+
+    /// The same of the layer itself, bound by one challenge after the other. By the first alone nothing is written beyond the layer's packs.
     fn bind_layer(
         &self,
         on: Registers,
-        layer: &Fractions,
+        (layer, challenges): (&Fractions, &[QM31]),
         mut out: [&mut [PackedQM31]; 4],
         (at, low): (usize, &[PackedQM31]),
-        r: QM31,
     ) -> [QM31; 2] {
-        let (mu, mut sums) = (self.mu, [ZERO; 2]);
-        // Four packs of the layer become one.
-        let range = 4 * at..layer.packs().min(4 * (at + out[0].len()));
-        if let Nodes::Inner(n, d) = &layer.nodes {
-            let (n, d) = (&n[range.clone()], &d[range]);
-            return vectorised!(on, U => {
-                pass(out.map(seen_mut), 0, seen(low), &Layered::<U, PackedQM31<U>>::new(seen(n), seen(d), mu, r))
-            });
+        let (mu, mut sums, len) = (self.mu, [ZERO; 2], out[0].len());
+        let weights = |from: usize| low.get(from / 2..).unwrap_or_default();
+        match *challenges {
+            [] => {}
+            // Four packs of the layer become one.
+            [r] => layer.read(on, 4 * at..4 * (at + len), &mut |at, tile| {
+                let (from, len) = (at / 4, halved(tile.packs() / 2));
+                let (out, low) = (out.each_mut().map(|part| &mut part[from..from + len]), weights(from));
+                let part = vectorised!(on, U => match tile {
+                    Tile::Leaves(n, d) => pass(out.map(seen_mut), 0, seen(low), &Layered::<U, PackedM31<U>>::new(seen(n), seen(d), mu, r)),
+                    Tile::Inner(n, d) => pass(out.map(seen_mut), 0, seen(low), &Layered::<U, PackedQM31<U>>::new(seen(n), seen(d), mu, r)),
+                });
+                add(&mut sums, part);
+            }),
+            [ref before @ .., r] => {
+                for from in (0..len).step_by(TILE) {
+                    let out = out.each_mut().map(|part| &mut part[from..len.min(from + TILE)]);
+                    let mut parts = self.constant(2 * out[0].len());
+                    self.bind_layer(on, (layer, before), parts.each_mut().map(Vec::as_mut_slice), (2 * (at + from), &[]));
+                    add(&mut sums, self.bind_parts(on, (&parts, r), out, (0, weights(from))));
+                }
+            }
         }
-        layer.leaves(range, |at, n, d| {
-            let (from, len) = (at / 4, n.len().div_ceil(4).next_multiple_of(2));
-            let (out, low) = (out.each_mut().map(|part| &mut part[from..from + len]), &low[from / 2..]);
-            add(
-                &mut sums,
-                vectorised!(on, U => {
-                    pass(out.map(seen_mut), 0, seen(low), &Layered::<U, PackedM31<U>>::new(seen(n), seen(d), mu, r))
-                }),
-            );
-        });
         sums
     }
 
@@ -281,16 +308,17 @@ fn first_round<U: Unit, N: Packed<U>>(num: &[N], den: &[PackedQM31<U>], weights:
     [sums[0].pointwise_sum(), sums[1].pointwise_sum()]
 }
 
-/// Writes the bound packs from number `at` on and sums up the round.
+/// Writes the bound packs from number `at` on and sums up the round, as far as there are weights.
 #[inline(always)]
 fn pass<U: Unit>(out: [&mut [PackedQM31<U>]; 4], at: usize, weights: &[PackedQM31<U>], input: &impl Input<U>) -> [QM31; 2] {
     let mut sums = [PackedQM31::<U>::broadcast(ZERO); 2];
     let [n0, n1, d0, d1] = out;
     let pairs = n0.chunks_exact_mut(2).zip(n1.chunks_exact_mut(2)).zip(d0.chunks_exact_mut(2));
-    for (i, ((((n0, n1), d0), d1), &e)) in pairs.zip(d1.chunks_exact_mut(2)).zip(weights).enumerate() {
+    for (i, (((n0, n1), d0), d1)) in pairs.zip(d1.chunks_exact_mut(2)).enumerate() {
         let (a, b) = (input.pack(at + 2 * i), input.pack(at + 2 * i + 1));
         (n0[0], n1[0], d0[0], d1[0]) = (a[0], a[1], a[2], a[3]);
         (n0[1], n1[1], d0[1], d1[1]) = (b[0], b[1], b[2], b[3]);
+        let Some(&e) = weights.get(i) else { continue };
         let (n0, n1) = (a[0].deinterleave(b[0]), a[1].deinterleave(b[1]));
         let (d0, d1) = (a[2].deinterleave(b[2]), a[3].deinterleave(b[3]));
         sums[0] += e * (n0.0 * d1.0 + n1.0 * d0.0);

@@ -26,11 +26,17 @@ const TASK: usize = 4 * PIECE;
 /// Packs of the largest tree whose leaves are kept: 20 MiB of them.
 pub(super) const KEPT: usize = 1 << 16;
 
-/// The lowest layer of a circuit's tree, of which up to `kept` packs are kept.
-pub(super) fn build(on: Registers, c: &Circuit, columns: &[Column], challenges: (QM31, QM31), kept: usize) -> Fractions {
+/// The lowest layer of a circuit's tree, of which up to `kept` packs are kept; of those above it, up to `stored`.
+pub(super) fn build(
+    on: Registers,
+    c: &Circuit,
+    columns: &[Column],
+    challenges: (QM31, QM31),
+    (kept, stored): (usize, usize),
+) -> Fractions {
     let leaves = Leaves::new(on, c, columns, challenges);
-    let nodes = if leaves.packs <= kept { leaves.all() } else { Nodes::Computed(leaves) };
-    Fractions { nodes, log: c.tree_log() }
+    let nodes = if leaves.packs <= kept { leaves.all() } else { Nodes::Computed(leaves.into()) };
+    Fractions { nodes, log: c.tree_log(), stored }
 }
 
 /// Leaves that are computed when they are read. Blocks lie one behind the other, the largest first, so that each begins at a multiple of its size.
@@ -332,18 +338,37 @@ mod tests {
         (c, columns)
     }
 
+    /// Many tasks of every pass, the last of them short.
     #[test]
-    fn leaves_that_are_not_kept_give_the_same_proof() {
+    fn tiles_of_a_large_tree_give_the_same_proof() {
+        let mut rng = Rng(23);
+        let (mut c, mut columns) = circuit(&mut rng);
+        (c.columns[1].log_size, columns[1]) = (18, rng.rows(1, 18));
+        let lookup = |log_size| Lookup { table: 1, inputs: vec![Expr::col(1)], log_size, masked: None };
+        c.lookups[1] = lookup(18);
+        c.lookups.extend([lookup(18), lookup(19)]);
+        let challenges = (rng.felt(), rng.felt());
+        let proof = |keeps| {
+            let simd = Simd { keeps, ..Simd::default() };
+            let own: Vec<Column> = columns.iter().map(|column| simd.column(column)).collect();
+            logup::prove(&mut Transcript::<Blake2s>::new("test"), &simd, &c, &own, challenges)
+        };
+        assert!(proof(Some(3000)) == proof(None));
+    }
+
+    #[test]
+    fn layers_that_are_not_kept_give_the_same_proof() {
         let mut rng = Rng(19);
         let (c, columns) = circuit(&mut rng);
         let challenges = (rng.felt(), rng.felt());
         let transcript = || Transcript::<Blake2s>::new("test");
         let expected = logup::prove(&mut transcript(), &Reference, &c, &columns, challenges);
         for simd in Simd::all() {
-            for simd in [Simd { keeps_nothing: true, on: simd.on, ..Simd::default() }, simd] {
+            for keeps in [None, Some(0), Some(40), Some(300), Some(1000)] {
+                let simd = Simd { keeps, on: simd.on, ..Simd::default() };
                 let own: Vec<Column> = columns.iter().map(|column| simd.column(column)).collect();
-                assert_eq!(simd.computes(&simd.leaves(&c, &own, challenges.0, challenges.1)), simd.keeps_nothing);
-                assert!(logup::prove(&mut transcript(), &simd, &c, &own, challenges) == expected, "{simd:?}");
+                assert_eq!(simd.computes(&simd.leaves(&c, &own, challenges.0, challenges.1)), keeps.is_some());
+                assert!(logup::prove(&mut transcript(), &simd, &c, &own, challenges) == expected, "{simd:?} {keeps:?}");
             }
         }
     }

@@ -16,6 +16,7 @@ pub(crate) mod int8;
 mod leaves;
 mod proof;
 mod shared;
+mod trees;
 
 pub use chip::Chip;
 pub(crate) use combine::add_products;
@@ -41,8 +42,8 @@ pub struct Simd {
     /// The fastest that the processor has, unless another was asked for.
     on: Registers,
     tables: Mutex<BTreeMap<u32, Arc<Tables>>>,
-    /// Whether leaves of lookups are computed anew however few they are: for tests.
-    keeps_nothing: bool,
+    /// Packs of a layer of lookups above which it is computed anew whenever it is read: for tests.
+    keeps: Option<usize>,
 }
 
 impl std::fmt::Debug for Simd {

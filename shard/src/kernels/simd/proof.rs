@@ -2,7 +2,7 @@
 
 use super::chip::Chip;
 use super::ext::total;
-use super::fractions::{Fractions, Nodes};
+use super::fractions::{Fractions, Nodes, STORED};
 use super::gkr::{Layer, drop_low, eq};
 use super::leaves;
 use super::shared::SharedPacks;
@@ -229,7 +229,7 @@ impl ProofKernels for Simd {
     }
 
     fn leaves(&self, c: &Circuit, columns: &[Column], alpha: QM31, beta: QM31) -> Fractions {
-        leaves::build(self.on, c, columns, (alpha, beta), if self.keeps_nothing { 0 } else { leaves::KEPT })
+        leaves::build(self.on, c, columns, (alpha, beta), self.keeps.map_or((leaves::KEPT, STORED), |packs| (packs, packs)))
     }
 
     fn computes(&self, f: &Fractions) -> bool {

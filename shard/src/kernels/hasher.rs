@@ -1,0 +1,65 @@
+//! A hash suite as a value, so that kernels which hash are compiled once, here, and not by everybody who names a suite.
+//!
+//! It hashes many leaves, nodes or nonces on all cores; Blake2s in lanes is the SIMD tier's own.
+
+use obelysk_protocol::field::M31;
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252, pow_ok};
+use rayon::prelude::*;
+
+/// What trees and grinding need of a suite.
+#[derive(Clone, Copy, Debug)]
+pub struct Hasher {
+    id: u8,
+    leaf: fn(&[M31]) -> Digest,
+    node: fn(&Digest, &Digest) -> Digest,
+    pow_ok: fn(&Digest, u32, u64) -> bool,
+}
+
+impl Hasher {
+    /// That of a suite.
+    #[must_use]
+    pub fn of<S: HashSuite>() -> Self {
+        Self { id: S::ID, leaf: S::leaf, node: S::node, pow_ok: pow_ok::<S> }
+    }
+
+    pub(crate) fn is_blake(self) -> bool {
+        self.id == Blake2s::ID
+    }
+
+    /// Digests of `count` leaves of `width` symbols; `fill` writes those of the leaf with a number.
+    #[must_use]
+    pub fn leaves(self, count: usize, width: usize, fill: &(dyn Fn(usize, &mut [M31]) + Sync)) -> Vec<Digest> {
+        if self.id == Poseidon252::ID {
+            return obelysk_poseidon::leaves(count, width, fill);
+        }
+        let leaf = |symbols: &mut Vec<M31>, i| {
+            fill(i, symbols);
+            (self.leaf)(symbols)
+        };
+        (0..count).into_par_iter().map_init(|| vec![M31::from_u32_unchecked(0); width], leaf).collect()
+    }
+
+    /// Digests of leaves that follow each other.
+    #[must_use]
+    pub fn blocks(self, symbols: &[M31], width: usize) -> Vec<Digest> {
+        self.leaves(symbols.len() / width, width, &|i, out| out.copy_from_slice(&symbols[i * width..][..width]))
+    }
+
+    /// The level of a tree above these digests.
+    #[must_use]
+    pub fn level(self, below: &[Digest]) -> Vec<Digest> {
+        if self.id == Poseidon252::ID {
+            return obelysk_poseidon::level(below);
+        }
+        below.par_chunks_exact(2).map(|pair| (self.node)(&pair[0], &pair[1])).collect()
+    }
+
+    /// The smallest nonce with `bits` zero bits.
+    #[must_use]
+    pub fn grind(self, prefix: &Digest, bits: u32) -> u64 {
+        if self.id == Poseidon252::ID {
+            return obelysk_poseidon::grind(prefix, bits);
+        }
+        (0..u64::MAX).into_par_iter().find_first(|&nonce| (self.pow_ok)(prefix, bits, nonce)).unwrap_or(u64::MAX)
+    }
+}
