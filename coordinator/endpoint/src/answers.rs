@@ -7,7 +7,7 @@ use crate::log::{Answer, Log};
 use crate::model::Model;
 use crate::places::Place;
 use crate::proofs::Proofs;
-use crate::request::Asked;
+use crate::request::Request;
 use crate::text::{Decoding, Stops};
 use serde_json::Value;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ pub struct Answering {
 /// A system without randomness.
 pub fn begin(
     (model, books): (&Arc<Model>, &Books),
-    asked: &Asked,
+    asked: &Request,
     prompts: &[Vec<u32>],
     (key, prove): (&str, bool),
     place: Place,
@@ -110,7 +110,12 @@ pub fn begin(
 
 /// What the log is to say, without a completion as yet.
 #[must_use]
-pub fn answer(asked: &Asked, (id, key, prove): (ProofId, &str, bool), model: &Model, (prompt, came): (&[u32], &Value)) -> Answer {
+pub fn answer(
+    asked: &Request,
+    (id, key, prove): (ProofId, &str, bool),
+    model: &Model,
+    (prompt, came): (&[u32], &Value),
+) -> Answer {
     Answer {
         id,
         key: key.to_owned(),

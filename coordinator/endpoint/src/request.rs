@@ -29,7 +29,7 @@ pub enum Given {
 
 /// What is asked of a model.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Asked {
+pub struct Request {
     /// For what.
     pub kind: Kind,
     /// Of which.
@@ -85,7 +85,7 @@ enum Input {
     Lists(Vec<Vec<u32>>),
 }
 
-impl Asked {
+impl Request {
     /// What was given for each answer, one after the other.
     pub fn each(&self) -> impl Iterator<Item = &(Given, Value)> {
         self.given.iter().flat_map(|one| std::iter::repeat_n(one, self.copies))
@@ -103,7 +103,7 @@ impl Asked {
 ///
 /// # Errors
 /// What cannot be heeded, by the field's name.
-pub fn read(kind: Kind, body: &[u8], strict: bool, draws: impl Fn(&str) -> Option<u8>) -> Result<Asked, ApiError> {
+pub fn read(kind: Kind, body: &[u8], strict: bool, draws: impl Fn(&str) -> Option<u8>) -> Result<Request, ApiError> {
     let mut fields = Fields::read(body)?;
     let model: String = fields.need("model", "the name of a model: GET /v1/models lists them")?;
     let sampling = draws(&model).filter(|_| kind != Kind::Embedding).and_then(|fraction| fields.sampling(fraction));
@@ -129,7 +129,7 @@ pub fn read(kind: Kind, body: &[u8], strict: bool, draws: impl Fn(&str) -> Optio
     let flag = "true or false";
     let names = ["safety_identifier", "user"].map(|name| fields.take::<String>(name, "a text"));
     let [newer, older] = names;
-    Ok(Asked {
+    Ok(Request {
         kind,
         model,
         given,

@@ -8,7 +8,7 @@ use crate::id::{ProofId, hex, random};
 use crate::log::Kind;
 use crate::model::Model;
 use crate::places::{Place, Places};
-use crate::request::{self, Asked};
+use crate::request::{self, Request};
 use crate::shape::Shape;
 use axum::body::{Body, to_bytes};
 use axum::http::header::{HeaderName, HeaderValue};
@@ -112,7 +112,7 @@ impl Service {
         self.places.take(caller.id(), places).ok_or_else(busy)
     }
 
-    fn proves(&self, asked: &Asked) -> bool {
+    fn proves(&self, asked: &Request) -> bool {
         match self.config.prove {
             Prove::All => asked.prove.unwrap_or(true),
             Prove::Asked => asked.prove.unwrap_or(false),
@@ -169,7 +169,7 @@ impl Service {
         &self,
         model: &Arc<Model>,
         caller: &Caller,
-        asked: &Asked,
+        asked: &Request,
         (prompts, place): (Vec<Vec<u32>>, Place),
     ) -> Result<Response<Body>, ApiError> {
         let prove = self.proves(asked);
@@ -188,7 +188,7 @@ impl Service {
         &self,
         model: &Arc<Model>,
         caller: &Caller,
-        asked: &Asked,
+        asked: &Request,
         texts: &[Vec<u32>],
     ) -> Result<Response<Body>, ApiError> {
         let width = model.about.registered.descriptor.encoder().map(|encoder| encoder.width as usize);

@@ -5,7 +5,7 @@ use crate::drawn::Drawn;
 use crate::id::{ProofId, hex, random};
 use crate::log::Kind;
 use crate::model::Model;
-use crate::request::Asked;
+use crate::request::Request;
 use obelysk_net::identity::unix_now;
 use serde_json::{Map, Value, json};
 
@@ -28,7 +28,7 @@ pub struct Shape {
 impl Shape {
     /// Of the answer to a request.
     #[must_use]
-    pub fn new(asked: &Asked, model: &Model, prompts: Vec<Vec<u32>>, proofs: &[ProofId], prove: bool) -> Self {
+    pub fn new(asked: &Request, model: &Model, prompts: Vec<Vec<u32>>, proofs: &[ProofId], prove: bool) -> Self {
         let prefix = if asked.kind == Kind::Chat { "chatcmpl" } else { "cmpl" };
         let state = if prove { "queued" } else { "not_asked" };
         let several = proofs.len() > 1;

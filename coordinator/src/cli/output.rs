@@ -10,12 +10,12 @@ use std::time::Duration;
 
 /// What a command lets another hear that runs it as one of its steps.
 #[derive(Debug, Default)]
-pub struct Heard {
+pub struct StepOutput {
     result: Mutex<Value>,
     bar: Mutex<Option<ProgressBar>>,
 }
 
-impl Heard {
+impl StepOutput {
     /// The latest result, as with `--json`, which is gone then; null if there was none.
     pub fn take(&self) -> Value {
         std::mem::take(&mut *self.result.lock().unwrap_or_else(PoisonError::into_inner))
@@ -39,7 +39,7 @@ pub struct Out {
     /// No progress either.
     silent: bool,
     /// Who runs this command as a step, if anybody does.
-    heard: Option<Arc<Heard>>,
+    heard: Option<Arc<StepOutput>>,
 }
 
 impl Out {
@@ -54,7 +54,7 @@ impl Out {
     }
 
     /// Gives results to whoever runs the command, and prints for people unless that one prints JSON.
-    pub const fn called(json: bool, heard: Arc<Heard>) -> Self {
+    pub const fn called(json: bool, heard: Arc<StepOutput>) -> Self {
         Self { json, silent: false, heard: Some(heard) }
     }
 

@@ -17,6 +17,9 @@ use std::collections::BTreeMap;
 
 pub use multiplicity::{centred, count};
 
+/// Cells that one task writes.
+const TASK: usize = 1 << 12;
+
 /// Why a trace does not give a witness.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WitnessError {
@@ -73,7 +76,7 @@ impl<'a> Filler<'a> {
             if to > count {
                 break;
             }
-            self.columns[i] = (from..to).into_par_iter().map(|k| signed(value(k))).collect();
+            self.columns[i] = column(to - from, |k| value(from + k));
             from = to;
         }
         if from != count {
@@ -108,6 +111,18 @@ impl<'a> Filler<'a> {
         }
         Ok(self.columns)
     }
+}
+
+/// A column of `len` values by their index.
+fn column(len: usize, value: impl Fn(usize) -> i64 + Sync) -> Vec<M31> {
+    written(len, &|first, cells| cells.iter_mut().zip(first..).for_each(|(cell, k)| *cell = signed(value(k))))
+}
+
+/// A column whose pieces are written on all cores, each from its first index on. Not generic: the threads' part would be compiled for every column.
+fn written(len: usize, write: &(dyn Fn(usize, &mut [M31]) + Sync)) -> Vec<M31> {
+    let mut cells: Vec<M31> = bytemuck::zeroed_vec(len);
+    cells.par_chunks_mut(TASK).enumerate().for_each(|(task, cells)| write(task * TASK, cells));
+    cells
 }
 
 /// Adds the multiplicity columns.

@@ -1,7 +1,7 @@
 //! What a run says while it works: for people each command and what it prints, with `--json` an event a line.
 
 use super::args::Step;
-use crate::cli::output::{Heard, Out};
+use crate::cli::output::{Out, StepOutput};
 use serde_json::{Value, json};
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ const SELDOM: Duration = Duration::from_secs(10);
 pub struct Teller<'a> {
     out: &'a Out,
     /// What the command at work lets hear.
-    heard: Arc<Heard>,
+    heard: Arc<StepOutput>,
     /// Steps that this run has.
     steps: usize,
 }

@@ -50,7 +50,9 @@ impl TextTokenizer {
             None => ImportError::Tokenizer(e.to_string()),
         };
         let first = second::as_first(bytes).map_err(|reason| failed(&reason))?;
-        let mut inner = Tokenizer::from_bytes(first.as_deref().unwrap_or(bytes)).map_err(|e| failed(&e))?;
+        let text = std::str::from_utf8(first.as_deref().unwrap_or(bytes)).map_err(|e| failed(&e))?;
+        // The reader of texts is compiled with the library; that of bytes would be compiled here once more.
+        let mut inner: Tokenizer = text.parse().map_err(|e| failed(&e))?;
         inner.with_padding(None);
         inner.with_truncation(None).map_err(|e| failed(&e))?;
         Ok(Self { inner: Arc::new(inner), bytes: bytes.into(), settings: SentenceSettings::default() })

@@ -7,12 +7,11 @@ mod head;
 mod norm;
 mod text;
 
-use super::{Filler, WitnessError, counted};
+use super::{Filler, WitnessError, column, counted};
 use obelysk_model::infer::language::{AddedTrace, LanguageEmbedTrace, LanguageHeadTrace, LanguageLayerTrace, ReadTrace};
 use obelysk_protocol::circuit::descriptor::{IntoStream, LanguageLayer, LanguageModel};
 use obelysk_protocol::circuit::{Circuit, PublicInput, TokenBlocks};
-use obelysk_protocol::field::{M31, signed};
-use rayon::prelude::*;
+use obelysk_protocol::field::M31;
 
 /// What a segment computed.
 #[derive(Clone, Copy, Debug)]
@@ -119,9 +118,9 @@ impl Filler<'_> {
             };
             let cell = |k: usize| {
                 let row = (block << rows.log) + (k & ((1 << rows.log) - 1));
-                signed(value((channel + (k >> rows.log)) * rows.rows() + row))
+                value((channel + (k >> rows.log)) * rows.rows() + row)
             };
-            self.columns[i] = (0..1usize << log).into_par_iter().with_min_len(1 << 12).map(cell).collect();
+            self.columns[i] = column(1 << log, cell);
             channel += size;
             next += 1;
         }
