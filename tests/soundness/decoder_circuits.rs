@@ -73,7 +73,7 @@ fn rho_of(c: &Circuit, f: &Factor) -> BTreeSet<usize> {
         Factor::Weight(m) => (c.token_log..c.token_log + log2_ceil(c.matrices[*m].outputs)).collect(),
         Factor::Eq { coords, .. } => named(coords),
         Factor::OneHot(_) => (0..c.token_log).collect(),
-        Factor::RealTokens => BTreeSet::new(),
+        Factor::RealTokens | Factor::Radix(_) => BTreeSet::new(),
     }
 }
 

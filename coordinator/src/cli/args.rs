@@ -321,7 +321,7 @@ pub enum ModelCommand {
         /// Precision of a decoder's weights [default: int16 where the architecture allows it, int8 for a contract].
         #[arg(long, value_enum)]
         weights: Option<Weights>,
-        /// Keep the weights to yourself: neither proofs nor the registration tell them. For language models without biases.
+        /// Keep the weights to yourself: neither proofs nor the registration tell them. For language models with 16-bit weights.
         #[arg(long, conflicts_with_all = ["suite", "weights", "codewords"])]
         hidden: bool,
     },

@@ -114,6 +114,8 @@ pub struct Builder {
     public_windows: Vec<Window>,
     /// Windows of sums: theorems, named where each is made.
     sum_windows: Vec<Window>,
+    /// Matrices that lie behind all others.
+    last_matrices: Vec<MatrixShape>,
     error: Option<BuildError>,
 }
 
@@ -131,6 +133,7 @@ impl Builder {
             param_windows: Vec::new(),
             public_windows: Vec::new(),
             sum_windows: Vec::new(),
+            last_matrices: Vec::new(),
             error: None,
         }
     }
@@ -167,6 +170,15 @@ impl Builder {
                 ));
             }
         }
+        let (first, last) = (self.circuit.matrices.len(), self.last_matrices.len());
+        for factor in self.circuit.products.iter_mut().flat_map(|p| &mut p.factors) {
+            if let Factor::Weight(m) = factor
+                && usize::MAX - *m < last
+            {
+                *m = first + (usize::MAX - *m);
+            }
+        }
+        self.circuit.matrices.append(&mut self.last_matrices);
         let sides = self.circuit.matrices.iter().map(|m| self.circuit.tile_grid(m));
         let tiles = sides.fold(0_usize, |sum, (k, n)| sum.saturating_add(k.saturating_mul(n)));
         if tiles > MAX_TILES {
@@ -229,6 +241,12 @@ impl Builder {
     pub fn matrix(&mut self, inputs: usize, outputs: usize) -> usize {
         self.circuit.matrices.push(MatrixShape { inputs, outputs });
         self.circuit.matrices.len() - 1
+    }
+
+    /// Adds a matrix behind all that [`Self::matrix`] adds, before or after. Its number counts from the end until [`Self::finish`] knows how many those are.
+    pub fn last_matrix(&mut self, inputs: usize, outputs: usize) -> usize {
+        self.last_matrices.push(MatrixShape { inputs, outputs });
+        usize::MAX - (self.last_matrices.len() - 1)
     }
 
     /// Finds or adds a table by name; equal names must mean equal content.

@@ -134,6 +134,8 @@ pub enum Factor {
     OneHot(usize),
     /// Public indicator of real tokens over `y[..n_t]`.
     RealTokens,
+    /// 1 where `y[0]` is 0 and this number where it is 1: it joins two digits that lie side by side.
+    Radix(u32),
 }
 
 /// `accumulator = sum_y prod factors(y)` over `2^vars` points.

@@ -126,6 +126,7 @@ fn product(c: &Circuit, p: &Product) -> Missing {
         }
         Factor::OneHot(i) => selection(c, c.selections.get(*i).ok_or("a selection there is not")?, p.vars),
         Factor::RealTokens => require(c.token_log <= p.vars, "more tokens than are summed"),
+        Factor::Radix(_) => require(p.vars > 0, "variables that are not summed"),
     })
 }
 
@@ -142,7 +143,7 @@ fn sum(c: &Circuit, product: usize, log_size: usize) -> Missing {
             }
             Factor::Eq { coords, .. } => coords.clone(),
             Factor::OneHot(_) => (0..c.token_log).map(Coord::Rho).collect(),
-            Factor::RealTokens => Vec::new(),
+            Factor::RealTokens | Factor::Radix(_) => Vec::new(),
         };
         of_factor.retain(|coord| !matches!(coord, Coord::Kappa(_)));
         for coord in of_factor {

@@ -5,7 +5,7 @@
 
 use super::error::VerifyError;
 use crate::circuit::segment::{Circuit, Coord, Eval, Factor, PublicColumn, Selection, log2_ceil};
-use crate::field::{IntWeights, ONE, QM31, ZERO, eq_at_index, eq_eval, eq_vector, lt_mle};
+use crate::field::{IntWeights, ONE, QM31, ZERO, eq_at_index, eq_eval, eq_vector, inner, lt_mle, signed_ext};
 
 /// One half: `2^31 = 1` mod p.
 const HALF: QM31 = QM31::from_u32_unchecked(1 << 30, 0, 0, 0);
@@ -108,6 +108,7 @@ pub fn public_factor(c: &Circuit, points: &Points, factor: &Factor) -> Result<Op
             selection_eval(c, selection, points)?
         }
         Factor::RealTokens => lt_mle(c.tokens, points.kappa_to(c.token_log)?),
+        Factor::Radix(radix) => inner(&eq_vector(points.kappa_to(1)?), &[ONE, signed_ext((*radix).into())]),
     }))
 }
 

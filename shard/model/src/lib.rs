@@ -5,6 +5,7 @@
 //! it is from the float model. No network beyond `fetch`, no proof.
 #![deny(unsafe_code)]
 
+pub mod biases;
 pub mod bounds;
 pub mod calibrate;
 pub mod chat;

@@ -3,6 +3,7 @@
 //! Most weights of two digits need 10 or 12 bits. A row keeps so many of each, and its few larger ones apart. Nothing is lost: products are
 //! those of the matrices that were packed.
 
+use crate::biases::Biases;
 use crate::vector::{GROUP, middle, packed_dots, products, unpack};
 use crate::weights::{Matrix, SegmentWeights};
 use crate::wide;
@@ -69,20 +70,22 @@ pub struct Packed {
 pub struct PackedWeights {
     /// In the order of [`SegmentWeights::matrices`].
     pub matrices: Vec<Packed>,
+    /// What those of them say that hold biases.
+    pub biases: Biases,
 }
 
 impl PackedWeights {
     /// Packs a segment; nothing if a matrix has not as many weights as its sides say.
     #[must_use]
     pub fn new(weights: &SegmentWeights) -> Option<Self> {
-        Some(Self { matrices: weights.matrices.iter().map(Packed::new).collect::<Option<_>>()? })
+        Some(Self { matrices: weights.matrices.iter().map(Packed::new).collect::<Option<_>>()?, biases: Biases::of(weights) })
     }
 
     /// Memory that it takes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let bytes = |m: &Packed| m.bytes.len() + size_of_val(&m.rows[..]) + size_of_val(&m.large[..]);
-        self.matrices.iter().map(bytes).sum()
+        self.matrices.iter().map(bytes).sum::<usize>() + self.biases.bytes()
     }
 }
 

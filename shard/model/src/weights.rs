@@ -211,7 +211,8 @@ pub mod language_slot {
     pub const O: usize = 3;
     /// What is activated.
     pub const GATE: usize = 4;
-    /// What the activation is multiplied with, where there is such a projection; the down projection is the last matrix.
+    /// What the activation is multiplied with, where there is such a projection; the down projection is the last matrix but for
+    /// those of [`crate::biases`].
     pub const UP: usize = 5;
 }
 
@@ -233,6 +234,10 @@ pub fn language_segment_shapes(d: &LanguageModel, index: usize) -> Vec<(String, 
             out.push(("down", ffn, width));
         }
         _ => {}
+    }
+    for bias in d.hidden_biases_of(index) {
+        let (inputs, outputs) = d.bias_sides(bias);
+        out.push((bias.name(), inputs, outputs));
     }
     out.into_iter().map(|(name, k, n)| (name.to_owned(), k, n)).collect()
 }

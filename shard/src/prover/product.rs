@@ -3,7 +3,7 @@
 use super::said::Said;
 use crate::kernels::proof::{Evals, ProofKernels, Sum, Weights};
 use obelysk_protocol::circuit::segment::{Circuit, Factor, Product, log2_ceil};
-use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector};
+use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector, signed_ext};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
@@ -230,6 +230,7 @@ fn public_vector<K: ProofKernels>(k: &K, c: &Circuit, points: &Points, p: &Produ
             }
             k.vector(&out)
         }
+        Factor::Radix(radix) => k.vector(&[ONE, signed_ext((*radix).into())].repeat(size / 2)),
         _ => k.vector(&(0..size).map(|y| if y < c.tokens { ONE } else { ZERO }).collect::<Vec<_>>()),
     })
 }

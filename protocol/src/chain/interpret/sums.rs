@@ -38,6 +38,7 @@ pub(super) fn products(
                 }
                 Factor::OneHot(i) => public::selection(s, points, *i)?,
                 Factor::RealTokens => lt_mle(s.program.sizes.tokens, points.kappa_to(s.program.sizes.token_log)?),
+                Factor::Radix(_) => return dangling("a factor that programs have not", 0),
             };
         }
         expected += value;

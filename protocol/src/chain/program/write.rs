@@ -151,6 +151,7 @@ fn product(w: &mut WordWriter, p: &Product) -> Written {
             Factor::Eq { offset, .. } => (2, Some(*offset)),
             Factor::OneHot(i) => (3, Some(*i)),
             Factor::RealTokens => (4, None),
+            Factor::Radix(_) => return Err(ProgramError::Limit { what: "factors of hidden biases", found: 1, bound: 0 }),
         };
         w.word("kind", kind)?;
         if let Some(index) = index {

@@ -38,6 +38,8 @@ pub struct LanguageModel {
     pub stream_log: u8,
     /// Whether nobody but their registrar can check the weights: equations then have one witness whatever these are.
     pub hidden_weights: bool,
+    /// With hidden weights: the [`Bias::bit`](super::Bias::bit) of every projection whose biases lie among them. None stands here then.
+    pub hidden_biases: u8,
     /// Whether every position has a learned vector that is added to the embedding.
     pub learned_positions: bool,
     /// Angle per position of each rotated pair, in turns times 2^64: `head_dim / 2` entries, or none for a model that does not rotate.

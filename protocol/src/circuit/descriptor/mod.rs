@@ -3,11 +3,13 @@
 //! It holds no weights (their roots are registered beside it) but all per-channel parameters and function tables, which the
 //! verifier evaluates itself. Axis order of vectors: one entry per output channel.
 
+mod bias;
 mod decoder;
 mod encoder;
 mod heads;
 mod language;
 
+pub use bias::{BIAS_RADIX, Bias};
 pub use decoder::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Head, HeadNorm, Rotary, Rotated, ScoreCap, TokenEmbed,
 };

@@ -3,7 +3,7 @@
 use super::reader::Reader;
 use super::writer::Writer;
 use super::{ACTIVATION_ROWS, DecodeError, MAX_CHANNELS, MAX_VOCAB};
-use crate::circuit::descriptor::{IntoStream, LanguageHead, LanguageLayer, LanguageModel};
+use crate::circuit::descriptor::{Bias, IntoStream, LanguageHead, LanguageLayer, LanguageModel};
 
 impl Writer {
     pub(super) fn language(&mut self, d: &LanguageModel) {
@@ -27,6 +27,7 @@ impl Writer {
         self.norm(&d.head.norm);
         self.signed(&d.head.bias);
         self.0.extend(d.head.fraction);
+        self.0.extend(Some(d.hidden_biases).filter(|&bits| d.hidden_weights && bits != 0));
     }
 
     fn projection(&mut self, w: &IntoStream) {
@@ -43,12 +44,12 @@ impl Writer {
 }
 
 impl Reader<'_> {
-    /// Whether answers can be drawn, and whether weights are hidden.
+    /// Whether answers can be drawn, whether weights are hidden, and whether biases are among them.
     pub(super) fn language(
         &mut self,
         name: String,
         (dims, geometry): ([u32; 7], [u8; 4]),
-        (drawn, hidden_weights): (bool, bool),
+        (drawn, hidden_weights, biases): (bool, bool, bool),
     ) -> Result<LanguageModel, DecodeError> {
         let [vocab, positions, width, heads, kv_heads, head_dim, ffn] = dims;
         let [tile_k_log, tile_n_log, row_log, blowup_log] = geometry;
@@ -75,7 +76,14 @@ impl Reader<'_> {
                 bias: self.long_signed("head.bias", MAX_VOCAB)?,
                 fraction: drawn.then(|| self.byte("head.fraction")).transpose()?,
             },
+            hidden_biases: if biases { self.hidden_biases()? } else { 0 },
         })
+    }
+
+    /// Some, as a model without any is of another kind.
+    fn hidden_biases(&mut self) -> Result<u8, DecodeError> {
+        let bits = self.byte("hidden_biases")?;
+        if (1..1 << Bias::ALL.len()).contains(&bits) { Ok(bits) } else { Err(DecodeError::Flag("hidden_biases", bits)) }
     }
 
     fn language_layer(&mut self) -> Result<LanguageLayer, DecodeError> {

@@ -70,7 +70,7 @@ const DECODER: u8 = 1;
 const LANGUAGE: u8 = 2;
 /// Kind byte of a language model whose logits' fraction bits follow its other fields.
 const DRAWN_LANGUAGE: u8 = 3;
-/// Added to both where weights are hidden.
+/// Added to both where weights are hidden, and once more where biases are among them.
 const HIDDEN: u8 = 2;
 
 /// Canonical bytes of `d`.
@@ -96,7 +96,7 @@ pub fn encode(d: &Descriptor) -> Vec<u8> {
         }
         Descriptor::Language(d) => {
             let kind = if d.head.fraction.is_some() { DRAWN_LANGUAGE } else { LANGUAGE };
-            w.0.push(if d.hidden_weights { kind + HIDDEN } else { kind });
+            w.0.push(if d.hidden_weights { kind + HIDDEN + HIDDEN * u8::from(d.hidden_biases != 0) } else { kind });
             w.name(&d.name);
             w.words(&[d.vocab, d.positions, d.width, d.heads, d.kv_heads, d.head_dim, d.ffn]);
             w.0.extend_from_slice(&[d.tile_k_log, d.tile_n_log, d.row_log, d.blowup_log]);
@@ -131,13 +131,13 @@ pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
         ENCODER => Descriptor::Encoder(r.encoder(name, dims, geometry)?),
         DECODER => Descriptor::Decoder(r.decoder(name, dims, geometry)?),
         other => {
-            let hidden = other > DRAWN_LANGUAGE;
-            let drawn = match if hidden { other - HIDDEN } else { other } {
+            let (hidden, biases) = (other > DRAWN_LANGUAGE, other > DRAWN_LANGUAGE + HIDDEN);
+            let drawn = match other - HIDDEN * (u8::from(hidden) + u8::from(biases)) {
                 LANGUAGE => false,
                 DRAWN_LANGUAGE => true,
                 _ => return Err(DecodeError::Flag("kind", other)),
             };
-            Descriptor::Language(r.language(name, (dims, geometry), (drawn, hidden))?)
+            Descriptor::Language(r.language(name, (dims, geometry), (drawn, hidden, biases))?)
         }
     };
     if r.0.is_empty() { Ok(d) } else { Err(DecodeError::Trailing(r.0.len())) }

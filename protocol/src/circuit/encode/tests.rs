@@ -120,6 +120,7 @@ fn language_sample() -> Descriptor {
         blowup_log: 2,
         stream_log: 25,
         hidden_weights: false,
+        hidden_biases: 0,
         learned_positions: true,
         frequencies: vec![u64::MAX],
         layers: vec![gated, plain],
@@ -141,9 +142,15 @@ fn hidden(sample: Descriptor) -> Descriptor {
     Descriptor::Language(d)
 }
 
-fn samples() -> [Descriptor; 6] {
+fn biased(d: Descriptor) -> Descriptor {
+    let Descriptor::Language(d) = hidden(d) else { unreachable!("a language model") };
+    Descriptor::Language(LanguageModel { hidden_biases: 0b10_0101, ..d })
+}
+
+fn samples() -> [Descriptor; 8] {
     let [language, drawn] = [language_sample(), drawn_sample()];
-    [sample(), decoder_sample(), hidden(language.clone()), language, hidden(drawn.clone()), drawn]
+    let [first, second] = [biased(language.clone()), biased(drawn.clone())];
+    [sample(), decoder_sample(), hidden(language.clone()), language, hidden(drawn.clone()), drawn, first, second]
 }
 
 #[test]

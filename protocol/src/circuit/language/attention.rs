@@ -5,7 +5,7 @@
 
 use super::super::attention::ExpTables;
 use super::super::builder::Builder;
-use super::super::descriptor::LanguageLayer;
+use super::super::descriptor::{Bias, LanguageLayer};
 use super::super::expr::{Expr, Source};
 use super::super::segment::{Coord, Eval, Factor, PublicColumn, Relation, log2_ceil};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
@@ -93,12 +93,10 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>, l: &LanguageLayer, u: &[Fa
         turned_parts: d.turned_parts(),
     };
     let width = d.width as usize;
-    let queries = Blocks { count: h.turned_parts * h.group * h.blocks, log: h.turned + h.low };
-    let keys = Blocks { count: h.turned_parts * h.blocks, ..queries };
     let values = Blocks { count: h.parts * h.blocks, log: h.part + h.low };
-    let q = projected(b, "q", u, (width, queries, &l.q_bias));
-    let k = projected(b, "k", u, (width, keys, &l.k_bias));
-    let v = projected(b, "v", u, (width, values, &[]));
+    let q = Projection::biased(b, d, width, (Bias::Q, &l.q_bias)).read_all(b, "q", u);
+    let k = Projection::biased(b, d, width, (Bias::K, &l.k_bias)).read_all(b, "k", u);
+    let v = Projection::new(b, width, values, &[]).read_all(b, "v", u);
     let (q, k) = if d.rotates() { (turned(b, c, "q", &q), turned(b, c, "k", &k)) } else { (q, k) };
     let visible = visible(c.input, l.window);
     let mut masks = Vec::new();
@@ -122,12 +120,6 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>, l: &LanguageLayer, u: &[Fa
             mixed(b, &h, t, &scores, &v)
         })
         .collect()
-}
-
-/// Columns of a projection, block of tokens after block.
-fn projected(b: &mut Builder, name: &str, u: &[Factor], (inputs, blocks, bias): (usize, Blocks, &[i32])) -> Vec<Vec<u32>> {
-    let p = Projection::new(b, inputs, blocks, bias);
-    u.iter().enumerate().map(|(t, u)| p.read(b, name, u, t * blocks.count)).collect()
 }
 
 /// Claims on queries or keys, one per block of heads: all parts of these heads together.

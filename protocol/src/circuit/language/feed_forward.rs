@@ -1,7 +1,7 @@
 //! The feed-forward block up to the inputs of its down projection, in two limbs: an activation, or its product with a second projection.
 
 use super::super::builder::Builder;
-use super::super::descriptor::LanguageLayer;
+use super::super::descriptor::{Bias, LanguageLayer};
 use super::super::expr::Expr;
 use super::super::segment::Factor;
 use super::super::shape::{Blocks, Logical};
@@ -18,7 +18,7 @@ const PRODUCT_LOG: usize = 30;
 /// Inputs of the down projection for every block of tokens.
 pub(super) fn build(b: &mut Builder, c: &Context<'_>, l: &LanguageLayer, u: &[Factor]) -> Vec<Inner> {
     let (width, blocks) = (c.model.width as usize, Blocks::of(c.model.ffn as usize));
-    let gate = Projection::new(b, width, blocks, &l.gate_bias);
+    let gate = Projection::biased(b, c.model, width, (Bias::Gate, &l.gate_bias));
     let up = l.gated.map(|shift| (shift, Projection::new(b, width, blocks, &[])));
     u.iter()
         .enumerate()

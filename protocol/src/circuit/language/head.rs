@@ -4,6 +4,7 @@
 //! The rows of this segment are the checked ones, in blocks of their own; the normalised stream arrives on its axis and is selected from it.
 
 use super::super::builder::Builder;
+use super::super::descriptor::Bias;
 use super::super::expr::Expr;
 use super::super::input::{Checked, TokenBlocks};
 use super::super::sampling::{LogitNoise, NOISE_TOP, Noise};
@@ -31,10 +32,10 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>) {
     // A received block is read at a selected row, (kappa, rho_n).
     let tokens_log = c.tokens.log;
     let point = join(&[kappa(0, tokens_log), rho(own, blocks.log)]);
-    let logits = Blocks { count: d.head_outputs() >> d.logit_log(), log: d.logit_log() };
+    let logits = d.blocks_of(Bias::Head);
     let mut bias = d.head.bias.clone();
     bias.resize(if bias.is_empty() { 0 } else { d.head_outputs() }, 0);
-    let matrix = Projection::new(b, d.width as usize, logits, &bias);
+    let matrix = Projection::biased(b, d, d.width as usize, (Bias::Head, &bias));
     let claims: Vec<Vec<_>> = received
         .iter()
         .enumerate()
@@ -75,6 +76,12 @@ pub(super) fn build(b: &mut Builder, c: &Context<'_>) {
     }
 }
 
+/// Largest magnitude of a logit that has a witness: with hidden weights [`LOGIT_TOP`] lies further above [`ABSENT`] than any gap goes.
+#[must_use]
+pub const fn logit_top(hidden_weights: bool) -> i64 {
+    if hidden_weights { LOGIT_TOP - 1 } else { LOGIT_TOP }
+}
+
 /// What the largest logit is counted from. Noise moves it up: of logits with a mean of zero, and noise on each, the largest is never far below zero.
 #[must_use]
 pub fn best_from(drawn: bool) -> i64 {
@@ -99,7 +106,8 @@ fn largest(
     noise.resize(1 << rows, None);
     let noise = Arc::new(noise);
     let best = Expr::weighted([(low, 1), (high, 1 << 16)]) + Expr::constant(best_from(drawn));
-    // Rows beyond the last checked one have a normalised stream of zeros: their token is the smallest index of the largest bias.
+    // Rows beyond the last checked one have a normalised stream of zeros: their token is the smallest index of the largest bias. Which of
+    // hidden biases that is, nobody may learn, so these rows get none.
     let filling = model
         .head
         .bias
@@ -119,7 +127,7 @@ fn largest(
         let real = (model.vocab.saturating_sub(first) as usize).min(1 << logits.log);
         let absent: Vec<i32> = (0..1usize << logits.log).map(|j| if j < real { 0 } else { ABSENT }).collect();
         let absent = if real < 1 << logits.log { Expr::param(b.param(&absent)) } else { Expr::default() };
-        let logit = matrix.sum(b, &format!("{name}.sum"), i, u, LOGIT_TOP) + matrix.bias(i) + absent;
+        let logit = matrix.with_bias(b, &format!("{name}.sum"), i, u, (LOGIT_TOP, mine.len())) + absent;
         let gap = Expr::weighted([(parts[0], 1), (parts[1], 1 << GAP_LOGS[0])]);
         // Of a token that exists the logit is within its bound; of others it is ABSENT alone.
         let mut window = (-(1 << 29) - LOGIT_TOP - 1 - (1 << 30), 1 << 30);

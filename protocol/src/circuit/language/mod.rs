@@ -18,7 +18,7 @@ mod turn;
 mod tests;
 
 pub use attention::{EXP_LOG, MASS_LOG, OVER_LOG, score_top, visible};
-pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_from};
+pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_from, logit_top};
 pub use reader::TOP as READER_TOP;
 pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
 pub use stream::{high_top, low_top};
@@ -27,7 +27,7 @@ pub use turn::{Turns, turns};
 
 use super::attention::ExpTables;
 use super::builder::{BuildError, Builder, Window};
-use super::descriptor::{IntoStream, LanguageLayer, LanguageModel};
+use super::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel};
 use super::expr::Expr;
 use super::input::{PublicInput, TokenBlocks};
 use super::linear::boundary_eval;
@@ -154,7 +154,7 @@ fn transformer_layer(b: &mut Builder, c: &Context<'_>, l: &LanguageLayer, index:
     let received: Vec<(Vec<Expr>, Logical)> = (0..c.tokens.count).map(|a| receive(b, c, a)).collect();
     let normed: Vec<Factor> = received.iter().enumerate().map(|(a, (_, u))| read(b, &format!("u.{a}"), u)).collect();
     let mixed = attention::build(b, c, l, &normed);
-    let matrix = stream::matrix(b, c, (c.model.heads * c.model.head_dim) as usize, &l.o);
+    let matrix = stream::matrix(b, c, (c.model.heads * c.model.head_dim) as usize, (Bias::O, &l.o));
     let add = |(a, ((x, _), v)): (usize, (&(Vec<Expr>, Logical), &Inner))| {
         stream::add(b, c, &format!("attn.{a}"), x, (&l.o, &matrix, v))
     };
@@ -165,7 +165,7 @@ fn transformer_layer(b: &mut Builder, c: &Context<'_>, l: &LanguageLayer, index:
     };
     let normed: Vec<Factor> = middle.iter().enumerate().map(norm).collect();
     let inner = feed_forward::build(b, c, l, &normed);
-    let matrix = stream::matrix(b, c, c.model.ffn as usize, &l.down);
+    let matrix = stream::matrix(b, c, c.model.ffn as usize, (Bias::Down, &l.down));
     for (a, (x, v)) in middle.iter().zip(&inner).enumerate() {
         let out = stream::add(b, c, &format!("ffn.{a}"), &x.values(), (&l.down, &matrix, v));
         hand_on(b, c, a, &out, c.model.norm_before(index).eps);
@@ -256,6 +256,9 @@ fn sizes(d: &LanguageModel) -> Result<(), &'static str> {
     }
     if !StreamBits(d.stream_log).fits(width) {
         return Err("the residual stream has fewer than 24 bits, or more than sums of squares over its channels allow");
+    }
+    if d.hidden_biases != 0 && (!d.hidden_weights || d.hidden_biases >> Bias::ALL.len() != 0 || d.states_biases()) {
+        return Err("biases lie among weights that are not hidden, or beside biases that are stated");
     }
     if biases(&d.head.bias, d.vocab) { Ok(()) } else { Err("the head's biases are neither none nor one per token") }
 }

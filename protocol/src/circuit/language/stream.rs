@@ -5,7 +5,7 @@
 //! are not committed, so c and r are expressions: committed are the limbs of x', T and the bits of c beyond 16.
 
 use super::super::builder::Builder;
-use super::super::descriptor::IntoStream;
+use super::super::descriptor::{Bias, IntoStream};
 use super::super::expr::Expr;
 use super::super::segment::Factor;
 use super::super::table::{Field, Table};
@@ -52,8 +52,8 @@ pub(super) struct Inner {
 }
 
 /// The matrix of a branch: every block of tokens reads the same.
-pub(super) fn matrix(b: &mut Builder, c: &Context<'_>, inputs: usize, w: &IntoStream) -> Projection {
-    Projection::new(b, inputs, c.width(), &w.bias)
+pub(super) fn matrix(b: &mut Builder, c: &Context<'_>, inputs: usize, (bias, w): (Bias, &IntoStream)) -> Projection {
+    Projection::biased(b, c.model, inputs, (bias, &w.bias))
 }
 
 /// Adds a branch to one block of tokens of the stream `x`.
@@ -79,7 +79,7 @@ pub(super) fn add(
         b.assume_window(top, (-reach, reach - 1));
         let out = Expr::weighted([(x0, 1), (x1, 1 << 8), (x2, 1 << 16)]);
         let half = Expr::constant((1 << shift) >> 1);
-        let high = matrix.sum(b, &format!("{name}.high"), i, &v.limbs[1], high_top(bits, w)) + matrix.bias(i) + half;
+        let high = matrix.with_bias(b, &format!("{name}.high"), i, &v.limbs[1], (high_top(bits, w), 1 << c.tokens.log)) + half;
         let carry = (out - x.clone()).scale(1 << shift) + Expr::col(wrap) - high;
         let range = b.range_table(16);
         b.lookup_exactly(&format!("{name}.carry"), range, vec![carry.clone() - Expr::col(top).scale(1 << 16)], (n, None), &[]);

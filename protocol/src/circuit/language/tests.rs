@@ -29,6 +29,7 @@ pub fn shaped((vocab, width, heads, kv_heads, head_dim, ffn): (u32, u32, u32, u3
     };
     LanguageModel {
         hidden_weights: false,
+        hidden_biases: 0,
         name: String::new(),
         vocab,
         positions: 1024,

@@ -4,12 +4,13 @@
 //! inputs of the down projection one by one, and the largest singular values of a head's queries and keys bound its scores.
 
 use super::{CheckError, Checked, length, norm};
+use crate::biases::{self, Biases};
 use crate::tables::NORM_L2;
 use crate::weights::{Matrix, SegmentWeights, language_segment_shapes, language_slot};
 use crate::wide;
-use obelysk_protocol::circuit::descriptor::{IntoStream, LanguageLayer, LanguageModel};
+use obelysk_protocol::circuit::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel};
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
-use obelysk_protocol::circuit::language::{LOGIT_TOP, READER_TOP, StreamBits, dimensions, high_top, low_top, score_top};
+use obelysk_protocol::circuit::language::{READER_TOP, StreamBits, dimensions, high_top, logit_top, low_top, score_top};
 use rayon::prelude::*;
 
 /// Facts that need no weights.
@@ -35,16 +36,24 @@ pub(super) fn segment(d: &LanguageModel, index: usize, w: &SegmentWeights) -> Ch
     for (m, (name, k, n)) in w.matrices.iter().zip(shapes) {
         super::wide(&format!("segment {index} {name}"), m, &name, (k, n))?;
     }
+    let hidden = Biases::of(w);
+    for bias in d.hidden_biases_of(index) {
+        let blocks = d.blocks_of(bias);
+        let real = if bias == Bias::Head { d.vocab as usize } else { blocks.count << blocks.log };
+        if let Some(channel) = hidden.hidden(bias).iter().skip(real).position(|&value| value != 0) {
+            return Err(CheckError::Padding { at: format!("segment {index} {}", bias.name()), row: 0, channel: real + channel });
+        }
+    }
     match index.checked_sub(1).map(|l| (l, d.layers.get(l))) {
         None => {
             padding("embedding", &w.matrices[0], (d.vocab as usize, d.width as usize))?;
             w.matrices.get(1).map_or(Ok(()), |m| padding("positions", m, (d.positions as usize, d.width as usize)))
         }
-        Some((l, Some(layer))) => of_layer(d, layer, &w.matrices, &format!("layer {l}")),
+        Some((l, Some(layer))) => of_layer(d, layer, (biases::without(d, &w.matrices), &hidden), &format!("layer {l}")),
         Some((_, None)) => {
             let m = &w.matrices[0];
             padding("head", m, (d.width as usize, d.vocab as usize))?;
-            reader("head", m, &d.head.bias, LOGIT_TOP).map(|_| ())
+            reader("head", m, hidden.or(Bias::Head, &d.head.bias), logit_top(d.hidden_weights)).map(|_| ())
         }
     }
 }
@@ -62,23 +71,25 @@ fn padding(at: &str, m: &Matrix, (inputs, outputs): (usize, usize)) -> Checked {
     }
 }
 
-fn of_layer(d: &LanguageModel, l: &LanguageLayer, m: &[Matrix], at: &str) -> Checked {
+fn of_layer(d: &LanguageModel, l: &LanguageLayer, (m, hidden): (&[Matrix], &Biases), at: &str) -> Checked {
     let [q, k, v] = language_slot::QKV;
-    reader(&format!("{at} q"), &m[q], &l.q_bias, READER_TOP)?;
-    reader(&format!("{at} k"), &m[k], &l.k_bias, READER_TOP)?;
+    let (q_bias, k_bias) = (hidden.or(Bias::Q, &l.q_bias), hidden.or(Bias::K, &l.k_bias));
+    reader(&format!("{at} q"), &m[q], q_bias, READER_TOP)?;
+    reader(&format!("{at} k"), &m[k], k_bias, READER_TOP)?;
     reader(&format!("{at} v"), &m[v], &[], READER_TOP)?;
     if d.rotates() {
-        turned(&format!("{at} q turned"), d, (&m[q], &l.q_bias), d.heads as usize)?;
-        turned(&format!("{at} k turned"), d, (&m[k], &l.k_bias), d.kv_heads as usize)?;
+        turned(&format!("{at} q turned"), d, (&m[q], q_bias), d.heads as usize)?;
+        turned(&format!("{at} k turned"), d, (&m[k], k_bias), d.kv_heads as usize)?;
     }
-    let (bound, limit) = (scores(d, (&m[q], &l.q_bias), (&m[k], &l.k_bias)), score_top(l.score_shift));
+    let (bound, limit) = (scores(d, (&m[q], q_bias), (&m[k], k_bias)), score_top(l.score_shift));
     if bound.is_nan() || bound > limit as f64 {
         return Err(CheckError::Bound { at: format!("{at} scores"), channel: 0, bound: bound as i64, limit });
     }
-    let gate = reader(&format!("{at} gate"), &m[language_slot::GATE], &l.gate_bias, READER_TOP)?;
+    let gate = reader(&format!("{at} gate"), &m[language_slot::GATE], hidden.or(Bias::Gate, &l.gate_bias), READER_TOP)?;
     let up = if l.gated.is_some() { reader(&format!("{at} up"), &m[language_slot::UP], &[], READER_TOP)? } else { Vec::new() };
-    into_stream(d, &format!("{at} o"), &m[language_slot::O], &l.o, &vec![1 << 15; m[language_slot::O].inputs])?;
-    into_stream(d, &format!("{at} down"), &m[m.len() - 1], &l.down, &inner(l, &gate, &up))
+    let (o, down) = ((&l.o, hidden.or(Bias::O, &l.o.bias)), (&l.down, hidden.or(Bias::Down, &l.down.bias)));
+    into_stream(d, &format!("{at} o"), &m[language_slot::O], o, &vec![1 << 15; m[language_slot::O].inputs])?;
+    into_stream(d, &format!("{at} down"), &m[m.len() - 1], down, &inner(l, &gate, &up))
 }
 
 /// Largest `|y|` of every output of a matrix that reads a norm.
@@ -147,10 +158,10 @@ pub(crate) fn inner(l: &LanguageLayer, gate: &[i64], up: &[i64]) -> Vec<i64> {
 }
 
 /// Bounds of both accumulators of a projection whose inputs have magnitudes up to `reach`.
-fn into_stream(d: &LanguageModel, at: &str, m: &Matrix, w: &IntoStream, reach: &[i64]) -> Checked {
+fn into_stream(d: &LanguageModel, at: &str, m: &Matrix, (w, bias): (&IntoStream, &[i32]), reach: &[i64]) -> Checked {
     let limits = [low_top(d.hidden_weights, w.low), high_top(StreamBits(d.stream_log), w)];
     let check = |channel: usize| {
-        let bias = w.bias.get(channel).copied().unwrap_or(0);
+        let bias = bias.get(channel).copied().unwrap_or(0);
         let [low, high] = sums(&widened(m, channel), w.low, reach);
         let high = high + (low >> w.low) + 2 + i64::from(bias).abs() + (1 << w.shift >> 1);
         for (bound, limit) in [low, high].into_iter().zip(limits) {

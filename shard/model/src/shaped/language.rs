@@ -32,6 +32,7 @@ pub(super) fn language(s: &Shape) -> LanguageModel {
         blowup_log: options.blowup_log,
         stream_log: 24,
         hidden_weights: false,
+        hidden_biases: 0,
         learned_positions: false,
         frequencies: frequencies(s.head_dim),
         layers: Vec::new(),

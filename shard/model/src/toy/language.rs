@@ -99,6 +99,7 @@ pub fn language(toy: &LanguageToy) -> IntegerModel {
         blowup_log: 2,
         stream_log: 24,
         hidden_weights: toy.hidden_weights,
+        hidden_biases: 0,
         learned_positions: toy.positions_learned,
         frequencies: (0..if toy.rotates { toy.head_dim / 2 } else { 0 }).map(|j| (u64::MAX / 6) >> j.min(40)).collect(),
         layers: Vec::new(),
@@ -106,7 +107,9 @@ pub fn language(toy: &LanguageToy) -> IntegerModel {
     };
     d.layers = (0..toy.layers).map(|l| layer(&mut rng, toy, l, &norm)).collect();
     let weights = weights(&mut rng, toy, &d);
-    IntegerModel { descriptor: Descriptor::Language(d), weights }
+    let mut model = IntegerModel { descriptor: Descriptor::Language(d), weights };
+    crate::biases::hide(&mut model);
+    model
 }
 
 /// The description of a toy language model.

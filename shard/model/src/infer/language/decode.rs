@@ -10,11 +10,12 @@ use super::super::sequences::{Kept, Sequences};
 use super::attention::{exponentials, normaliser, weight};
 use super::forward::{embedded, gated, limbs, moved, rounded, scale, scaled, turn};
 use super::shape;
+use crate::biases::{self, Biases};
 use crate::packed::{Packed, multiplied, stride};
 use crate::vector::products;
 use crate::weights::language_slot;
 use crate::wide;
-use obelysk_protocol::circuit::descriptor::{IntoStream, LanguageLayer, LanguageModel, NormSpec};
+use obelysk_protocol::circuit::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel, NormSpec};
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
 use rayon::prelude::*;
@@ -59,7 +60,7 @@ impl<'d> Session<'d> {
         for l in 0..d.layers.len() {
             let (spec, weights) = (shape::spec(d, l)?, source.packed(l + 1)?);
             shape::packed(d, &weights, l + 1)?;
-            pass.layer(spec, &weights.matrices, self.sequences.layer(l), &mut x);
+            pass.layer(spec, (biases::without(d, &weights.matrices), &weights.biases), self.sequences.layer(l), &mut x);
         }
         self.sequences.extend(fed);
         Ok(x)
@@ -86,7 +87,7 @@ impl<'d> Session<'d> {
         super::super::size("head input", x.len(), width.saturating_mul(fed))?;
         shape::packed(d, &weights, d.layers.len() + 1)?;
         let x: Vec<i32> = rows.iter().flat_map(|&row| &x[row as usize * width..][..width]).copied().collect();
-        let u = norms(&d.head.norm, &x, width);
+        let (u, biases) = (norms(&d.head.norm, &x, width), weights.biases.or(Bias::Head, &d.head.bias));
         let best = weights.matrices[0].parts(d.vocab as usize, &u, |ids, logits| {
             let mut best = vec![(i32::MIN, ids.start); rows.len()];
             let of = |noise: &Option<Noise>| {
@@ -98,7 +99,7 @@ impl<'d> Session<'d> {
             let drawn = noise.iter().any(Option::is_some);
             let first = ids.start;
             for (j, logits) in ids.zip(logits.chunks_exact(rows.len())) {
-                let bias = d.head.bias.get(j).copied().unwrap_or(0);
+                let bias = biases.get(j).copied().unwrap_or(0);
                 let noise = |row: usize| noise.get(row).and_then(|noise| noise.as_ref()?.get(j - first)).copied().unwrap_or(0);
                 for (row, (best, &logit)) in best.iter_mut().zip(logits).enumerate() {
                     let logit = logit.wrapping_add(bias).wrapping_add(if drawn { noise(row) } else { 0 });
@@ -174,13 +175,14 @@ impl<'a> Pass<'a> {
     }
 
     /// Takes the stream through a layer.
-    fn layer(&self, spec: &LanguageLayer, m: &[Packed], kept: &mut [Vec<Kept>], x: &mut [i32]) {
+    fn layer(&self, spec: &LanguageLayer, (m, own): (&[Packed], &Biases), kept: &mut [Vec<Kept>], x: &mut [i32]) {
         let (t, width) = (self.fed.len(), self.d.width as usize);
         let acc = multiplied(language_slot::QKV.map(|slot| &m[slot]), &norms(&spec.attn_norm, x, width));
         let (q, rest) = acc.split_at(m[language_slot::QKV[0]].outputs * t);
         let (k, v) = rest.split_at(rest.len() / 2);
-        let queries = self.heads(q, &spec.q_bias, &self.orders[0], true);
-        let (keys, values) = (self.heads(k, &spec.k_bias, &self.orders[1], true), self.heads(v, &[], &self.orders[2], false));
+        let queries = self.heads(q, own.or(Bias::Q, &spec.q_bias), &self.orders[0], true);
+        let keys = self.heads(k, own.or(Bias::K, &spec.k_bias), &self.orders[1], true);
+        let values = self.heads(v, &[], &self.orders[2], false);
         let dim = self.d.head_dim as usize;
         let new = keys.chunks_exact(self.orders[1].len()).zip(values.chunks_exact(self.orders[2].len()));
         for (f, (keys, values)) in self.fed.iter().zip(new) {
@@ -196,8 +198,8 @@ impl<'a> Pass<'a> {
                 [low[at], high[at]] = limbs(&spec.o, v.into());
             }
         });
-        self.branch(&spec.o, x, &multiplied([o], &inputs));
-        self.feed_forward(spec, m, x);
+        self.branch((&spec.o, own.hidden(Bias::O)), x, &multiplied([o], &inputs));
+        self.feed_forward(spec, (m, own), x);
     }
 
     /// Rounded outputs of a projection, row after row in the order of heads, and turned if they are to be and the model does that.
@@ -255,20 +257,20 @@ impl<'a> Pass<'a> {
         out
     }
 
-    fn feed_forward(&self, spec: &LanguageLayer, m: &[Packed], x: &mut [i32]) {
+    fn feed_forward(&self, spec: &LanguageLayer, (m, own): (&[Packed], &Biases), x: &mut [i32]) {
         let (t, width, down) = (self.fed.len(), self.d.width as usize, &m[m.len() - 1]);
         // Gate, and up if there is one.
         let acc = multiplied(&m[language_slot::GATE..m.len() - 1], &norms(&spec.ffn_norm, x, width));
-        let (gate, up) = acc.split_at(down.inputs * t);
+        let ((gate, up), biases) = (acc.split_at(down.inputs * t), own.or(Bias::Gate, &spec.gate_bias));
         let inputs = self.columns(down.inputs, |row, low, high| {
             for j in 0..down.inputs {
-                let gate = rounded(gate[j * t + row], spec.gate_bias.get(j).copied().unwrap_or(0));
+                let gate = rounded(gate[j * t + row], biases.get(j).copied().unwrap_or(0));
                 let active = spec.activation[(i32::from(gate) + (1 << 15)) as usize];
                 let v = spec.gated.map_or(active, |shift| gated(active, rounded(up[j * t + row], 0), shift));
                 [low[j], high[j]] = limbs(&spec.down, v);
             }
         });
-        self.branch(&spec.down, x, &multiplied([down], &inputs));
+        self.branch((&spec.down, own.hidden(Bias::Down)), x, &multiplied([down], &inputs));
     }
 
     /// Two columns for each row, for the limbs of a branch's inputs, which `fill` writes.
@@ -283,12 +285,12 @@ impl<'a> Pass<'a> {
     }
 
     /// Adds a branch to the stream.
-    fn branch(&self, spec: &IntoStream, x: &mut [i32], acc: &[i32]) {
+    fn branch(&self, (spec, hidden): (&IntoStream, &[i32]), x: &mut [i32], acc: &[i32]) {
         let (t, width) = (self.fed.len(), self.d.width as usize);
         x.par_chunks_exact_mut(width).with_min_len(few(width)).enumerate().for_each(|(row, x)| {
             for (n, x) in x.iter_mut().enumerate() {
                 let at = (n * t + row) * 2;
-                *x = moved(self.d, spec, n, *x, [acc[at], acc[at + 1]]);
+                *x = moved(self.d, spec, n, *x, [acc[at], acc[at + 1].wrapping_add(hidden.get(n).copied().unwrap_or(0))]);
             }
         });
     }

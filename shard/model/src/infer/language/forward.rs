@@ -8,8 +8,9 @@ use super::super::kernel::accumulate;
 use super::attention::{Order, attention};
 use super::trace::{AddedTrace, LanguageEmbedTrace, LanguageHeadTrace, LanguageLayerTrace, NormTrace, ReadTrace};
 use super::{padded_rows, positions_of, shape};
+use crate::biases::{self, Biases};
 use crate::weights::{Matrix, SegmentWeights, language_slot};
-use obelysk_protocol::circuit::descriptor::{IntoStream, LanguageLayer, LanguageModel, NormSpec};
+use obelysk_protocol::circuit::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel, NormSpec};
 use obelysk_protocol::circuit::input::Checked;
 use obelysk_protocol::circuit::language::{EXACT, INDEX, SIGMA, best_from, reciprocals, turns, visible};
 use obelysk_protocol::circuit::sampling::Noise;
@@ -94,7 +95,8 @@ const GROUP: (usize, usize) = (16, 64);
 /// Accumulators, and of each row with its noise the smallest index of the largest logit.
 fn logits(d: &LanguageModel, w: &SegmentWeights, u: &[i16], noise: &[Option<Noise>]) -> Result<(Vec<i32>, Vec<u32>), InferError> {
     let own = u.len() / d.width as usize;
-    let acc = accumulate(&w.matrices[0], u, own);
+    let mut acc = accumulate(&w.matrices[0], u, own);
+    add_hidden(&mut acc, Biases::of(w).hidden(Bias::Head), (own, noise.len()));
     let group = |(g, noise): (usize, &[Option<Noise>])| {
         let mut found = vec![Largest::default(); noise.len()];
         let mut logits = [0i32; GROUP.1];
@@ -239,9 +241,17 @@ pub(super) fn gated(active: i32, up: i16, shift: u8) -> i32 {
     active.wrapping_mul(up.into()).wrapping_add(1i32 << (shift - 1)) >> shift
 }
 
-/// A projection of a norm's output.
-fn read(m: &Matrix, bias: &[i32], u: &[i16], rows: usize) -> ReadTrace {
-    let acc = accumulate(m, u, rows);
+/// Adds hidden biases to the `first` of the `rows` accumulators of each output.
+fn add_hidden(acc: &mut [i32], hidden: &[i32], (rows, first): (usize, usize)) {
+    for (acc, &bias) in acc.chunks_exact_mut(rows).zip(hidden) {
+        acc.iter_mut().take(first).for_each(|acc| *acc = acc.wrapping_add(bias));
+    }
+}
+
+/// A projection of a norm's output, with stated and hidden biases.
+fn read(m: &Matrix, [bias, hidden]: [&[i32]; 2], u: &[i16], rows: usize) -> ReadTrace {
+    let mut acc = accumulate(m, u, rows);
+    add_hidden(&mut acc, hidden, (rows, rows));
     let mut y = Vec::with_capacity(acc.len());
     for (n, acc) in acc.chunks_exact(rows).enumerate() {
         let bias = bias.get(n).copied().unwrap_or(0);
@@ -259,8 +269,9 @@ pub(super) fn projected(
     positions: &[u32],
 ) -> ([ReadTrace; 3], [Vec<i16>; 2]) {
     let [q, k, v] = language_slot::QKV;
-    let read = |slot: usize, bias: &[i32]| read(&w.matrices[slot], bias, u, positions.len());
-    let qkv = [read(q, &spec.q_bias), read(k, &spec.k_bias), read(v, &[])];
+    let (read, own) = (|slot: usize, biases: [&[i32]; 2]| read(&w.matrices[slot], biases, u, positions.len()), Biases::of(w));
+    let (q, k) = (read(q, [&spec.q_bias, own.hidden(Bias::Q)]), read(k, [&spec.k_bias, own.hidden(Bias::K)]));
+    let qkv = [q, k, read(v, [&[]; 2])];
     if !d.rotates() {
         return (qkv, [Vec::new(), Vec::new()]);
     }
@@ -300,32 +311,33 @@ pub(super) struct Block {
 
 /// From the mix to the next layer's residual stream.
 pub(super) fn block(d: &LanguageModel, spec: &LanguageLayer, w: &SegmentWeights, x: &[i32], mix: &[i16], rows: usize) -> Block {
-    let m = &w.matrices;
+    let (m, own) = (biases::without(d, &w.matrices), Biases::of(w));
     let inputs: Vec<i32> = mix.iter().map(|&v| v.into()).collect();
-    let attn = added(d, (&spec.o, &m[language_slot::O]), x, &inputs, rows);
+    let attn = added(d, (&spec.o, &m[language_slot::O], own.hidden(Bias::O)), x, &inputs, rows);
     let ffn_norm = norm(&spec.ffn_norm, &attn.x, rows);
-    let gate = read(&m[language_slot::GATE], &spec.gate_bias, &ffn_norm.u, rows);
+    let gate = read(&m[language_slot::GATE], [&spec.gate_bias, own.hidden(Bias::Gate)], &ffn_norm.u, rows);
     let active: Vec<i32> = gate.y.iter().map(|&y| spec.activation[(i32::from(y) + (1 << 15)) as usize]).collect();
     let (act, up, inner) = match spec.gated {
         None => (Vec::new(), ReadTrace::default(), active),
         Some(shift) => {
-            let up = read(&m[language_slot::UP], &[], &ffn_norm.u, rows);
+            let up = read(&m[language_slot::UP], [&[]; 2], &ffn_norm.u, rows);
             let inner = active.iter().zip(&up.y).map(|(&active, &up)| gated(active, up, shift)).collect();
             (active, up, inner)
         }
     };
-    let ffn = added(d, (&spec.down, &m[m.len() - 1]), &attn.x, &inner, rows);
+    let ffn = added(d, (&spec.down, &m[m.len() - 1], own.hidden(Bias::Down)), &attn.x, &inner, rows);
     Block { attn, ffn_norm, gate, act, up, inner, ffn }
 }
 
 /// A branch added to the stream: both limbs of its inputs are columns of one product.
-fn added(d: &LanguageModel, (spec, m): (&IntoStream, &Matrix), x: &[i32], v: &[i32], rows: usize) -> AddedTrace {
+fn added(d: &LanguageModel, (spec, m, hidden): (&IntoStream, &Matrix, &[i32]), x: &[i32], v: &[i32], rows: usize) -> AddedTrace {
     let both = |row: &[i32]| {
         let limb = |i: usize| row.iter().map(move |&v| limbs(spec, v)[i]);
         limb(0).chain(limb(1)).collect::<Vec<i16>>()
     };
     let split: Vec<i16> = v.par_chunks_exact(rows).flat_map_iter(both).collect();
-    let acc = accumulate(m, &split, 2 * rows);
+    let mut acc = accumulate(m, &split, 2 * rows);
+    acc.chunks_exact_mut(2 * rows).zip(hidden).for_each(|(acc, &bias)| add_hidden(&mut acc[rows..], &[bias], (rows, rows)));
     let mut out = AddedTrace::default();
     for (n, (acc, x)) in acc.chunks_exact(2 * rows).zip(x.chunks_exact(rows)).enumerate() {
         let (low, high) = acc.split_at(rows);

@@ -6,8 +6,9 @@ use super::super::InferError;
 use super::forward::noise;
 use super::trace::{AddedTrace, LanguageEmbedTrace, LanguageHeadTrace, LanguageLayerTrace, NormTrace, ReadTrace};
 use super::{padded_rows, positions_of, shape};
+use crate::biases::{self, Biases};
 use crate::weights::{Matrix, SegmentWeights, language_slot};
-use obelysk_protocol::circuit::descriptor::{IntoStream, LanguageLayer, LanguageModel, NormSpec};
+use obelysk_protocol::circuit::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel, NormSpec};
 use obelysk_protocol::circuit::language::{EXACT, INDEX, SIGMA, StreamBits, reciprocals, visible};
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks, exp_tables};
@@ -48,10 +49,11 @@ pub fn layer(
 ) -> Result<LanguageLayerTrace, InferError> {
     shape::input(d, input)?;
     let spec = shape::layer(d, index, w, x, padded_rows(input))?;
-    let (rows, m) = (padded_rows(input), &w.matrices);
+    let (rows, m, own) = (padded_rows(input), biases::without(d, &w.matrices), Biases::of(w));
     let u = norm(&spec.attn_norm, x, rows).u;
     let [q, k, v] = language_slot::QKV;
-    let qkv = [(q, &spec.q_bias[..]), (k, &spec.k_bias), (v, &[])].map(|(slot, bias)| read(&m[slot], bias, &u, rows));
+    let qkv = [(q, [&spec.q_bias[..], own.hidden(Bias::Q)]), (k, [&spec.k_bias[..], own.hidden(Bias::K)]), (v, [&[]; 2])];
+    let qkv = qkv.map(|(slot, bias)| read(&m[slot], bias, &u, rows));
     let turned = if d.rotates() {
         let positions = positions_of(input);
         [(d.heads, &qkv[0].y), (d.kv_heads, &qkv[1].y)].map(|(heads, y)| turn(d, heads as usize, y, &positions))
@@ -65,20 +67,20 @@ pub fn layer(
     let mix_acc = mix(d, spec, (&scores, &lambda), &qkv[2].y, &seen);
     let mix: Vec<i16> = mix_acc.iter().map(|&acc| ((i64::from(acc) + (1 << 14)) >> 15) as i16).collect();
     let inputs: Vec<i32> = mix.iter().map(|&v| v.into()).collect();
-    let attn = added(d, (&spec.o, &m[language_slot::O]), x, &inputs, rows);
+    let attn = added(d, (&spec.o, &m[language_slot::O], own.hidden(Bias::O)), x, &inputs, rows);
     let ffn_norm = norm(&spec.ffn_norm, &attn.x, rows);
-    let gate = read(&m[language_slot::GATE], &spec.gate_bias, &ffn_norm.u, rows);
+    let gate = read(&m[language_slot::GATE], [&spec.gate_bias, own.hidden(Bias::Gate)], &ffn_norm.u, rows);
     let active: Vec<i32> = gate.y.iter().map(|&y| spec.activation[(i32::from(y) + (1 << 15)) as usize]).collect();
     let (act, up, inner) = match spec.gated {
         None => (Vec::new(), ReadTrace::default(), active),
         Some(shift) => {
-            let up = read(&m[language_slot::UP], &[], &ffn_norm.u, rows);
+            let up = read(&m[language_slot::UP], [&[]; 2], &ffn_norm.u, rows);
             let product = |(&g, &t): (&i32, &i16)| ((i64::from(g) * i64::from(t) + (1 << (shift - 1))) >> shift) as i32;
             let inner = active.iter().zip(&up.y).map(product).collect();
             (active, up, inner)
         }
     };
-    let ffn = added(d, (&spec.down, &m[m.len() - 1]), &attn.x, &inner, rows);
+    let ffn = added(d, (&spec.down, &m[m.len() - 1], own.hidden(Bias::Down)), &attn.x, &inner, rows);
     let norm = norm(d.norm_before(index + 1), &ffn.x, rows);
     Ok(LanguageLayerTrace { u, qkv, turned, scores, lambda, mix_acc, mix, attn, ffn_norm, gate, act, up, inner, ffn, norm })
 }
@@ -100,6 +102,7 @@ pub fn head(d: &LanguageModel, w: &SegmentWeights, x: &[i32], input: &PublicInpu
         }
     }
     let acc = products(&w.matrices[0], &u.iter().map(|&u| u.into()).collect::<Vec<i32>>(), own);
+    let acc = with_hidden(acc, Biases::of(w).hidden(Bias::Head), (own, checked.len()));
     let noise = |j: usize, k: usize| noise(d, &checked[k]).map_or(0, |noise| noise.of(j as u32));
     let bias = |j: usize| d.head.bias.get(j).copied().unwrap_or(0);
     let logit = |j: usize, k: usize| i64::from(acc[j * own + k]) + i64::from(bias(j)) + i64::from(noise(j, k));
@@ -150,8 +153,14 @@ fn norm(spec: &NormSpec, x: &[i32], rows: usize) -> NormTrace {
     out
 }
 
-fn read(m: &Matrix, bias: &[i32], u: &[i16], rows: usize) -> ReadTrace {
-    let acc = products(m, &u.iter().map(|&u| u.into()).collect::<Vec<i32>>(), rows);
+/// Hidden biases belong to the `first` of the `rows` accumulators of their output.
+fn with_hidden(acc: Vec<i32>, hidden: &[i32], (rows, first): (usize, usize)) -> Vec<i32> {
+    let bias = |i: usize| hidden.get(i / rows).filter(|_| i % rows < first).copied().unwrap_or(0);
+    acc.into_iter().enumerate().map(|(i, acc)| acc.wrapping_add(bias(i))).collect()
+}
+
+fn read(m: &Matrix, [bias, hidden]: [&[i32]; 2], u: &[i16], rows: usize) -> ReadTrace {
+    let acc = with_hidden(products(m, &u.iter().map(|&u| u.into()).collect::<Vec<i32>>(), rows), hidden, (rows, rows));
     let y = |(i, &acc): (usize, &i32)| {
         let bias = bias.get(i / rows).copied().unwrap_or(0);
         ((i64::from(acc) + i64::from(bias) + (1 << 14)) >> 15) as i16
@@ -248,9 +257,9 @@ fn mix(d: &LanguageModel, spec: &LanguageLayer, (scores, lambda): (&[i32], &[i32
     out
 }
 
-fn added(d: &LanguageModel, (spec, m): (&IntoStream, &Matrix), x: &[i32], v: &[i32], rows: usize) -> AddedTrace {
+fn added(d: &LanguageModel, (spec, m, hidden): (&IntoStream, &Matrix, &[i32]), x: &[i32], v: &[i32], rows: usize) -> AddedTrace {
     let low = products(m, &v.iter().map(|v| v & ((1 << spec.low) - 1)).collect::<Vec<i32>>(), rows);
-    let high = products(m, &v.iter().map(|v| v >> spec.low).collect::<Vec<i32>>(), rows);
+    let high = with_hidden(products(m, &v.iter().map(|v| v >> spec.low).collect::<Vec<i32>>(), rows), hidden, (rows, rows));
     let sum = |i: usize| {
         let carry = (i64::from(low[i]) + (1 << (spec.low - 1))) >> spec.low;
         let bias = i64::from(spec.bias.get(i / rows).copied().unwrap_or(0));

@@ -38,6 +38,22 @@ fn fast_equals_reference_whatever_the_text_is_cut_into() {
     }
 }
 
+/// Wherever biases lie, all three executors add the same numbers.
+#[test]
+fn hidden_biases_give_what_stated_ones_give() {
+    for toy in toys().into_iter().filter(|toy| toy.biases) {
+        let [stated, hidden] = [false, true].map(|hidden_weights| toy::language(&LanguageToy { hidden_weights, ..toy }));
+        assert!(toy::language_of(&stated).states_biases() && !toy::language_of(&hidden).states_biases());
+        crate::check::check(&hidden.descriptor, &hidden.weights).unwrap();
+        let input = input(toy.seed, toy.vocab, &[(5, 2), (3, 3)]);
+        let [a, b] = [&stated, &hidden].map(|model| run(model, &input).unwrap());
+        assert!(a.layers.iter().zip(&b.layers).all(|(a, b)| a.ffn.x == b.ffn.x) && a.head.tokens == b.head.tokens, "{toy:?}");
+        assert_eq!(Ok(b), run_reference(&hidden, &input), "{toy:?}");
+        let [a, b] = [&stated, &hidden].map(|m| generate_batch(&m.descriptor, &m.weights, &[&[1, 2], &[3]], 20, &[]).unwrap());
+        assert_eq!(a, b, "{toy:?}");
+    }
+}
+
 #[test]
 fn completions_are_what_a_run_over_the_whole_text_predicts() {
     for toy in toys() {

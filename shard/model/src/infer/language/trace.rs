@@ -18,7 +18,7 @@ pub struct NormTrace {
 /// A projection of a norm's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadTrace {
-    /// `sum_k w u`, without bias.
+    /// `sum_k w u`; with its bias if that is hidden.
     pub acc: Vec<i32>,
     /// `floor((acc + bias + 2^14) / 2^15)`.
     pub y: Vec<i16>,
@@ -84,7 +84,7 @@ pub struct LanguageLayerTrace {
 pub struct LanguageHeadTrace {
     /// The normalised stream at the checked rows; zero in rows beyond.
     pub u: Vec<i16>,
-    /// Accumulators over the padded vocabulary, without bias.
+    /// Accumulators over the padded vocabulary; in checked rows with their biases, if these are hidden.
     pub acc: Vec<i32>,
     /// Smallest index of the largest logit of every checked row.
     pub tokens: Vec<u32>,

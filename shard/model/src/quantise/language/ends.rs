@@ -6,7 +6,7 @@ use super::reader::{Reader, centre};
 use crate::graph::decoder::DecoderGraph;
 use crate::weights::{Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{LanguageHead, LanguageModel, NormSpec};
-use obelysk_protocol::circuit::language::LOGIT_TOP;
+use obelysk_protocol::circuit::language::logit_top;
 
 /// `[rows, width]`, and the factor on each entry.
 struct Table {
@@ -82,7 +82,7 @@ pub(super) fn head(
         head.matrix = head.matrix.centred();
         centre(&mut head.bias);
     }
-    let fraction = libm::ilogb(finest(&head.matrix, &head.bias, LOGIT_TOP)).min(FINEST);
+    let fraction = libm::ilogb(finest(&head.matrix, &head.bias, logit_top(d.hidden_weights))).min(FINEST);
     let scale = 2f64.powi(fraction);
     let matrix = head.matrix.round("head", scale, d.head_outputs());
     // A cap bends logits, which changes no order and every probability.

@@ -26,6 +26,7 @@ pub(crate) fn dimensions(c: &DecoderConfig, options: &QuantiseOptions) -> Langua
         blowup_log: options.blowup_log,
         stream_log: 24,
         hidden_weights: options.hidden_weights,
+        hidden_biases: 0,
         learned_positions: c.position_table,
         frequencies: c.rope.iter().map(|&f| turns(f)).collect(),
         layers: Vec::new(),

@@ -17,6 +17,7 @@ mod stream;
 
 use super::decoder::Progress;
 use super::{QuantiseError, QuantiseOptions, Quantised, TensorScale};
+use crate::biases;
 use crate::bounds;
 use crate::check::check;
 use crate::graph::decoder::{DecoderGraph, DecoderLayer};
@@ -74,9 +75,6 @@ pub fn quantise_language(
 ) -> Result<Quantised, QuantiseError> {
     super::validate(options)?;
     supported(&graph.config)?;
-    if options.hidden_weights {
-        tells_nothing(&graph.config)?;
-    }
     let seen = seen::run(graph, sequences, progress)?;
     let tables = Tables::read(graph)?;
     let stream = admitted(graph, &layout::dimensions(&graph.config, options), &seen, &tables)?;
@@ -122,13 +120,6 @@ pub(crate) fn supported(c: &DecoderConfig) -> Result<(), QuantiseError> {
     }
 }
 
-/// Refuses models of which more is registered than matrices and sizes.
-fn tells_nothing(c: &DecoderConfig) -> Result<(), QuantiseError> {
-    let biases = c.layer_norm || c.qkv_bias || c.inner_bias;
-    let tell = |tell| Err(QuantiseError::Tells { architecture: c.architecture.clone(), tell });
-    if biases { tell("biases") } else { Ok(()) }
-}
-
 /// The whole model on one residual stream.
 fn make(
     graph: &DecoderGraph,
@@ -158,9 +149,10 @@ fn make(
     d.head = head;
     segments.push(SegmentWeights { matrices: vec![matrix] });
     scales.push(TensorScale { name: "head".into(), e: None, k: None, fraction });
-    let (descriptor, weights) = (Descriptor::Language(d), Weights { segments });
-    check(&descriptor, &weights)?;
-    Ok(Quantised { model: IntegerModel { descriptor, weights }, scales })
+    let mut model = IntegerModel { descriptor: Descriptor::Language(d), weights: Weights { segments } };
+    biases::hide(&mut model);
+    check(&model.descriptor, &model.weights)?;
+    Ok(Quantised { model, scales })
 }
 
 /// What the parts of a layer are made from.
