@@ -243,8 +243,9 @@ fn hidden_weights_are_proved_by_nodes_that_were_permitted_to() {
     let left = count.left().unwrap();
     let permit = hidden::permit(&site.folder, &asked, None).unwrap();
     assert_eq!(count.left().unwrap(), left - 1);
+    // As earlier releases wrote them, without grants.
     let with = |number: u64, key: Key| JobSpec {
-        permit: Some(Permit { number, shared: obelysk_shard::hiding::SharedKeys { key, text: None } }),
+        permit: Some(Permit { number, shared: obelysk_shard::hiding::SharedKeys { key, text: None }, grants: Vec::new() }),
         ..asked.clone()
     };
     refused(&with(permit.number + 1, permit.shared.key.clone()));
@@ -253,24 +254,26 @@ fn hidden_weights_are_proved_by_nodes_that_were_permitted_to() {
     let beyond = with(left, permit.shared.key.clone()).encode();
     assert!(matches!(site.checker.segments(&beyond), Err(CheckError::Spec(reason)) if reason.contains("no proof of this model")));
 
-    let job = Job::run(&site, with(permit.number, permit.shared.key));
+    let job = Job::run(&site, with(permit.number, permit.shared.key.clone()));
     let proof = job.finish(&site).unwrap();
     assert_eq!(verify_registered(&site.folder.registered, &proof).unwrap().sequences, job.spec.sequences);
-    // Whoever takes over from a node that is gone gives the same bytes, with a copy of the folder, where nothing is counted.
-    std::fs::remove_file(site.folder.path.join(hidden::PROOFS_FILE)).unwrap();
-    let other = engine(&site.folder);
+    // Whoever takes over from a node that is gone gives the same bytes, with a copy of the folder, where nothing is counted and no secret lies.
+    for name in [hidden::PROOFS_FILE, hidden::SECRET_FILE] {
+        std::fs::remove_file(site.folder.path.join(name)).unwrap();
+    }
+    let (other, granted) = (engine(&site.folder), JobSpec { permit: Some(permit), ..asked.clone() });
+    assert!(site.run(&job.spec, WorkKind::Forward, 0, &[], &[]).unwrap_err().to_string().contains("earlier release"));
     for s in 0..job.proves.len() {
-        let again = run(&other, &job.spec, (WorkKind::Prove, s as u32), &job.before(s), &job.challenge).unwrap();
+        let again = run(&other, &granted, (WorkKind::Prove, s as u32), &job.before(s), &job.challenge).unwrap();
         assert!(again == job.proves[s], "segment {s}");
     }
 
-    // Another root of one segment is another seed for all: neither a coordinator nor a node, also a restarted one, goes on under the same pads.
+    // Another root of one segment is another seed for all: no node, also no restarted one, goes on under the same pads.
     let mut commits = job.commits.clone();
     commits[1][0] ^= 1;
     let commits: Vec<&[u8]> = commits.iter().map(Vec::as_slice).collect();
-    assert!(site.checker.challenge(&job.spec.encode(), &commits).unwrap_err().to_string().contains("another seed"));
-    let second = SuiteChecker::new([site.folder.registered.clone()]).challenge(&job.spec.encode(), &commits).unwrap();
-    let again = run(&engine(&site.folder), &job.spec, (WorkKind::Prove, 0), &[], &second);
+    let second = site.checker.challenge(&job.spec.encode(), &commits).unwrap();
+    let again = run(&engine(&site.folder), &granted, (WorkKind::Prove, 0), &[], &second);
     assert!(matches!(again, Err(EngineError::Malformed(reason)) if reason.contains("another seed")));
 
     // A liar is found where he lies: at a boundary, in the segment, beside it.

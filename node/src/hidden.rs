@@ -5,15 +5,19 @@
 //! back to an earlier state is not noticed.
 
 mod seeds;
+mod share;
 
+pub use obelysk_net::models::SECRET_FILE;
 pub(crate) use seeds::bind_seed;
+pub use share::Share;
 
 use crate::job_bytes::{JobSpec, Permit};
 use crate::model_folder::{ModelFolder, ModelFolderError};
 use crate::{NodeBackend, NodeSuite};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_protocol::circuit::PublicInput;
+use obelysk_net::models::key_file;
+use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::hiding::check_supported;
@@ -21,7 +25,7 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{Hide, TextOpening};
-use obelysk_shard::hiding::{self, Place, ProofKeys, SharedKeys};
+use obelysk_shard::hiding::{self, Place, ProofKeys, SegmentKeys, SegmentSecret, SharedKeys};
 use obelysk_shard::job::{Backend, JobError};
 use obelysk_shard::local::{Phases, Progress};
 use obelysk_shard::registration::RegisterError;
@@ -31,8 +35,6 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// The secret's file. Whoever has it can read weights from proofs.
-pub const SECRET_FILE: &str = "weights.secret";
 /// The count's file: it names itself, then says how many proofs there are.
 pub const PROOFS_FILE: &str = "proofs.count";
 /// There once a link to a newer registration was begun.
@@ -92,6 +94,11 @@ pub enum HiddenError {
         "whoever registered the model's hidden weights has not permitted this proof: ask with the folder in which they were registered"
     )]
     Forbidden,
+    /// A permit that only the model's secret opens.
+    #[error(
+        "this proof was asked for by an earlier release, which takes every node to have the model's secret: ask with this one"
+    )]
+    Ungranted,
     /// The system has none.
     #[error("the system gives no random bytes")]
     Random,
@@ -210,7 +217,7 @@ fn kept(path: &Path) -> Result<Key, HiddenError> {
     bytes.map(Key::new).ok_or_else(|| HiddenError::Damaged(path.to_owned()))
 }
 
-/// Counts a proof, and permits nodes to make it, each of which has the secret, too. With the same permit the same job gives the same bytes, so whoever asks
+/// Counts a proof, and permits nodes to make it, each of which has the keys of some segments' weights. With the same permit the same job gives the same bytes, so whoever asks
 /// again with it counts nothing.
 ///
 /// # Errors
@@ -221,8 +228,13 @@ pub fn permit(model: &ModelFolder, job: &JobSpec, text: Option<TextOpening>) -> 
     }
     let secret = kept(&model.path.join(SECRET_FILE))?;
     let count = Count::of(model).ok_or_else(|| HiddenError::Damaged(model.path.clone()))?;
-    let number = count.add()?;
-    Ok(Permit { number, shared: SharedKeys { key: secret.permit(number, &digest(job, text.as_ref())), text } })
+    Ok(numbered((&secret, &model.registered), count.add()?, job, text))
+}
+
+fn numbered((secret, registered): (&Key, &Registered), number: u64, job: &JobSpec, text: Option<TextOpening>) -> Permit {
+    let shared = SharedKeys { key: secret.permit(number, &digest(job, text.as_ref())), text };
+    let permit = Permit { number, shared, grants: Vec::new() };
+    Permit { grants: share::grants(secret, &keys_of_rows(secret, registered), job, &permit), ..permit }
 }
 
 /// Takes these parts out of a job's statement, under a salt that is drawn for it.
@@ -242,39 +254,94 @@ fn digest(job: &JobSpec, text: Option<&TextOpening>) -> Digest {
     blake3::Hasher::new().update(&job.asked()).update(&hidden).finalize().into()
 }
 
-/// A model's secret on a node, and what it proves with.
+/// Compares in constant time.
+fn same(a: &Key, b: &Key) -> bool {
+    blake3::Hash::from(*a.bytes()) == blake3::Hash::from(*b.bytes())
+}
+
+/// All keys of a job that whoever has this secret has permitted: another one would open more of the model's rows than may be.
+fn permitted(secret: &Key, registered: &Registered, job: &JobSpec) -> Result<ProofKeys, HiddenError> {
+    let permit = job.permit.as_ref().ok_or(HiddenError::Forbidden)?;
+    let counted = registered.proofs().is_some_and(|most| permit.number < most);
+    if !counted || !same(&permit.shared.key, &secret.permit(permit.number, &digest(job, job.text()))) {
+        return Err(HiddenError::Forbidden);
+    }
+    Ok(ProofKeys::permitted(secret, permit.shared.clone()))
+}
+
+/// What a node proves a segment with.
 pub(crate) struct Permitted {
-    /// The secret.
-    pub secret: Key,
+    /// Of its weights.
+    pub secret: SegmentSecret,
     /// Of this proof alone.
-    pub keys: ProofKeys,
+    pub keys: SegmentKeys,
+    /// Names the permit.
+    pub ticket: Digest,
 }
 
 impl Permitted {
-    /// For a job that whoever registered the model has permitted: another one would open more of its rows than may be.
-    pub fn new(folder: &Path, registered: &Registered, job: &JobSpec) -> Result<Self, HiddenError> {
-        let secret = kept(&folder.join(SECRET_FILE))?;
-        let permit = job.permit.as_ref().ok_or(HiddenError::Forbidden)?;
-        // Compared in constant time.
-        let same = |a: &Key, b: &Key| blake3::Hash::from(*a.bytes()) == blake3::Hash::from(*b.bytes());
-        let counted = registered.proofs().is_some_and(|most| permit.number < most);
-        if !counted || !same(&permit.shared.key, &secret.permit(permit.number, &digest(job, job.text()))) {
-            return Err(HiddenError::Forbidden);
+    /// By the segment's share of a job, or by all of the job.
+    pub fn new(
+        (folder, registered): (&Path, &Registered),
+        (job, share): (&JobSpec, Option<&Share>),
+        segment: usize,
+    ) -> Result<Self, HiddenError> {
+        let secret = segment_secret(folder, registered, segment)?;
+        if let Some(share) = share.or(Share::of(job, segment as u32).as_ref()) {
+            return Ok(Self { keys: share.open(registered, &secret)?, secret, ticket: share.ticket });
         }
-        Ok(Self { keys: ProofKeys::permitted(&secret, permit.shared.clone()), secret })
+        let ticket = job.permit.as_ref().ok_or(HiddenError::Forbidden)?.ticket();
+        let path = Some(folder.join(SECRET_FILE)).filter(|path| path.exists()).ok_or(HiddenError::Ungranted)?;
+        let keys = permitted(&kept(&path)?, registered, job)?.of_segment(segment, segment_count(&registered.descriptor));
+        Ok(Self { secret, keys, ticket })
     }
+}
+
+/// [`Registered::key`] of every segment.
+fn keys_of_rows(secret: &Key, registered: &Registered) -> Vec<Key> {
+    let (all_else, epoch) = (registered.without_roots(), registered.epoch.unwrap_or_default());
+    (0..segment_count(&registered.descriptor) as u32).map(|segment| secret.registered(&all_else, &epoch, segment)).collect()
+}
+
+/// The key of a segment's weights: from the model's secret where that is, else from the segment's own file.
+fn segment_secret(folder: &Path, registered: &Registered, segment: usize) -> Result<SegmentSecret, HiddenError> {
+    let whole = folder.join(SECRET_FILE);
+    let key = match whole.exists() {
+        true => registered.key(&kept(&whole)?, segment),
+        false => kept(&folder.join(key_file(segment as u32)))?,
+    };
+    Ok(SegmentSecret { segment, key })
+}
+
+/// Writes the key of each segment's hidden weights beside them, where it is not yet: what nodes get in the place of the secret.
+pub(crate) fn write_keys(folder: &Path, registered: &Registered) -> Result<(), HiddenError> {
+    let paths = || (0..segment_count(&registered.descriptor) as u32).map(|segment| folder.join(key_file(segment)));
+    let whole = folder.join(SECRET_FILE);
+    if registered.epoch.is_none() || (!whole.exists() && paths().all(|path| kept(&path).is_ok())) {
+        return Ok(());
+    }
+    for (key, path) in keys_of_rows(&kept(&whole)?, registered).iter().zip(paths()) {
+        if !kept(&path).is_ok_and(|found| found == *key) {
+            let _ = std::fs::remove_file(&path);
+            keep(key, &path).map_err(|source| HiddenError::File { path, source })?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes the file of a segment's committed weights anew on a node, from weights that came from anywhere: it is there only if they are the registered ones.
 pub(crate) fn commit_segment(folder: &ModelFolder, model: &StoredModel, segment: usize) -> Result<(), RegisterError> {
-    let secret = kept(&folder.path.join(SECRET_FILE)).map_err(|e| RegisterError::Secret(e.to_string()))?;
-    let (backend, dir) = (&NodeBackend::default(), &folder.path);
-    Place { backend, registered: &folder.registered, model, dir, secret: &secret }.commit_segment::<NodeSuite>(segment)
+    let (backend, dir, registered) = (&NodeBackend::default(), &folder.path, &folder.registered);
+    let secret = segment_secret(dir, registered, segment).map_err(|e| RegisterError::Secret(e.to_string()))?;
+    Place { backend, registered, model, dir, secret: &secret }.commit_segment::<NodeSuite>(segment)
 }
 
-/// Whether a node can prove with this folder: it has the secret, and seeds can be noted there.
-pub(crate) fn check_folder(folder: &Path) -> Result<(), HiddenError> {
-    kept(&folder.join(SECRET_FILE))?;
+/// Whether a node can prove with this folder: it has the secret or the key of some segment, and seeds can be noted there.
+pub(crate) fn check_folder(folder: &Path, registered: &Registered) -> Result<(), HiddenError> {
+    let (whole, mut segments) = (folder.join(SECRET_FILE), 0..segment_count(&registered.descriptor) as u32);
+    if whole.exists() || !segments.any(|segment| folder.join(key_file(segment)).exists()) {
+        kept(&whole)?;
+    }
     let path = folder.join(seeds::FOLDER);
     std::fs::create_dir_all(&path).map_err(|source| HiddenError::Seeds { path, source })
 }
@@ -299,6 +366,7 @@ pub fn register(
     let security = SecurityParams::with_tails(model.descriptor().blowup_log());
     let made = hiding::register::<NodeSuite, _>(&NodeBackend::default(), model, (security, manifest), &secret, dir, progress);
     Count { path: dir.join(PROOFS_FILE), most: 0 }.write(0)?;
+    made.iter().try_for_each(|registered| write_keys(dir, registered))?;
     Ok(made)
 }
 
@@ -359,7 +427,7 @@ impl<B: Backend> crate::whole::Prover for Loaded<B> {
         check_supported(&self.registered, mode as u8)?;
         let failed = |e: HiddenError| JobError::Counted(e.to_string());
         self.count.add().map_err(failed)?;
-        self.place().prove::<NodeSuite>(input, &random().map_err(failed)?, progress)
+        self.place().prove_in::<NodeSuite>((input, mode), &random().map_err(failed)?, progress)
     }
 
     fn prove_job(&self, job: &JobSpec, mode: Mode, progress: &Progress<'_>) -> Result<(Proof, Phases), JobError> {
@@ -367,8 +435,12 @@ impl<B: Backend> crate::whole::Prover for Loaded<B> {
             return self.prove(&job.input(), mode, progress);
         }
         check_supported(&self.registered, mode as u8)?;
-        let permitted = Permitted::new(&self.dir, &self.registered, job).map_err(|e| JobError::Counted(e.to_string()))?;
-        self.place().prove_under::<NodeSuite>(&job.input(), &permitted.keys, progress)
+        // Its keys are for the mode that it names.
+        if job.mode != mode as u8 {
+            return Err(JobError::Counted(HiddenError::Forbidden.to_string()));
+        }
+        let keys = permitted(&self.secret, &self.registered, job).map_err(|e| JobError::Counted(e.to_string()))?;
+        self.place().prove_under_in::<NodeSuite>((&job.input(), mode), &keys, progress)
     }
 }
 
@@ -407,6 +479,16 @@ mod tests {
         assert!(matches!(moved.add(), Err(HiddenError::Copied(_))));
         std::fs::write(&moved.path, "").unwrap();
         assert!(matches!(moved.add(), Err(HiddenError::Damaged(_))));
+    }
+
+    #[test]
+    fn of_many_who_ask_at_once_one_gets_the_last_proof() {
+        let dir = tempfile::tempdir().unwrap();
+        let count = || Count { path: dir.path().join(PROOFS_FILE), most: 5 };
+        count().write(4).unwrap();
+        let asked = std::thread::scope(|scope| [(); 8].map(|()| scope.spawn(|| count().add())).map(|t| t.join().unwrap()));
+        assert_eq!(asked.iter().flatten().collect::<Vec<_>>(), [&4]);
+        assert_eq!(asked.iter().filter(|asked| matches!(asked, Err(HiddenError::Used(5)))).count(), 7);
     }
 
     #[test]

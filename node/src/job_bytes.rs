@@ -30,6 +30,7 @@ use obelysk_shard::hiding::SharedKeys;
 const MAGIC: [u8; 4] = *b"OBKJ";
 /// Most output channels or segments in a challenge: as in a proof's header.
 const MAX_COUNT: usize = 1 << 16;
+const GRANT_BYTES: usize = 2 * size_of::<Digest>();
 /// Most token ids, as in a proof's header: every row reads one, and every sequence, of at least one row, predicts one more.
 const MAX_IDS: usize = 2 * MAX_TOKENS;
 
@@ -72,17 +73,58 @@ pub struct Permit {
     pub number: u64,
     /// What neighbouring segments share. Its key shows that number, job and hidden tokens are the registrar's.
     pub shared: SharedKeys,
+    /// One for each segment. Without any, as earlier releases wrote permits, nodes get all of this and need the model's secret.
+    pub grants: Vec<Grant>,
+}
+
+/// What a permit says to whoever has the key of one segment's weights, and to nobody else: [`crate::hidden::Share`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Grant {
+    /// The segment's key in this proof, under a one-time pad.
+    pub sealed: Key,
+    /// Shows that the segment's share is the registrar's.
+    pub tag: Key,
+}
+
+impl Grant {
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, BytesError> {
+        Ok(Self { sealed: Key::new(r.digest()?), tag: Key::new(r.digest()?) })
+    }
+
+    pub(crate) fn bytes(&self) -> Vec<u8> {
+        [*self.sealed.bytes(), *self.tag.bytes()].concat()
+    }
+}
+
+/// Of a statement that leaves so many tokens out.
+pub(crate) fn read_text(r: &mut Reader<'_>, hidden: usize) -> Result<Option<TextOpening>, BytesError> {
+    Ok(match hidden {
+        0 => None,
+        _ => Some(TextOpening { salt: Key::new(r.digest()?), ids: r.many(hidden, Reader::u32)? }),
+    })
+}
+
+pub(crate) fn put_text(out: &mut Vec<u8>, text: Option<&TextOpening>) {
+    if let Some(TextOpening { salt, ids }) = text {
+        out.extend_from_slice(salt.bytes());
+        out.extend(ids.iter().flat_map(|id| id.to_le_bytes()));
+    }
 }
 
 impl Permit {
     /// Of a statement that leaves so many tokens out.
     fn read(r: &mut Reader<'_>, hidden: usize) -> Result<Self, BytesError> {
         let (number, key) = (r.u64()?, Key::new(r.digest()?));
-        let text = match hidden {
-            0 => None,
-            _ => Some(TextOpening { salt: Key::new(r.digest()?), ids: r.many(hidden, Reader::u32)? }),
-        };
-        Ok(Self { number, shared: SharedKeys { key, text } })
+        let text = read_text(r, hidden)?;
+        // Any bytes but a grant's are left for whoever looks at the end.
+        let grants = r.many((r.remaining() / GRANT_BYTES).min(MAX_COUNT), Grant::read)?;
+        Ok(Self { number, shared: SharedKeys { key, text }, grants })
+    }
+
+    /// Names the permit, and tells nothing of its keys.
+    #[must_use]
+    pub fn ticket(&self) -> Digest {
+        blake3::hash(self.shared.key.bytes()).into()
     }
 }
 
@@ -106,13 +148,11 @@ impl JobSpec {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.asked();
-        if let Some(Permit { number, shared: SharedKeys { key, text } }) = &self.permit {
+        if let Some(Permit { number, shared: SharedKeys { key, text }, grants }) = &self.permit {
             out.extend_from_slice(&number.to_le_bytes());
             out.extend_from_slice(key.bytes());
-            if let Some(TextOpening { salt, ids }) = text {
-                out.extend_from_slice(salt.bytes());
-                out.extend(ids.iter().flat_map(|id| id.to_le_bytes()));
-            }
+            put_text(&mut out, text.as_ref());
+            out.extend(grants.iter().flat_map(Grant::bytes));
         }
         out
     }
@@ -393,11 +433,15 @@ mod tests {
     fn every_blob_has_one_encoding() {
         let sequences = vec![Sequence::greedy(1, 2), Sequence::greedy(1, 1)];
         let spec = JobSpec { model: [3; 32], mode: 1, ids: vec![1, 2, 3, 4, 5], sequences, permit: None };
-        let permit = |text| Some(Permit { number: 7, shared: SharedKeys { key: Key::new([8; 32]), text } });
+        let permit = |text| Some(Permit { number: 7, shared: SharedKeys { key: Key::new([8; 32]), text }, grants: Vec::new() });
         let permitted = JobSpec { permit: permit(None), ..spec.clone() };
         let text = TextOpening { salt: Key::new([9; 32]), ids: vec![1, 4] };
         let hiding = JobSpec { ids: vec![u32::MAX, 2, 3, u32::MAX, 5], permit: permit(Some(text)), ..spec.clone() };
         assert_eq!(JobSpec::decode(&hiding.encode()).as_ref(), Ok(&hiding));
+        let grants = vec![Grant { sealed: Key::new([1; 32]), tag: Key::new([2; 32]) }; 3];
+        let granted = JobSpec { permit: hiding.permit.clone().map(|permit| Permit { grants, ..permit }), ..hiding.clone() };
+        assert_eq!(JobSpec::decode(&granted.encode()).as_ref(), Ok(&granted));
+        assert!(JobSpec::decode(&[&granted.encode()[..], &[0]].concat()).is_err());
         assert!(JobSpec::decode(&JobSpec { permit: permit(None), ..hiding }.encode()).is_err());
         let challenge = Challenge { output: vec![-5, 7], roots: vec![[1; 32], [2; 32]], seed_nonce: 9 };
         let commit = CommitBlob { root: [4; 32], after: [5; 32], output: vec![i64::MIN, 1] };

@@ -276,6 +276,10 @@ impl Library {
     ) -> Result<(), TransportError> {
         let (target, blob, words) = (listed.folder.path.join(&file.name), file.blob, self.words);
         let committed = listed.committed(segment, words);
+        if let Some(key) = listed.manifest.key(segment) {
+            self.make_room(key.blob.length, key.blob)?;
+            self.fetch(connection, &listed.folder.path.join(&key.name), key.blob, &|_| true).await?;
+        }
         if !is_here(&target, blob).await {
             // Damaged, or made of such weights.
             [&target, &committed.0].into_iter().for_each(|path| drop(std::fs::remove_file(path)));
@@ -392,6 +396,9 @@ impl Library {
         drop(state);
         if let Some(file) = listed.manifest.weights(key.1) {
             listed.files(file, key.1).iter().for_each(|path| drop(std::fs::remove_file(path)));
+        }
+        if let Some(file) = listed.manifest.key(key.1) {
+            let _ = std::fs::remove_file(listed.folder.path.join(&file.name));
         }
         self.shelf.dropped(&key.0, key.1);
         true

@@ -147,7 +147,7 @@ impl ModelFolder {
     ) -> Result<LoadedModel<S, B>, ModelFolderError> {
         self.of_suite::<S>()?;
         if self.registered.epoch.is_some() {
-            hidden::check_folder(&self.path).map_err(|e| ModelFolderError::Hidden(e.to_string()))?;
+            hidden::check_folder(&self.path, &self.registered).map_err(|e| ModelFolderError::Hidden(e.to_string()))?;
         }
         let model = self.checked(weights_bytes, progress)?;
         Ok(LoadedModel::within(self.registered.clone(), model, self.path.clone(), tiles_bytes))
@@ -176,13 +176,17 @@ impl RegisteredFolder for ModelFolder {
     fn id(&self) -> Digest {
         self.id
     }
+
+    fn write_keys(&self) -> Result<(), String> {
+        hidden::write_keys(&self.path, &self.registered).map_err(|e| e.to_string())
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::hidden::{LINKED_FILE, PROOFS_FILE, SECRET_FILE};
+    use crate::hidden::{LINKED_FILE, PROOFS_FILE};
     use obelysk_model::store::segment_file;
-    use obelysk_net::models::{COMMITTED_ENDING, COUNT_FILES, ModelFile};
+    use obelysk_net::models::{COMMITTED_ENDING, COUNT_FILES, ModelFile, key_file};
     use obelysk_protocol::wire::BlobRef;
 
     /// Lists of files are read where neither weights nor registrations are known.
@@ -194,6 +198,8 @@ mod tests {
             assert_eq!(ModelFile { name, blob: BlobRef::of(&[]) }.segment(), segment);
         }
         assert_eq!(COMMITTED_ENDING, obelysk_shard::registration::COMMITTED_ENDING);
-        assert!([LINKED_FILE, PROOFS_FILE].iter().all(|name| COUNT_FILES.contains(name)) && !COUNT_FILES.contains(&SECRET_FILE));
+        assert!([LINKED_FILE, PROOFS_FILE].iter().all(|name| COUNT_FILES.contains(name)));
+        let key = ModelFile { name: key_file(7), blob: BlobRef::of(&[]) };
+        assert_eq!((key.segment(), key.owner()), (None, Some(7)));
     }
 }

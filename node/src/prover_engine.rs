@@ -6,6 +6,7 @@
 mod permitted;
 
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
+use crate::hidden::Share;
 use crate::job_bytes::{
     Challenge, CommitBlob, JobBytesError, JobSpec, OpenJob, claims_from_bytes, claims_to_bytes, hidden_from_bytes,
     hidden_to_bytes,
@@ -154,6 +155,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 struct Item<'a, S: HashSuite, B: Backend> {
     model: &'a LoadedModel<S, B>,
     spec: JobSpec,
+    /// What came in the place of a specification with secrets.
+    share: Option<Share>,
     input: PublicInput,
     segment: usize,
     before: Vec<i32>,
@@ -226,7 +229,9 @@ impl<'a, S: HashSuite, B: Backend> Item<'a, S, B> {
     }
 
     fn read(model: &'a LoadedModel<S, B>, request: &WorkRequest, inputs: &[Vec<u8>]) -> Result<Self, EngineError> {
-        let spec = JobSpec::decode(&request.spec).map_err(malformed)?;
+        let share = Share::decode(&request.spec).map_err(malformed)?;
+        let spec = share.as_ref().map_or_else(|| JobSpec::decode(&request.spec), |share| Ok(share.job.clone()));
+        let spec = spec.map_err(malformed)?;
         let d = &model.registered.descriptor;
         let segment = request.segment as usize;
         if spec.model != request.model || segment >= segment_count(d) {
@@ -243,7 +248,7 @@ impl<'a, S: HashSuite, B: Backend> Item<'a, S, B> {
             }
         };
         let key = blake3::Hasher::new().update(&request.spec).update(&request.segment.to_le_bytes()).update(bytes).finalize();
-        Ok(Self { model, spec, input, segment, before, key: key.into() })
+        Ok(Self { model, spec, share, input, segment, before, key: key.into() })
     }
 }
 

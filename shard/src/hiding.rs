@@ -7,7 +7,7 @@ mod keys;
 mod link;
 mod room;
 
-pub use keys::{ProofKeys, SharedKeys};
+pub use keys::{EdgeKeys, ProofKeys, Secret, SegmentKeys, SegmentSecret, SharedKeys};
 pub use link::link;
 
 use crate::job::{Backend, BackendGrinder, JobError, columns, forward};
@@ -25,17 +25,19 @@ use keys::{felt, padded_boundary};
 use obelysk_model::WeightSource;
 use obelysk_model::check::{Checker, check_alone};
 use obelysk_protocol::PROTOCOL_VERSION;
-use obelysk_protocol::circuit::descriptor::{LanguageLayer, LanguageModel};
+use obelysk_protocol::circuit::descriptor::LanguageModel;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{Outline, Stated, input_digest, segment_before, segment_fork, segment_view};
+use obelysk_protocol::verifier::aggregate::{
+    Outline, Stated, chained, input_digest, segment_before, segment_fork, segment_view, verify_fork,
+};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::hiding::{self, PadsProof, check_supported, masked, shared_pads};
 use obelysk_protocol::verifier::line as lines;
-use obelysk_protocol::verifier::mode::MODE_FORKED;
+use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::opening::{Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningProof};
 use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
@@ -53,8 +55,8 @@ pub struct Place<'a, B: Backend> {
     pub model: &'a dyn WeightSource,
     /// Files of [`register`].
     pub dir: &'a Path,
-    /// Whoever has it can take the masks off every proof's weights.
-    pub secret: &'a Key,
+    /// Whoever has it can take the masks off every proof's weights, of the segments that it is of.
+    pub secret: &'a dyn Secret,
 }
 
 /// What is said of the boundaries before and after a segment, one value for each limb.
@@ -106,7 +108,7 @@ pub fn register<S: HashSuite, B: Backend>(
     let (d, segments) = (model.descriptor(), segment_count(model.descriptor()));
     let mut registered = Registered { descriptor: d.clone(), roots: Vec::new(), tables: None, security, manifest, epoch: None };
     check_supported(&registered, MODE_FORKED).map_err(RegisterError::Epoch)?;
-    if d.language().is_some_and(has_biases) {
+    if d.language().is_some_and(LanguageModel::states_biases) {
         let reason = "its biases would stand in the registration for everybody to read";
         return Err(RegisterError::Epoch(VerifyError::Input(reason.to_owned())));
     }
@@ -124,12 +126,6 @@ pub fn register<S: HashSuite, B: Backend>(
     registered.epoch = Some(secret.epoch(&registered.without_roots(), &weights));
     registered.roots = roots::<S, B>(&Place { backend, registered: &registered, model, dir, secret }, progress)?;
     Ok(registered)
-}
-
-fn has_biases(d: &LanguageModel) -> bool {
-    let of_layer =
-        |l: &LanguageLayer| [&l.q_bias, &l.k_bias, &l.gate_bias, &l.o.bias, &l.down.bias].iter().any(|b| !b.is_empty());
-    !d.head.bias.is_empty() || d.layers.iter().any(of_layer)
 }
 
 /// Commits to the weights of a model that is registered but for its roots.
@@ -170,7 +166,8 @@ impl<B: Backend> Place<'_, B> {
     /// A segment's weights with their masks; none without matrices.
     fn rows(&self, segment: usize) -> Result<Option<ByteRows>, RegisterError> {
         let stack = weight_stack(&self.registered.descriptor, &self.model.segment(segment)?.matrices);
-        let masks = self.masks(self.registered.key(self.secret, segment));
+        let missing = || RegisterError::Secret(format!("the key of segment {segment} is not here"));
+        let masks = self.masks(self.secret.of_rows(self.registered, segment).ok_or_else(missing)?);
         Ok((!stack.bytes.is_empty()).then(|| stack.masked(masks)))
     }
 
@@ -211,8 +208,21 @@ impl<B: Backend> Place<'_, B> {
         (segment, received): (usize, &[i32]),
         keys: &ProofKeys,
     ) -> Result<Vec<i32>, JobError> {
-        let trace = forward(self.model, &keys.shared.input(self.registered, stated)?, segment, received).map_err(redacted)?;
-        Ok(trace.hidden().unwrap_or_default())
+        self.forward_with(stated, (segment, received), &keys.of_segment(segment, segment_count(&self.registered.descriptor)))
+    }
+
+    /// The same under that segment's keys alone.
+    ///
+    /// # Errors
+    /// [`JobError`].
+    pub fn forward_with(
+        &self,
+        stated: &PublicInput,
+        (segment, received): (usize, &[i32]),
+        keys: &SegmentKeys,
+    ) -> Result<Vec<i32>, JobError> {
+        let input = keys.edges.input(self.registered, stated, segment)?;
+        Ok(forward(self.model, &input, segment, received).map_err(redacted)?.hidden().unwrap_or_default())
     }
 
     /// Computes a segment's values for a statement and commits to them, with all that is random or left out from these keys.
@@ -225,18 +235,30 @@ impl<B: Backend> Place<'_, B> {
         (segment, received): (usize, &[i32]),
         keys: &ProofKeys,
     ) -> Result<Committed<B>, JobError> {
+        let keys = keys.of_segment(segment, segment_count(&self.registered.descriptor));
+        self.commit_with::<S>(stated, (segment, received), &keys)
+    }
+
+    /// The same under that segment's keys alone.
+    ///
+    /// # Errors
+    /// [`JobError`].
+    pub fn commit_with<S: HashSuite>(
+        &self,
+        stated: &PublicInput,
+        (segment, received): (usize, &[i32]),
+        SegmentKeys { own, edges }: &SegmentKeys,
+    ) -> Result<Committed<B>, JobError> {
         let (model, d) = (self.registered, &self.registered.descriptor);
-        let input = keys.shared.input(model, stated)?;
+        let input = edges.input(model, stated, segment)?;
         let trace = forward(self.model, &input, segment, received).map_err(redacted)?;
         let circuit = circuit::build(d, &exp_tables(), stated, segment)?;
         let columns = columns(d, &circuit, &input, (segment, received), &trace).map_err(redacted)?;
 
-        let shared = [segment_before(model, segment), segment].map(|l| keys.shared.pads(model, input.tokens(), l));
-        let own = keys.segments.segment(segment as u32);
-        let random = random_rows(self.backend, &own, code_shape(d).h, &shared.concat());
-        let received = if segment == 0 { keys.shared.text_state() } else { received.to_vec() };
-        let handed = trace.hidden().unwrap_or_else(|| keys.shared.text_state());
-        Ok(self.seal::<S>(circuit, columns, (&own, random), (received, handed)))
+        let random = random_rows(self.backend, own, code_shape(d).h, &edges.pads(model, input.tokens(), segment));
+        let received = if segment == 0 { edges.text_state() } else { received.to_vec() };
+        let handed = trace.hidden().unwrap_or_else(|| edges.text_state());
+        Ok(self.seal::<S>(circuit, columns, (own, random), (received, handed)))
     }
 
     /// Commits to columns and random rows. States that are received and handed on are kept for the boundaries.
@@ -281,12 +303,23 @@ impl<B: Backend> Place<'_, B> {
         segment: usize,
         committed: Committed<B>,
     ) -> Result<(SegmentProof, Around), JobError> {
+        self.prove_fork::<S>(s, (seed, seed), segment, committed)
+    }
+
+    /// The same in a fork that begins at `start`.
+    fn prove_fork<S: HashSuite>(
+        &self,
+        s: &impl Stated,
+        (seed, start): (&Seed, &Seed),
+        segment: usize,
+        committed: Committed<B>,
+    ) -> Result<(SegmentProof, Around), JobError> {
         let (k, model, pads) = (self.backend, self.registered, &committed.pads[..]);
         let circuit = s.circuit(model, segment)?;
         let around = self.boundaries::<S>(s, seed, segment, &committed);
         let view = hiding::segment_view::<S>(model, s, seed, (segment, &circuit), (&around.0, &around.1));
         let first = shared_pads(&view) as usize;
-        let fork = || segment_fork::<S>(seed, s, segment);
+        let fork = || segment_fork::<S>(start, s, segment);
 
         // Claims, from values that are said under pads.
         let weights = self.model.segment(segment).map_err(JobError::Store)?;
@@ -312,7 +345,7 @@ impl<B: Backend> Place<'_, B> {
             rows.push(row_phase(k, &mut rows_t, &params, &OpeningInput { oracle, claim, partials: None }, &mut said).0);
         }
         let reduced = hiding::rows(&mut t, &params, &mut claimed, &rows)?;
-        hiding::check_room(&params, &claimed)?;
+        room::check_spare(&params, &claimed)?;
 
         // Equations between values, and one opening.
         let line = line::prove(&mut t.clone(), &claimed.equations, (pads, claimed.free))?;
@@ -337,8 +370,21 @@ impl<B: Backend> Place<'_, B> {
         job: &Key,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        let s = Outline::new::<S>(self.registered, input.clone(), MODE_FORKED)?;
-        self.prove_under::<S>(input, &ProofKeys::drawn(job, &input_digest::<S>(self.registered, &s)), progress)
+        self.prove_in::<S>((input, Mode::Forked), job, progress)
+    }
+
+    /// As [`Self::prove`], in mode 0 or 1.
+    ///
+    /// # Errors
+    /// [`JobError`].
+    pub fn prove_in<S: HashSuite>(
+        &self,
+        (input, mode): (&PublicInput, Mode),
+        job: &Key,
+        progress: &Progress<'_>,
+    ) -> Result<(Proof, Phases), JobError> {
+        let s = Outline::new::<S>(self.registered, input.clone(), mode as u8)?;
+        self.prove_under_in::<S>((input, mode), &ProofKeys::drawn(job, &input_digest::<S>(self.registered, &s)), progress)
     }
 
     /// As [`Self::prove`], of a statement that may leave tokens out: the bytes that a cluster makes under these keys.
@@ -351,14 +397,30 @@ impl<B: Backend> Place<'_, B> {
         keys: &ProofKeys,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
+        self.prove_under_in::<S>((input, Mode::Forked), keys, progress)
+    }
+
+    /// As [`Self::prove_under`], in mode 0 or 1.
+    ///
+    /// # Errors
+    /// [`JobError`].
+    ///
+    /// # Secrecy
+    /// The mode is a part of the statement: keys that serve one serve no other.
+    pub fn prove_under_in<S: HashSuite>(
+        &self,
+        (input, mode): (&PublicInput, Mode),
+        keys: &ProofKeys,
+        progress: &Progress<'_>,
+    ) -> Result<(Proof, Phases), JobError> {
         let (model, d) = (self.registered, &self.registered.descriptor);
-        check_supported(model, MODE_FORKED)?;
+        check_supported(model, mode as u8)?;
         if model.epoch.is_none() {
             // Without tails, opened symbols would tell the pads.
             let reason = "the model is registered without an epoch: prove it as a job";
             return Err(VerifyError::Input(reason.to_owned()).into());
         }
-        let s = Outline::new::<S>(model, input.clone(), MODE_FORKED)?;
+        let s = Outline::new::<S>(model, input.clone(), mode as u8)?;
         let segments = segment_count(d);
         let commit = |segment: usize, received: &[i32]| self.commit_under::<S>(input, (segment, received), keys);
         let mut phases = Phases::default();
@@ -375,26 +437,25 @@ impl<B: Backend> Place<'_, B> {
         }
         roots.extend(keys.shared.text.as_ref().map(TextOpening::root));
         let (seed, seed_nonce) = draw_seed::<S, B>(self.backend, model, &s, &roots);
-        let (mut proofs, mut boundaries) = (Vec::with_capacity(segments), Vec::new());
+        let (mut proofs, mut boundaries, mut start) = (Vec::with_capacity(segments), Vec::new(), seed);
         for (segment, (kept, &root)) in committed.iter_mut().zip(&roots).enumerate() {
             let committed = match kept.take() {
                 Some(committed) => committed,
                 None => phases.time("commit again", || commit(segment, &states[segment]))?,
             };
-            let (proof, (before, after)) = phases.time("prove", || self.prove_segment::<S>(&s, &seed, segment, committed))?;
+            let (proof, (before, after)) =
+                phases.time("prove", || self.prove_fork::<S>(&s, (&seed, &start), segment, committed))?;
             // Nothing leaves this place that does not hold: a second proof with right values would be under the same pads.
             let circuit = s.circuit(model, segment)?;
-            let view = hiding::segment_view::<S>(model, &s, &seed, (segment, &circuit), (&before, &after));
-            let mut t = segment_fork::<S>(&seed, &s, segment);
-            phases.time("verify", || hiding::verify::<S>(&mut t, model, MODE_FORKED, &view, (segment, root), &proof))?;
+            let judged = || verify_fork::<S>(model, &s, (&seed, &start), (segment, &circuit), (root, (&before, &after)), &proof);
+            start = chained(mode, start, phases.time("verify", judged)?.digest);
             proofs.push(proof);
             boundaries.extend(after);
             progress("prove", segment + 1, segments);
         }
         let PublicInput { ids, sequences, output } = s.input;
         let (version, suite, model_id) = (PROTOCOL_VERSION, S::ID, s.model_id);
-        let header =
-            Header { version, suite, mode: MODE_FORKED, model_id, ids, sequences, output, roots, seed_nonce, boundaries };
+        let header = Header { version, suite, mode: mode as u8, model_id, ids, sequences, output, roots, seed_nonce, boundaries };
         Ok((Proof { header, segments: proofs, opening: None }, phases))
     }
 }

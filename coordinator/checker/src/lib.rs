@@ -16,7 +16,7 @@ use obelysk_model::recent::{Key, Recent};
 use obelysk_model::validate::{DEFAULT_RATE, Needs, SegmentNeeds};
 use obelysk_node::calibration;
 use obelysk_node::engine::{CheckError, Checker, Joined, Pieces, Trial, Verdict, WorkKind};
-use obelysk_node::hidden::HiddenError;
+use obelysk_node::hidden::Share;
 use obelysk_node::job_bytes::{
     Boundaries, Challenge, CommitBlob, JobSpec, OpenJob, Permit, claims_from_bytes, hidden_from_bytes, segment_from_bytes,
 };
@@ -54,8 +54,6 @@ const CLOSED_BYTES: usize = 1 << 28;
 
 /// With hidden text the embedding has a cell for every row and token of the vocabulary: itself, its word, and what sumchecks fold of it.
 const SELECTION_CELL_BYTES: u64 = 36;
-/// Seeds kept: far more than a coordinator has jobs.
-const SEEDS: usize = 4096;
 
 /// Checks jobs for a set of registered models.
 pub struct ProofChecker<S: HashSuite, B: Backend> {
@@ -67,8 +65,6 @@ pub struct ProofChecker<S: HashSuite, B: Backend> {
     circuits: Recent<Circuit>,
     claimed: Recent<Claimed<S>>,
     closed: Recent<Closed>,
-    /// Of jobs with hidden weights, which have one each. Nodes note theirs on disk.
-    seeds: Recent<Digest>,
 }
 
 /// A segment whose claims were verified: where its transcript stands, and what is left to open.
@@ -126,16 +122,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     pub fn new(backend: B, models: impl IntoIterator<Item = Registered>) -> Self {
         let models = RwLock::new(models.into_iter().map(|m| (m.model_id::<S>(), Arc::new(m))).collect());
         let (statements, claimed, closed) = (Recent::new(STATEMENTS), Recent::new(CLAIMED_BYTES), Recent::new(CLOSED_BYTES));
-        Self {
-            backend,
-            models,
-            trial: None,
-            statements,
-            circuits: Recent::new(CIRCUITS),
-            claimed,
-            closed,
-            seeds: Recent::new(SEEDS),
-        }
+        Self { backend, models, trial: None, statements, circuits: Recent::new(CIRCUITS), claimed, closed }
     }
 
     /// Calibrates new nodes by this model, see [`obelysk_node::calibration`].
@@ -359,11 +346,12 @@ fn admit_by<S: HashSuite>(model: &Registered, spec: &JobSpec, circuit: &CircuitO
     Ok(())
 }
 
-/// The permit of a job with hidden weights. That it is the registrar's, nodes see, which have the secret.
+/// The permit of a job with hidden weights. That it is the registrar's, nodes see, each by the key of its segment.
 fn permit_of<'a>(model: &Registered, spec: &'a JobSpec) -> Result<Option<&'a Permit>, String> {
+    let granted = |permit: &Permit| [0, segment_count(&model.descriptor)].contains(&permit.grants.len());
     match (model.proofs(), &spec.permit) {
         (None, None) => Ok(None),
-        (Some(most), Some(permit)) if permit.number < most && spec.mode == MODE_FORKED => Ok(Some(permit)),
+        (Some(most), Some(permit)) if permit.number < most && spec.mode == MODE_FORKED && granted(permit) => Ok(Some(permit)),
         (Some(_), None) => Err("the model's weights are hidden: ask with the folder in which they were registered".to_owned()),
         _ => Err("a permit that no proof of this model has".to_owned()),
     }
@@ -457,6 +445,19 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         outcome.err().unwrap_or(Verdict::Accept)
     }
 
+    fn ticket(&self, spec: &[u8]) -> Option<[u8; 32]> {
+        JobSpec::decode(spec).ok()?.permit.as_ref().map(Permit::ticket)
+    }
+
+    /// Also of a model that is not known yet, as to a leader that has just begun.
+    fn divides(&self, model: &[u8; 32]) -> bool {
+        self.models().get(model).is_none_or(|model| model.epoch.is_some())
+    }
+
+    fn share(&self, spec: &[u8], segment: u32) -> Option<Vec<u8>> {
+        Share::of(&JobSpec::decode(spec).ok()?, segment).map(|share| share.encode())
+    }
+
     fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
         let job = self.job(spec)?;
         if commits.len() != job.segments() {
@@ -468,10 +469,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         let output = commits.pop().map(|head| head.output).unwrap_or_default();
         let input = PublicInput { output: output.clone(), ..job.spec.input() };
         let s = Outline::new::<S>(&job.model, input, job.spec.mode).map_err(pieces)?;
-        let (seed, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &s, &roots);
-        if job.spec.permit.is_some() && *self.seeds.get_or(key_of(&job, &[]), || Ok::<_, CheckError>((seed.0, 1)))? != seed.0 {
-            return Err(pieces(HiddenError::SecondSeed));
-        }
+        let (_, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &s, &roots);
         Ok(Challenge { output, roots, seed_nonce }.encode())
     }
 

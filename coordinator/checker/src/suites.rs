@@ -53,6 +53,18 @@ impl Checker for SuiteChecker {
         self.blake2s.learn(model, registration) || self.poseidon252.learn(model, registration)
     }
 
+    fn ticket(&self, spec: &[u8]) -> Option<[u8; 32]> {
+        self.of(spec).ticket(spec)
+    }
+
+    fn divides(&self, model: &[u8; 32]) -> bool {
+        self.blake2s.divides(model) && self.poseidon252.divides(model)
+    }
+
+    fn share(&self, spec: &[u8], segment: u32) -> Option<Vec<u8>> {
+        self.of(spec).share(spec, segment)
+    }
+
     fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
         self.of(spec).challenge(spec, commits)
     }

@@ -64,6 +64,13 @@ pub enum Fact {
         /// The challenge.
         extra: BlobRef,
     },
+    /// A ticket has its challenge, and will have no other.
+    Bound {
+        /// The ticket.
+        ticket: [u8; 32],
+        /// The challenge; its bytes are not kept for this.
+        extra: BlobRef,
+    },
     /// A job ended with a proof.
     Published {
         /// The job.

@@ -13,6 +13,7 @@ mod audit;
 mod choose;
 mod crew;
 pub mod demand;
+mod drawn;
 mod fact;
 mod fleet;
 mod hedge;
@@ -44,6 +45,8 @@ use obelysk_net::engine::WorkKind;
 
 use agenda::Entry;
 use crew::Seat;
+use drawn::Drawn;
+pub use drawn::MAX_TICKETS;
 pub use fact::{Fact, Learned};
 use fleet::Fleet;
 pub use fleet::{FAULT_WINDOW_MS, MAX_FAULTS};
@@ -95,6 +98,7 @@ pub struct State {
     queue: Vec<JobId>,
     /// Jobs that ended and are still known: they are not opened again.
     ended: BTreeSet<JobId>,
+    drawn: Drawn,
     /// Nothing was taken yet since this brain was restored.
     unswept: bool,
     /// Room for what is being brought up to date; empty between.
@@ -121,6 +125,7 @@ impl State {
             shares: Shares::default(),
             queue: Vec::new(),
             ended: BTreeSet::new(),
+            drawn: Drawn::default(),
             unswept: false,
             entered: Vec::new(),
         }
@@ -159,6 +164,9 @@ impl State {
             Input::CheckResult { job, work, epoch, verdict } => self.judged(job, work, epoch, verdict, &mut out),
             Input::CheckerFailed { job, reason } => self.fail(job, JobFailure::Pieces(reason), &mut out),
             Input::ChallengeDerived { job, commits, result } => self.challenged(job, commits, result, &mut out),
+            Input::ChallengeDerivedOnce { job, ticket, commits, extra } => {
+                self.challenged_once((job, ticket), commits, extra, &mut out);
+            }
             Input::Finished { job, result } => self.finished(job, result, &mut out),
             Input::Joined { job, after, step } => self.joined_up(job, after, step, &mut out),
             Input::NodeHolds { node, epoch, job, work, inputs, extra } => {

@@ -150,6 +150,11 @@ pub enum JobFailure {
     /// Accepted pieces do not fit together.
     #[error("{0}")]
     Pieces(String),
+    /// A commit has changed since the job's ticket was challenged.
+    #[error(
+        "this proof was begun for another seed, and a second one under its pads would tell hidden values: ask for a new proof"
+    )]
+    SecondChallenge,
     /// Asked for.
     #[error("cancelled; submit again if that was a mistake")]
     Cancelled,

@@ -33,6 +33,7 @@ impl State {
         state.next_epoch = state.term_epoch + 1;
         state.next_number = ledger.next_number();
         state.ended = ledger.ended_jobs().map(|(id, _)| id).collect();
+        state.drawn = ledger.drawn.clone();
         for node in ledger.quarantined().filter_map(|(key, _)| roster.number(key)) {
             state.members.quarantine(node);
         }

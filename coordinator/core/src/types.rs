@@ -221,6 +221,17 @@ pub enum Input {
         /// The challenge, or why there is none.
         result: Result<BlobRef, String>,
     },
+    /// Answer to [`Effect::DeriveChallenge`] for a job that may have one challenge only, as may all jobs with its ticket together.
+    ChallengeDerivedOnce {
+        /// The job.
+        job: JobId,
+        /// See [`obelysk_net::engine::Checker::ticket`].
+        ticket: [u8; 32],
+        /// The commits it was derived from.
+        commits: Vec<BlobRef>,
+        /// The challenge.
+        extra: BlobRef,
+    },
     /// Answer to [`Effect::Finish`].
     Finished {
         /// The job.

@@ -16,7 +16,7 @@ pub struct WorkRequest {
     pub kind: WorkKind,
     /// On which segment.
     pub segment: u32,
-    /// The job's specification, opaque to the cluster.
+    /// The job's specification, or this segment's [`Checker::share`] of it; opaque to the cluster.
     pub spec: Vec<u8>,
     /// Public bytes: empty for forward and commit, [`Checker::challenge`]'s answer for prove and open, that of [`Checker::join`] for joint.
     pub extra: Vec<u8>,
@@ -170,6 +170,24 @@ pub trait Checker: Send + Sync + 'static {
     fn learn(&self, model: &[u8; 32], registration: &[u8]) -> bool {
         let _ = (model, registration);
         false
+    }
+
+    /// Names the secret masks of a job that has any. All jobs with one ticket have one challenge, and nothing of them is kept as evidence.
+    fn ticket(&self, spec: &[u8]) -> Option<[u8; 32]> {
+        let _ = spec;
+        None
+    }
+
+    /// Whether jobs of this model may have more in their specification than one node shall know.
+    fn divides(&self, model: &[u8; 32]) -> bool {
+        let _ = model;
+        false
+    }
+
+    /// What whoever works on a segment of such a job gets in the place of its specification; `None`: all of it.
+    fn share(&self, spec: &[u8], segment: u32) -> Option<Vec<u8>> {
+        let _ = (spec, segment);
+        None
     }
 
     /// The public bytes for prove and open, from all commits in segment order.

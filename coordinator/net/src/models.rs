@@ -16,8 +16,12 @@ use crate::transport::{InFile, read_message, write_message};
 pub const REGISTERED_FILE: &str = "registered.obr";
 /// How names of files with committed weights end.
 pub const COMMITTED_ENDING: &str = ".obw";
+/// How names of files with keys of hidden weights end.
+pub const KEY_ENDING: &str = ".key";
 /// Files that count the proofs of hidden weights, in the one place where they are permitted.
 pub const COUNT_FILES: [&str; 4] = ["linked", "proofs.count", "proofs.lock", "proofs.new"];
+/// The secret of hidden weights, which stays there, too: others get the key of each segment that they work on.
+pub const SECRET_FILE: &str = "weights.secret";
 /// Largest list: a line of 150 bytes for each file of a model of two thousand segments, four times over.
 pub const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 /// Most files of a model: one for each segment, and as many again.
@@ -39,12 +43,28 @@ pub struct ModelFile {
 }
 
 impl ModelFile {
-    /// The segment whose weights it holds; `None` when it belongs to all of them.
+    /// The segment whose weights it holds; `None` for any other file.
     #[must_use]
     pub fn segment(&self) -> Option<u32> {
-        let index: u32 = self.name.strip_prefix("segment-")?.strip_suffix(".bin")?.parse().ok()?;
-        (format!("segment-{index:04}.bin") == self.name).then_some(index)
+        self.numbered(".bin")
     }
+
+    /// The segment whose weights or key it holds: it is for those alone who work on that one.
+    #[must_use]
+    pub fn owner(&self) -> Option<u32> {
+        self.segment().or_else(|| self.numbered(KEY_ENDING))
+    }
+
+    fn numbered(&self, ending: &str) -> Option<u32> {
+        let index: u32 = self.name.strip_prefix("segment-")?.strip_suffix(ending)?.parse().ok()?;
+        (format!("segment-{index:04}{ending}") == self.name).then_some(index)
+    }
+}
+
+/// The name of the file with the key of a segment's hidden weights.
+#[must_use]
+pub fn key_file(segment: u32) -> String {
+    format!("segment-{segment:04}{KEY_ENDING}")
 }
 
 /// What others need of a registered model's folder.
@@ -62,6 +82,14 @@ pub trait RegisteredFolder {
     fn path(&self) -> &Path;
     /// The model in it.
     fn id(&self) -> [u8; 32];
+
+    /// Writes the files that others get in the place of [`SECRET_FILE`], where they are missing.
+    ///
+    /// # Errors
+    /// Cause and remedy.
+    fn write_keys(&self) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 impl ModelManifest {
@@ -70,13 +98,14 @@ impl ModelManifest {
     /// # Errors
     /// [`TransportError::Disk`]; also for files that no model has.
     pub fn of(folder: &impl RegisteredFolder) -> Result<(Self, Vec<InFile>), TransportError> {
-        let (folder, model) = (folder.path(), folder.id());
+        let (keys, folder, model) = (folder.write_keys(), folder.path(), folder.id());
         let wrong = |cause: &str| TransportError::Disk { path: folder.to_owned(), cause: cause.to_owned() };
+        keys.map_err(|cause| wrong(&cause))?;
         let entries = std::fs::read_dir(folder).map_err(|e| wrong(&e.to_string()))?;
         let mut names = Vec::new();
         for entry in entries.flatten().filter(|entry| entry.path().is_file()) {
             let name = entry.file_name().into_string().map_err(|_| wrong("a file name is not text"))?;
-            if is_plain(&name) && !name.ends_with(COMMITTED_ENDING) && !COUNT_FILES.contains(&&*name) {
+            if is_plain(&name) && !name.ends_with(COMMITTED_ENDING) && !COUNT_FILES.contains(&&*name) && name != SECRET_FILE {
                 names.push(name);
             }
         }
@@ -97,13 +126,20 @@ impl ModelManifest {
 
     /// The files that every node needs, whichever segments it works on.
     pub fn common(&self) -> impl Iterator<Item = &ModelFile> {
-        self.files.iter().filter(|file| file.segment().is_none() && !file.name.ends_with(COMMITTED_ENDING))
+        self.files.iter().filter(|file| file.owner().is_none() && !file.name.ends_with(COMMITTED_ENDING))
     }
 
     /// The file with a segment's weights.
     #[must_use]
     pub fn weights(&self, segment: u32) -> Option<&ModelFile> {
         self.files.iter().find(|file| file.segment() == Some(segment))
+    }
+
+    /// The file with the key of a segment's hidden weights.
+    #[must_use]
+    pub fn key(&self, segment: u32) -> Option<&ModelFile> {
+        let name = key_file(segment);
+        self.files.iter().find(|file| file.name == name)
     }
 
     /// The list as kept and sent: equal lists, equal bytes.

@@ -19,6 +19,22 @@ use super::store::{Arriving, StoreError};
 /// How long a result is tried to be kept that is here. Its node waits for an answer for longer.
 const KEEP_PATIENCE: Duration = Duration::from_secs(300);
 
+/// Notes what a message gives a node, before it is sent. An item whose job has secrets gets its segment's share for a specification, so that the whole is
+/// nothing that this node may ask for.
+pub(super) async fn give(shared: &Shared, given: &Given, message: &mut Message) -> Result<(), TransportError> {
+    if let Message::Assign(assign) = message
+        && shared.checker.divides(&assign.model)
+    {
+        let whole = shared.store.fetch(assign.spec).await.map_err(away)?;
+        // Where it is gone, so is the job.
+        if let Some(share) = whole.map_or(Some(Vec::new()), |whole| shared.checker.share(&whole, assign.segment)) {
+            assign.spec = given.keep_share(share);
+        }
+    }
+    given.note(message);
+    Ok(())
+}
+
 /// Answers a node's request for a blob, or for the rest of one.
 pub(super) async fn fetched(
     shared: &Shared,
@@ -37,7 +53,10 @@ pub(super) async fn fetched(
 
 /// What an item of this node is computed from, or a file of a published model that it may have.
 async fn source(shared: &Shared, blob: BlobRef, given: &Given) -> Result<Result<Box<dyn BlobSource>, String>, TransportError> {
-    let of_job = if given.has_input(blob) { shared.store.fetch(blob).await.map_err(away)? } else { None };
+    let of_job = match given.share(blob) {
+        None if given.has_input(blob) => shared.store.fetch(blob).await.map_err(away)?,
+        share => share,
+    };
     Ok(match of_job {
         Some(bytes) => Ok(Box::new(InMemory { blob, bytes })),
         None if shared.models.allows(blob, given).await => shared.blobs.source(blob).await.map_err(|e| e.to_string()),

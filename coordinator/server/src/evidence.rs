@@ -68,7 +68,7 @@ pub struct Charge {
     pub reason: String,
 }
 
-/// What a result was judged by, and the result.
+/// What a result was judged by, and the result; all empty of a job with hidden weights.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exhibits {
     /// Specification of the job.

@@ -35,6 +35,8 @@ struct Items {
     segments: BTreeSet<Segment>,
     /// What the last items are computed from.
     inputs: VecDeque<Vec<BlobRef>>,
+    /// Their shares of specifications, which no store has.
+    shares: VecDeque<(BlobRef, Arc<Vec<u8>>)>,
 }
 
 impl Given {
@@ -51,6 +53,20 @@ impl Given {
             let above = items.inputs.len().saturating_sub(MAX_ITEMS_OPEN);
             items.inputs.drain(..above);
         }
+    }
+
+    /// Keeps an item's share of its specification for this node alone.
+    pub(super) fn keep_share(&self, bytes: Vec<u8>) -> BlobRef {
+        let (blob, mut items) = (BlobRef::of(&bytes), self.all());
+        items.shares.push_back((blob, Arc::new(bytes)));
+        let above = items.shares.len().saturating_sub(MAX_ITEMS_OPEN);
+        items.shares.drain(..above);
+        blob
+    }
+
+    /// The bytes of one.
+    pub(super) fn share(&self, blob: BlobRef) -> Option<Arc<Vec<u8>>> {
+        self.all().shares.iter().find(|(kept, _)| *kept == blob).map(|(_, bytes)| bytes.clone())
     }
 
     fn has(&self, model: [u8; 32], segment: u32) -> bool {
@@ -171,12 +187,12 @@ impl Published {
         known
     }
 
-    /// Whether a node may have a blob: the list of a published model, a file that belongs to all of its segments, or the weights of a segment
+    /// Whether a node may have a blob: the list of a published model, a file that belongs to all of its segments, or weights or key of a segment
     /// that it was given work on.
     pub(super) async fn allows(&self, blob: BlobRef, given: &Given) -> bool {
         let may = |(model, list, manifest): &([u8; 32], BlobRef, Arc<ModelManifest>)| {
             let files = manifest.files.iter().filter(|file| file.blob == blob);
-            *list == blob || files.map(ModelFile::segment).any(|segment| segment.is_none_or(|segment| given.has(*model, segment)))
+            *list == blob || files.map(ModelFile::owner).any(|segment| segment.is_none_or(|segment| given.has(*model, segment)))
         };
         self.known().await.iter().any(may)
     }

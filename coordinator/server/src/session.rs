@@ -272,8 +272,8 @@ async fn node(
                 message = outgoing.recv() => message,
                 () = council::changed(&mut changes) => Some(Message::Coordinators(others.coordinators())),
             };
-            let Some(message) = message else { break };
-            given.note(&message);
+            let Some(mut message) = message else { break };
+            bulk::give(&others, &given, &mut message).await?;
             write_message(&mut send, &message).await?;
         }
         let _ = send.finish();

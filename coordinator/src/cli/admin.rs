@@ -374,7 +374,7 @@ pub fn part(out: &Out, home: &Home, id: &str, reason: Option<String>, admin: &Ad
 /// Runs `model push`.
 pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
     if model.registered.epoch.is_some() {
-        out.note("every coordinator and node of this cluster gets the model's hidden weights and their secret");
+        out.note("this cluster's coordinators get the model's hidden weights, and each node those that it is given work on");
     }
     runtime()?.block_on(async {
         let desk = Desk::open(home, admin).await?;

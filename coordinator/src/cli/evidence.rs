@@ -43,6 +43,9 @@ fn list(out: &Out, state: &Path) -> Result<(), Failure> {
 /// Anybody who has the model's registration can: nothing here trusts the coordinator that kept the case.
 fn judge(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Failure> {
     let case = Case::read(folder).code(Code::Input)?;
+    if case.exhibits.spec.is_empty() {
+        return Err(Failure::input("the job had hidden weights, so its case holds the charge alone and cannot be judged again"));
+    }
     let registered = home.open(model)?.registered;
     let segments = segment_count(&registered.descriptor);
     let checker = SuiteChecker::new([registered]);

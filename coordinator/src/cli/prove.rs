@@ -125,7 +125,7 @@ fn hidden_parts(model: &ModelFolder, mode: Mode, args: &ProveArgs) -> Result<Opt
     let (hide, hidden) = (hidden_text::hide(&args.hide), model.registered.epoch.is_some());
     let drawn = args.completions.sampling.temperature.is_some_and(|temperature| temperature > 0);
     Err(Failure::input(match hide {
-        _ if hidden && mode != Mode::Forked => "hidden weights are proved in mode 1 only: leave --mode away",
+        _ if hidden && mode == Mode::Aggregated => "hidden weights are proved in mode 1 or 0 only: leave --mode away",
         Some(_) if !hidden => "proofs of this model show its activations, and these tell the text: register it with --hidden",
         Some(Hide { prompt: true, .. }) if drawn => "draws follow from the prompt: leave --temperature or --hide prompt away",
         _ => return Ok(hide),

@@ -36,7 +36,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
     }
 
@@ -91,7 +91,7 @@ impl Server {
     }
 
     /// Waits until nothing more is to come of a proof.
-    fn proof(&self, id: &str) -> Value {
+    pub fn proof(&self, id: &str) -> Value {
         let started = Instant::now();
         loop {
             let state = self.get(&format!("/v1/proofs/{id}?wait=20"), &[]).json();

@@ -1,5 +1,7 @@
 //! Weights that stay with whoever registered them: what others need to verify, what they cannot learn, and how many proofs there are.
 
+use crate::endpoint::{Server, question};
+use crate::faults::until;
 use crate::nodes::{Running, coordinator_with, node, token};
 use crate::toy::Place;
 use obelysk_model::tiny::{self, Family, Options};
@@ -8,6 +10,7 @@ use obelysk_protocol::verifier::aggregate::verify_drawn;
 use obelysk_protocol::verifier::registered::Registered;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::process::Stdio;
 
 fn source(place: &Place, name: &str, family: Family) {
@@ -33,6 +36,8 @@ fn hidden_weights_are_proved_here_and_verified_by_whoever_has_the_registration()
     let made = prove(&["--out", "p.obk", "--json"]).expect(0).json();
     assert_eq!(made["proofs_left"], proofs - 1);
     // The same answer again is another file, as its random symbols are others.
+    prove(&["--out", "q.obk", "--mode", "0"]).expect(0);
+    assert_eq!(place.run(&["verify", "q.obk", "--model", "mine", "--json"]).expect(0).json()["mode"], 0);
     prove(&["--out", "q.obk"]).expect(0);
     assert_ne!(std::fs::read(place.path("p.obk")).unwrap(), std::fs::read(place.path("q.obk")).unwrap());
 
@@ -93,6 +98,8 @@ fn hidden_weights_are_proved_here_and_verified_by_whoever_has_the_registration()
 fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
     let place = registered();
     let (_coordinator, address) = coordinator_with(&place, &["--model", "mine"]);
+    // As an earlier release left the folder.
+    (0..3).for_each(|l| std::fs::remove_file(place.path(&format!("home/models/mine/segment-000{l}.key"))).unwrap());
     place.run(&["model", "push", "mine"]).expect(0);
     let nodes = [Place::empty(), Place::empty()];
     let _running = nodes.each_ref().map(|own| node(own, &token(&place), &["--name", "bare"]));
@@ -103,9 +110,13 @@ fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
     assert_eq!(left(), before - 1);
     place.run(&["verify", "p.obk", "--model", "home/models/mine/registered.obr"]).expect(0);
     let worked = nodes.iter().flat_map(|own| std::fs::read_dir(own.path("home/nodes/bare/models")).unwrap().flatten());
-    let fetched: Vec<_> = worked.map(|entry| entry.path()).filter(|path| path.join("weights.secret").exists()).collect();
-    assert!(!fetched.is_empty());
+    let fetched: Vec<_> = worked.map(|entry| entry.path()).filter(|path| path.join("registered.obr").exists()).collect();
+    let has = |folder: &Path, ending: &str| {
+        (0..3).map(|l| folder.join(format!("segment-000{l}.{ending}")).exists()).collect::<Vec<_>>()
+    };
+    assert!((0..3).all(|l| fetched.iter().any(|folder| has(folder, "key")[l])));
     for folder in fetched {
+        assert!(has(&folder, "key") == has(&folder, "bin") && !folder.join("weights.secret").exists(), "{}", folder.display());
         let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&folder).unwrap().permissions());
         assert!(mode & 0o77 == 0 && !folder.join("proofs.count").exists(), "{}", folder.display());
     }
@@ -194,9 +205,7 @@ fn the_last_permit_gives_the_same_bytes_in_a_cluster_that_loses_a_node() {
     let mut first = join("first");
     let mut client = place.command(&[&prove[..], &["cluster.obk", "--coordinator", &address]].concat());
     let mut client = Running::new(client.stdout(Stdio::null()).spawn().unwrap());
-    crate::faults::until("a segment is being proved", || {
-        place.path("home/models/mine/seeds").read_dir().is_ok_and(|seeds| seeds.count() > 0)
-    });
+    until("a segment is being proved", || place.path("home/models/mine/seeds").read_dir().is_ok_and(|seeds| seeds.count() > 0));
     first.kill();
     let _others = ["second", "third"].map(join);
     assert_eq!(client.exit_code(), Some(0));
@@ -218,7 +227,52 @@ fn a_registration_of_hidden_weights_names_no_weights() {
     // What is made for one purpose does not serve the other unnoticed.
     let refused = place.run(&["model", "register", "home/models/mine", "--name", "open"]).expect(2);
     assert!(refused.stderr.contains("--hidden"), "{}", refused.stderr);
-    source(&place, "gpt2", Family::Gpt2);
-    let refused = place.run(&["model", "register", "gpt2", "--name", "gpt2", "--hidden"]).expect(2);
-    assert!(refused.stderr.contains("biases"), "{}", refused.stderr);
+}
+
+#[test]
+fn models_with_biases_are_hidden_and_answer_as_they_do_in_the_open() {
+    let place = Place::empty();
+    for (name, family) in [("gpt2", Family::Gpt2), ("qwen2", Family::Qwen2)] {
+        source(&place, name, family);
+        place.run(&["model", "register", name, "--name", "mine", "--hidden", "--replace"]).expect(0);
+        let registered = Registered::read(&place.read("home/models/mine/registered.obr")).unwrap();
+        assert!(registered.descriptor.language().is_some_and(|d| d.hidden_biases != 0 && !d.states_biases()), "{name}");
+        place.run(&["model", "register", name, "--name", "open", "--replace"]).expect(0);
+        let asked = ["--prompt", "Hi", "--max-tokens", "3", "--json"];
+        place.run(&[&["prove", "--model", "mine", "--out", "p.obk"], &asked[..]].concat()).expect(0);
+        let verdict = place.run(&["verify", "p.obk", "--model", "home/models/mine/registered.obr", "--json"]).expect(0).json();
+        let open = place.run(&[&["generate", "--model", "open"], &asked[..]].concat()).expect(0).json();
+        assert_eq!((&verdict["hidden"], &verdict["ids"]), (&true.into(), &open["ids"]), "{name}");
+    }
+}
+
+/// While nobody proves, one permit waits, however often and for whatever answers the cluster is asked; no two batches share one.
+#[test]
+fn serve_neither_wastes_permits_nor_uses_one_twice() {
+    let place = Place::empty();
+    source(&place, "source", Family::Llama);
+    let all = place.run(&["model", "register", "source", "--name", "tiny", "--hidden", "--json"]).expect(0).json();
+    let used = || {
+        let left = place.run(&["model", "show", "tiny", "--json"]).expect(0).json()["proofs_left"].as_u64().unwrap();
+        all["proofs_left"].as_u64().unwrap() - left
+    };
+    place.write("impatient.toml", b"wait_deadline_ms = 300\n");
+    let (_coordinator, address) = coordinator_with(&place, &["--model", "tiny", "--config", "impatient.toml"]);
+    let server = Server::start(&place, &["--state", "serve", "--batch-wait", "1s", "--coordinator", &address]);
+    let failed = || {
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        let jobs = place.run(&["job", "list", "--all", "--json"]).expect(0).json();
+        jobs.as_array().unwrap().iter().filter(|job| job["state"] == "failed").count()
+    };
+    let ask = |(text, tries): (&str, usize)| {
+        let said = server.post("/v1/chat/completions", &[], &question(text)).json();
+        until("the cluster is asked in vain", || failed() >= tries);
+        assert_eq!(used(), 1);
+        said["obelysk"]["proofs"][0]["id"].as_str().unwrap_or_else(|| panic!("{said}")).to_owned()
+    };
+    let answers = [("One", 1), ("Two", 2)].map(ask);
+    let _node = node(&place, &token(&place), &["--model", "tiny"]);
+    assert!(answers.iter().all(|id| server.proof(id)["state"] == "proved"));
+    // The node has noted a seed for each.
+    assert_eq!((used(), place.path("home/models/tiny/seeds").read_dir().unwrap().count()), (2, 2));
 }

@@ -1,8 +1,7 @@
 //! One seed for each permit: segments that are proved for two seeds under one key give their values away.
 
 use super::HiddenError;
-use obelysk_protocol::masks::Key;
-use obelysk_protocol::transcript::Seed;
+use obelysk_protocol::transcript::{Digest, Seed};
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
@@ -10,10 +9,10 @@ use std::path::Path;
 /// In a model's folder: a file for each permit that was worked on here, so no more than the registration has proofs.
 pub(super) const FOLDER: &str = "seeds";
 
-/// Notes on disk that this permit's segments are proved for this seed, unless another one is noted.
-pub(crate) fn bind_seed(model: &Path, permit: &Key, seed: &Seed) -> Result<(), HiddenError> {
+/// Notes on disk that the segments of the permit with this ticket are proved for this seed, unless another one is noted.
+pub(crate) fn bind_seed(model: &Path, ticket: &Digest, seed: &Seed) -> Result<(), HiddenError> {
     let folder = model.join(FOLDER);
-    let path = folder.join(blake3::hash(permit.bytes()).to_hex().as_str());
+    let path = folder.join(blake3::Hash::from(*ticket).to_hex().as_str());
     let noted = || -> io::Result<Vec<u8>> {
         std::fs::create_dir_all(&folder)?;
         let mut file = File::options().read(true).append(true).create(true).open(&path)?;

@@ -140,7 +140,7 @@ pub(super) fn write(target: &Path, bytes: &[u8]) -> Result<(), TransportError> {
     })
 }
 
-/// Makes a folder that others cannot read: a model's secret may be among what comes.
+/// Makes a folder that others cannot read: hidden weights and their keys may be among what comes.
 pub(super) fn make_folder(path: &Path) -> Result<(), TransportError> {
     let mut builder = std::fs::DirBuilder::new();
     #[cfg(unix)]

@@ -25,7 +25,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let model = item.model;
         let dir = self.folders().get(&item.spec.model).map(|folder| folder.path.clone()).unwrap_or_default();
         // Also where nothing is proved: whoever gets layers computed can solve for their weights.
-        let permitted = Permitted::new(&dir, &model.registered, &item.spec).map_err(refusal)?;
+        let permitted =
+            Permitted::new((&dir, &model.registered), (&item.spec, item.share.as_ref()), item.segment).map_err(refusal)?;
         let place = Place {
             backend: self.backend(),
             registered: &model.registered,
@@ -33,7 +34,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             dir: &dir,
             secret: &permitted.secret,
         };
-        let commit = || place.commit_under::<S>(&item.input, (item.segment, &item.before), &permitted.keys).map_err(job_error);
+        let commit = || place.commit_with::<S>(&item.input, (item.segment, &item.before), &permitted.keys).map_err(job_error);
         let kept = || {
             self.kept.sealed.get_or(item.key, || {
                 let committed = commit()?;
@@ -43,7 +44,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         };
         Ok(match kind {
             WorkKind::Forward => {
-                let after = place.forward(&item.input, (item.segment, &item.before), &permitted.keys).map_err(job_error)?;
+                let after = place.forward_with(&item.input, (item.segment, &item.before), &permitted.keys).map_err(job_error)?;
                 hidden_to_bytes(&model.registered.descriptor, &after)
             }
             WorkKind::Commit => {
@@ -62,7 +63,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                 self.kept.sealed.remove(&item.key);
                 let committed = sealed.map_or_else(commit, Ok)?;
                 same_root(root, committed.root())?;
-                bind_seed(&dir, &permitted.keys.shared.key, &job.seed).map_err(refusal)?;
+                bind_seed(&dir, &permitted.ticket, &job.seed).map_err(refusal)?;
                 progress(500);
                 let (proof, around) =
                     place.prove_segment::<S>(&job.statement, &job.seed, item.segment, committed).map_err(job_error)?;
@@ -78,7 +79,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 /// Whose fault it is: the job's, or that of this node's folder.
 fn refusal(error: HiddenError) -> EngineError {
     match error {
-        HiddenError::Forbidden | HiddenError::SecondSeed => EngineError::Malformed(error.to_string()),
+        HiddenError::Forbidden | HiddenError::Ungranted | HiddenError::SecondSeed => EngineError::Malformed(error.to_string()),
         _ => EngineError::Model(error.to_string()),
     }
 }

@@ -2,7 +2,7 @@
 //! pads, values and weights at once (`docs/soundness.md`, "Segments under pads").
 //!
 //! Pads are numbered in this order: what both neighbours add to a boundary's values; one for each value, as the proof's bytes have them, the
-//! inverse and the rows after the claims; masks of multiplied values; the line's three. It refuses rows that are too short for them, other modes than 1, and
+//! inverse and the rows after the claims; masks of multiplied values; the line's three. It refuses rows that are too short for them, mode 2, and
 //! models of other kinds than language models, whose descriptors tell too much.
 
 use super::affine::{Affine, Equations, MAX_FACTORS, Padded, padded};
@@ -10,7 +10,7 @@ use super::aggregate::{self, check_registered, oracle_claims};
 use super::bytes::{BytesError, Reader, put_count, put_felts};
 use super::error::VerifyError;
 use super::line::{self, LineProof, multiplied};
-use super::mode::MODE_FORKED;
+use super::mode::Mode;
 use super::opening::{GroundRound, MaskedClaims, OpeningError, OpeningParams, OpeningShape, OracleClaim, Reduced};
 use super::opening::{absorb_statement, reduce_rows, verify_masked};
 use super::proof::SegmentProof;
@@ -215,7 +215,7 @@ pub fn check_supported(model: &Registered, mode: u8) -> Result<(), VerifyError> 
     if !model.descriptor.language().is_some_and(|d| d.hidden_weights) || model.tables.is_some() {
         return refuse("only language models of 16-bit weights can be registered with hidden weights: register this one without");
     }
-    if mode == MODE_FORKED { Ok(()) } else { refuse("a model with hidden weights is proved in mode 1 only") }
+    if Mode::of(mode).is_some_and(Mode::opens_each) { Ok(()) } else { refuse("hidden weights are proved in mode 1 or 0 only") }
 }
 
 fn failed(e: OpeningError) -> VerifyError {

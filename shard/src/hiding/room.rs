@@ -10,14 +10,17 @@ use obelysk_protocol::transcript::{Blake2s, Digest, Seed};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{Outline, Stated as _, boundary_count, neighbours, segment_fork};
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::hiding;
+use obelysk_protocol::verifier::hiding::{self, Claimed};
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
+use obelysk_protocol::verifier::opening::OpeningParams;
 use obelysk_protocol::verifier::proof::read_segment;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use std::collections::BTreeSet;
 
 /// Shorter rows than these have room for no proof's pads.
 const LEAST_ROW_LOG: u8 = 10;
+/// Pads that no proof uses: the 16 cells that hide the last joint round (`docs/soundness.md`, "Zero knowledge").
+pub(super) const SPARE_PADS: u32 = 4;
 /// More than the claims and openings of any segment take.
 const ZEROS: usize = 64 << 20;
 
@@ -67,5 +70,11 @@ fn segment_fits(model: &Registered, s: &Outline, segment: usize, zeros: &[u8]) -
     let mut t = segment_fork::<Blake2s>(&seed, s, segment);
     let mut claimed = hiding::claims(&mut t, model, &view, (segment, Digest::default()), (&proof.claims, ZERO))?;
     hiding::rows(&mut t, &params, &mut claimed, &proof.opening.rows)?;
-    hiding::check_room(&params, &claimed)
+    check_spare(&params, &claimed)
+}
+
+/// Refuses a segment whose pads leave too little of their room. A verifier need not: this is about what the proof tells, not about what it shows.
+pub(super) fn check_spare(params: &OpeningParams, claimed: &Claimed) -> Result<(), VerifyError> {
+    let Claimed { equations, free, .. } = claimed;
+    hiding::check_room(params, &Claimed { oracles: Vec::new(), equations: equations.clone(), free: free + SPARE_PADS })
 }

@@ -157,7 +157,7 @@ fn every_part_of_a_proof_under_pads_counts() {
     fn line(p: &mut Proof) -> &mut hiding::PadsProof {
         p.segments[1].pads.as_mut().unwrap()
     }
-    let changes: [fn(&mut Proof); 21] = [
+    let changes: [fn(&mut Proof); 22] = [
         |p| p.header.boundaries[0] += ONE,
         |p| p.header.boundaries.swap(0, 1),
         |p| p.segments[1].claims.logup[0].mask[2] += ONE,
@@ -171,6 +171,7 @@ fn every_part_of_a_proof_under_pads_counts() {
         |p| p.segments[1].claims.last.columns.iter_mut().last().into_iter().for_each(|v| *v += ONE),
         |p| line(p).inverse += ONE,
         |p| line(p).line.lower[2] += ONE,
+        |p| line(p).line.lower[2] = QM31::default(),
         |p| line(p).line.masked[7] += ONE,
         |p| line(p).line.masked.truncate(7),
         |p| p.segments[1].pads = None,
@@ -218,6 +219,23 @@ fn pads_that_are_chosen_after_the_root_are_refused() {
         committed.pads[pad] += ONE;
         let verdict = layer.verdict(committed).0;
         assert!(matches!(verdict, Err(VerifyError::Opening(_))), "pad {pad}: {verdict:?}");
+    }
+}
+
+/// Nor may he take those that he has committed to in another order, those of another segment, or any where his root has none.
+#[test]
+fn pads_from_elsewhere_are_refused() {
+    let layer = Part::new(1);
+    let sealed = |random| layer.seal::<Blake2s>(&CASE.place(), random);
+    let (own, mut swapped, mut without) = (sealed(random()).pads, sealed(random()), random());
+    swapped.pads.swap(40, 41);
+    without[1].fill(signed(0));
+    let [mut others, mut unrooted] = [random(), without].map(sealed);
+    others.pads = sealed(random_rows(&CASE.k, &key().segment(2), H.into(), &[])).pads;
+    unrooted.pads = own;
+    for (i, committed) in [swapped, others, unrooted].into_iter().enumerate() {
+        let verdict = layer.verdict(committed).0;
+        assert!(matches!(verdict, Err(VerifyError::Opening(_))), "case {i}: {verdict:?}");
     }
 }
 
@@ -343,7 +361,7 @@ fn models_with_an_epoch_are_proved_here_only() {
     let without = Registered { epoch: None, ..CASE.registered.clone() };
     let refused = CASE.place_of(&without, dir.path()).prove::<Blake2s>(&CASE.input, &key(), &|_, _, _| ());
     assert!(matches!(refused, Err(JobError::Verify(VerifyError::Input(_)))));
-    for mode in [0, 2] {
+    for mode in [2, 3] {
         assert!(matches!(hiding::check_supported(&CASE.registered, mode), Err(VerifyError::Input(_))));
     }
     let encoder = toy::model(0);

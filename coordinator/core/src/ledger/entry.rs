@@ -99,6 +99,13 @@ pub enum Entry {
         /// The challenge.
         extra: BlobRef,
     },
+    /// A ticket has its challenge, and will have no other.
+    Bound {
+        /// The ticket.
+        ticket: [u8; 32],
+        /// The challenge; its bytes are not kept for this.
+        extra: BlobRef,
+    },
     /// A job ended with a proof.
     Published {
         /// The job.
@@ -177,6 +184,7 @@ const DOCUMENT: u8 = 9;
 const SIZED: u8 = 10;
 const MEASURED: u8 = 11;
 const LEARNED: u8 = 12;
+const BOUND: u8 = 13;
 /// Most items of a model: each segment in each kind of work.
 const MAX_ITEMS: usize = MAX_SEGMENTS as usize * WorkKind::EVERY.len();
 
@@ -211,6 +219,11 @@ impl Entry {
                 w.u8(CHALLENGED);
                 w.raw(&job.0);
                 w.blobs(commits);
+                w.blob(*extra);
+            }
+            Self::Bound { ticket, extra } => {
+                w.u8(BOUND);
+                w.raw(ticket);
                 w.blob(*extra);
             }
             Self::Published { job, proof, took, unix_s } => {
@@ -279,6 +292,7 @@ impl Entry {
                 let (job, commits) = (JobId(r.array()?), r.blobs(MAX_SEGMENTS as usize)?);
                 Self::Challenged { job, commits, extra: r.blob()? }
             }
+            BOUND => Self::Bound { ticket: r.array()?, extra: r.blob()? },
             PUBLISHED => {
                 let (job, proof, took) = (JobId(r.array()?), r.blob()?, read_took(&mut r)?);
                 Self::Published { job, proof, took, unix_s: r.u64()? }

@@ -20,6 +20,7 @@ impl Entry {
             }
             Fact::Retracted { job, work } => Self::Retracted { job, work },
             Fact::Challenged { job, commits, extra } => Self::Challenged { job, commits, extra },
+            Fact::Bound { ticket, extra } => Self::Bound { ticket, extra },
             Fact::Published { job, proof, report } => Self::Published { job, proof, took: Took::of(&report, roster), unix_s },
             Fact::Failed { job, reason } => Self::Failed { job, reason: clip(reason), unix_s },
             Fact::Quarantined { node, reason } => Self::Quarantined { node: roster.key(node)?, reason: clip(reason) },

@@ -20,6 +20,7 @@ use obelysk_net::identity::NodeKeyId;
 use obelysk_protocol::wire::BlobRef;
 use zeroize::Zeroizing;
 
+use crate::drawn::Drawn;
 use crate::{JobId, Learned, MAX_JOBS, Work};
 use bytes::{Reader, Writer};
 pub use entry::{Entry, MAX_SEGMENTS, MAX_TOOK_NODES, Piece, Sealed, Took};
@@ -118,6 +119,7 @@ pub struct Ledger {
     machines: Vec<(NodeKeyId, u64, u64)>,
     /// By model, in the same order.
     learned: Vec<([u8; 32], Learned)>,
+    pub(crate) drawn: Drawn,
 }
 
 impl Ledger {
@@ -211,6 +213,7 @@ impl Ledger {
                     job.challenge = Some((commits, extra));
                 }
             }
+            Entry::Bound { ticket, extra } => self.drawn.bind(ticket, extra),
             Entry::Published { job, proof, took, unix_s } => self.end(job, unix_s, End::Proved { proof, took }),
             Entry::Failed { job, reason, unix_s } => self.end(job, unix_s, End::Failed { reason }),
             Entry::Quarantined { node, reason } => {
@@ -277,6 +280,7 @@ impl Ledger {
             entries.extend(open.accepted.iter().map(|(work, piece)| Entry::Accepted { job, work: *work, piece: piece.clone() }));
             entries.extend(open.challenge.clone().map(|(commits, extra)| Entry::Challenged { job, commits, extra }));
         }
+        entries.extend(self.drawn.all().map(|(ticket, extra)| Entry::Bound { ticket, extra }));
         let out = self.quarantined.iter().cloned();
         entries.extend(out.map(|(node, reason)| Entry::Quarantined { node, reason }));
         let machine = |(node, trial_us, memory_bytes)| Entry::Measured { node, trial_us, memory_bytes };

@@ -43,6 +43,7 @@ fn samples() -> Vec<(&'static str, Entry)> {
         ("Measured", Entry::Measured { node: Id([0xdd; 32]), trial_us: 17, memory_bytes: 18 }),
         ("Learned", Entry::Learned { model: [7; 32], learned }),
         ("Document", Entry::Document { which: Document::Registry, bytes }),
+        ("Bound", Entry::Bound { ticket: [0xee; 32], extra: blob(5) }),
     ]
 }
 

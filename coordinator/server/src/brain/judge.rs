@@ -69,9 +69,13 @@ impl Brain {
             let verdict = checker.check(&spec, work.kind, work.segment, &inputs, &extra, &output);
             if verdict != Verdict::Accept {
                 tracing::warn!(%job, %work, ?verdict, "result not accepted");
-                let inputs = inputs.iter().map(|blob| blob.to_vec()).collect();
-                let [spec, extra, output] = [&spec, &extra, &output].map(|blob| blob.to_vec());
-                keep_evidence(evidence, charge((who, job, work, epoch), &verdict), Exhibits { spec, extra, inputs, output });
+                // Evidence stays, and is handed to others: keys and hidden states must not.
+                let exhibits = checker.ticket(&spec).is_none().then(|| {
+                    let inputs = inputs.iter().map(|blob| blob.to_vec()).collect();
+                    let [spec, extra, output] = [&spec, &extra, &output].map(|blob| blob.to_vec());
+                    Exhibits { spec, extra, inputs, output }
+                });
+                keep_evidence(evidence, charge((who, job, work, epoch), &verdict), exhibits.unwrap_or_default());
             }
             Ok(Input::CheckResult { job, work, epoch, verdict })
         });
@@ -81,12 +85,15 @@ impl Brain {
         self.judge(job, "challenge", move |store, checker| {
             let blobs = load(store, commits.iter())?;
             let pieces: Vec<&[u8]> = blobs.iter().map(|b| b.as_slice()).collect();
-            let result = checker.challenge(&load_one(store, spec)?, &pieces).map_err(|e| e.to_string());
-            let result = match result {
-                Ok(bytes) => Ok(keep(store, job, bytes)?),
-                Err(reason) => Err(reason),
+            let spec = load_one(store, spec)?;
+            let extra = match checker.challenge(&spec, &pieces) {
+                Ok(bytes) => keep(store, job, bytes)?,
+                Err(error) => return Ok(Input::ChallengeDerived { job, commits, result: Err(error.to_string()) }),
             };
-            Ok(Input::ChallengeDerived { job, commits, result })
+            Ok(match checker.ticket(&spec) {
+                Some(ticket) => Input::ChallengeDerivedOnce { job, ticket, commits, extra },
+                None => Input::ChallengeDerived { job, commits, result: Ok(extra) },
+            })
         });
     }
 

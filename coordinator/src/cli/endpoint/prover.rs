@@ -35,14 +35,14 @@ pub struct Proving {
     mode: u8,
     /// Processes, with the model that they have.
     cluster: Option<(Digest, LocalCluster)>,
-    /// Of each model with hidden weights the job that is counted, and for which nobody was there.
-    unanswered: BTreeMap<Digest, JobSpec>,
+    /// Of each model with hidden weights the job that was counted last, unless it failed, and whether the cluster has answered for it.
+    counted: BTreeMap<Digest, (JobSpec, bool)>,
 }
 
 impl Proving {
     /// In this mode; processes are started when there is something to prove.
     pub const fn new(home: Home, place: Place, mode: u8) -> Self {
-        Self { home, place, mode, cluster: None, unanswered: BTreeMap::new() }
+        Self { home, place, mode, cluster: None, counted: BTreeMap::new() }
     }
 
     /// The processes, which have this model.
@@ -58,9 +58,12 @@ impl Proving {
         Ok(&mut self.cluster.insert(cluster).1)
     }
 
-    /// Proves with hidden weights. A permit gives one proof, and none is taken while the cluster has not answered for the last one.
+    /// Proves with hidden weights. A permit gives one proof, and none is taken while the cluster has not answered for the last one, nor for a
+    /// proof that is asked for again, as when it could not be written.
     fn permitted(&mut self, model: &Model, mut spec: JobSpec, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
-        if let Some(last) = self.unanswered.remove(&model.id) {
+        if let Some((last, answered)) = self.counted.remove(&model.id)
+            && (!answered || last.asked() == spec.asked())
+        {
             let outcome = self.submit(model, &last, told);
             if last.asked() == spec.asked() || matches!(outcome, Err(ProveError::Away(_))) {
                 return outcome;
@@ -81,8 +84,8 @@ impl Proving {
                 there((address, client.as_ref()), spec, on_event)
             }
         };
-        if spec.permit.is_some() && matches!(outcome, Err(ProveError::Away(_))) {
-            self.unanswered.insert(model.id, spec.clone());
+        if spec.permit.is_some() && !matches!(outcome, Err(ProveError::Failed(_))) {
+            self.counted.insert(model.id, (spec.clone(), outcome.is_ok()));
         }
         outcome
     }
