@@ -238,15 +238,16 @@ const LINK: &str = "link.obl";
 /// Keeps files small.
 const SMALL: [&str; 2] = ["--codewords", "recomputed"];
 /// Models to register: names, and arguments beside.
-const MODELS: [(&str, &[&str]); 5] = [
+const MODELS: [(&str, &[&str]); 6] = [
     ("encoder", &SMALL),
     ("decoder", &SMALL),
     ("drawn", &SMALL),
     ("contract", &["--suite", "poseidon252", SMALL[0], SMALL[1]]),
     ("hidden", &["--hidden"]),
+    ("biased", &["--hidden"]),
 ];
 /// Proofs of them, by name.
-const PROOFS: [(&str, &str, &[&str]); 7] = [
+const PROOFS: [(&str, &str, &[&str]); 8] = [
     ("hidden-1.obk", "hidden", &["--prompt", "Hi", "--max-tokens", "2", "--hide", "prompt,completion"]),
     ("drawn-1.obk", "drawn", &["--prompt", "Hi", "--max-tokens", "2", "--mode", "1", "--temperature", "0.8", "--seed", "5"]),
     ("encoder-1.obk", "encoder", &["--ids", "3,1,4", "--mode", "1"]),
@@ -254,6 +255,7 @@ const PROOFS: [(&str, &str, &[&str]); 7] = [
     ("decoder-1.obk", "decoder", &["--prompt", "Hi", "--max-tokens", "2", "--mode", "1"]),
     ("decoder-2.obk", "decoder", &["--prompt", "Hi", "--max-tokens", "2", "--mode", "2"]),
     ("contract-2.obk", "contract", &["--ids", "3,1", "--max-tokens", "1", "--mode", "2"]),
+    ("biased-0.obk", "biased", &["--prompt", "Hi", "--max-tokens", "3", "--mode", "0"]),
 ];
 
 /// Gives an integer model rows of 2^`log` symbols: proofs are small where rows are long, and registrations where they are short.
@@ -280,6 +282,9 @@ fn write_sources(place: &Place) {
     }
     // This one is quantised where it is registered.
     copy(&place.path("float"), &place.path("hidden"));
+    fs::create_dir(place.path("biased")).expect("made");
+    let biased = Options { vocab: MIN_VOCAB, layers: 1, positions: 128, ..Options::of(Family::Gpt2) };
+    tiny::write(Family::Gpt2, &place.path("biased"), 1, &biased).expect("written");
     for (name, log) in [("encoder", 10), ("decoder", 10), ("drawn", 10), ("contract", 12)] {
         set_rows(&place.path(name), log);
     }
@@ -337,7 +342,7 @@ fn write_golden() {
         copy(&place.path("home").join(part), &to.join("home").join(part));
     }
     // Encoded weights of the one are the largest files by far, and hidden weights are proved where they were registered: kept is what a verifier needs.
-    let folders = ["contract", "hidden"].map(|name| to.join("home/models").join(name));
+    let folders = ["contract", "hidden", "biased"].map(|name| to.join("home/models").join(name));
     let files = folders.iter().flat_map(|folder| fs::read_dir(folder).into_iter().flatten());
     for path in files.map(|entry| entry.expect("entry").path()).filter(|path| !path.ends_with("registered.obr")) {
         fs::remove_file(path).expect("removed");

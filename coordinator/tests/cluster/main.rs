@@ -4,6 +4,7 @@ mod aggregated;
 #[path = "../support/bucket_server.rs"]
 mod bucket_server;
 mod fleet;
+mod hidden;
 mod joining;
 mod leading;
 mod loopback;

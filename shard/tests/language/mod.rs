@@ -1,5 +1,7 @@
 //! Toy language models through witness, prover and verifier: every equation on its own, whole proofs, false completions.
 
+mod biases;
+mod budget;
 mod hiding;
 mod link;
 mod long;

@@ -9,7 +9,8 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::text::{Hide, TextOpening};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CodeShape, CommitKernels as _, Masks};
-use obelysk_shard::prover::commitment::CommittedValues;
+use obelysk_shard::prover::commitment::{CommittedValues, Oracle as _};
+use std::collections::BTreeSet;
 
 /// Proofs of both witnesses together, unless this variable names another number.
 const PROOFS: (&str, u32) = ("OBELYSK_READER_PROOFS", 64);
@@ -76,4 +77,17 @@ fn a_dictionary_confirms_neither_weights_nor_a_text() {
         assert_eq!(found(text(271, key(1)), &|candidate| text(candidate, key(guesser))), expected);
     }
     assert_eq!(found(weights(271, None), &|candidate| weights(candidate, None)), Some(271));
+}
+
+/// Rows of zeros have one symbol at every position, so that only salts tell their leaves apart.
+#[test]
+fn equal_leaves_have_different_digests() {
+    let (k, code) = (Simd::default(), CodeShape { h: 5, blowup_log: 2 });
+    let leaves: Vec<(u32, usize)> = (0..1 << code.log_n()).map(|position| (0, position)).collect();
+    let digests = |salt: u32| {
+        let masks = Masks { key: key(1), tail: 0, salt };
+        let tree = CommittedValues::masked::<Blake2s>(&k, code, (k.base(vec![signed(0); 32]), 1), Some(masks));
+        tree.nodes(&k, &leaves).into_iter().collect::<BTreeSet<_>>().len()
+    };
+    assert_eq!([digests(5), digests(0)], [leaves.len(), 1]);
 }

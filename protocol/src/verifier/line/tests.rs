@@ -248,6 +248,23 @@ fn the_order_of_challenges_is_what_convinces() {
     assert!(from != ZERO && total(&fitted, tau) == ZERO && total(&fitted, later) != ZERO);
 }
 
+/// Products of three values have a second coefficient: a prover that leaves it out is not believed, although all that he claims is true.
+#[test]
+fn a_line_without_its_second_coefficient_is_refused() {
+    let mut random = Random(7);
+    let (pads, x) = (random.felts(PADS), witness(&mut random));
+    let (equations, secrets) = (small(&x, &pads), Secrets { pads: &pads, free: 5 });
+    for (left_out, refused) in [(false, 0), (true, 1)] {
+        let (mut t, values) = (transcript(), multiplied(&equations).unwrap());
+        let mut lower = secrets.lower(&join(&equations, draw_eta(&mut t, &equations)), &values);
+        if left_out {
+            lower[2] = -pads[PADS - 1];
+        }
+        let masked = secrets.masked(&values, absorb_lower(&mut t, &lower));
+        assert_eq!(refused_forms(&equations, &secrets, &LineProof { lower, masked }), refused);
+    }
+}
+
 #[test]
 fn a_product_that_no_line_can_follow_is_refused() {
     let v = |pad| Padded { sent: ONE, pad };

@@ -8,7 +8,7 @@ use crate::kernels::{CodeShape, CommitKernels, Masks};
 use crate::prover::commitment::{CommittedValues, Oracle};
 use crate::prover::masked::prove_masked;
 use crate::prover::opening::ground_draw;
-use obelysk_protocol::field::{M31, ONE, QM31, ZERO, mle_eval_base};
+use obelysk_protocol::field::{M31, ONE, QM31, ZERO, mle_eval, mle_eval_base};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Transcript};
 use obelysk_protocol::verifier::affine::{Affine, Padded};
@@ -220,13 +220,20 @@ impl Oracle<Reference> for Cells<'_> {
 
 /// Everything that is sent, for these cells of the registered row and of the fresh tree's.
 fn view(cells: &[M31]) -> Vec<M31> {
+    view_under(0, cells)
+}
+
+/// The same under other challenges for each number.
+fn view_under(challenges: usize, cells: &[M31]) -> Vec<M31> {
+    let mut t = Transcript::<Fixed>::new("view");
+    (0..challenges).for_each(|_| t.absorb_felts("other", &[]));
     let messages = |rows: &[M31]| rows.chunks_exact(ROW).flat_map(|row| row[..1 << H].to_vec()).collect::<Vec<_>>();
     let (weights, fresh) = cells.split_at(ROW);
     let (stack, rest) = fresh.split_at(STACK * ROW);
     let claimed = claimed(&messages(stack), &messages(rest), &messages(weights), [[0; 32]; 2]);
     let oracles: [&dyn Oracle<Reference>; 2] = [&Cells(weights), &Cells(fresh)];
     let claims = MaskedClaims { oracles: &claimed.oracles, zeros: &claimed.zeros };
-    let proof = prove_masked(&Reference, &mut Transcript::<Fixed>::new("view"), &PARAMS, &oracles, &claims).unwrap();
+    let proof = prove_masked(&Reference, &mut t, &PARAMS, &oracles, &claims).unwrap();
     let rounds = proof.joint.iter().chain(proof.folds.iter().map(|round| &round.poly)).flat_map(|poly| poly.0);
     let felts = claimed.sent.into_iter().chain(proof.values).chain(rounds).chain(proof.message);
     let felts = felts.chain(proof.layers.into_iter().flat_map(|layer| layer.symbols));
@@ -262,4 +269,94 @@ fn what_is_sent_depends_on_no_data() {
     assert!(told(&|row, cell| row == 3 && message(cell) && cell >= 12) > 0, "with zeros behind the pads");
     assert!(told(&|row, cell| row > 3 && message(cell)) > 0, "without the random vector");
     assert!(told(&|row, cell| row < 2 && cell >= ROW - 3) > 0, "with shorter tails than there are positions");
+}
+
+/// How many dimensions of the `data` cells a reader learns from a view that is affine in so many cells; all others are random.
+fn learned(cells: usize, view: impl Fn(&[M31]) -> Vec<M31>, data: impl Fn(usize) -> bool) -> usize {
+    let unit = |cell: usize| (0..cells).map(|i| M31::from_u32_unchecked((i == cell).into())).collect::<Vec<M31>>();
+    let none = view(&unit(cells));
+    let moved = |cell: usize| view(&unit(cell)).iter().zip(&none).map(|(&a, &b)| a - b).collect::<Vec<M31>>();
+    let columns: Vec<Vec<M31>> = (0..cells).map(moved).collect();
+    let random = columns.iter().enumerate().filter(|(cell, _)| !data(*cell)).map(|(_, column)| column.clone()).collect();
+    rank(columns) - rank(random)
+}
+
+/// Why one key serves one seed.
+#[test]
+fn two_openings_with_one_random_vector_give_every_cell_away() {
+    let is_data = |cell: usize| cell / ROW < 2 && cell % ROW < 1 << H;
+    let told = |second: usize| {
+        learned((1 + STACK + FRESH_ROWS) * ROW, |cells| [view_under(0, cells), view_under(second, cells)].concat(), is_data)
+    };
+    assert_eq!([told(0), told(1)], [0, 2 << H]);
+}
+
+/// Why proofs are counted: each has a fresh tree, and all open the same registered row, which has eight random symbols.
+#[test]
+fn openings_beyond_the_budget_tell_of_the_weights() {
+    let fresh = (STACK + FRESH_ROWS) * ROW;
+    let told = |proofs: usize| {
+        let one = |cells: &[M31], n: usize| view_under(n, &[&cells[..ROW], &cells[ROW + n * fresh..][..fresh]].concat());
+        learned(ROW + proofs * fresh, |cells| (0..proofs).flat_map(|n| one(cells, n)).collect(), |cell| cell < 1 << H)
+    };
+    assert_eq!(told(1), 0);
+    assert!((1..=2 * PARAMS.queries - PARAMS.tail as usize + 1).contains(&told(2)));
+}
+
+#[test]
+fn as_many_queries_as_a_tail_has_symbols_are_refused() {
+    let mut case = Case::new::<Blake2s>(&Reference);
+    let proof = case.prove::<Blake2s>(&Reference);
+    assert_eq!((case.params.queries + 1, case.verify::<Blake2s>(&proof)), (case.params.tail as usize, Ok(())));
+    case.params.queries += 1;
+    assert_eq!(case.verify::<Blake2s>(&proof), Err(OpeningError::Params));
+}
+
+/// A registered row of which the prover takes some symbols of the tail for weights, and the weights in their place for its tail.
+struct Exchanged<'a>(&'a CommittedValues<Reference>, usize);
+
+impl Exchanged<'_> {
+    fn both(&self, coefficients: &[QM31]) -> (Vec<QM31>, Vec<QM31>) {
+        let (mut message, mut tail) = (self.0.combine(&Reference, coefficients), self.0.tail(&Reference, coefficients));
+        message[..self.1].swap_with_slice(&mut tail[..self.1]);
+        (message, tail)
+    }
+}
+
+impl Oracle<Reference> for Exchanged<'_> {
+    fn rows(&self) -> usize {
+        1
+    }
+    fn root(&self) -> Digest {
+        self.0.root()
+    }
+    fn partials(&self, _: &Reference, _: &[QM31]) -> Vec<QM31> {
+        Vec::new()
+    }
+    fn combine(&self, _: &Reference, coefficients: &[QM31]) -> Vec<QM31> {
+        self.both(coefficients).0
+    }
+    fn tail(&self, _: &Reference, coefficients: &[QM31]) -> Vec<QM31> {
+        self.both(coefficients).1
+    }
+    fn leaves(&self, k: &Reference, positions: &[usize]) -> Vec<M31> {
+        self.0.leaves(k, positions)
+    }
+    fn nodes(&self, k: &Reference, wanted: &[(u32, usize)]) -> Vec<Digest> {
+        self.0.nodes(k, wanted)
+    }
+}
+
+#[test]
+fn a_tail_is_not_taken_for_weights() {
+    for symbols in [0, 1, PARAMS.tail as usize] {
+        let mut case = Case::new::<Blake2s>(&Reference);
+        let (exchanged, claim) = (Exchanged(&case.trees[0], symbols), &mut case.claimed.oracles[0].residual);
+        let at = |row: Vec<QM31>| mle_eval(&row, &claim.point);
+        let moved = at(exchanged.combine(&Reference, &[ONE])) - at(case.trees[0].combine(&Reference, &[ONE]));
+        claim.value.constant += moved;
+        let oracles: [&dyn Oracle<Reference>; 2] = [&exchanged, &case.trees[1]];
+        let proof = prove_masked(&Reference, &mut Transcript::<Blake2s>::new("test"), &case.params, &oracles, &case.claims());
+        assert_eq!(case.verify::<Blake2s>(&proof.unwrap()).is_ok(), symbols == 0, "{symbols}");
+    }
 }

@@ -6,6 +6,7 @@ mod forging;
 mod masked;
 mod registered;
 mod round_trip;
+mod rounds;
 mod view;
 
 use crate::kernels::{CodeShape, CommitKernels, Masks};
