@@ -11,6 +11,7 @@ const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/endpoint/args.rs";
 const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/secrets/args.rs";
 const RUN_ARGUMENTS: &str = "coordinator/src/cli/run/args.rs";
 const CHAIN_ARGUMENTS: &str = "coordinator/starknet/src/command.rs";
+const POOL_ARGUMENTS: &str = "coordinator/pool/src/command/args.rs";
 /// First parts of paths that documents name.
 const FOLDERS: [&str; 9] = ["protocol", "shard", "node", "coordinator", "tests", "docs", "configs", "deploy", ".ci"];
 
@@ -49,13 +50,16 @@ fn arguments() -> String {
         + &read(SECRETS_ARGUMENTS)
         + &read(RUN_ARGUMENTS)
         + &read(CHAIN_ARGUMENTS)
+        + &read(POOL_ARGUMENTS)
 }
 
 /// Every command of the command line, such as `prove` or `model show`.
 pub fn commands() -> BTreeSet<String> {
     let source = arguments();
     let mut out = BTreeSet::new();
-    for command in variants(&source, "Command") {
+    // Those of the pool stand beside the others.
+    let own = variants(&source, "Command").into_iter().filter(|command| command != "shielded");
+    for command in own.chain(variants(&source, "ShieldedCommand")) {
         let title = command[..1].to_uppercase() + &command[1..];
         let nested = format!("{title}Command");
         let group = source.contains(&format!("pub enum {nested} {{"));

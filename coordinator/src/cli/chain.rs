@@ -1,10 +1,11 @@
-//! `obelysk chain` and `obelysk submit`: what lies on a Starknet network, and what it takes to put it there.
+//! `obelysk chain`, `obelysk submit` and the shielded pool: what lies on a Starknet network, and what it takes to put it there.
 
 use super::cluster::runtime;
 use super::exit::{Code, Failure};
 use super::home::{Home, read_bounded};
 use super::output::Out;
 use super::verify::MAX_PROOF_BYTES;
+use obelysk_pool::command::ShieldedCommand;
 use obelysk_starknet::ChainError;
 use obelysk_starknet::command::{self, ChainCommand, KeyArgs, Report, SubmitArgs};
 use obelysk_starknet::terminal::Terminal;
@@ -30,6 +31,24 @@ pub fn submit(out: &Out, home: &Home, args: &SubmitArgs) -> Result<(), Failure> 
     let _given = given(args.pay.node.secrets.as_deref())?;
     let (model, proof) = open(home, &args.about)?;
     tell(out, runtime()?.block_on(TERMINAL.attend(command::submit(args, (&model.registered, &proof), home.root()))))
+}
+
+/// Runs a command of the shielded pool.
+pub fn shielded(out: &Out, home: &Home, command: &ShieldedCommand) -> Result<(), Failure> {
+    let _given = given(command.secrets())?;
+    let show = |report: &Report| {
+        out.json(&report.json);
+        out.line(&report.text);
+    };
+    let report = runtime()?.block_on(obelysk_pool::command::run(command, home.root(), TERMINAL, &show));
+    report.map(|report| show(&report)).map_err(|error| {
+        let code = match &error {
+            error if error.is_internal() => Code::Internal,
+            error if error.is_network() => Code::Cluster,
+            _ => Code::Input,
+        };
+        Failure { code, error: error.into() }
+    })
 }
 
 /// Has the command find what it reads from the environment in an encrypted file, if one was named.

@@ -123,6 +123,7 @@ fn command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> {
         Command::Job(command) => job::run(out, home, command),
         Command::Chain(command) => chain::run(out, home, &command),
         Command::Submit(args) => chain::submit(out, home, &args),
+        Command::Shielded(command) => chain::shielded(out, home, &command),
         Command::Run(args) => run::run(out, home, &args),
         Command::Secrets(command) => secrets::run(out, &command),
         Command::Completions(args) => manual::completions(out, &args),

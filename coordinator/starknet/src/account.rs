@@ -239,6 +239,14 @@ fn open_keystore(address: Felt, path: &Path, source: &Source, rights: Rights) ->
     Ok((Account::new(address, &key)?, Some(bytes)))
 }
 
+/// The bytes of a short file with a secret.
+///
+/// # Errors
+/// It is missing, longer than 64 KiB, or others may read it.
+pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, ChainError> {
+    read_private(path, Rights::Demanded)
+}
+
 /// A file that only its owner may read.
 fn read_private(path: &Path, rights: Rights) -> Result<Zeroizing<Vec<u8>>, ChainError> {
     let name = path.display().to_string();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starknet_rust_core::types::{Event, FeeEstimate, Felt};
 
 /// The token that fees are paid in; at the same address on every network.
-pub(crate) const STRK: Felt = Felt::from_hex_unchecked("0x4718f5a0fc34cc1af16a1cdee98ffb20c31f5cd61d6ab07201858f4287c938d");
+pub const STRK: Felt = Felt::from_hex_unchecked("0x4718f5a0fc34cc1af16a1cdee98ffb20c31f5cd61d6ab07201858f4287c938d");
 /// Lowest minor version of interface 0 that knows blocks before their confirmation by that name.
 const OLDEST_INTERFACE: u32 = 9;
 /// First version of Sierra that networks charge by gas.
@@ -76,7 +76,7 @@ pub(crate) enum Sent {
 /// A node whose chain is the expected one.
 #[derive(Clone, Debug)]
 pub struct Chain {
-    rpc: Rpc,
+    pub(crate) rpc: Rpc,
     network: Network,
 }
 
@@ -86,7 +86,10 @@ impl Chain {
     /// # Errors
     /// It does not answer, speaks another interface or serves another chain; a local node is not taken for a public network.
     pub async fn connect(url: &str, expected: &Network) -> Result<Self, ChainError> {
-        let rpc = Rpc::new(url)?;
+        Self::connect_by(Rpc::new(url)?, expected).await
+    }
+
+    pub(crate) async fn connect_by(rpc: Rpc, expected: &Network) -> Result<Self, ChainError> {
         let version: String = rpc.read("starknet_specVersion", json!([])).await?;
         let mut parts = version.split(['.', '-']).map(|part| part.parse::<u32>().ok());
         if !matches!((parts.next(), parts.next()), (Some(Some(major)), Some(Some(minor))) if major > 0 || minor >= OLDEST_INTERFACE)
@@ -117,12 +120,13 @@ impl Chain {
         self.rpc.node()
     }
 
-    pub(crate) fn id(&self) -> Felt {
+    /// Identifier that signatures are bound to.
+    pub fn id(&self) -> Felt {
         self.network.id
     }
 
     /// Whether it is a local node, which prices gas rightly only for classes marked so.
-    pub(crate) fn is_local(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         self.network.local
     }
 
@@ -414,7 +418,7 @@ fn number(value: &Value) -> Option<u128> {
     u128::from_str_radix(value.as_str()?.strip_prefix("0x")?, 16).ok()
 }
 
-fn optional<T>(answer: Result<T, ChainError>, missing: i64) -> Result<Option<T>, ChainError> {
+pub(crate) fn optional<T>(answer: Result<T, ChainError>, missing: i64) -> Result<Option<T>, ChainError> {
     match answer {
         Ok(value) => Ok(Some(value)),
         Err(ChainError::Rpc { code, .. }) if code == missing => Ok(None),

@@ -7,6 +7,7 @@ use crate::deploy::Deployment;
 use crate::fee::{Bid, parse_strk, strk};
 use crate::paymaster::Paymaster;
 use crate::release::VERIFIER_ADDRESS;
+use crate::rpc::{Asking, Rpc};
 use crate::session::Options;
 use crate::terminal::note;
 use crate::variables::variable;
@@ -28,8 +29,7 @@ mod submission;
 
 pub use account::{AccountCommand, CreateArgs, DeployAccountArgs, ImportArgs};
 pub use record::RecordArgs;
-use report::done;
-pub use report::rehearsed;
+pub use report::{done, rehearsed, transaction};
 pub use submission::{register_and_deliver, submit};
 
 /// Environment variable with a node's address.
@@ -331,13 +331,25 @@ impl NodeArgs {
     /// # Errors
     /// No address, or all that [`Chain::connect`] meets.
     pub async fn connect(&self) -> Result<Chain, ChainError> {
+        self.connect_through(None).await
+    }
+
+    /// The same behind a proxy.
+    ///
+    /// # Errors
+    /// As [`Self::connect`] and [`Rpc::through`].
+    pub fn connect_through<'a>(&'a self, proxy: Option<&'a str>) -> Asking<'a, Chain> {
+        Box::pin(self.first_to_answer(proxy))
+    }
+
+    async fn first_to_answer(&self, proxy: Option<&str>) -> Result<Chain, ChainError> {
         let network: Network = self.network.parse()?;
         let urls = self.url()?;
         let mut rest = urls.as_str();
         loop {
             // An address may have commas of its own.
             let (url, others) = rest.find(",http").map_or((rest, ""), |at| (&rest[..at], &rest[at + 1..]));
-            match Chain::connect(url, &network).await {
+            match Chain::connect_by(Rpc::through(url, proxy)?, &network).await {
                 Err(error) if error.is_network() && !others.is_empty() => note(&format!("the next node is tried, as {error}")),
                 found => return found,
             }

@@ -34,6 +34,24 @@ impl Network {
     /// A local node (`devnet`), which uses the identifier of the test network.
     pub const LOCAL: Self = Self { id: SN_SEPOLIA, local: true };
 
+    /// Whether it has the identifier of the main network, as a local copy of that has too.
+    #[must_use]
+    pub fn is_main(&self) -> bool {
+        self.id == SN_MAIN
+    }
+
+    /// Whether it is a local node.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.local
+    }
+
+    /// Whether it is the test network or a local node of another chain than the main one: its tokens are worth nothing.
+    #[must_use]
+    pub fn is_for_trials(&self) -> bool {
+        self.id == SN_SEPOLIA || self.local && !self.is_main()
+    }
+
     /// Whether a node of this chain is what was asked for: a local node is not taken for a public network, nor the other way round.
     pub(crate) fn serves(&self, wanted: &Self) -> bool {
         let public = [SN_MAIN, SN_SEPOLIA].contains(&self.id);

@@ -43,7 +43,8 @@ pub struct Contract {
 }
 
 impl Contract {
-    const fn new(name: &'static str, stem: &'static str, class: &str, declare_gas: u64) -> Self {
+    /// One that is deployed once for all.
+    pub const fn new(name: &'static str, stem: &'static str, class: &str, declare_gas: u64) -> Self {
         Self { name, stem, class: Felt::from_hex_unchecked(class), declare_gas, shared: true }
     }
 
@@ -103,6 +104,26 @@ impl Publication {
             plan.add(format!("deploying {}", contract.name), Missing::Instance(deployment), deploying);
         }
         Ok(plan)
+    }
+
+    /// With one more contract, of a class that is declared or is among those planned; deploying it takes about `gas`.
+    ///
+    /// # Errors
+    /// Its constructor refuses, no answer.
+    pub(crate) async fn and(
+        mut self,
+        chain: &Chain,
+        account: &Account,
+        name: &str,
+        deployment: Deployment,
+        gas: u64,
+    ) -> Result<Self, ChainError> {
+        let deploying = match self.estimates.first() {
+            Some(declaring) => Some(declaring.projected("", deployment.felts()?, gas, account.bid())),
+            None => deploy::estimate(chain, account, &deployment).await?,
+        };
+        self.add(format!("deploying {name}"), Missing::Instance(deployment), deploying);
+        Ok(self)
     }
 
     fn add(&mut self, label: String, missing: Missing, estimate: Option<Estimate>) {

@@ -25,9 +25,12 @@ const MAX_WAITS: u32 = 6;
 /// A provider that asks for more has a quota that is used up.
 const LONGEST_WAIT_S: u64 = 60;
 
-/// A node.
+/// A question under way. Whoever waited for an `async fn` of another crate would compile all of it once more.
+pub type Asking<'a, T> = std::pin::Pin<Box<dyn Future<Output = Result<T, ChainError>> + Send + 'a>>;
+
+/// A node, or another service that is asked as one.
 #[derive(Clone)]
-pub(crate) struct Rpc {
+pub struct Rpc {
     http: reqwest::Client,
     url: reqwest::Url,
     node: String,
@@ -43,6 +46,14 @@ impl std::fmt::Debug for Rpc {
 impl Rpc {
     /// For a node at an HTTP address; nothing is sent yet.
     pub(crate) fn new(url: &str) -> Result<Self, ChainError> {
+        Self::through(url, None)
+    }
+
+    /// The same behind a proxy, which then carries every request.
+    ///
+    /// # Errors
+    /// An address is none; a proxy that would have names looked up on this machine.
+    pub fn through(url: &str, proxy: Option<&str>) -> Result<Self, ChainError> {
         // What a mistyped address holds may be a key as well.
         let bad = || ChainError::Url("what was given".to_owned());
         let url: reqwest::Url = url.parse().map_err(|_| bad())?;
@@ -50,7 +61,15 @@ impl Rpc {
         let node = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
         // A program may have chosen already; then it keeps its choice.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = reqwest::Client::builder()
+        let mut http = reqwest::Client::builder();
+        if let Some(proxy) = proxy {
+            let known = ["socks5h://", "http://", "https://"].iter().any(|scheme| proxy.starts_with(scheme));
+            let bad = || {
+                ChainError::Input("--proxy is no proxy: write it like socks5h://127.0.0.1:9050 or http://host:port".to_owned())
+            };
+            http = http.proxy(reqwest::Proxy::all(proxy).ok().filter(|_| known).ok_or_else(bad)?);
+        }
+        let http = http
             .timeout(ANSWER_TIME)
             .connect_timeout(CONNECT_TIME)
             // A redirect would carry signed transactions to somebody else.
@@ -72,7 +91,7 @@ impl Rpc {
     }
 
     /// Host and port.
-    pub(crate) fn node(&self) -> &str {
+    pub fn node(&self) -> &str {
         &self.node
     }
 
@@ -84,6 +103,14 @@ impl Rpc {
     /// Asks once. After a failed connection nobody knows whether the node has it.
     pub(crate) async fn once<T: DeserializeOwned>(&self, method: &'static str, params: &Value) -> Result<T, ChainError> {
         typed(method, self.insist(method, params, 1).await?)
+    }
+
+    /// Asks once, for whatever the result is.
+    ///
+    /// # Errors
+    /// No answer, or a refusal.
+    pub fn ask<'a>(&'a self, method: &'static str, params: &'a Value) -> Asking<'a, Value> {
+        Box::pin(self.insist(method, params, 1))
     }
 
     /// Asks until `tries` connections have failed. A provider that says to wait has passed nothing on, so that is no try.

@@ -20,16 +20,23 @@ tokio::task_local! {
 impl Terminal {
     /// The same command, with this in front of it.
     pub fn attend(self, command: Reporting<'_>) -> Reporting<'_> {
-        Box::pin(TERMINAL.scope(self, command))
+        Box::pin(self.before(command))
+    }
+
+    /// The same for any work.
+    pub fn before<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        TERMINAL.scope(self, work)
     }
 }
 
-pub(crate) fn note(text: &str) {
+/// Shows a remark to whoever is there.
+pub fn note(text: &str) {
     if TERMINAL.try_with(|terminal| (terminal.note)(text)).is_err() {
         tracing::debug!("{text}");
     }
 }
 
-pub(crate) fn secret(question: &str) -> Option<Zeroizing<String>> {
+/// Asks whoever is there, without showing the answer.
+pub fn secret(question: &str) -> Option<Zeroizing<String>> {
     TERMINAL.try_with(|terminal| (terminal.secret)(question)).ok().flatten().map(Zeroizing::new)
 }

@@ -9,12 +9,16 @@ use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
 use zeroize::Zeroizing;
 
+/// The variable with the password of a wallet of the pool.
+pub const WALLET_PASSWORD: &str = "OBELYSK_WALLET_PASSWORD";
+
 /// All of them, each with its name in older scripts, if it had one.
-const NAMES: [(&str, Option<&str>); 6] = [
+const NAMES: [(&str, Option<&str>); 7] = [
     (RPC, Some(OTHER_RPC)),
     (ADDRESS, Some(OTHERS.0)),
     (KEY, Some(OTHERS.1)),
     (PASSWORD, None),
+    (WALLET_PASSWORD, None),
     (paymaster::KEY, None),
     (paymaster::MODE, None),
 ];
@@ -40,7 +44,7 @@ pub fn give(find: impl Fn(&str) -> Option<Zeroizing<String>>) -> Given {
 }
 
 /// The value of a variable, if it has one.
-pub(crate) fn variable(name: &str) -> Option<Zeroizing<String>> {
+pub fn variable(name: &str) -> Option<Zeroizing<String>> {
     let set = std::env::var(name).ok().map(Zeroizing::new).filter(|text| !text.is_empty());
     set.or_else(|| GIVEN.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned())
 }

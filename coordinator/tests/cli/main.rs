@@ -23,6 +23,7 @@ mod models;
 mod nodes;
 mod observe;
 mod onchain;
+mod pool;
 mod run;
 mod secrets;
 mod sentence;

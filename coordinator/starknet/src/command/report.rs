@@ -26,7 +26,8 @@ pub fn rehearsed(what: &str, verb: &str, mut facts: Value, estimates: &[Estimate
     Report { text, json: facts }
 }
 
-pub(super) fn done(chain: &Chain, what: &str, verb: &str, mut facts: Value, landed: Option<&Landed>) -> Report {
+/// What was sent, or that nothing had to be.
+pub fn done(chain: &Chain, what: &str, verb: &str, mut facts: Value, landed: Option<&Landed>) -> Report {
     facts["sent"] = json!(landed.is_some());
     let Some((line, known)) = landed.map(|landed| transaction(chain, landed)) else {
         return Report { text: format!("{what} is {verb} already; nothing was sent"), json: facts };
@@ -36,7 +37,7 @@ pub(super) fn done(chain: &Chain, what: &str, verb: &str, mut facts: Value, land
 }
 
 /// A transaction for people and for programs, with its page where the network has an explorer.
-pub(super) fn transaction(chain: &Chain, l: &Landed) -> (String, Value) {
+pub fn transaction(chain: &Chain, l: &Landed) -> (String, Value) {
     let mut known = json!({ "hash": l.hash, "block": l.block, "l2_gas": l.l2_gas, "fee_strk": strk(l.fee) });
     let mut line = format!("transaction {:#x} in block {}, {} L2 gas, {} STRK", l.hash, l.block, l.l2_gas, about(l.fee));
     if let Some(page) = chain.network().explorer(l.hash) {

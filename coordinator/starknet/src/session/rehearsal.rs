@@ -5,7 +5,7 @@
 
 use super::Step;
 use crate::chain::{Chain, STRK};
-use crate::fee::{Bid, Bounds, MAX_L2_GAS, about, strk};
+use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, about, strk};
 use crate::forecast::TREE_FELT_GAS;
 use crate::rpc::code;
 use crate::terminal::note;
@@ -56,6 +56,11 @@ impl Estimate {
         let mut used = self.used;
         used.l2_gas.amount = l2_gas.min(MAX_L2_GAS);
         Self { rehearsed: false, ..Self::priced(label, felts, used, bid, MAX_L2_GAS) }
+    }
+
+    /// Of calls that no node is to see yet: this much L2 gas at this price.
+    pub(crate) fn unseen(label: &str, felts: usize, l2_gas: Bound, bid: Bid) -> Self {
+        Self { rehearsed: false, ..Self::priced(label, felts, Bounds { l2_gas, ..Bounds::default() }, bid, MAX_L2_GAS) }
     }
 
     fn priced(label: &str, felts: usize, used: Bounds, bid: Bid, limit: u64) -> Self {

@@ -42,6 +42,7 @@ fn committed_contracts_are_what_their_sources_compile_to() {
         (cairo.clone(), "obelysk_verifier::contract::Obelysk", cairo.join("artifacts/obelysk")),
         (cairo.join("account"), "account::Account", cairo.join("artifacts/account")),
         (cairo.join("records"), "records::Records", cairo.join("artifacts/records")),
+        (cairo.join("spend"), "obelysk_spend::SpendVerifier", cairo.join("artifacts/spend")),
         (here.join("tests/cairo"), "steps::Steps", here.join("tests/artifacts/steps")),
         (here.join("tests/prices"), "prices::Prices", here.join("tests/artifacts/prices")),
     ];

@@ -1,0 +1,121 @@
+//! Commands of wallets and pools: arguments in, one report out. They print nothing and choose no exit code.
+
+mod args;
+mod holdings;
+mod operate;
+mod paying;
+mod status;
+mod wallet;
+
+pub use args::*;
+pub use obelysk_starknet::command::Report;
+
+use crate::contract::{self, Pool};
+use crate::{PoolError, Wallet, text};
+use obelysk_starknet::command::{NodeArgs, PayArgs, felt};
+use obelysk_starknet::sender::Sender;
+use obelysk_starknet::terminal::{Terminal, secret};
+use obelysk_starknet::variables::{WALLET_PASSWORD, variable};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use zeroize::Zeroizing;
+
+/// Environment variable with the pool's address.
+pub const POOL: &str = "OBELYSK_POOL";
+
+/// A command at work.
+pub type Reporting<'a> = Pin<Box<dyn Future<Output = Result<Report, PoolError>> + Send + 'a>>;
+
+/// Runs a command. The usual wallet and all journals lie below `home`. `started` gets the report of a relayer, which never ends.
+///
+/// # Errors
+/// See [`PoolError`].
+pub fn run<'a>(
+    command: &'a ShieldedCommand,
+    home: &'a Path,
+    terminal: Terminal,
+    started: &'a (dyn Fn(&Report) + Sync),
+) -> Reporting<'a> {
+    let work: Reporting<'a> = match (command.node().map(contract::check_network), command) {
+        (Some(Err(refusal)), _) => Box::pin(std::future::ready(Err(refusal))),
+        (_, ShieldedCommand::Wallet(command)) => Box::pin(async move { wallet::run(command, home) }),
+        (_, ShieldedCommand::Deposit(args)) => Box::pin(paying::deposit(args, home)),
+        (_, ShieldedCommand::Transfer(args)) => Box::pin(paying::transfer(args, home)),
+        (_, ShieldedCommand::Withdraw(args)) => Box::pin(paying::withdraw(args, home)),
+        (_, ShieldedCommand::Batch(args)) => Box::pin(paying::batch(args, home)),
+        (_, ShieldedCommand::Scan(args)) => Box::pin(holdings::scan(args, home)),
+        (_, ShieldedCommand::Pool(PoolCommand::Status(args))) => Box::pin(status::status(args)),
+        (_, ShieldedCommand::Pool(PoolCommand::Check(args))) => Box::pin(status::check(args)),
+        (_, ShieldedCommand::Pool(PoolCommand::Deploy(args))) => Box::pin(operate::deploy(args, home)),
+        (_, ShieldedCommand::Pool(PoolCommand::Relay(args))) => Box::pin(operate::relay(args, home, started)),
+        (_, ShieldedCommand::Pool(PoolCommand::Register(args))) => Box::pin(operate::register(args, home)),
+        (_, ShieldedCommand::Pool(PoolCommand::Set(args))) => Box::pin(operate::set(args, home)),
+        (_, ShieldedCommand::Pool(PoolCommand::Admit(args))) => Box::pin(operate::admit(args, home)),
+        (_, ShieldedCommand::Pool(PoolCommand::Reclaim(args))) => Box::pin(operate::reclaim(args, home)),
+    };
+    Box::pin(terminal.before(work))
+}
+
+impl ShieldedCommand {
+    /// The encrypted file with variables, for the caller to open: [`obelysk_starknet::variables::give`].
+    pub fn secrets(&self) -> Option<&Path> {
+        self.node()?.secrets.as_deref()
+    }
+
+    fn node(&self) -> Option<&NodeArgs> {
+        let send = match self {
+            Self::Wallet(_) => return None,
+            Self::Scan(ScanArgs { look, .. })
+            | Self::Pool(PoolCommand::Status(look) | PoolCommand::Check(CheckArgs { look, .. })) => {
+                return Some(&look.node);
+            }
+            Self::Pool(PoolCommand::Deploy(args)) => return Some(&args.pay.node),
+            Self::Deposit(args) => &args.send,
+            Self::Transfer(TransferArgs { spend, .. })
+            | Self::Withdraw(WithdrawArgs { spend, .. })
+            | Self::Batch(BatchArgs { spend, .. }) => &spend.send,
+            Self::Pool(PoolCommand::Relay(args)) => &args.send,
+            Self::Pool(PoolCommand::Register(args)) => &args.send,
+            Self::Pool(PoolCommand::Set(args)) => &args.send,
+            Self::Pool(PoolCommand::Admit(args)) => &args.send,
+            Self::Pool(PoolCommand::Reclaim(args)) => &args.send,
+        };
+        Some(&send.pay.node)
+    }
+}
+
+impl WalletArgs {
+    fn path(&self, home: &Path) -> PathBuf {
+        self.wallet.clone().unwrap_or_else(|| home.join("wallet.obw"))
+    }
+
+    /// The password, if nobody has to be asked for it.
+    fn given(&self) -> Result<Option<Zeroizing<String>>, PoolError> {
+        Ok(self.wallet_password_file.as_deref().map(text::secret_file).transpose()?.or_else(|| variable(WALLET_PASSWORD)))
+    }
+
+    fn open(&self, home: &Path, alone: bool) -> Result<Wallet, PoolError> {
+        let path = self.path(home);
+        let password = || self.given()?.or_else(|| secret(&format!("password of {}: ", path.display()))).ok_or_else(no_password);
+        Wallet::open(&path, alone, &password)
+    }
+}
+
+fn no_password() -> PoolError {
+    PoolError::Input(format!("no password for the wallet: set {WALLET_PASSWORD} or give --wallet-password-file FILE"))
+}
+
+impl PlaceArgs {
+    async fn open(&self, node: &NodeArgs) -> Result<Pool, PoolError> {
+        let address = match (self.pool, variable(POOL)) {
+            (Some(address), _) => address,
+            (None, Some(text)) => felt(text.trim()).map_err(|reason| PoolError::Input(format!("{POOL}: {reason}")))?,
+            (None, None) => return Err(PoolError::Input(format!("no pool: give --pool ADDRESS, or set {POOL}"))),
+        };
+        Pool::open(contract::connect(node, self.proxy.as_deref()).await?, address).await
+    }
+}
+
+fn sender(pay: &PayArgs, pool: &Pool, home: &Path) -> Result<Sender, PoolError> {
+    Ok(Sender { chain: pool.chain.clone(), account: pay.load()?, home: home.to_owned() })
+}

@@ -1,0 +1,60 @@
+//! What a pool says, read from felts. An event of a known name that reads otherwise is refused; those of other names are passed over.
+
+use crate::PoolError;
+use obelysk_notes::{Context, Deposit, Digest, Memo};
+use obelysk_starknet::Felt;
+use obelysk_starknet::events::Emitted;
+use std::sync::LazyLock;
+
+const NAMES: [&str; 5] = ["Deposited", "Admitted", "Reclaimed", "Spent", "Grown"];
+
+/// What happened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    Deposited(Deposit, Memo),
+    Admitted {
+        id: u64,
+        index: u32,
+        commitment: Felt,
+    },
+    Reclaimed {
+        id: u64,
+    },
+    /// `index` is that of the first commitment; `None` if neither was appended.
+    Spent {
+        nullifiers: [Felt; 2],
+        commitments: [Digest; 2],
+        memos: [Memo; 2],
+        index: Option<u32>,
+    },
+    Grown {
+        size: u32,
+    },
+    Other,
+}
+
+impl Event {
+    pub fn read(emitted: &Emitted) -> Result<Self, PoolError> {
+        static KEYS: LazyLock<[Option<Felt>; 5]> = LazyLock::new(|| NAMES.map(|name| Emitted::key(name).ok()));
+        let Some(at) = KEYS.iter().position(|key| key.as_ref() == emitted.keys.first()) else { return Ok(Self::Other) };
+        Self::named(NAMES[at], &emitted.data).ok_or_else(|| PoolError::Events(format!("an event {} has other fields", NAMES[at])))
+    }
+
+    fn named(name: &str, data: &[Felt]) -> Option<Self> {
+        Some(match (name, data) {
+            ("Deposited", &[ref deposit @ .., a, b, c, d]) => Self::Deposited(Deposit::from_felts(deposit)?, [a, b, c, d]),
+            ("Admitted", &[id, index, commitment]) => {
+                Self::Admitted { id: id.try_into().ok()?, index: index.try_into().ok()?, commitment }
+            }
+            ("Reclaimed", &[id]) => Self::Reclaimed { id: id.try_into().ok()? },
+            ("Spent", &[_, nf0, nf1, cm0, cm1, _, _, last, ref context @ .., index]) => Self::Spent {
+                nullifiers: [nf0, nf1],
+                commitments: [Digest::from_felt(&cm0).ok()?, Digest::from_felt(&cm1).ok()?],
+                memos: Context::from_felts(context)?.memos,
+                index: Some(index.try_into().ok()?).filter(|_| last == Felt::ZERO),
+            },
+            ("Grown", &[size, _]) => Self::Grown { size: size.try_into().ok()? },
+            _ => return None,
+        })
+    }
+}

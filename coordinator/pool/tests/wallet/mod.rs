@@ -1,0 +1,50 @@
+//! Wallets as their users run them: the commands themselves, in this process, with real proofs.
+
+mod batches;
+mod between;
+mod crashes;
+mod files;
+mod offices;
+mod paying;
+mod relaying;
+mod scanning;
+mod user;
+mod world;
+
+use std::pin::Pin;
+use std::rc::Rc;
+use tokio::task::LocalSet;
+use world::World;
+
+type Scene = fn(Rc<World>) -> Pin<Box<dyn Future<Output = ()>>>;
+
+macro_rules! scenes {
+    ($($scene:path),* $(,)?) => { [$((stringify!($scene), (|world| Box::pin(async move { $scene(&world).await })) as Scene)),*] };
+}
+
+/// Declaring takes a node longer than anything else, so all scenes have one, one after the other; each has wallets of its own.
+#[tokio::test]
+async fn wallets_on_a_local_node() {
+    let scenes = scenes![
+        paying::two_wallets_pay_each_other_and_the_chain_does_not_show_it,
+        paying::what_cannot_be_paid_is_refused_before_a_proof,
+        relaying::a_relayer_pays_for_nothing_but_spends_that_pay_it,
+        relaying::a_note_spent_by_two_machines_costs_a_relayer_no_more_than_it_allows,
+        crashes::a_crash_between_proof_and_receipt_pays_once,
+        crashes::a_relayer_that_keeps_a_spend_cannot_have_it_paid_twice,
+        scanning::garbage_memos_and_false_openings_give_no_notes,
+        scanning::a_dropped_block_is_unread_and_its_payment_made_anew,
+        scanning::a_node_that_leaves_out_events_is_found_out,
+        batches::a_spreadsheet_is_paid_once_whatever_breaks_it_off,
+        offices::owner_screener_and_depositor_do_what_is_theirs,
+    ];
+    let all = async {
+        let Some(world) = World::new("wallets_on_a_local_node").await.map(Rc::new) else { return };
+        let mut failed = Vec::new();
+        for (name, scene) in scenes {
+            failed.extend(tokio::task::spawn_local(scene(world.clone())).await.err().map(|_| name));
+        }
+        assert!(failed.is_empty(), "{failed:#?}");
+    };
+    LocalSet::new().run_until(all).await;
+}

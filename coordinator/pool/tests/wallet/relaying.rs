@@ -1,0 +1,106 @@
+//! What a relayer refuses, and the one loss that it cannot rule out.
+
+use super::between::{Between, Fault, exchange, post};
+use super::user::{self, notes, refused};
+use super::world::World;
+use obelysk_notes::{Context, Digest, Domain, Input, Note, Tree, Witness, owner};
+use obelysk_starknet::Felt;
+use obelysk_starknet::fee::FRI_PER_STRK;
+use serde_json::{Value, json};
+
+/// Places in the arguments of `spend`.
+const ASSET: usize = 5;
+const LEAVING: usize = 6;
+const PAYEE: usize = 8;
+const FEE: usize = 9;
+const RELAYER: usize = 10;
+
+/// A spend with a proof that holds, of a note that is in no pool.
+fn invented(world: &World, last_block: u64) -> Vec<Felt> {
+    let (domain, key) = (Domain::new(world.ground.chain().id(), world.pool), Digest::ZERO);
+    let (fee, mut tree) = (3 * FRI_PER_STRK, Tree::new());
+    let note = Note { owner: owner(&key, &key), blinding: key, asset: 1, value: fee };
+    tree.append([note.commitment(&domain).expect("fits"), Digest::ZERO]).expect("room");
+    let inputs = [Input { blinding: key, value: fee, path: tree.path(0).expect("a leaf") }, Input::dummy(key)];
+    let witness = Witness { spend_key: key, nullifier_key: key, inputs, outputs: [Note { value: 0, ..note }; 2] };
+    let context = Context { fee, relayer: world.ground.accounts[2].address(), last_block, ..Context::default() };
+    let statement =
+        witness.statement(domain, tree.root(), false, context.hash(world.ground.chain().id(), world.pool)).expect("holds");
+    statement.calldata(&context, &obelysk_spend_prover::prove(&statement, &witness, &[7; 32]).expect("proves"))
+}
+
+async fn refusal(url: &str, calldata: Value, words: &str) {
+    let answer =
+        post(url, &json!({ "jsonrpc": "2.0", "id": 9, "method": "pool_carry", "params": { "calldata": calldata } })).await;
+    assert!(answer["error"]["message"].as_str().is_some_and(|said| said.contains(words)), "{words}: {answer}");
+}
+
+pub async fn a_relayer_pays_for_nothing_but_spends_that_pay_it(world: &World) {
+    let start = async |fees: &str| world.by(2, &format!("pool relay --dry-run {fees}")).await;
+    refused(start("--fee TEST=1").await, "--max-fee");
+    refused(start("--fee STRK=0").await, "more than 0");
+    assert_eq!(
+        start("--fee TEST=1.5 --max-fee 9").await.expect("would").json["fees"],
+        json!([{ "asset": 2, "base_units": "1500000" }])
+    );
+    let (relayer, nonce, block) = (world.relayer("--fee STRK=3").await, world.nonce(2).await, world.block().await);
+    let (url, good) = (relayer.url.as_str(), invented(world, block + 100));
+    let changed = |at: usize, by: i8| json!([&good[..at], &[good[at] + Felt::from(by)], &good[at + 1..]].concat());
+    refusal(url, json!(good), "pool: unknown root").await;
+    refusal(url, json!(invented(world, block + 29)), "less than 30 more blocks").await;
+    for (at, by, words) in
+        [(FEE, -1, "not pay"), (LEAVING, -1, "not pay"), (RELAYER, 1, "not pay"), (ASSET, 1, "no fees"), (PAYEE, 1, "not hold")]
+    {
+        refusal(url, changed(at, by), words).await;
+    }
+    refusal(url, changed(good.len() - 1, 1), "does not hold").await;
+    refusal(url, json!(good[..good.len() - 1]), "no arguments").await;
+    for calldata in [json!(vec!["0x1"; 5_000]), json!(["zz"]), json!([format!("0x{}", "f".repeat(70))]), json!("0x1")] {
+        refusal(url, calldata, "calldata is a list").await;
+    }
+    let chunked = format!("POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n40000\r\n{}", " ".repeat(0x40000));
+    let requests = [
+        ("GET / HTTP/1.1\r\n\r\n", "405"),
+        ("POST / HTTP/1.1\r\ncontent-length: 999999999\r\n\r\n", "413"),
+        (&chunked, "413"),
+        ("POST / HTTP/1.1\r\ncontent-length: 3\r\n\r\n[[[", "400"),
+    ];
+    for (request, status) in requests {
+        let answer = exchange(url, request.as_bytes()).await;
+        // A connection that is closed with bytes unread may lose its answer.
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status}")) || answer.is_empty() && request == chunked,
+            "{status}: {answer}"
+        );
+    }
+    assert_eq!(post(url, &json!({ "method": "starknet_addInvokeTransaction" })).await["error"]["code"], -32_601);
+    let (dora, cheap) = (world.person("dora", &["50"]).await, world.relayer("--fee STRK=0.01").await);
+    let pay = format!("transfer --asset STRK --amount 10 --to {} --max-fee 3 --relayer", dora.address);
+    assert!(refused(world.of(&dora, &format!("{pay} {}", cheap.url)).await, "more than its fee").is_network());
+    assert_eq!(world.nonce(2).await, nonce, "it has sent nothing");
+    let desk = Between::new(url).await;
+    world.of(&dora, &format!("{pay} {}", desk.url)).await.expect("another carries it");
+    refusal(url, desk.seen("carry")[0]["calldata"].clone(), "pool: note is spent").await;
+    assert_eq!((world.nonce(2).await, world.balance(&dora).await.as_str()), (nonce + Felt::ONE, "47"));
+}
+
+pub async fn a_note_spent_by_two_machines_costs_a_relayer_no_more_than_it_allows(world: &World) {
+    let (emil, payee) = (world.person("emil", &["50"]).await, world.person("payee", &[]).await);
+    let (laptop, node) = (world.wallet("laptop", &user::phrase("emil")), Between::new(world.ground.node.url()).await);
+    let relayer = world.relayer(&format!("--fee STRK=3 --max-loss 0.001 --rpc {}", node.url)).await;
+    let pay = |amount: u32, route: &str| format!("transfer --asset STRK --amount {amount} --to {} {route}", payee.address);
+    let (relayed, direct) = (pay(10, &format!("--max-fee 3 --relayer {}", relayer.url)), "--direct --account @account0");
+    node.set("starknet_addInvokeTransaction", 0, Fault::Hold);
+    let meanwhile = async {
+        node.stuck().await;
+        refused(world.of(&emil, "scan").await, "another process");
+        world.of(&laptop, &pay(20, direct)).await.expect("is first");
+        node.release();
+    };
+    notes();
+    let (outcome, ()) = tokio::join!(world.of(&emil, &relayed), meanwhile);
+    refused(outcome, "has lost what its operator allows");
+    assert!(notes().contains("it is made anew") && node.seen("addInvoke").len() == 1);
+    world.of(&emil, &pay(10, direct)).await.expect("takes the change of the other");
+    assert_eq!([world.balance(&emil).await, world.balance(&laptop).await, world.balance(&payee).await], ["20", "20", "30"]);
+}

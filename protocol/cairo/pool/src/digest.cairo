@@ -1,0 +1,64 @@
+//! Eight elements of M31, and their one packing into a felt. It refuses a felt from 2^248 on and a limb equal to p: were they reduced, a
+//! nullifier would have two names, and its note could be spent under each.
+
+use obelysk_bounded::{downcast, upcast};
+use crate::bounds::Element;
+use crate::poseidon2::Four;
+
+pub type Digest = (Four<Element>, Four<Element>);
+
+/// A leaf without a note.
+pub const ZERO: Digest = ((0, 0, 0, 0), (0, 0, 0, 0));
+
+const TWO_31: felt252 = 0x80000000;
+const TWO_124: felt252 = 0x10000000000000000000000000000000;
+
+/// A number that must be below p.
+#[inline(always)]
+pub fn element(number: u128) -> Element {
+    downcast(number).expect('pool: not a digest')
+}
+
+/// The three lowest digits of a number in a base, and the rest.
+pub fn digits(number: u128, base: NonZero<u128>) -> Four<u128> {
+    let (rest, first) = DivRem::div_rem(number, base);
+    let (rest, second) = DivRem::div_rem(rest, base);
+    let (rest, third) = DivRem::div_rem(rest, base);
+    (first, second, third, rest)
+}
+
+/// Four numbers that must be below p.
+pub fn elements(numbers: Four<u128>) -> Four<Element> {
+    let (a, b, c, d) = numbers;
+    (element(a), element(b), element(c), element(d))
+}
+
+/// 31 bits an element, the first lowest.
+pub fn pack_four(four: Four<Element>) -> felt252 {
+    let (a, b, c, d) = four;
+    upcast(a) + TWO_31 * (upcast(b) + TWO_31 * (upcast(c) + TWO_31 * upcast(d)))
+}
+
+/// The inverse of `pack_four`.
+pub fn unpack_four(packed: felt252) -> Four<Element> {
+    elements(digits(packed.try_into().expect('pool: not a digest'), 0x80000000))
+}
+
+pub fn pack(digest: Digest) -> felt252 {
+    let (low, high) = digest;
+    pack_four(low) + TWO_124 * pack_four(high)
+}
+
+/// The inverse of `pack`.
+#[inline(never)]
+pub fn unpack(packed: felt252) -> Digest {
+    let u256 { low, high } = packed.into();
+    let (middle, low) = DivRem::div_rem(low, 0x10000000000000000000000000000000);
+    // A felt is below 2^252, so the second half is below 2^128.
+    (unpack_four(low.into()), unpack_four(high.into() * 16 + middle.into()))
+}
+
+/// Refuses a felt that packs no digest.
+pub fn check(packed: felt252) {
+    let _ = unpack(packed);
+}

@@ -1,0 +1,39 @@
+//! C, H and D of `protocol/notes/src/hash.rs`, and the commitment of a note.
+
+use core::poseidon::poseidon_hash_span;
+use crate::bounds::Element;
+use crate::digest::{Digest, digits, element, elements};
+use crate::poseidon2::{Four, permute, reduced};
+
+const NOTE: Element = 1;
+const P: u128 = 0x7fffffff;
+const NONE: Four<Element> = (0, 0, 0, 0);
+
+/// D: the lowest four groups of 31 bits, each mod p, of a hash of chain and address.
+pub fn domain(chain_id: felt252, pool: felt252) -> Four<Element> {
+    let hash: u256 = poseidon_hash_span(['obelysk.pool.1', chain_id, pool].span()).into();
+    let (a, b, c, rest) = digits(hash.low, 0x80000000);
+    elements((a % P, b % P, c % P, rest % 0x80000000 % P))
+}
+
+/// C: the first half of P(left, right), plus `left`.
+#[inline(never)]
+pub fn compress(left: Digest, right: Digest) -> Digest {
+    let ((w, x), (y, z)) = (left, right);
+    let (low, high, _, _) = permute((w, x, y, z));
+    (reduced(low, w), reduced(high, x))
+}
+
+/// H of two blocks: each replaces the first half of the state.
+pub fn hash(tag: Element, index: Element, domain: Four<Element>, first: Digest, second: Digest) -> Digest {
+    let ((a, b), (c, d)) = (first, second);
+    let (_, _, y, z) = permute((a, b, (tag, index, 16, 0), domain));
+    let (low, high, _, _) = permute((c, d, reduced(y, NONE), reduced(z, NONE)));
+    (reduced(low, NONE), reduced(high, NONE))
+}
+
+/// The leaf of a note of kind 0. The caller has checked that the value is below 2^112.
+pub fn commitment(domain: Four<Element>, inner: Digest, asset: u32, value: u128) -> Digest {
+    let (v0, v1, v2, v3) = elements(digits(value, 0x10000000));
+    hash(NOTE, 0, domain, inner, ((element(asset.into()), v0, v1, v2), (v3, 0, 0, 0)))
+}

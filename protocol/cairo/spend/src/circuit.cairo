@@ -1,0 +1,176 @@
+//! All constraints of a spend at the values that a proof says, in the order of `protocol/spend/src/circuit/spend.rs`.
+
+use obelysk_verifier::field::{M31, QM31, from_base, m31, mul_base, one, zero};
+use crate::kernels::total;
+use crate::permutation::{Joined, JoinedTrait, permute};
+use crate::shape::{GROUPS, ROWS};
+use crate::statement::Statement;
+use crate::steps::{
+    BODY, DEPTH, DIGITS, HALF, INNER, INPUT_DIGITS, KEY, NOTE, NULLIFIER, OUTPUT, OUTPUT_BODY, OUTPUT_DIGITS, OWNER, PATH, TOP, link,
+};
+
+const LANES: u32 = 8;
+const LIMBS: u32 = 4;
+
+// Columns.
+const DIGEST: u32 = 0;
+const REST: u32 = DIGEST + LANES;
+const LEFT: u32 = REST + LANES;
+const RIGHT: u32 = LEFT + LANES;
+const BIT: u32 = RIGHT + LANES;
+const PLACE: u32 = BIT + 1;
+const LOW: u32 = PLACE + 1;
+const HIGH: u32 = LOW + LIMBS;
+const PART: u32 = HIGH + LIMBS;
+const VALUE: u32 = PART + LIMBS;
+const SIGNED: u32 = VALUE + LIMBS;
+const CARRY: u32 = SIGNED + LIMBS;
+const SBOXES: u32 = CARRY + 3 * (LIMBS - 1);
+
+/// The point at which the sumcheck ended.
+#[derive(Copy, Drop)]
+struct End {
+    values: Span<QM31>,
+    /// The weight of each step.
+    eq: Span<QM31>,
+    /// That of a step in both halves.
+    both: Span<QM31>,
+}
+
+#[generate_trait]
+impl EndImpl of EndTrait {
+    #[inline(never)]
+    fn col(self: End, column: u32) -> QM31 {
+        *self.values.at(column)
+    }
+
+    #[inline(never)]
+    fn linked(self: End, link: u32, column: u32) -> QM31 {
+        *self.values.at((GROUPS + link) * ROWS + column)
+    }
+
+    /// The public column that is 1 at a step of both halves.
+    #[inline(never)]
+    fn at(self: End, step: u32) -> QM31 {
+        *self.both.at(step)
+    }
+
+    /// The one that is 1, base, base^2, .. at so many steps from the first, in both halves.
+    #[inline(never)]
+    fn powers(self: End, first: u32, count: u32, base: u32) -> QM31 {
+        let (mut steps, mut sum) = (self.both.slice(first, count), zero());
+        while let Some(step) = steps.pop_back() {
+            sum = mul_base(sum, m31(base)) + *step;
+        }
+        sum
+    }
+
+    /// The one that has a lane of the first digest at a step of the first half, and that of the second in the second.
+    #[inline(never)]
+    fn stated(self: End, step: u32, digests: (Span<M31>, Span<M31>), lane: u32) -> QM31 {
+        let (first, second) = digests;
+        mul_base(*self.eq.at(step), *first.at(lane)) + mul_base(*self.eq.at(HALF + step), *second.at(lane))
+    }
+}
+
+/// All constraints by Horner's rule in alpha. `eq` weighs the steps.
+pub fn joined(statement: @Statement, alpha: QM31, values: Span<QM31>, eq: Span<QM31>) -> QM31 {
+    let mut both = array![];
+    for step in 0..HALF {
+        both.append(*eq.at(step) + *eq.at(HALF + step));
+    }
+    let (end, mut joined) = (End { values, eq, both: both.span() }, Joined { alpha, sum: zero() });
+    let path = end.powers(PATH, DEPTH, 1);
+    permutation(ref joined, end, path + end.at(INNER) + *eq.at(OWNER));
+    bit(ref joined, end.col(BIT), path);
+    joined.equate(end.col(PLACE), end.powers(PATH, DEPTH, 2) * end.col(BIT));
+    limbs(ref joined, end);
+    taken_in(ref joined, end, *statement.domain, *statement.asset);
+    given_out(ref joined, end, statement);
+    balance(ref joined, end, *statement.leaving);
+    joined.sum
+}
+
+#[inline(never)]
+fn bit(ref joined: Joined, bit: QM31, allowed: QM31) {
+    joined.equate(bit * bit, bit * allowed);
+}
+
+#[inline(never)]
+fn permutation(ref joined: Joined, end: End, compressing: QM31) {
+    let state = permute(ref joined, end.values.slice(LEFT, 2 * LANES), end.values.slice(SBOXES, 2 * 142));
+    for lane in 0..LANES {
+        joined.equate(end.col(DIGEST + lane), *state.at(lane) + compressing * end.col(LEFT + lane));
+        joined.equate(end.col(REST + lane), *state.at(LANES + lane));
+    }
+}
+
+#[inline(never)]
+fn limbs(ref joined: Joined, end: End) {
+    let digit = end.powers(INPUT_DIGITS, DIGITS, 1) + end.powers(OUTPUT_DIGITS, DIGITS, 1);
+    let power = end.powers(INPUT_DIGITS, DIGITS, 4) + end.powers(OUTPUT_DIGITS, DIGITS, 4);
+    let sign = end.at(BODY) - end.at(OUTPUT_BODY);
+    for limb in 0..LIMBS {
+        let (low, high, value) = (end.col(LOW + limb), end.col(HIGH + limb), end.col(VALUE + limb));
+        bit(ref joined, low, digit);
+        bit(ref joined, high, digit);
+        joined.equate(end.col(PART + limb), power * (low + high + high));
+        joined.equate(value, end.linked(link::LIMB, PART + limb));
+        joined.equate(end.col(SIGNED + limb), sign * value);
+    }
+}
+
+#[inline(never)]
+fn taken_in(ref joined: Joined, end: End, domain: Span<M31>, asset: M31) {
+    let bound = end.powers(INNER, NULLIFIER - INNER + 1, 1) + end.at(OUTPUT_BODY);
+    let body = end.at(BODY) + end.at(OUTPUT_BODY);
+    let opening = end.at(NOTE) + end.at(KEY) + end.at(OUTPUT);
+    let sponge = opening + body + end.at(NULLIFIER);
+    // The tag is 1 for a note and 2 for a nullifier; then the index, the length, 0 and the domain.
+    let mut capacity = array![opening + end.at(KEY), end.linked(link::INDEX, PLACE), mul_base(opening, m31(16)), zero()];
+    for element in domain {
+        capacity.append(mul_base(opening, *element));
+    }
+    let mut block = array![mul_base(body, asset)];
+    for limb in end.values.slice(VALUE, LIMBS) {
+        block.append(body * *limb);
+    }
+    block.append_span(array![zero(), zero(), zero()].span());
+    let (capacity, block) = (capacity.span(), block.span());
+    for lane in 0..LANES {
+        let (left, right) = (end.col(LEFT + lane), end.col(RIGHT + lane));
+        let copied = end.linked(link::DIGEST, DIGEST + lane) + end.linked(link::KEY, RIGHT + lane);
+        joined.equate(bound * left + end.col(BIT) * (right - left), copied + *block.at(lane));
+        joined.equate(sponge * right, *capacity.at(lane) + end.linked(link::CAPACITY, REST + lane));
+    }
+}
+
+#[inline(never)]
+fn given_out(ref joined: Joined, end: End, statement: @Statement) {
+    let (shown, top, limbs) = (end.at(NULLIFIER) + end.at(OUTPUT_BODY), end.at(TOP), total(end.values.slice(VALUE, LIMBS)));
+    let (root, nullifiers, commitments) = (*statement.root, *statement.nullifiers, *statement.commitments);
+    for lane in 0..LANES {
+        let digest = end.col(DIGEST + lane);
+        joined.equate(shown * digest, end.stated(NULLIFIER, nullifiers, lane) + end.stated(OUTPUT_BODY, commitments, lane));
+        joined.equate(limbs * top * (digest - from_base(*root.at(lane))), zero());
+    }
+    joined.equate(mul_base(end.at(OUTPUT_BODY), *statement.last) * limbs, zero());
+}
+
+#[inline(never)]
+fn balance(ref joined: Joined, end: End, leaving: Span<M31>) {
+    let (mut bits, mut carries) = (end.values.slice(CARRY, SBOXES - CARRY), array![zero()]);
+    while let Some(three) = bits.multi_pop_front::<3>() {
+        let [low, middle, high] = (*three).unbox();
+        bit(ref joined, low, one());
+        bit(ref joined, middle, one());
+        bit(ref joined, high, one());
+        carries.append(low + middle + middle + mul_base(high - one(), m31(4)));
+    }
+    carries.append(zero());
+    let carries = carries.span();
+    for limb in 0..LIMBS {
+        let left = end.linked(link::BALANCE, SIGNED + limb) - mul_base(*end.eq.at(OWNER), *leaving.at(limb)) + *carries.at(limb);
+        joined.equate(left, mul_base(*carries.at(limb + 1), m31(0x10000000)));
+    }
+}

@@ -1,0 +1,84 @@
+//! The linear maps of a proof: the message under each kernel, and the weights that combine rows.
+
+use obelysk_verifier::field::{QM31, mul_add, unpack2, zero};
+use obelysk_verifier::mle::{eq_vector, inner};
+use crate::shape::{DEGREE, GROUPS, LINKS, PAD, PADS, ROUND_PADS, ROWS, STEPS, TAIL};
+use crate::steps::{HALF, Run, runs};
+
+/// The elements 1, i, u and iu, whose coordinates are the unit vectors.
+fn units() -> Span<QM31> {
+    let (one, i) = unpack2(1 + 0x80000000 * SECOND);
+    let (u, iu) = unpack2(0x4000000000000000 + 0x200000000000000000000000 * SECOND);
+    array![one, i, u, iu].span()
+}
+
+/// 2^124, the place of a felt's second element.
+const SECOND: felt252 = 0x10000000000000000000000000000000;
+
+/// What each coefficient that is said adds to the sumcheck's claim: `r^k - rho`, round after round, for k from 1.
+pub fn round_weights(mut rho: Span<QM31>, point: Span<QM31>) -> Span<QM31> {
+    let mut weights = array![];
+    for r in point {
+        let (at, mut power) = (*rho.pop_front().unwrap(), *r);
+        for _ in 0..DEGREE {
+            weights.append(power - at);
+            power = power * *r;
+        }
+    }
+    weights.span()
+}
+
+/// The message under the kernels of the groups, of the links, and of the rounds' pads. `eq` weighs the steps, and the line ends at y.
+pub fn applied(message: Span<QM31>, eq: Span<QM31>, y: QM31, round_weights: Span<QM31>) -> Span<QM31> {
+    let units = units();
+    let mut readings = array![];
+    for group in 0..GROUPS {
+        readings.append(inner(eq, message.slice(TAIL + group * STEPS, STEPS)));
+    }
+    let (column, first, second) = (message.slice(TAIL, STEPS), runs(0), runs(HALF));
+    for link in 0..LINKS {
+        readings.append(linked(column, eq, *first.at(link)) + linked(column, eq, *second.at(link)));
+    }
+    let (mut out, mut cell) = (array![], PADS);
+    for reading in readings.span() {
+        out.append(mul_add(y, inner(units, message.slice(cell, PAD)), *reading));
+        cell += PAD;
+    }
+    let (mut pads, mut cell) = (zero(), ROUND_PADS);
+    for weight in round_weights {
+        pads = mul_add(*weight, inner(units, message.slice(cell, PAD)), pads);
+        cell += PAD;
+    }
+    out.append(pads);
+    out.span()
+}
+
+#[inline(never)]
+fn linked(column: Span<QM31>, eq: Span<QM31>, runs: Span<Run>) -> QM31 {
+    let mut value = zero();
+    for run in runs {
+        let (to, from, count) = *run;
+        value = mul_add(*eq.at(to), total(column.slice(from, count)), value);
+    }
+    value
+}
+
+/// The sum of a list.
+#[inline(never)]
+pub fn total(values: Span<QM31>) -> QM31 {
+    let mut sum = zero();
+    for value in values {
+        sum = sum + *value;
+    }
+    sum
+}
+
+/// Weights of a leaf's symbols: `eq(theta, row)`, and that of the next index for the mask.
+pub fn symbol_weights(theta: Span<QM31>) -> Span<QM31> {
+    let (eq, mut weights) = (eq_vector(theta).span(), array![]);
+    weights.append_span(eq.slice(0, ROWS));
+    for unit in units() {
+        weights.append(*eq.at(ROWS) * *unit);
+    }
+    weights.span()
+}

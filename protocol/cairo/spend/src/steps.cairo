@@ -1,0 +1,47 @@
+//! Which permutation each step of the circuit is, and which steps it reads.
+
+/// The first step of the second half. All steps below count from the first of their half.
+pub const HALF: u32 = 32;
+pub const OWNER: u32 = 0;
+pub const INNER: u32 = 1;
+pub const NOTE: u32 = 2;
+pub const BODY: u32 = 3;
+pub const PATH: u32 = 4;
+pub const DEPTH: u32 = 22;
+pub const TOP: u32 = PATH + DEPTH - 1;
+pub const KEY: u32 = PATH + DEPTH;
+pub const NULLIFIER: u32 = KEY + 1;
+pub const OUTPUT: u32 = KEY + 2;
+pub const OUTPUT_BODY: u32 = KEY + 3;
+pub const INPUT_DIGITS: u32 = 0;
+pub const OUTPUT_DIGITS: u32 = 16;
+pub const DIGITS: u32 = 14;
+
+/// Links, in the order of their kernels.
+pub mod link {
+    pub const DIGEST: u32 = 0;
+    pub const KEY: u32 = 1;
+    pub const CAPACITY: u32 = 2;
+    pub const INDEX: u32 = 3;
+    pub const LIMB: u32 = 4;
+    pub const BALANCE: u32 = 5;
+}
+
+/// A step, the first step that it reads, and how many it reads.
+pub type Run = (u32, u32, u32);
+
+/// The runs of every link, in the half that begins at step h.
+pub fn runs(h: u32) -> Span<Span<Run>> {
+    let mut digest = array![(h + INNER, OWNER, 1), (h + NOTE, h + INNER, 1), (h + NULLIFIER, h + BODY, 1)];
+    for step in (h + PATH)..(h + KEY) {
+        digest.append((step, step - 1, 1));
+    }
+    let key = array![(h + KEY, OWNER, 1)];
+    let capacity = array![(h + BODY, h + NOTE, 1), (h + NULLIFIER, h + KEY, 1), (h + OUTPUT_BODY, h + OUTPUT, 1)];
+    let index = array![(h + KEY, h + PATH, DEPTH)];
+    let limb = array![
+        (h + BODY, h + INPUT_DIGITS, DIGITS), (h + TOP, h + INPUT_DIGITS, DIGITS), (h + OUTPUT_BODY, h + OUTPUT_DIGITS, DIGITS),
+    ];
+    let balance = array![(OWNER, h + BODY, 1), (OWNER, h + OUTPUT_BODY, 1)];
+    array![digest.span(), key.span(), capacity.span(), index.span(), limb.span(), balance.span()].span()
+}

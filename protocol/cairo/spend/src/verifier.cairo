@@ -1,0 +1,104 @@
+//! The verifier, step for step as section 4 of `docs/pool-proof.md`. It panics on everything but a proof of the very statement.
+
+use obelysk_verifier::field::{QM31, mul_add, zero};
+use obelysk_verifier::merkle;
+use obelysk_verifier::mle::{eq_vector, inner};
+use obelysk_verifier::opening::packed::{felts_of, take, take_felts, take_u64, unpack_many};
+use obelysk_verifier::transcript::{Transcript, TranscriptTrait};
+use crate::kernels::{applied, round_weights, symbol_weights};
+use crate::shape::{
+    CELLS, COMBINING_LOG, DEGREE, GRINDING, LEAF_FELTS, QUERIES, READINGS, ROUNDS, ROWS, STEP_LOG, SYMBOLS, VALUES, WORD_LOG,
+};
+use crate::{circuit, code, statement};
+
+pub fn verify(felts: Span<felt252>, mut proof: Span<felt252>) {
+    let statement = statement::read(felts);
+    let mut t = TranscriptTrait::new('obelysk spend 1');
+    for felt in felts {
+        t.absorb_digest('statement', *felt);
+    }
+    // Step 1.
+    let root = take(ref proof);
+    t.absorb_digest('root', root);
+    let alpha = t.draw('alpha');
+    let mut rho = t.draw_many('rho', STEP_LOG);
+    rho.append(zero());
+    // Step 2.
+    let (mut rounds, mut point) = (array![], array![]);
+    for _ in 0..ROUNDS {
+        rounds.append_span(hear(ref t, 'round', ref proof, DEGREE));
+        point.append(t.draw('point'));
+    }
+    // Step 3.
+    let values = hear(ref t, 'values', ref proof, VALUES);
+    let weights = symbol_weights(t.draw_many('theta', COMBINING_LOG).span());
+    // Step 4.
+    let message = hear(ref t, 'message', ref proof, CELLS);
+    // Step 5.
+    t.accept_pow(GRINDING, take_u64(ref proof));
+    let mut positions = array![];
+    sort(t.draw_positions('positions', WORD_LOG, QUERIES).span(), ref positions);
+
+    // Check A.
+    let (point, positions) = (point.span(), positions.span());
+    let (eq, of_rounds) = (eq_vector(point.slice(0, STEP_LOG)).span(), round_weights(rho.span(), point));
+    let pads = circuit::joined(@statement, alpha, values, eq) - inner(rounds.span(), of_rounds);
+    check_values(applied(message, eq, *point.at(STEP_LOG), of_rounds), values, pads, weights);
+    // Check B.
+    let digests = check_symbols(message, weights, positions, ref proof);
+    // Check C.
+    merkle::verify(root, WORD_LOG, positions, digests, ref proof);
+    assert(proof.is_empty(), 'calldata too long');
+}
+
+/// Takes n canonical elements from the proof, and absorbs them.
+#[inline(never)]
+fn hear(ref t: Transcript, label: felt252, ref proof: Span<felt252>, n: u32) -> Span<QM31> {
+    let packed = take_felts(ref proof, felts_of(n));
+    let values = unpack_many(packed, n);
+    t.absorb_packed(label, n, packed);
+    values.span()
+}
+
+/// Appends the positions in increasing order, each once.
+fn sort(mut positions: Span<u32>, ref sorted: Array<u32>) {
+    if positions.is_empty() {
+        return;
+    }
+    let (pivot, mut below, mut above) = (*positions.pop_front().unwrap(), array![], array![]);
+    for position in positions {
+        if *position < pivot {
+            below.append(*position);
+        } else if *position != pivot {
+            above.append(*position);
+        }
+    }
+    sort(below.span(), ref sorted);
+    sorted.append(pivot);
+    sort(above.span(), ref sorted);
+}
+
+/// Under each kernel the message has the combination of the values; under the last, the first row has `pads` and the others 0.
+#[inline(never)]
+fn check_values(applied: Span<QM31>, values: Span<QM31>, pads: QM31, weights: Span<QM31>) {
+    for kernel in 0..READINGS + 1 {
+        let rows = if kernel == READINGS {
+            pads * *weights.at(0)
+        } else {
+            inner(values.slice(kernel * ROWS, ROWS), weights.slice(0, ROWS))
+        };
+        assert(*applied.at(kernel) == mul_add(*weights.at(ROWS), *values.at(READINGS * ROWS + kernel), rows), 'kernel');
+    }
+}
+
+/// At each position the message encodes to the combination of the leaf. Gives the leaves' digests.
+#[inline(never)]
+fn check_symbols(message: Span<QM31>, weights: Span<QM31>, positions: Span<u32>, ref proof: Span<felt252>) -> Span<felt252> {
+    let (message, weights, domain, mut digests) = (code::widened(message), code::widened(weights), code::domain(), array![]);
+    for position in positions {
+        let leaf = take_felts(ref proof, LEAF_FELTS);
+        assert(code::combined(weights, leaf) == code::encode_at(domain, *position, message), 'symbol');
+        digests.append(merkle::leaf(SYMBOLS, leaf));
+    }
+    digests.span()
+}

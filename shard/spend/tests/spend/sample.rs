@@ -1,0 +1,49 @@
+//! Spends that tests prove, each made from a number.
+
+use obelysk_notes::{DEPTH, Digest, Domain, Felt, Input, Note, Path, Statement, Witness, compress, owner};
+use obelysk_protocol::masks::{Key, Stream};
+
+/// The id of the token.
+pub const ASSET: u32 = 3;
+/// Inputs and outputs whose limbs carry 1, −1 and −2, and of which something leaves.
+pub const VALUES: ([u128; 2], [u128; 2]) =
+    ([(9 << 84) + (1 << 28) - 1, (1 << 28) - 2], [(1 << 84) - (1 << 28) + 5, (2 << 84) - (1 << 56) + 7]);
+
+/// Digest number `i` of a seed.
+pub fn digest(seed: u8, i: u64) -> Digest {
+    Digest(Key::new([seed; 32]).symbols(Stream::Cells(0), i, 8).try_into().expect("eight"))
+}
+
+/// A spend of two notes in opposite halves of one tree; an input of no value is a dummy.
+pub fn spend(seed: u8, (spent, made): ([u128; 2], [u128; 2]), last: bool) -> (Statement, Witness) {
+    let domain = Domain::new(Felt::from_bytes_be_slice(b"SN_SEPOLIA"), Felt::from(0x5eed_u32));
+    let (spend_key, nullifier_key) = (digest(seed, 0), digest(seed, 1));
+    let own = owner(&spend_key, &nullifier_key);
+    let mut inputs = [0, 1].map(|i| {
+        let siblings = std::array::from_fn(|height| digest(seed, (100 * (i + 1) + height) as u64));
+        let index = (i as u32) << (DEPTH - 1) | digest(seed, 2).0[i].0 >> 10;
+        Input { blinding: digest(seed, 3 + i as u64), value: spent[i], path: Path { index, siblings } }
+    });
+    let halves = inputs.clone().map(|input| {
+        let leaf = Note { owner: own, blinding: input.blinding, asset: ASSET, value: input.value }.commitment(&domain);
+        let up = |node, (height, sibling)| {
+            if input.path.index >> height & 1 == 0 { compress(&node, sibling) } else { compress(sibling, &node) }
+        };
+        input.path.siblings[..DEPTH - 1].iter().enumerate().fold(leaf.expect("in range"), up)
+    });
+    for (i, input) in inputs.iter_mut().enumerate() {
+        input.path.siblings[DEPTH - 1] = halves[1 - i];
+        if input.value == 0 {
+            *input = Input::dummy(input.blinding);
+        }
+    }
+    let outputs = [0, 1].map(|i| Note {
+        owner: [digest(seed, 5), own][i],
+        blinding: digest(seed, 6 + i as u64),
+        asset: ASSET,
+        value: made[i],
+    });
+    let witness = Witness { spend_key, nullifier_key, inputs, outputs };
+    let statement = witness.statement(domain, compress(&halves[0], &halves[1]), last, Felt::MAX - Felt::from(seed));
+    (statement.expect("a true spend"), witness)
+}
