@@ -263,10 +263,11 @@ fn hidden_weights_are_proved_by_nodes_that_were_permitted_to() {
     }
     let (other, granted) = (engine(&site.folder), JobSpec { permit: Some(permit), ..asked.clone() });
     assert!(site.run(&job.spec, WorkKind::Forward, 0, &[], &[]).unwrap_err().to_string().contains("earlier release"));
-    for s in 0..job.proves.len() {
-        let again = run(&other, &granted, (WorkKind::Prove, s as u32), &job.before(s), &job.challenge).unwrap();
-        assert!(again == job.proves[s], "segment {s}");
-    }
+    let other = Site { engine: other, ..site };
+    let (again, site) = (Job::run(&other, granted.clone()), other);
+    assert!(again.proves == job.proves && again.hidden[0].len() == job.hidden[0].len() + 32);
+    let unsalted = site.checker.check(&granted.encode(), WorkKind::Forward, 0, &[], &[], &job.hidden[0]);
+    assert!(matches!(unsalted, Verdict::Reject(reason) if reason.contains("salt")));
 
     // Another root of one segment is another seed for all: no node, also no restarted one, goes on under the same pads.
     let mut commits = job.commits.clone();

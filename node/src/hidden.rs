@@ -94,6 +94,12 @@ pub enum HiddenError {
         "whoever registered the model's hidden weights has not permitted this proof: ask with the folder in which they were registered"
     )]
     Forbidden,
+    /// A copy of a folder that had none.
+    #[error(
+        "{} has no files segment-NNNN.key, the keys of its hidden weights: `obelysk model show` writes them where the model was registered; copy them here",
+        .0.display()
+    )]
+    NoKeys(PathBuf),
     /// A permit that only the model's secret opens.
     #[error(
         "this proof was asked for by an earlier release, which takes every node to have the model's secret: ask with this one"
@@ -280,14 +286,14 @@ pub(crate) struct Permitted {
 }
 
 impl Permitted {
-    /// By the segment's share of a job, or by all of the job.
+    /// By the segment's share of a job, or by all of a job that has no grants.
     pub fn new(
         (folder, registered): (&Path, &Registered),
         (job, share): (&JobSpec, Option<&Share>),
         segment: usize,
     ) -> Result<Self, HiddenError> {
         let secret = segment_secret(folder, registered, segment)?;
-        if let Some(share) = share.or(Share::of(job, segment as u32).as_ref()) {
+        if let Some(share) = share {
             return Ok(Self { keys: share.open(registered, &secret)?, secret, ticket: share.ticket });
         }
         let ticket = job.permit.as_ref().ok_or(HiddenError::Forbidden)?.ticket();
@@ -337,10 +343,15 @@ pub(crate) fn commit_segment(folder: &ModelFolder, model: &StoredModel, segment:
 }
 
 /// Whether a node can prove with this folder: it has the secret or the key of some segment, and seeds can be noted there.
-pub(crate) fn check_folder(folder: &Path, registered: &Registered) -> Result<(), HiddenError> {
+///
+/// # Errors
+/// [`HiddenError`].
+pub fn check_folder(folder: &Path, registered: &Registered) -> Result<(), HiddenError> {
     let (whole, mut segments) = (folder.join(SECRET_FILE), 0..segment_count(&registered.descriptor) as u32);
-    if whole.exists() || !segments.any(|segment| folder.join(key_file(segment)).exists()) {
+    if whole.exists() {
         kept(&whole)?;
+    } else if !segments.any(|segment| folder.join(key_file(segment)).exists()) {
+        return Err(HiddenError::NoKeys(folder.to_owned()));
     }
     let path = folder.join(seeds::FOLDER);
     std::fs::create_dir_all(&path).map_err(|source| HiddenError::Seeds { path, source })

@@ -2,7 +2,7 @@
 //!
 //! | Kind | Blob |
 //! |---|---|
-//! | forward | the hidden state after the segment, 2 bytes per value of an encoder, 3 of a decoder; empty for the head |
+//! | forward | the hidden state after the segment, 2 bytes per value of an encoder, 3 of a decoder; with grants then its [`state_salt`]; empty for the head |
 //! | commit | value root, BLAKE3 of the forward blob, and for an encoder's head the pooled output as `i64` |
 //! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk`; with hidden weights the whole segment as there |
 //! | open | the opening as in `proof.obk`; in mode 2 its rows; with hidden weights nothing |
@@ -323,6 +323,22 @@ pub fn hidden_from_bytes(d: &Descriptor, data: &[u8], len: usize) -> Result<Vec<
     // The last byte carries the sign.
     let value = |b: &[u8]| b.iter().rev().skip(1).fold(i32::from(b[size - 1].cast_signed()), |v, &b| v << 8 | i32::from(b));
     Ok(data.chunks_exact(size).map(value).collect())
+}
+
+/// What follows a hidden state in a job with grants, given the key of its boundary. Logs and journals keep the digests of states, which without it would
+/// confirm a guess of the text.
+#[must_use]
+pub fn state_salt(boundary: &Key) -> Digest {
+    blake3::derive_key("obelysk state salt", boundary.bytes())
+}
+
+/// A state's bytes without the salt of this boundary, if the job has any.
+///
+/// # Errors
+/// [`JobBytesError::Content`] where they do not end with it.
+pub fn unsalted<'a>(data: &'a [u8], boundary: Option<&Key>) -> Result<&'a [u8], JobBytesError> {
+    let state = boundary.map_or(Some(data), |key| data.strip_suffix(&state_salt(key)));
+    state.ok_or_else(|| JobBytesError::Content { what: "hidden state", cause: "it does not end with its salt".to_owned() })
 }
 
 /// What a commit delivers.

@@ -9,7 +9,7 @@ use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::hidden::Share;
 use crate::job_bytes::{
     Challenge, CommitBlob, JobBytesError, JobSpec, OpenJob, claims_from_bytes, claims_to_bytes, hidden_from_bytes,
-    hidden_to_bytes,
+    hidden_to_bytes, state_salt, unsalted,
 };
 use crate::joint::{Joining, Joinings};
 use crate::joint_bytes::{JointRecord, JointStep};
@@ -155,7 +155,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 struct Item<'a, S: HashSuite, B: Backend> {
     model: &'a LoadedModel<S, B>,
     spec: JobSpec,
-    /// What came in the place of a specification with secrets.
+    /// The segment's share of a job with grants.
     share: Option<Share>,
     input: PublicInput,
     segment: usize,
@@ -214,6 +214,16 @@ impl<'a, S: HashSuite, B: Backend> Item<'a, S, B> {
         segment_count(&self.model.registered.descriptor)
     }
 
+    /// The forward blob of the state that the segment hands on.
+    fn state_blob(&self, after: &[i32]) -> Vec<u8> {
+        if self.segment + 1 == self.segments() {
+            return Vec::new();
+        }
+        let mut blob = hidden_to_bytes(&self.model.registered.descriptor, after);
+        blob.extend(self.share.iter().flat_map(|share| state_salt(&share.edges.boundaries[1])));
+        blob
+    }
+
     /// Names all that a segment's part in the opening of all depends on.
     fn joint_key(&self, challenge: &[u8], claims: &[u8]) -> Key {
         let lengths = [challenge.len(), claims.len()].map(|n| (n as u64).to_le_bytes()).concat();
@@ -232,6 +242,7 @@ impl<'a, S: HashSuite, B: Backend> Item<'a, S, B> {
         let share = Share::decode(&request.spec).map_err(malformed)?;
         let spec = share.as_ref().map_or_else(|| JobSpec::decode(&request.spec), |share| Ok(share.job.clone()));
         let spec = spec.map_err(malformed)?;
+        let share = share.or_else(|| Share::of(&spec, request.segment));
         let d = &model.registered.descriptor;
         let segment = request.segment as usize;
         if spec.model != request.model || segment >= segment_count(d) {
@@ -244,7 +255,8 @@ impl<'a, S: HashSuite, B: Backend> Item<'a, S, B> {
             0 => (Vec::new(), &[][..]),
             _ => {
                 let bytes = inputs.first().ok_or_else(missing)?;
-                (hidden_from_bytes(d, bytes, hidden::hidden_len(d, &input)).map_err(malformed)?, bytes.as_slice())
+                let state = unsalted(bytes, share.as_ref().map(|share| &share.edges.boundaries[0])).map_err(malformed)?;
+                (hidden_from_bytes(d, state, hidden::hidden_len(d, &input)).map_err(malformed)?, bytes.as_slice())
             }
         };
         let key = blake3::Hasher::new().update(&request.spec).update(&request.segment.to_le_bytes()).update(bytes).finalize();
@@ -356,8 +368,7 @@ fn commit_blob<S: HashSuite, B: Backend>(item: &Item<'_, S, B>, root: Digest, af
     let d = &item.model.registered.descriptor;
     let head = item.segment + 1 == segment_count(d);
     let output = if head { hidden::output(d, &item.input, &item.before) } else { Vec::new() };
-    let after = hidden_to_bytes(d, if head { &[] } else { after });
-    CommitBlob { root, after: blake3::hash(&after).into(), output }
+    CommitBlob { root, after: blake3::hash(&item.state_blob(after)).into(), output }
 }
 
 fn same_root(challenged: Option<Digest>, own: Digest) -> Result<(), EngineError> {

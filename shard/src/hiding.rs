@@ -46,7 +46,7 @@ use obelysk_protocol::verifier::text::TextOpening;
 use std::path::Path;
 
 /// Where a model is proved, and its secret, from which tails and salts of its registered trees come.
-pub struct Place<'a, B: Backend> {
+pub struct Place<'a, B: Backend, K: Secret = Key> {
     /// Computes.
     pub backend: &'a B,
     /// What the verifier knows.
@@ -56,7 +56,7 @@ pub struct Place<'a, B: Backend> {
     /// Files of [`register`].
     pub dir: &'a Path,
     /// Whoever has it can take the masks off every proof's weights, of the segments that it is of.
-    pub secret: &'a dyn Secret,
+    pub secret: &'a K,
 }
 
 /// What is said of the boundaries before and after a segment, one value for each limb.
@@ -157,7 +157,7 @@ pub fn random_rows(backend: &impl CommitKernels, key: &Key, h: u32, shared: &[M3
     rows
 }
 
-impl<B: Backend> Place<'_, B> {
+impl<B: Backend, K: Secret> Place<'_, B, K> {
     fn masks(&self, key: Key) -> Masks {
         let params = self.registered.opening();
         Masks { key, tail: params.tail, salt: params.salt }

@@ -19,6 +19,7 @@ use obelysk_node::engine::{CheckError, Checker, Joined, Pieces, Trial, Verdict, 
 use obelysk_node::hidden::Share;
 use obelysk_node::job_bytes::{
     Boundaries, Challenge, CommitBlob, JobSpec, OpenJob, Permit, claims_from_bytes, hidden_from_bytes, segment_from_bytes,
+    unsalted,
 };
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
@@ -96,7 +97,10 @@ impl Job {
 
     /// The hidden state after a segment.
     fn hidden(&self, segment: usize, blob: Option<&&[u8]>) -> Result<Vec<i32>, Verdict> {
-        hidden_from_bytes(&self.model.descriptor, blob.copied().unwrap_or_default(), self.hidden_len(segment)).map_err(reject)
+        let salted = self.spec.permit.as_ref().filter(|permit| !permit.grants.is_empty() && segment + 1 < self.segments());
+        let key = salted.map(|permit| permit.shared.key.boundary(segment as u32));
+        let state = unsalted(blob.copied().unwrap_or_default(), key.as_ref()).map_err(reject)?;
+        hidden_from_bytes(&self.model.descriptor, state, self.hidden_len(segment)).map_err(reject)
     }
 
     /// Output channels in a segment's commit: only an encoder's head has any.

@@ -306,6 +306,12 @@ impl Shared {
             let text = format!("it has {segments} segments; 1 to {MAX_SEGMENTS} can be proved");
             return Err(obelysk_net::engine::CheckError::Spec(text).into());
         }
+        // It would go to nodes whole, and they could do nothing with it.
+        if self.checker.ticket(&spec).is_some() && self.checker.share(&spec, 0).is_none() && self.models.has_keys(model).await {
+            let text =
+                "it was written by an earlier release, which takes every node to have the model's secret; upgrade the client";
+            return Err(obelysk_net::engine::CheckError::Spec(text.to_owned()).into());
+        }
         let peak_bytes = self.checker.peak_bytes(&spec);
         let blob = BlobRef::of(&spec);
         let name = [&blob.digest[..], &model[..], &key[..]].concat();

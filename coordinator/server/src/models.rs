@@ -197,6 +197,12 @@ impl Published {
         self.known().await.iter().any(may)
     }
 
+    /// Whether a model is published with keys of its segments, and so without its secret.
+    pub(super) async fn has_keys(&self, model: [u8; 32]) -> bool {
+        let Some(list) = lists(&self.ledger).get(&model).copied() else { return false };
+        self.manifest(list).await.is_ok_and(|manifest| manifest.key(0).is_some())
+    }
+
     /// Has a checker that does not know a model judge its jobs from now on, if it is published and usable.
     ///
     /// # Errors

@@ -14,7 +14,9 @@ use obelysk_node::error::NodeError;
 use obelysk_node::library::Shelf;
 use obelysk_node::suites::ModelEngine;
 use obelysk_node::worker::told;
-use obelysk_node::{ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig, SuiteEngine, Token, calibration, machine};
+use obelysk_node::{
+    ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig, SuiteEngine, Token, calibration, hidden, machine,
+};
 use std::io::Read as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
@@ -63,6 +65,10 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     } else {
         home.open_all(&args.model)?
     };
+    // Before a proof is counted for a node that cannot make it.
+    for model in models.iter().filter(|model| model.registered.epoch.is_some()) {
+        hidden::check_folder(&model.path, &model.registered).code(Code::Input)?;
+    }
     rayon::ThreadPoolBuilder::new().num_threads(config.cores() as usize).build_global().code(Code::Internal)?;
     if args.tied {
         end_with_parent();

@@ -11,6 +11,7 @@ use super::{admin, register, validate};
 use obelysk_node::ModelFolder;
 use obelysk_node::NodeSuite;
 use obelysk_node::hidden::Count;
+use obelysk_node::models::RegisteredFolder as _;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
@@ -150,6 +151,12 @@ fn list(out: &Out, home: &Home) -> Result<(), Failure> {
 fn show(out: &Out, model: &ModelFolder, tokens: usize) -> Result<(), Failure> {
     let (r, d, name) = (&model.registered, &model.registered.descriptor, name_of(model));
     let left = Count::of(model).and_then(|count| count.left().ok());
+    // A folder of an earlier release has the secret alone, which no copy for a node should have.
+    if left.is_some()
+        && let Err(cause) = model.write_keys()
+    {
+        out.note(&cause);
+    }
     let statement = Statement::own(r, blank_input(d, tokens), MODE_FORKED)?;
     let budget = soundness::budget(r, Mode::Forked, &statement.circuits);
     let bits = soundness::minimum(&budget);

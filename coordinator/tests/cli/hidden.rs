@@ -100,6 +100,14 @@ fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
     let (_coordinator, address) = coordinator_with(&place, &["--model", "mine"]);
     // As an earlier release left the folder.
     (0..3).for_each(|l| std::fs::remove_file(place.path(&format!("home/models/mine/segment-000{l}.key"))).unwrap());
+    let bare = Place::empty();
+    std::fs::create_dir(bare.path("copy")).unwrap();
+    let files = crate::toy::contents(&place.path("home/models/mine")).into_iter().filter(|(name, _)| name != "weights.secret");
+    files.for_each(|(name, bytes)| bare.write(&format!("copy/{name}"), &bytes));
+    let refused = bare.run(&["node", "join", &token(&place), "--model", "./copy"]).expect(2);
+    assert!(refused.stderr.contains("segment-NNNN.key"), "{}", refused.stderr);
+    place.run(&["model", "show", "mine"]).expect(0);
+    std::fs::remove_file(place.path("home/models/mine/segment-0001.key")).unwrap();
     place.run(&["model", "push", "mine"]).expect(0);
     let nodes = [Place::empty(), Place::empty()];
     let _running = nodes.each_ref().map(|own| node(own, &token(&place), &["--name", "bare"]));

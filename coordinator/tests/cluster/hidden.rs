@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex};
 
+use crate::joining::place;
 use crate::loopback::{Outcome, admissions, config, joined, node, prove_on};
 use obelysk_coordinator::evidence::{Case, Evidence, Exhibits};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, Facts, Handle, SuiteChecker};
@@ -11,12 +12,16 @@ use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, LanguageToy};
 use obelysk_node::engine::{Engine, WorkKind, WorkRequest};
 use obelysk_node::hidden::{self, Share};
+use obelysk_node::identity::ask;
 use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::models::ModelManifest;
+use obelysk_node::transport::{InMemory, connect, offer};
 use obelysk_node::{ModelFolder, SuiteEngine, whole};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::text::Hide;
+use obelysk_protocol::wire::{BlobRef, Message, ModelPublish, ModelsAfter};
 use tempfile::TempDir;
 
 /// A registered model, and a prompt with its answer.
@@ -126,6 +131,32 @@ async fn nodes_get_their_shares_and_a_coordinator_keeps_no_key() {
     planted.extend([permit.shared.key.clone(), job.text().expect("hidden").salt.clone()]);
     assert!(planted.iter().all(|key| !holds(&all, key.bytes())));
     assert!(holds(&all, &permit.ticket()), "control: what is kept is found");
+    // Whoever guesses the text has the first state, and not the digest that is kept of it.
+    let first = [liar.asked(), honest.asked()].concat().into_iter().find(|r| (r.kind, r.segment) == (WorkKind::Forward, 0));
+    let blob = honest.engine.run(&first.expect("asked"), &[], &|_| ()).expect("computed").blob;
+    let kept_of = |bytes: &[u8]| holds(&all, blake3::hash(bytes).as_bytes());
+    assert!(kept_of(&blob) && !kept_of(&blob[..blob.len() - 32]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_permit_without_grants_is_refused_where_nodes_have_no_secret() {
+    let (mut job, handle) = (permitted(), start(Facts::in_memory()).await);
+    job.permit.iter_mut().for_each(|permit| permit.grants.clear());
+    handle.submit(job.encode(), job.model).await.expect("nodes may have copies with the secret").cancel().await;
+    let admin = handle.admissions().new_admin(handle.addresses().to_vec()).expect("made");
+    let (_endpoint, connection) = connect(&place(&handle), Some(&admin.client())).await.expect("connects");
+    ask(&connection, &Message::ModelsAfter(ModelsAfter { model: [0; 32] })).await.expect("answers");
+    let (manifest, files) = ModelManifest::of(&SITE.0).expect("listed");
+    assert!(manifest.files.iter().all(|file| file.name != hidden::SECRET_FILE));
+    for file in &files {
+        offer(&connection, 0, file).await.expect("taken");
+    }
+    let list = InMemory { blob: BlobRef::of(&manifest.encode()), bytes: Arc::new(manifest.encode()) };
+    offer(&connection, 0, &list).await.expect("taken");
+    ask(&connection, &Message::ModelPublish(ModelPublish { model: job.model, manifest: list.blob })).await.expect("published");
+    let refused = handle.submit(job.encode(), job.model).await.expect_err("refused").to_string();
+    assert!(refused.contains("upgrade the client"), "{refused}");
+    handle.shutdown().await;
 }
 
 /// The first coordinator draws a seed from false roots; its successor has the log, and a node that has noted no seed.

@@ -3,7 +3,7 @@
 use super::{Item, ProverEngine, commit_blob, job_error, same_root};
 use crate::engine::{EngineError, WorkKind};
 use crate::hidden::{HiddenError, Permitted, bind_seed};
-use crate::job_bytes::{hidden_to_bytes, segment_to_bytes};
+use crate::job_bytes::segment_to_bytes;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_shard::hiding::{Committed, Place};
 use obelysk_shard::job::Backend;
@@ -45,7 +45,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         Ok(match kind {
             WorkKind::Forward => {
                 let after = place.forward_with(&item.input, (item.segment, &item.before), &permitted.keys).map_err(job_error)?;
-                hidden_to_bytes(&model.registered.descriptor, &after)
+                item.state_blob(&after)
             }
             WorkKind::Commit => {
                 let kept = kept()?;

@@ -42,20 +42,11 @@ pub struct EdgeKeys {
 pub trait Secret: Sync {
     /// The key of a segment's tree, if that is known here.
     fn of_rows(&self, registered: &Registered, segment: usize) -> Option<Key>;
-
-    /// The model's secret, if that is.
-    fn whole(&self) -> Option<&Key> {
-        None
-    }
 }
 
 impl Secret for Key {
     fn of_rows(&self, registered: &Registered, segment: usize) -> Option<Key> {
         Some(registered.key(self, segment))
-    }
-
-    fn whole(&self) -> Option<&Key> {
-        Some(self)
     }
 }
 

@@ -7,7 +7,7 @@ use crate::job::JobError;
 use crate::prover::commitment::{CommittedValues, Oracle, RegisteredOracle};
 use crate::prover::masked::prove_masked;
 use crate::prover::opening::grind;
-use crate::registration::{RegisterError, code_shape};
+use crate::registration::code_shape;
 use obelysk_protocol::field::{M31, QM31, eq_vector, mle_eval};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
@@ -25,8 +25,7 @@ pub fn link<S: HashSuite, B: Backend>(old: &Place<'_, B>, new: &Place<'_, B>) ->
     if link.segments.len() + 1 + SPARE_PADS as usize > pad_room(&params) {
         return Err(VerifyError::Input("rows are too short for the pads of a link between so many segments".to_owned()).into());
     }
-    let secret = new.secret.whole().ok_or_else(|| RegisterError::Secret("a link takes the model's secret".to_owned()))?;
-    let (h, key) = (code.h as usize, secret.link(&old.registered.id()));
+    let (h, key) = (code.h as usize, new.secret.link(&old.registered.id()));
     let random = random_rows(k, &key, code.h, &[]);
     let felt = |cells: &[M31]| QM31::from_m31_array([cells[0], cells[1], cells[2], cells[3]]);
     let pads: Vec<QM31> = random[1].chunks_exact(4).map(felt).collect();

@@ -98,6 +98,16 @@ pub enum QuantiseError {
         /// What it has.
         step: &'static str,
     },
+    /// What a model is registered with would tell of its weights. No architecture with 16-bit weights causes it.
+    #[error(
+        "the weights of {architecture} cannot be hidden: it has {tell}, which would stand in its registration for everybody to read"
+    )]
+    Tells {
+        /// Architecture as published.
+        architecture: String,
+        /// What it has.
+        tell: &'static str,
+    },
     /// The float model cannot be run or read.
     #[error("calibration: {0}")]
     Float(String),
