@@ -307,7 +307,8 @@ impl Shared {
             return Err(obelysk_net::engine::CheckError::Spec(text).into());
         }
         // It would go to nodes whole, and they could do nothing with it.
-        if self.checker.ticket(&spec).is_some() && self.checker.share(&spec, 0).is_none() && self.models.has_keys(model).await {
+        let whole = self.checker.ticket(&spec).is_some() && self.checker.share(&spec, 0).is_none();
+        if whole && self.models.has_keys(model).await.map_err(|e| CoordinatorError::NotLeading(e.to_string()))? {
             let text =
                 "it was written by an earlier release, which takes every node to have the model's secret; upgrade the client";
             return Err(obelysk_net::engine::CheckError::Spec(text.to_owned()).into());

@@ -198,9 +198,12 @@ impl Published {
     }
 
     /// Whether a model is published with keys of its segments, and so without its secret.
-    pub(super) async fn has_keys(&self, model: [u8; 32]) -> bool {
-        let Some(list) = lists(&self.ledger).get(&model).copied() else { return false };
-        self.manifest(list).await.is_ok_and(|manifest| manifest.key(0).is_some())
+    ///
+    /// # Errors
+    /// Its list cannot be read.
+    pub(super) async fn has_keys(&self, model: [u8; 32]) -> Result<bool, PublishError> {
+        let Some(list) = lists(&self.ledger).get(&model).copied() else { return Ok(false) };
+        Ok(self.manifest(list).await?.key(0).is_some())
     }
 
     /// Has a checker that does not know a model judge its jobs from now on, if it is published and usable.
