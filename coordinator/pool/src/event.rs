@@ -29,6 +29,7 @@ pub enum Event {
     },
     Grown {
         size: u32,
+        root: Felt,
     },
     Other,
 }
@@ -53,7 +54,7 @@ impl Event {
                 memos: Context::from_felts(context)?.memos,
                 index: Some(index.try_into().ok()?).filter(|_| last == Felt::ZERO),
             },
-            ("Grown", &[size, _]) => Self::Grown { size: size.try_into().ok()? },
+            ("Grown", &[size, root]) => Self::Grown { size: size.try_into().ok()?, root },
             _ => return None,
         })
     }

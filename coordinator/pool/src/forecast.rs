@@ -56,9 +56,12 @@ impl<'a> Outlook<'a> {
     pub async fn add(&mut self, order: &Order, row: Option<&Row>) -> Result<Forecast, PoolError> {
         let (ledger, token) = (self.payer.ledger(), self.payer.token(order.asset)?);
         let state = ledger.repeated(order, row).map(|at| ledger.state(&ledger.payments[at]));
-        let forecast = match (state, order.action) {
-            (Some(State::Made(_, attempt)), _) => return Ok(Forecast { amount: attempt.amount, ..Forecast::default() }),
-            (_, Action::Deposit) => self.deposit(order, &token, state == Some(State::Open)).await?,
+        if let Some(State::Made(_, attempt)) = state {
+            return Ok(Forecast { amount: attempt.amount, ..Forecast::default() });
+        }
+        let begun = self.payer.goes_on(order, row)?;
+        let forecast = match order.action {
+            Action::Deposit => self.deposit(order, &token, begun).await?,
             _ => self.spend(order, &token).await?,
         };
         let worst = forecast.estimates.iter().fold(0, |sum, estimate| estimate.worst.saturating_add(sum));

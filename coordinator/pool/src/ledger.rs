@@ -205,7 +205,7 @@ impl Ledger {
                     reader.note(commitment, memo).map(|note| self.hold(reader, place, index, &note, origin)).transpose()?;
                 }
             }
-            Event::Grown { size } if size as usize != self.leaves.len() => self.append(size.saturating_sub(1), Felt::ZERO)?,
+            Event::Grown { size, .. } if size as usize != self.leaves.len() => self.append(size.saturating_sub(1), Felt::ZERO)?,
             Event::Grown { .. } | Event::Other => {}
         }
         self.reach(block).size = self.leaves.len() as u32;

@@ -3,11 +3,13 @@
 //! An order that was broken off goes on where it was. Nobody's word makes a payment, only its event does; and no node is asked about a
 //! transaction that a relayer sent, which would tell it whose that was.
 
+mod repeat;
+
 use crate::amount::Token;
 use crate::contract::Pool;
 use crate::ledger::{Held, Ledger, PERIOD_BLOCKS, Place};
 use crate::payment::{Action, Attempt, Order, Parcel, Payment, Row, State};
-use crate::plan::{self, Want};
+use crate::plan::Want;
 use crate::relay::{Client, MARGIN_BLOCKS};
 use crate::spend::{self, Draft, Payee};
 use crate::{PoolError, Wallet, address, chance, scan};
@@ -23,7 +25,7 @@ use std::time::{Duration, Instant};
 
 /// Blocks for which a spend is valid: a quarter of an hour on public networks.
 const VALID_BLOCKS: u64 = 600;
-/// How often a spend is proved anew because its notes or its root are gone.
+/// How often a spend is proved anew because its root or one of its notes is gone.
 const RETRIES: usize = 2;
 /// Between two readings of the chain: most of a block.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -48,6 +50,8 @@ pub struct Payer {
     pub confirmations: u64,
     /// Notes of other payments under way may be taken.
     pub abandon: bool,
+    /// Attempts of earlier runs do not keep a payment from being made anew.
+    pub remake: bool,
     /// Who may reclaim deposits, if not who pays them.
     pub refund: Option<Felt>,
     /// Base units of fees so far, by token.
@@ -111,6 +115,7 @@ impl Payer {
     /// Pays an order that was checked to take this many transactions.
     pub async fn pay(&mut self, order: &Order, row: Option<&Row>, transactions: usize) -> Result<Paid, PoolError> {
         let (mut rounds, mut fees, mut landed) = (0, 0, None);
+        let waived = self.waived(order, row);
         loop {
             let own = self.ledger().repeated(order, row);
             if let Some(at) = own
@@ -129,18 +134,19 @@ impl Payer {
                 return Err(PoolError::Late(format!("the {} was not made, as {reason}", order.action.noun())));
             }
             rounds += 1;
+            let attempts = self.attempts(order, row).len();
             let at = match own {
                 Some(at) if self.is_fresh(at)? => {
                     note(&format!("this {} was begun before, and goes on", order.action.noun()));
                     at
                 }
-                _ if order.action == Action::Deposit => self.prepare_deposit(order, row)?,
-                _ => match self.prepare_spend(order, row).await? {
+                _ if order.action == Action::Deposit => self.prepare_deposit(order, row, waived)?,
+                _ => match self.prepare_spend(order, row, waived).await? {
                     Some(at) => at,
                     None => continue,
                 },
             };
-            landed = self.deliver(at).await?;
+            landed = self.deliver(at, self.attempts(order, row).len() > attempts).await?;
             if let State::Made(_, attempt) = self.ledger().state(&self.ledger().payments[at]) {
                 let (fee, token) = (attempt.fee, self.token(order.asset)?.address);
                 fees += fee;
@@ -194,21 +200,22 @@ impl Payer {
         Ok((attempt, Step { label: "the deposit".to_owned(), calls }))
     }
 
-    fn prepare_deposit(&mut self, order: &Order, row: Option<&Row>) -> Result<usize, PoolError> {
+    fn prepare_deposit(&mut self, order: &Order, row: Option<&Row>, waived: usize) -> Result<usize, PoolError> {
+        self.check_deposit(order, row, waived)?;
         let carrier = self.carrier(order.action)?;
         let (attempt, step) = self.deposit(order, carrier)?;
         self.record(order, row, attempt, Parcel { calls: step.calls, carrier, tree: None })
     }
 
     /// Proves the payment, or a merge towards it. `None` if an earlier attempt was executed while notes were waited for.
-    async fn prepare_spend(&mut self, order: &Order, row: Option<&Row>) -> Result<Option<usize>, PoolError> {
+    async fn prepare_spend(&mut self, order: &Order, row: Option<&Row>, waived: usize) -> Result<Option<usize>, PoolError> {
         let (start, mut waiting) = (Instant::now(), false);
         let (draft, merge) = loop {
             let ledger = self.ledger();
             if ledger.repeated(order, row).is_some_and(|at| matches!(ledger.state(&ledger.payments[at]), State::Made(..))) {
                 return Ok(None);
             }
-            if let Some(found) = self.draft(order, row)? {
+            if let Some(found) = self.draft(order, row, waived)? {
                 if std::mem::take(&mut waiting) && !self.pool.chain.is_local() {
                     tokio::time::sleep(LINGER * u32::from(chance::bytes::<1>()?[0])).await;
                     self.scan().await?;
@@ -237,30 +244,17 @@ impl Payer {
     }
 
     /// The next spend, and whether it is a merge; `None` while its notes are too young.
-    fn draft(&self, order: &Order, row: Option<&Row>) -> Result<Option<(Draft, bool)>, PoolError> {
+    fn draft(&self, order: &Order, row: Option<&Row>, waived: usize) -> Result<Option<(Draft, bool)>, PoolError> {
         let (ledger, want) = (self.ledger(), self.want(order)?);
         let own = ledger.repeated(order, row);
         let period = if self.pool.chain.is_local() { 1 } else { PERIOD_BLOCKS };
         let (free, (anchor, size)) = (self.free(order.asset, own.as_slice()), ledger.anchor(self.confirmations, period));
-        let earlier = own.map(|at| &ledger.payments[at]);
-        let first = earlier.and_then(|payment| payment.attempts.last()?.nullifiers.first().copied());
-        let open = earlier.filter(|payment| ledger.state(payment) == State::Open);
-        let choose = |notes: &[Held]| {
-            let values: Vec<u128> = notes.iter().map(|held| held.value).collect();
-            let again = notes.iter().position(|held| held.nullifier == first).and_then(|at| plan::next(&values, want, Some(at)));
-            let step = if open.is_some() { again } else { plan::next(&values, want, None) }?;
-            Some((step.inputs.iter().map(|at| notes[*at].clone()).collect::<Vec<_>>(), step.amount))
-        };
+        let leads = self.leads(order, row, waived)?;
+        let choose = |notes: &[Held]| repeat::choose(notes, want, leads.as_deref());
         let Some(among_all) = choose(&free) else {
-            return Err(PoolError::Funds(match open {
-                Some(payment) => format!(
-                    "this {} was begun before and may still be made, and its notes do not serve for another attempt: repeat the command as \
-                     it was, or from block {} on",
-                    order.action.noun(),
-                    ledger.end(payment)
-                ),
-                None => "the notes no longer suffice, as some were spent elsewhere or dropped: see `scan`".to_owned(),
-            }));
+            return Err(PoolError::Funds(
+                "the notes no longer suffice, as some were spent elsewhere or dropped: see `scan`".to_owned(),
+            ));
         };
         let old: Vec<Held> = free.iter().filter(|held| held.index < size).cloned().collect();
         let among_old = || choose(&old).filter(|(_, amount)| amount.is_some() && order.amount.is_some());
@@ -286,7 +280,7 @@ impl Payer {
     }
 
     /// Sends what was made for a payment. Returns when that is made, or must be made anew.
-    async fn deliver(&mut self, at: usize) -> Result<Option<Landed>, PoolError> {
+    async fn deliver(&mut self, at: usize, is_new: bool) -> Result<Option<Landed>, PoolError> {
         let Payment { order, parcel, .. } = self.ledger().payments[at].clone();
         let step =
             Step { label: format!("the {}", order.action.noun()), calls: parcel.map(|parcel| parcel.calls).unwrap_or_default() };
@@ -298,9 +292,12 @@ impl Payer {
                 self.sender()?.send(&step, options).await.map(Some).map_err(PoolError::from)
             }
         };
-        if sent.is_err() && order.action == Action::Deposit && !self.sender()?.began(&step.calls) {
-            // Nothing was signed, and nobody else can send it.
-            self.ledger_mut().payments[at].parcel = None;
+        if sent.is_err() && is_new && order.action == Action::Deposit && !self.sender()?.began(&step.calls) {
+            // Nothing was signed, and nobody else can send it: it was no attempt.
+            let payments = &mut self.ledger_mut().payments;
+            payments[at].parcel = None;
+            payments[at].attempts.pop();
+            payments.retain(|own| !own.attempts.is_empty());
             return self.wallet.save().and(sent);
         }
         if let Ok(Some(landed)) = &sent {
@@ -331,7 +328,7 @@ impl Payer {
         }
         Ok(sent.unwrap_or_else(|error| {
             if !matches!(self.ledger().state(&self.ledger().payments[at]), State::Made(..)) {
-                note(&format!("it is made anew, as {error}"));
+                note(&format!("this attempt has failed, as {error}"));
             }
             None
         }))

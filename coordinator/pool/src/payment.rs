@@ -1,6 +1,7 @@
 //! What a wallet was told to pay, written down before anybody else sees it. What became of it is never stored, but looked up in the ledger.
 //!
-//! All attempts at one spend that can still be executed have a note in common, so at most one ever is.
+//! All attempts at one spend have a note in common, so at most one is ever executed. That a note is spent or a last block has passed is only a
+//! node's word, and frees no attempt from this; only the user does.
 
 use crate::ledger::{Held, Ledger, Place};
 use obelysk_starknet::Felt;
@@ -88,13 +89,19 @@ pub struct Payment {
     pub told: bool,
 }
 
+/// The notes that all these attempts take, by their nullifiers.
+pub fn shared(attempts: &[Attempt]) -> Vec<Felt> {
+    let latest = attempts.last().into_iter().flat_map(|attempt| &attempt.nullifiers);
+    latest.filter(|own| attempts.iter().all(|attempt| attempt.nullifiers.contains(own))).copied().collect()
+}
+
 /// What became of a payment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State<'a> {
     Made(Place, &'a Attempt),
     /// It may still be.
     Open,
-    /// It was not, and cannot be.
+    /// It was not, and cannot be, if the node is right.
     Void,
 }
 
@@ -130,7 +137,8 @@ impl Ledger {
     /// The payment that this order repeats, if it is no new one.
     pub fn repeated(&self, order: &Order, row: Option<&Row>) -> Option<usize> {
         let same = |payment: &Payment| payment.order == *order && payment.row.as_ref() == row;
-        self.payments.iter().rposition(|own| same(own) && (row.is_some() || !own.told || self.state(own) == State::Open))
+        let is_over = |own: &Payment| row.is_none() && own.told && matches!(self.state(own), State::Made(..));
+        self.payments.iter().rposition(|own| same(own) && !is_over(own))
     }
 
     /// Nullifiers of the notes that spends under way would take, but for those of the payments at these places. A merge holds none back:

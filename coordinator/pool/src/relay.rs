@@ -3,7 +3,9 @@
 //! A relayer is believed nothing: its fee is held against the user's bound, and whether it sent a spend is read from the chain.
 
 pub mod desk;
+pub mod door;
 pub mod server;
+mod watch;
 
 use crate::PoolError;
 use crate::amount::Token;

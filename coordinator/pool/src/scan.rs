@@ -1,7 +1,7 @@
 //! Brings a ledger up to the latest block: back to the last block that the chain still has, then through all events since.
 //!
-//! What was read must give the size and the root that the contract names, so a node that leaves something out is found out. After an error the
-//! ledger is not to be kept.
+//! What was read must give the size and the root that the contract names, so a node that leaves out a leaf is found out. Nothing vouches for
+//! memos, nullifiers and spends that append no leaf. After an error the ledger is not to be kept.
 
 use crate::contract::Pool;
 use crate::ledger::{Ledger, Reader};
@@ -23,14 +23,6 @@ pub async fn scan(pool: &Pool, keys: &Keys, ledger: &mut Ledger) -> Result<bool,
             }
             done => break done?,
         }
-    }
-    if dropped && pool.chain.is_local() {
-        // There, no note comes back.
-        let mut payments = std::mem::take(&mut ledger.payments);
-        payments.retain(|own| {
-            own.attempts.iter().flat_map(|attempt| attempt.nullifiers.first()).all(|first| ledger.note(first).is_some())
-        });
-        ledger.payments = payments;
     }
     Ok(dropped)
 }

@@ -124,6 +124,9 @@ pub struct SpendArgs {
     /// Also take notes of other payments that were broken off; those can no longer be made then.
     #[arg(long)]
     pub abandon: bool,
+    /// Make a payment anew although an earlier attempt may be executed too, if the node lies or lags: it is then paid twice.
+    #[arg(long)]
+    pub remake: bool,
     /// Which wallet.
     #[command(flatten)]
     pub wallet: WalletArgs,
@@ -200,6 +203,9 @@ pub struct DepositArgs {
     /// Send nothing and use no account: show the calls, for somebody else to send once.
     #[arg(long, requires = "refund")]
     pub calls: bool,
+    /// Make a deposit anew although an earlier attempt was seen in a block or may still get into one: it is then paid twice.
+    #[arg(long, conflicts_with = "calls")]
+    pub remake: bool,
     /// Which wallet.
     #[command(flatten)]
     pub wallet: WalletArgs,
@@ -259,6 +265,9 @@ pub struct ScanArgs {
     /// Take the note of this opening, obkpay1…, whose memo cannot be read.
     #[arg(long, value_name = "TEXT")]
     pub opening: Option<String>,
+    /// Read all events anew, as after a node that may have lied; payments and openings are kept.
+    #[arg(long)]
+    pub from_start: bool,
     /// Which wallet.
     #[command(flatten)]
     pub wallet: WalletArgs,

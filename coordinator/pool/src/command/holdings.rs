@@ -28,6 +28,8 @@ pub async fn scan(args: &ScanArgs, home: &Path) -> Result<Report, PoolError> {
         }
         given.commitment(&pool.domain)?;
         ledger.openings.push(address::opening(given));
+    }
+    if given.is_some() || args.from_start {
         ledger.rewind(0);
     }
     let dropped = crate::scan::scan(&pool, keys, ledger).await?;
@@ -117,7 +119,8 @@ fn payment(ledger: &Ledger, payment: &Payment, text: &mut String) -> Option<Valu
             ("open", None, Some("was dropped by the chain, and may come again: repeat its command".to_owned()))
         }
         State::Open => ("open", None, Some("is under way: repeat its command".to_owned())),
-        State::Void => ("void", None, payment.told.then(|| "was dropped by the chain, and is not made".to_owned())),
+        State::Void if payment.told => ("void", None, Some("was dropped by the chain, and is not made".to_owned())),
+        State::Void => ("void", None, Some("is void: by this node's word it is not made".to_owned())),
     };
     if let Some(standing) = standing {
         *text += &format!("\n  the {} of {} to {} {standing}", order.action.noun(), token.short(attempt.amount), order.to);

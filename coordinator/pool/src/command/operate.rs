@@ -5,6 +5,7 @@ use super::{AdmitArgs, AssetArgs, NewPoolArgs, ReclaimArgs, RelayArgs, Report, S
 use crate::amount::Token;
 use crate::contract::{self, POOL, Pool, VERIFIER};
 use crate::relay::desk::Desk;
+use crate::relay::door::Door;
 use crate::relay::{Terms, server};
 use crate::{PoolError, spend};
 use obelysk_starknet::Felt;
@@ -252,9 +253,11 @@ pub async fn relay(args: &RelayArgs, home: &Path, started: &(dyn Fn(&Report) + S
     let listener = TcpListener::bind(args.listen).await.map_err(failed)?;
     let url = format!("http://{}", listener.local_addr().map_err(failed)?);
     json["url"] = json!(url);
+    let sender = std::sync::Arc::new(sender);
+    let door = Door::new(pool.clone(), sender.clone(), terms).await?;
     started(&Report { text: format!("{url} carries {offer}"), json });
     let gas_asset = tokens.iter().find(|token| token.address == STRK).map(|token| token.id);
-    server::serve(listener, Desk { pool, sender, terms, gas_asset, options: fee.options(), allowance: args.max_loss.max(1) })
+    server::serve(listener, door, Desk { pool, sender, gas_asset, options: fee.options(), allowance: args.max_loss.max(1) })
         .await;
     Err(PoolError::Internal("the relayer has ended".to_owned()))
 }

@@ -32,7 +32,7 @@ struct Item {
 pub async fn deposit(args: &DepositArgs, home: &Path) -> Result<Report, PoolError> {
     let refund = args.refund.as_deref().map(address::account).transpose()?;
     let mut payer = open(&args.wallet, &args.send, home, !args.calls).await?;
-    payer.refund = refund;
+    (payer.refund, payer.remake) = (refund, args.remake);
     let order = order(&payer, &line("deposit", &args.sum, args.to.as_deref().unwrap_or_default(), None))?;
     let Some(refund) = refund.filter(|_| args.calls) else { return single(&mut payer, order).await };
     let (token, (attempt, step)) = (payer.token(order.asset)?, payer.deposit(&order, refund)?);
@@ -76,7 +76,8 @@ async fn open(wallet: &WalletArgs, send: &SendArgs, home: &Path, with_account: b
     let at = wallet.place(&pool.chain.network().to_string(), pool.address);
     let confirmations = if pool.chain.is_local() { 0 } else { CONFIRMATIONS };
     let (fee, paid) = (send.pay.fee, Default::default());
-    let mut payer = Payer { pool, wallet, at, sender, relayer: None, fee, confirmations, abandon: false, refund: None, paid };
+    let mut payer =
+        Payer { pool, wallet, at, sender, relayer: None, fee, confirmations, abandon: false, remake: false, refund: None, paid };
     payer.scan().await.map(|()| payer)
 }
 
@@ -90,6 +91,7 @@ async fn open_to_spend(args: &SpendArgs, lines: &[Line], home: &Path) -> Result<
     }
     let mut payer = open(&args.wallet, &args.send, home, args.direct || deposits > 0).await?;
     (payer.abandon, payer.confirmations) = (args.abandon, args.confirmations.unwrap_or(payer.confirmations));
+    payer.remake = args.remake;
     if let Some(url) = &args.relayer {
         let relayer = Client::connect(url, args.send.place.proxy.as_deref(), &payer.pool).await?;
         if ![Felt::ZERO, relayer.account()].contains(&payer.pool.info.relayer) {

@@ -20,7 +20,7 @@ fn deposit(id: u64, index: u32, (note, commitment, memo): (Note, Digest, Memo)) 
     [
         Event::Deposited(deposit, memo),
         Event::Admitted { id, index, commitment: commitment.felt() },
-        Event::Grown { size: index + 2 },
+        Event::Grown { size: index + 2, root: Felt::ZERO },
     ]
 }
 
@@ -70,7 +70,7 @@ fn wallets_name_the_same_root_for_a_whole_period_however_busy_the_pool_is() {
             block,
             &[
                 Event::Admitted { id: 0, index: 2 * block as u32, commitment: Felt::ONE },
-                Event::Grown { size: 2 * block as u32 + 2 },
+                Event::Grown { size: 2 * block as u32 + 2, root: Felt::ZERO },
             ],
         );
         for age in [10, MOST_CONFIRMATIONS].into_iter().filter(|age| *age <= block) {
@@ -83,9 +83,11 @@ fn wallets_name_the_same_root_for_a_whole_period_however_busy_the_pool_is() {
 #[test]
 fn a_leaf_that_is_left_out_is_noticed() {
     let own = keys(1);
-    for event in
-        [deposit(0, 2, note(&own, 1))[1].clone(), Event::Grown { size: 2 }, spend(Felt::ONE, Some(2), [note(&own, 1); 2])]
-    {
+    for event in [
+        deposit(0, 2, note(&own, 1))[1].clone(),
+        Event::Grown { size: 2, root: Felt::ZERO },
+        spend(Felt::ONE, Some(2), [note(&own, 1); 2]),
+    ] {
         assert!(Ledger::default().apply(&reader(&own), Block { number: 1, hash: Felt::ONE }, Felt::ONE, event).is_err());
     }
 }
@@ -107,7 +109,7 @@ fn a_payment_is_open_until_it_is_made_or_cannot_be() {
     let payment = Payment { order: order.clone(), row: None, attempts: vec![attempt.clone()], parcel: None, told: true };
     ledger.payments.push(payment.clone());
     let stands = |ledger: &Ledger| (ledger.state(&payment), ledger.reserved(&[]).len(), ledger.repeated(&order, None));
-    let (open, void) = ((State::Open, 1, Some(0)), (State::Void, 0, None));
+    let (open, void) = ((State::Open, 1, Some(0)), (State::Void, 0, Some(0)));
     assert_eq!((stands(&ledger), ledger.reserved(&[0]).len()), (open, 0));
     apply(&mut ledger, &own, 2, &[spend(nullifier, Some(2), outputs)]);
     assert_eq!(stands(&ledger), (State::Made(Place { block: 2, transaction: Felt::TWO }, &attempt), 0, None));

@@ -1,23 +1,22 @@
 //! Decides which spends a relayer pays gas for, and sends them, one after the other.
 //!
-//! It signs nothing but `spend` of its pool, and only if that pays its fee to its account, lasts long enough, has a proof that holds and
+//! It signs nothing but `spend` of its pool, and only if that was let in at the door, still lasts long enough, covers its gas and
 //! succeeds in a rehearsal. What remains is a note that is spent elsewhere between rehearsal and block: such losses are counted, and bounded.
 
-use super::{MARGIN_BLOCKS, Terms};
+use super::door::{Admitted, TROUBLE, check_time};
 use crate::contract::Pool;
-use obelysk_notes::Statement;
 use obelysk_starknet::chain::Landed;
 use obelysk_starknet::fee::about;
 use obelysk_starknet::sender::Sender;
 use obelysk_starknet::session::{Options, Step};
 use obelysk_starknet::terminal::note;
 use obelysk_starknet::{ChainError, Felt};
+use std::sync::Arc;
 
 /// A relayer but for its connections.
 pub struct Desk {
     pub pool: Pool,
-    pub sender: Sender,
-    pub terms: Terms,
+    pub sender: Arc<Sender>,
     /// The asset that gas is paid in: its fees can be held against what a spend costs.
     pub gas_asset: Option<u32>,
     /// For each spend.
@@ -28,34 +27,22 @@ pub struct Desk {
 
 impl Desk {
     /// Sends a spend, or says why not; the reason is for whoever brought it.
-    pub async fn carry(&mut self, data: Vec<Felt>) -> Result<Landed, String> {
-        let (statement, context, proof) = Statement::from_calldata(self.pool.chain.id(), self.pool.address, &data)
-            .ok_or("these are no arguments of `spend`")?;
-        let fee = *self.terms.fees.get(&statement.asset).ok_or("it takes no fees in this asset")?;
-        if context.relayer != self.terms.account || context.fee < fee || context.fee > statement.leaving {
-            return Err(format!("the spend does not pay {fee} base units to {:#x}", self.terms.account));
-        }
+    pub async fn carry(&mut self, spend: Admitted) -> Result<Landed, String> {
+        let Admitted { statement, context, step, .. } = &spend;
         if self.allowance == 0 {
             return Err("it has lost what its operator allows, and takes no more spends".to_owned());
         }
-        let proof = proof.to_vec();
-        let verdict = tokio::task::spawn_blocking(move || obelysk_spend::verify(&statement, &proof).is_ok()).await;
-        if !matches!(verdict, Ok(true)) {
-            return Err("the proof does not hold".to_owned());
-        }
-        let call = self.pool.call("spend", data).map_err(|error| error.to_string())?;
-        let step = Step { label: "the spend".to_owned(), calls: vec![call] };
-        // One that was signed before a crash is looked for, however things stand now.
-        if !self.sender.began(&step.calls) {
-            if context.last_block < self.pool.chain.head().await.map_err(told)?.number.saturating_add(MARGIN_BLOCKS) {
-                return Err(format!("the spend is valid for less than {MARGIN_BLOCKS} more blocks"));
+        let sent = match self.settle(step).await {
+            Some(settled) => settled,
+            None => {
+                check_time(context, self.pool.chain.head().await.map_err(told)?.number)?;
+                let cost = self.sender.rehearse(step).await.map_err(told)?.fee;
+                if self.gas_asset == Some(statement.asset) && cost > context.fee {
+                    return Err(format!("gas costs {} STRK now, which is more than its fee", about(cost)));
+                }
+                self.sender.send(step, self.options).await
             }
-            let cost = self.sender.rehearse(&step).await.map_err(told)?.fee;
-            if self.gas_asset == Some(statement.asset) && cost > context.fee {
-                return Err(format!("gas costs {} STRK now, which is more than its fee", about(cost)));
-            }
-        }
-        let sent = self.sender.send(&step, self.options).await;
+        };
         match &sent {
             Ok(landed) => {
                 note(&format!("carried {:#x} into block {}, for {} STRK of gas", landed.hash, landed.block, about(landed.fee)))
@@ -65,6 +52,16 @@ impl Desk {
         }
         self.sender.forget(&step.calls);
         sent.map_err(told)
+    }
+
+    /// What became of a transaction that was signed before and is open or executed, however things stand now. `None` if one must be signed.
+    async fn settle(&self, step: &Step) -> Option<Result<Landed, ChainError>> {
+        if !self.sender.began(&step.calls) {
+            return None;
+        }
+        // Under a bound of nothing, nothing is signed: neither after a refusal, nor after an open one turns out to be lost.
+        let settled = self.sender.send(step, Options { max_fee: Some(0), ..self.options }).await;
+        Some(settled).filter(|settled| !matches!(settled, Err(ChainError::FeeAboveBound { .. })))
     }
 
     async fn lose(&mut self, transaction: Felt) {
@@ -82,7 +79,7 @@ fn told(error: ChainError) -> String {
         other => {
             note(&format!("a spend was not carried: {other}"));
             let costly = matches!(other, ChainError::FeeAboveBound { .. });
-            if costly { "gas costs more now than it pays" } else { "it has trouble with its node or its account" }.to_owned()
+            if costly { "gas costs more now than it pays" } else { TROUBLE }.to_owned()
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A relayer's connections: one request each, bounded in number, length and time. It keeps and logs no address of those who ask.
 
 use super::desk::Desk;
+use super::door::{Admitted, Door};
 use super::{CARRY, TERMS, felt};
 use crate::spend::MOST_FELTS;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -38,20 +39,20 @@ const NO_METHOD: i32 = -32_601;
 const BAD_PARAMS: i32 = -32_602;
 const REFUSED: i32 = 1;
 
-type Job = (Vec<Felt>, oneshot::Sender<Result<Felt, String>>);
+type Job = (Admitted, oneshot::Sender<Result<Felt, String>>);
 
 struct Counter {
-    terms: Value,
+    door: Door,
     queue: mpsc::Sender<Job>,
 }
 
 /// Serves until it is dropped.
-pub async fn serve(listener: TcpListener, mut desk: Desk) {
+pub async fn serve(listener: TcpListener, door: Door, mut desk: Desk) {
     let (queue, mut jobs) = mpsc::channel::<Job>(MAX_WAITING);
-    let counter = Arc::new(Counter { terms: desk.terms.json(), queue });
+    let counter = Arc::new(Counter { door, queue });
     let carrying = async {
-        while let Some((data, reply)) = jobs.recv().await {
-            let _ = reply.send(desk.carry(data).await.map(|landed| landed.hash));
+        while let Some((spend, reply)) = jobs.recv().await {
+            let _ = reply.send(desk.carry(spend).await.map(|landed| landed.hash));
         }
     };
     let accepting = async {
@@ -93,6 +94,16 @@ fn respond(answer: Result<Value, StatusCode>) -> Response<Full<Bytes>> {
 }
 
 impl Counter {
+    async fn carry(&self, data: Vec<Felt>) -> Result<Result<Felt, String>, StatusCode> {
+        let spend = match self.door.admit(data).await {
+            Ok(spend) => spend,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let (reply, replied) = oneshot::channel();
+        self.queue.try_send((spend, reply)).map_err(|_| StatusCode::TOO_MANY_REQUESTS)?;
+        replied.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+    }
+
     async fn answer(&self, request: Request<Incoming>) -> Result<Value, StatusCode> {
         if request.method() != Method::POST {
             return Err(StatusCode::METHOD_NOT_ALLOWED);
@@ -105,11 +116,9 @@ impl Counter {
         let asked: Value = serde_json::from_slice(&body.to_bytes()).map_err(|_| StatusCode::BAD_REQUEST)?;
         let felts = asked["params"]["calldata"].as_array().filter(|felts| felts.len() <= MOST_FELTS);
         let result = match (asked["method"].as_str(), felts.and_then(|felts| felts.iter().map(felt).collect())) {
-            (Some(TERMS), _) => Ok(self.terms.clone()),
+            (Some(TERMS), _) => Ok(self.door.terms.json()),
             (Some(CARRY), Some(data)) => {
-                let (reply, replied) = oneshot::channel();
-                self.queue.try_send((data, reply)).map_err(|_| StatusCode::TOO_MANY_REQUESTS)?;
-                let carried = replied.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+                let carried = self.carry(data).await?;
                 carried.map(|hash| json!({ "transaction": hash })).map_err(|reason| (REFUSED, reason))
             }
             (Some(CARRY), None) => Err((BAD_PARAMS, format!("calldata is a list of at most {MOST_FELTS} felts like 0x2a"))),

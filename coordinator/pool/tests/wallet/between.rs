@@ -1,6 +1,6 @@
 //! Stands before a node or a relayer: keeps what passes, and holds back or changes what a test wants. One request per connection.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -11,6 +11,8 @@ use tokio::sync::Notify;
 pub enum Fault {
     /// It waits until it is released.
     Hold,
+    /// It waits until it is released, and is then refused without being passed on.
+    Refuse,
     /// It is passed on and answered, and the client hears nothing.
     Mute,
     /// Its answer is changed, and so are those of the next ones.
@@ -82,6 +84,20 @@ impl Between {
         }
     }
 
+    /// Lets a command run to its end, and does something while its request waits.
+    pub async fn meanwhile<T>(&self, command: impl Future<Output = T>, act: impl Future<Output = ()>) -> T {
+        let acting = async {
+            self.stuck().await;
+            act.await;
+            self.release();
+            std::future::pending().await
+        };
+        tokio::select! {
+            ended = command => ended,
+            never = acting => never,
+        }
+    }
+
     pub async fn stuck(&self) {
         self.stuck.notified().await;
     }
@@ -121,11 +137,16 @@ impl Between {
             }
         };
         let fault = self.fault(&asked);
-        if let Some(Fault::Hold) = fault {
+        if let Some(Fault::Hold | Fault::Refuse) = fault {
             self.stuck.notify_one();
             self.released.notified().await;
         }
-        let mut answer = post(&target, &asked).await;
+        let mut answer = match fault {
+            Some(Fault::Refuse) => {
+                json!({ "jsonrpc": "2.0", "id": asked["id"], "error": { "code": 55, "message": "not today" } })
+            }
+            _ => post(&target, &asked).await,
+        };
         match fault {
             Some(Fault::Edit(edit)) => edit(&mut answer),
             Some(Fault::Mute) => {

@@ -8,6 +8,7 @@ mod offices;
 mod paying;
 mod relaying;
 mod scanning;
+mod twice;
 mod user;
 mod world;
 
@@ -36,7 +37,13 @@ async fn wallets_on_a_local_node() {
         scanning::a_dropped_block_is_unread_and_its_payment_made_anew,
         scanning::a_node_that_leaves_out_events_is_found_out,
         batches::a_spreadsheet_is_paid_once_whatever_breaks_it_off,
+        scanning::a_scan_from_the_start_mends_what_a_node_has_falsified,
+        twice::an_invented_spend_gets_no_proof_with_other_notes,
+        twice::a_deposit_that_was_seen_or_is_open_is_not_made_anew,
+        relaying::a_spend_whose_transaction_was_refused_is_checked_again,
+        relaying::replayed_spends_get_no_place_in_the_queue_and_no_rehearsal,
         offices::owner_screener_and_depositor_do_what_is_theirs,
+        twice::a_line_whose_last_block_has_passed_takes_the_same_note,
     ];
     let all = async {
         let Some(world) = World::new("wallets_on_a_local_node").await.map(Rc::new) else { return };

@@ -99,8 +99,58 @@ pub async fn a_note_spent_by_two_machines_costs_a_relayer_no_more_than_it_allows
     };
     notes();
     let (outcome, ()) = tokio::join!(world.of(&emil, &relayed), meanwhile);
-    refused(outcome, "has lost what its operator allows");
-    assert!(notes().contains("it is made anew") && node.seen("addInvoke").len() == 1);
-    world.of(&emil, &pay(10, direct)).await.expect("takes the change of the other");
+    refused(outcome, "--remake");
+    refused(world.of(&emil, &format!("{relayed} --remake")).await, "has lost what its operator allows");
+    assert!(notes().contains("this attempt has failed") && node.seen("addInvoke").len() == 1);
+    world.of(&emil, &pay(10, &format!("{direct} --remake"))).await.expect("takes the change of the other");
     assert_eq!([world.balance(&emil).await, world.balance(&laptop).await, world.balance(&payee).await], ["20", "20", "30"]);
+}
+
+pub async fn a_spend_whose_transaction_was_refused_is_checked_again(world: &World) {
+    let (sven, node) = (world.person("sven", &["50"]).await, Between::new(world.ground.node.url()).await);
+    let options = format!("--fee STRK=3 --rpc {}", node.url);
+    let pay = async |url: &str| {
+        world.of(&sven, &format!("transfer --asset STRK --amount 10 --to {} --max-fee 3 --relayer {url}", sven.address)).await
+    };
+    // The first question is the door's, the second the desk's.
+    let late = |answer: &mut Value| {
+        answer["result"]["block_number"] = json!(answer["result"]["block_number"].as_u64().expect("a number") + 580)
+    };
+    let relayer = world.relayer(&options).await;
+    node.set("starknet_addInvokeTransaction", 0, Fault::Refuse);
+    refused(node.meanwhile(pay(&relayer.url), async {}).await, "trouble with its node");
+    node.set("starknet_blockHashAndNumber", 1, Fault::Edit(late));
+    refused(pay(&relayer.url).await, "less than 30 more blocks");
+    assert_eq!(node.seen("addInvoke").len(), 1);
+    // One that is open is sent again, late or not.
+    node.set("starknet_addInvokeTransaction", 0, Fault::Hold);
+    node.crash(pay(&relayer.url)).await;
+    drop(relayer);
+    let relayer = world.relayer(&options).await;
+    node.set("starknet_blockHashAndNumber", 1, Fault::Edit(late));
+    pay(&relayer.url).await.expect("is carried");
+    assert_eq!(world.balance(&sven).await, "47");
+}
+
+pub async fn replayed_spends_get_no_place_in_the_queue_and_no_rehearsal(world: &World) {
+    let (tina, node) = (world.person("tina", &["50"]).await, Between::new(world.ground.node.url()).await);
+    let relayer = world.relayer(&format!("--fee STRK=3 --rpc {}", node.url)).await;
+    let (desk, rootless) = (Between::new(&relayer.url).await, json!(invented(world, world.block().await + 100)));
+    refusal(&relayer.url, rootless.clone(), "unknown root").await;
+    assert!(node.seen("estimateFee").is_empty());
+    let pay = format!("transfer --asset STRK --amount 10 --to {} --max-fee 3 --relayer {}", tina.address, desk.url);
+    node.set("starknet_addInvokeTransaction", 0, Fault::Hold);
+    let replay = async {
+        let asked = node.seen("").len();
+        // More than the queue holds, while the desk is busy.
+        for _ in 0..13 {
+            refusal(&relayer.url, desk.seen("carry")[0]["calldata"].clone(), "waits already").await;
+        }
+        assert_eq!(node.seen("").len(), asked);
+        refusal(&relayer.url, rootless, "unknown root").await;
+    };
+    node.meanwhile(world.of(&tina, &pay), replay).await.expect("is carried");
+    let rehearsals = node.seen("estimateFee").len();
+    refusal(&relayer.url, desk.seen("carry")[0]["calldata"].clone(), "note is spent").await;
+    assert_eq!(node.seen("estimateFee").len(), rehearsals);
 }

@@ -99,3 +99,21 @@ pub async fn a_node_that_leaves_out_events_is_found_out(world: &World) {
     assert_eq!((node.seen("").len(), proxy.seen("getEvents").len()), (asked, 1), "all goes through a proxy");
     refused(world.of(&jana, &format!("scan --proxy {}", proxy.url.replace("http", "socks5"))).await, "socks5h");
 }
+
+pub async fn a_scan_from_the_start_mends_what_a_node_has_falsified(world: &World) {
+    let (nora, node) = (world.person("nora", &["4"]).await, Between::new(world.ground.node.url()).await);
+    let copy = world.wallet("misled", &super::user::phrase(&nora.name));
+    let change_memos = |answer: &mut Value| {
+        let deposited = json!(obelysk_starknet::events::Emitted::key("Deposited").expect("a name"));
+        for event in
+            answer["result"]["events"].as_array_mut().expect("a list").iter_mut().filter(|event| event["keys"][0] == deposited)
+        {
+            *event["data"].as_array_mut().and_then(|data| data.last_mut()).expect("a memo") = json!("0x5");
+        }
+    };
+    node.set("starknet_getEvents", 0, Fault::Edit(change_memos));
+    world.of(&copy, &format!("scan --rpc {}", node.url)).await.expect("cannot know");
+    assert_eq!(world.balance(&copy).await, "", "another node does not mend it");
+    assert_eq!(world.of(&copy, "scan --from-start").await.expect("scans").json["found"], 1);
+    assert_eq!(world.balance(&copy).await, "4");
+}
