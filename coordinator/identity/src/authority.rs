@@ -82,7 +82,7 @@ impl Authority {
     pub fn generate() -> Result<Self, AdmissionError> {
         let mut cluster = [0; 16];
         SystemRandom::new().fill(&mut cluster).map_err(|_| failed("the system gives no random bytes"))?;
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let params = authority_params(Id(cluster));
         let certificate = params.self_signed(&key).map_err(failed)?.der().clone();
         Self::assemble(Id(cluster), certificate, key)
@@ -150,7 +150,7 @@ impl Authority {
     /// # Errors
     /// [`AdmissionError::Authority`].
     pub fn certify_server(&self, now: u64) -> Result<(CertificateDer<'static>, Zeroizing<Vec<u8>>), AdmissionError> {
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()]).map_err(failed)?;
         params.distinguished_name = subject("coordinator");
         let span = (now.saturating_sub(BACKDATED_S), now + SERVER_LIFE_S);

@@ -372,7 +372,7 @@ fn commit(
     }
     if suite == Poseidon252::ID {
         out.note(&format!(
-            "{} segments are hashed with Poseidon, which takes a core half a minute or more for each",
+            "{} segments are hashed with Poseidon, which takes a core ten seconds or more for each",
             model.segments()
         ));
     }

@@ -17,7 +17,7 @@ impl NodeKey {
     /// # Errors
     /// [`IdentityError::Key`] when the system gives no random bytes.
     pub fn generate() -> Result<Self, IdentityError> {
-        KeyPair::generate().map(Self).map_err(|e| IdentityError::Key(e.to_string()))
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Self).map_err(|e| IdentityError::Key(e.to_string()))
     }
 
     /// A key from its PKCS #8 form.
