@@ -123,14 +123,26 @@ fn commands_in_documents_exist() {
 }
 
 #[test]
-fn the_readme_names_every_command_and_exit_code() {
-    let readme = read("README.md");
-    let missing = commands().into_iter().filter(|c| !readme.contains(&format!("| `obelysk {c}")));
-    none("commands that README.md does not list", &missing.collect::<Vec<_>>());
+fn the_reference_names_every_command_and_exit_code() {
+    let page = read("docs/cli.md");
+    // Commands are in a row's first cell, their subcommands in its second.
+    let in_row = |row: &str, command: &str| {
+        let mut cells = row.split('|').skip(1);
+        command.split(' ').all(|word| cells.next().is_some_and(|cell| cell.contains(&format!("`{word}`"))))
+    };
+    let missing = commands().into_iter().filter(|command| !page.lines().any(|row| in_row(row, command)));
+    none("commands that docs/cli.md does not list", &missing.collect::<Vec<_>>());
     let codes = read("coordinator/src/cli/exit.rs");
     let numbers = codes.lines().filter_map(|l| l.trim().strip_suffix(',')?.split_once(" = ").map(|(_, n)| n.to_owned()));
-    let missing = numbers.filter(|n| n.parse::<u8>().is_ok() && !readme.contains(&format!("| {n} |")));
-    none("exit codes that README.md does not list", &missing.collect::<Vec<_>>());
+    let missing = numbers.filter(|n| n.parse::<u8>().is_ok() && !page.contains(&format!("| {n} |")));
+    none("exit codes that docs/cli.md does not list", &missing.collect::<Vec<_>>());
+}
+
+#[test]
+fn the_readme_leads_to_every_page() {
+    let readme = read("README.md");
+    let missing = files("docs", ".md").into_iter().filter(|page| !readme.contains(&format!("]({page})")));
+    none("pages that README.md does not link", &missing.collect::<Vec<_>>());
 }
 
 #[test]
@@ -180,14 +192,24 @@ fn tests_named_in_documents_exist() {
     assert!(found > 30, "the documents cite tests");
 }
 
+/// `## 4.1 Lookups` as `41-lookups`, by which a link names it.
+fn anchor(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|c| c.is_alphanumeric() || ['-', '_'].contains(c)).collect()
+}
+
 #[test]
 fn links_lead_somewhere() {
     let mut broken = Vec::new();
     for file in documents() {
-        let folder = root().join(&file).parent().expect("inside the root").to_owned();
-        for link in read(&file).split("](").skip(1).filter_map(|rest| rest.split(')').next().map(str::to_owned)) {
-            let path = link.split('#').next().unwrap_or_default();
-            if !path.is_empty() && !path.contains("://") && !folder.join(path).exists() {
+        let own = root().join(&file);
+        let folder = own.parent().expect("inside the root");
+        for link in read(&file).split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let (path, section) = link.split_once('#').unwrap_or((link, ""));
+            let target = if path.is_empty() { own.clone() } else { folder.join(path) };
+            let has_section = |text: String| text.lines().any(|l| l.starts_with('#') && anchor(l) == section);
+            let found = if section.is_empty() { target.exists() } else { std::fs::read_to_string(target).is_ok_and(has_section) };
+            if !found && !path.contains("://") {
                 broken.push(format!("{file}: {link}"));
             }
         }

@@ -82,7 +82,7 @@ async fn unknown() -> ApiError {
     ApiError::new(
         StatusCode::NOT_FOUND,
         "unknown_url",
-        "there is nothing at this address: see docs/serve.md for those that there are",
+        "there is nothing at this address: see docs/serve-reference.md for those that there are",
     )
 }
 

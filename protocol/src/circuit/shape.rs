@@ -1,4 +1,4 @@
-//! Axes: how logical channels become block columns (`docs/soundness.md`, "Axes and blocks").
+//! Axes: how logical channels become block columns (`docs/circuits.md`, "Axes and blocks").
 //!
 //! Token is the low axis of every column. C = c 2^k channels are c block columns of 2^k channels; the block index is the
 //! high part of the channel index, so any logical point splits into `lo` and `hi` without reordering.

@@ -1,4 +1,4 @@
-//! The last check of a circuit: whatever it refers to is there, in the size it is read with (`docs/soundness.md` §3, "Wiring").
+//! The last check of a circuit: whatever it refers to is there, in the size it is read with (`docs/circuits.md`, "Wiring").
 //!
 //! Prover and verifier read a circuit side by side. Something it names and does not have would have to be made up, and a tuple
 //! longer than its table would be cut, by both alike: no proof would fail, and an equation would be about something else.

@@ -1,5 +1,5 @@
 //! A segment whose values a proof says under one-time pads: the steps of `segment` and of an opening's rows, then what they leave to be proved of
-//! pads, values and weights at once (`docs/soundness.md`, "Segments under pads").
+//! pads, values and weights at once (`docs/zero-knowledge.md`, "Segments under pads").
 //!
 //! Pads are numbered in this order: what both neighbours add to a boundary's values; one for each value, as the proof's bytes have them, the
 //! inverse and the rows after the claims; masks of multiplied values; the line's three. It refuses rows that are too short for them, mode 2, and

@@ -1,5 +1,5 @@
 //! Proofs whose statement leaves prompts or completions out, and the opening that shows them to whoever is given it
-//! (`docs/soundness.md`, "Hidden text").
+//! (`docs/zero-knowledge.md`, "Hidden text").
 //!
 //! Such a proof has one root more, a commitment to its text, and one boundary value more. Without the opening nothing is known of that root.
 

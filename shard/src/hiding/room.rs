@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// Shorter rows than these have room for no proof's pads.
 const LEAST_ROW_LOG: u8 = 10;
-/// Pads that no proof uses: the 16 cells that hide the last joint round (`docs/soundness.md`, "Zero knowledge").
+/// Pads that no proof uses: the 16 cells that hide the last joint round (`docs/zero-knowledge.md`, "Zero knowledge").
 pub(super) const SPARE_PADS: u32 = 4;
 /// More than the claims and openings of any segment take.
 const ZEROS: usize = 64 << 20;

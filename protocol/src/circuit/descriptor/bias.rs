@@ -1,4 +1,4 @@
-//! Biases that lie among a language model's hidden weights, and not in its descriptor (`docs/soundness.md`, "Hidden biases").
+//! Biases that lie among a language model's hidden weights, and not in its descriptor (`docs/zero-knowledge.md`, "Hidden biases").
 //!
 //! Those of one projection are one more matrix, behind all others of their segment. It has as many outputs as a block of the projection, and its
 //! inputs `2i` and `2i + 1` are the two digits of the biases of block i.

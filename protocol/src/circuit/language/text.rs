@@ -1,4 +1,4 @@
-//! Tokens that the statement leaves out (`docs/soundness.md`, "Hidden text").
+//! Tokens that the statement leaves out (`docs/zero-knowledge.md`, "Hidden text").
 //!
 //! Embedding and head each commit to the list of them, which is a boundary from the last segment to the first. What is public about other
 //! tokens, the row that an id selects and the logits before it, is committed here. Equations are meant mod p.

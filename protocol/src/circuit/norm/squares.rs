@@ -2,7 +2,7 @@
 //!
 //! Up to 5,482 channels the chain goes byte by byte, and a line is one equation over the products themselves. Above, such a
 //! line reaches p; then every sum of products `P_xy` is split on its own, `P_xy = low + 2^16 high`, and the chain goes by
-//! words of 16 bits over these small columns. Either way each row has exactly one witness (`docs/soundness.md` §3).
+//! words of 16 bits over these small columns. Either way each row has exactly one witness (`docs/circuits.md`, "Sums of squares").
 
 use super::super::builder::Builder;
 use super::super::expr::Expr;

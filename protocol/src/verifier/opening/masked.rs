@@ -1,4 +1,4 @@
-//! Steps 2 to 5 of an opening whose claims are forms in pads (`docs/soundness.md`, "Claims that are forms in pads"): one claim on all that is
+//! Steps 2 to 5 of an opening whose claims are forms in pads (`docs/zero-knowledge.md`, "Claims that are forms in pads"): one claim on all that is
 //! committed, then one combination of it that tells nothing else.
 //!
 //! The last oracle is the fresh tree. Behind the rows that its claim is about it has the pad row, whose cells `4j .. 4j + 4` are the

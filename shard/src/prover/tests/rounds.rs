@@ -1,4 +1,4 @@
-//! The joint rounds under pads are uniform (`docs/soundness.md`, "Zero knowledge", lemma 3), with rows as full of pads as any proof's; and each thing that the
+//! The joint rounds under pads are uniform (`docs/zero-knowledge.md`, "Zero knowledge", lemma 3), with rows as full of pads as any proof's; and each thing that the
 //! lemma asks for is needed.
 
 use super::Rng;
