@@ -7,12 +7,12 @@ use crate::kernels::simd::int8::{self, Path};
 use crate::kernels::simd::{Fractions, Simd};
 use crate::kernels::{CodeShape, CommitKernels};
 use crate::packed::{PackedM31, PackedQM31, Registers, seen, seen_mut, vectorised};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::points::weight_rows;
-use rayon::prelude::*;
 use std::hint::black_box;
 use std::time::Duration;
 

@@ -4,10 +4,11 @@
 //! stream (24 bit). A language model's stream has up to 28 bits, and its rows fill whole blocks.
 
 use obelysk_model::infer::language::normed;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::field::{QM31, eq_vector, signed};
-use rayon::prelude::*;
+use std::ops::Add;
 
 /// Values of a hidden state.
 #[must_use]
@@ -29,7 +30,9 @@ pub fn boundary(d: &Descriptor, tokens: usize, l: usize, hidden: &[i32], point: 
     let norm: Vec<i32> = normed(d, l, hidden, rows).into_iter().map(i32::from).collect();
     let value = |(block, values): (usize, &[i32])| {
         let cells = values.par_chunks_exact(rows).zip(&channels);
-        cells.map(|(channel, &weight)| weight * dot(channel[block << blocks.log..].iter().copied(), &in_block)).sum()
+        cells
+            .map(|(channel, &weight)| weight * dot(channel[block << blocks.log..].iter().copied(), &in_block))
+            .reduce(QM31::default, Add::add)
     };
     (0..blocks.count).flat_map(|block| [hidden, &norm].map(|values| value((block, values)))).collect()
 }
@@ -42,7 +45,9 @@ pub fn boundary_values(limbs: usize, hidden: &[i32], point: &[QM31]) -> Vec<QM31
     let (low, high) = split(point, CHUNK_LOG.min(point.len()));
     let value = |l: usize| {
         let chunks = hidden.par_chunks(low.len()).zip(&high);
-        chunks.map(|(values, &weight)| weight * dot(values.iter().map(|&v| limb(v, l, limbs)), &low)).sum()
+        chunks
+            .map(|(values, &weight)| weight * dot(values.iter().map(|&v| limb(v, l, limbs)), &low))
+            .reduce(QM31::default, Add::add)
     };
     (0..limbs).map(value).collect()
 }

@@ -91,7 +91,7 @@ fn fenced(text: &str) -> Vec<String> {
 
 /// The arguments of an invocation of our program, if the text is one.
 fn invocation(text: &str) -> Option<&str> {
-    text.strip_prefix("cargo run --release -- ").or_else(|| text.strip_prefix("obelysk "))
+    text.strip_prefix("cargo run --profile demo -- ").or_else(|| text.strip_prefix("obelysk "))
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn the_quickstart_has_two_commands_and_ci_does_the_same() {
     let quickstart = readme.split("## Quickstart").nth(1).expect("a quickstart").split("\n## ").next().unwrap_or_default();
     let blocks = fenced(quickstart);
     let lines: Vec<&str> = blocks.iter().map(|l| l.trim()).filter(|l| l.starts_with("cargo ")).collect();
-    assert_eq!(lines, ["cargo run --release -- demo", "cargo test --workspace"]);
+    assert_eq!(lines, ["cargo run --profile demo -- demo", "cargo test --workspace"]);
     // The demo by the program that the tests built: a second build would compile all once more.
     assert!(ci.contains("\"$obelysk\" demo") && ci.contains("cargo test --locked --workspace"));
 }

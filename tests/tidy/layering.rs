@@ -9,6 +9,7 @@ const ORDERS: [&[&str]; 2] = [
     &[
         "obelysk-protocol",
         "obelysk-verify",
+        "obelysk-parallel",
         "obelysk-poseidon",
         "obelysk-notes",
         "obelysk-spend",

@@ -4,7 +4,7 @@
 
 use crate::graph::{FloatError, Graph, NodeId, Op, evaluate};
 use crate::import::{ImportError, TextTokenizer};
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 use thiserror::Error;
 
 /// Built-in calibration text: several languages, code, numbers, one to about two hundred tokens a line.

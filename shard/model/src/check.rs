@@ -8,9 +8,9 @@ pub(crate) mod language;
 
 use crate::bounds::{self, E_RANGE, EMBED_SUM_MAX, M_RANGE, RESIDUAL_SHIFT_MAX};
 use crate::weights::{EmbedAxis, Matrix, SegmentWeights, WIDE_TOP, Weights, layer_shapes, segment_shapes, slot};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Encoder, LayerSpec, NormSpec, Requant, Residual};
 use obelysk_protocol::circuit::encode::{ACTIVATION_ROWS, MAX_CHANNELS, MAX_LAYERS, MAX_NAME};
-use rayon::prelude::*;
 use thiserror::Error;
 
 /// Why a model cannot be registered. `at` names the tensor, for example `layer 3 down`.
@@ -286,7 +286,7 @@ fn wide(at: &str, m: &Matrix, name: &str, sides: (usize, usize)) -> Checked {
     let under = |(&low, &high): (&i8, &i8)| i32::from(low) + 256 * i32::from(high) < -WIDE_TOP;
     // Without a way out of the loop, which is then done with wide registers; where such a weight is, is looked for if there is one.
     let any = |(low, high): (&[i8], &[i8])| crate::wide!(low.iter().zip(high).fold(false, |any, weight| any | under(weight)));
-    if !m.data.par_chunks(1 << 16).zip(m.high.par_chunks(1 << 16)).any(any) {
+    if !m.data.par_chunks(1 << 16).zip(m.high.par_chunks(1 << 16)).map(any).reduce(|| false, |a, b| a | b) {
         return Ok(());
     }
     let index = m.data.iter().zip(&m.high).position(under).unwrap_or(0);

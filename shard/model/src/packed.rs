@@ -7,7 +7,7 @@ use crate::biases::Biases;
 use crate::vector::{GROUP, middle, packed_dots, products, unpack};
 use crate::weights::{Matrix, SegmentWeights};
 use crate::wide;
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 use std::ops::Range;
 
 /// Weights that are unpacked before they are multiplied: with a few columns they fit the first-level cache.

@@ -2,9 +2,10 @@
 //!
 //! It hashes many leaves, nodes or nonces on all cores; Blake2s in lanes is the SIMD tier's own.
 
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252, pow_ok};
-use rayon::prelude::*;
+use rayon::iter::ParallelIterator;
 
 /// What trees and grinding need of a suite.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +61,7 @@ impl Hasher {
         if self.id == Poseidon252::ID {
             return obelysk_poseidon::grind(prefix, bits);
         }
-        (0..u64::MAX).into_par_iter().find_first(|&nonce| (self.pow_ok)(prefix, bits, nonce)).unwrap_or(u64::MAX)
+        let nonces = rayon::iter::IntoParallelIterator::into_par_iter(0..u64::MAX);
+        nonces.find_first(|&nonce| (self.pow_ok)(prefix, bits, nonce)).unwrap_or(u64::MAX)
     }
 }

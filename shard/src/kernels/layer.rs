@@ -3,12 +3,12 @@
 use super::CommitKernels;
 use super::proof::ProofKernels;
 use super::waiting::Waiting;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer, Encoder, LayerSpec};
 use obelysk_protocol::circuit::input::Checked;
 use obelysk_protocol::field::{M31, signed};
-use rayon::prelude::*;
 
 /// A layer and what it starts from; circuit, positions and values are of the same rows.
 #[derive(Clone, Copy, Debug)]

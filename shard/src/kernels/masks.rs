@@ -2,10 +2,10 @@
 //! needed. Trees of models that are registered with an epoch have them.
 
 use super::{CodeShape, CommitKernels};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::verifier::code::{CodeDomain, double_x};
-use rayon::prelude::*;
 
 /// What is random in a tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Masks {
             let salts = (0..self.salt).map(|i| self.key.symbol(Stream::Salt(i), position as u64));
             leaf.iter().zip(&tails).map(symbol).chain(salts).collect::<Vec<M31>>()
         };
-        leaves.par_chunks_exact(rows.max(1)).zip(positions).flat_map_iter(leaf).collect()
+        leaves.par_chunks_exact(rows.max(1)).zip(positions).concat_map(leaf)
     }
 }
 

@@ -1,7 +1,7 @@
 //! A segment's values while other segments are at work: in as few bytes as they need.
 
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, P, signed};
-use rayon::prelude::*;
 
 /// Values that are as wide as the widest of them.
 const CHUNK: usize = 1 << 14;

@@ -1,9 +1,9 @@
 //! Score, probability and row columns of one block of heads: rows are (query, head, key).
 
 use super::Filler;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::field::{M31, signed};
-use rayon::prelude::*;
 
 /// One block of heads.
 pub(super) struct Scores<'a> {
@@ -21,7 +21,7 @@ pub(super) fn by_key(values: &[i32], heads: usize, rows: usize) -> Vec<i32> {
         let line = |k: usize| (k % heads * rows + k / heads) * rows;
         (0..heads * rows).flat_map(|k| values[line(k)..line(k) + rows].to_vec()).collect::<Vec<_>>()
     };
-    values.par_chunks(heads * rows * rows).flat_map_iter(block).collect()
+    values.par_chunks(heads * rows * rows).concat_map(block)
 }
 
 impl Scores<'_> {

@@ -10,9 +10,9 @@ mod multiplicity;
 mod norm;
 mod rounding;
 
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{M31, signed};
-use rayon::prelude::*;
 use std::collections::BTreeMap;
 
 pub use multiplicity::{centred, count};

@@ -3,10 +3,10 @@
 use super::WitnessError;
 use crate::kernels::rows::derived_rows;
 use crate::kernels::simd::add_products;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Lookup};
 use obelysk_protocol::field::{M31, P, signed};
-use rayon::prelude::*;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -57,10 +57,10 @@ fn count_table(c: &Circuit, known: Known<'_>, table: usize) -> Result<Vec<M31>, 
         Ok(a)
     };
     let lookups: Vec<&Lookup> = c.lookups.iter().filter(|l| l.table == table).collect();
-    let counts = lookups
-        .par_iter()
-        .try_fold(zero, |mut counts, lookup| count_lookup(c, known, lookup, &rows, &mut counts).map(|()| counts))
-        .try_reduce(zero, add)?;
+    let counted = |counts: Result<Vec<u32>, WitnessError>, lookup: &&Lookup| {
+        counts.and_then(|mut counts| count_lookup(c, known, lookup, &rows, &mut counts).map(|()| counts))
+    };
+    let counts = lookups.par_iter().fold(|| Ok(zero()), counted).reduce(|a, b| add(a?, b?)).unwrap_or_else(|| Ok(zero()))?;
     Ok(counts.into_iter().map(|n| signed(i64::from(n))).collect())
 }
 

@@ -7,13 +7,13 @@ use super::{CheckError, Checked, exponent, length, matrix, norm, parameter, requ
 use crate::bounds::{self, P};
 use crate::tables::{CAP_MAX, GATE_MAX, NORM_L2};
 use crate::weights::{DecoderSlots, Matrix, SegmentWeights, decoder_segment_shapes};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, DecoderLayer, NormSpec, Requant, Rotated};
 use obelysk_protocol::circuit::encode::{ACTIVATION_ROWS, MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
 use obelysk_protocol::circuit::linear::r1_bound;
 use obelysk_protocol::circuit::norm::SUM_TOP;
 use obelysk_protocol::circuit::rotary;
 use obelysk_protocol::circuit::wide;
-use rayon::prelude::*;
 use std::ops::RangeInclusive;
 
 /// Largest magnitude of the residual stream and of a branch before its norm.
@@ -181,7 +181,7 @@ fn normed(at: &str, n: &NormSpec, reach: &[i64]) -> Checked {
 /// Reach of `t^` per output of matrices that read a norm: by Cauchy-Schwarz, then the clip.
 fn readers_of_norm(at: &str, parts: &[Matrix], e: u8) -> Result<Vec<Span>, CheckError> {
     let row = |m: &Matrix, n: usize| bounds::norm_reader_bound(m.row(n));
-    let reach: Vec<i64> = parts.par_iter().flat_map(|m| (0..m.outputs).into_par_iter().map(move |n| row(m, n))).collect();
+    let reach: Vec<i64> = parts.iter().flat_map(|m| (0..m.outputs).into_par_iter().map(|n| row(m, n)).into_vec()).collect();
     let limit = r1_bound(e);
     reach.iter().enumerate().map(|(channel, &bound)| within(at, channel, bound, limit).map(|()| clipped(bound, e))).collect()
 }

@@ -8,10 +8,10 @@ use crate::biases::{self, Biases};
 use crate::tables::NORM_L2;
 use crate::weights::{Matrix, SegmentWeights, language_segment_shapes, language_slot};
 use crate::wide;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel};
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
 use obelysk_protocol::circuit::language::{READER_TOP, StreamBits, dimensions, high_top, logit_top, low_top, score_top};
-use rayon::prelude::*;
 
 /// Facts that need no weights.
 pub(super) fn start(d: &LanguageModel) -> Checked {

@@ -8,8 +8,8 @@ use crate::graph::decoder_float::{Stage, forward};
 use crate::infer::InferError;
 use crate::infer::language::{padded_rows, run};
 use crate::weights::IntegerModel;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
-use rayon::prelude::*;
 
 impl Tally {
     /// Adds one text.

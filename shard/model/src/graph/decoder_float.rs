@@ -9,7 +9,7 @@ use super::float::FloatError;
 use super::matmul::Packed;
 use crate::import::{DecoderConfig, HiddenAct, ImportError};
 use crate::tables::gelu;
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 use std::f64::consts::FRAC_2_PI;
 
 /// Layer number reported with what lies behind the last layer.

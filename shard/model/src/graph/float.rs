@@ -4,7 +4,7 @@
 use super::{Activation, Graph, Op};
 use crate::import::{FloatTensor, Pooling};
 use crate::tables::gelu;
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 use thiserror::Error;
 
 /// Inputs taken per block of a product: partial sums of this length stay in f32.

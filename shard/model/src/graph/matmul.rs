@@ -2,7 +2,7 @@
 //!
 //! Partial sums over [`BLOCK`] inputs stay in registers; the order of summation depends on shapes only, never on threads.
 
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 
 /// Tokens of one register tile: a vector of AVX2. With twice as many the compiler keeps sums in memory.
 const TILE: usize = 8;

@@ -6,8 +6,8 @@ use super::kernel::{accumulate, add_scaled, clip};
 use super::{EmbedTrace, InferError, LayerTrace, LinearTrace, NormTrace, ResidualTrace, StopTrace, check_embed, check_layer};
 use crate::tables;
 use crate::weights::{Matrix, SegmentWeights, slot};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Encoder, LayerSpec, NormSpec, Requant, Residual};
-use rayon::prelude::*;
 
 /// Embedding segment: `ids.len()` tokens, padded to `t_pad` with zero embeddings.
 ///

@@ -7,7 +7,7 @@ use super::multiplier;
 use crate::vector::products;
 use crate::weights::Matrix;
 use crate::wide;
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 
 /// Outputs per task: their weights are widened once and stay in the second-level cache.
 const ROWS: usize = 16;

@@ -4,7 +4,7 @@ use super::feedback::Feedback;
 use super::pattern::{LinearView, NormView};
 use crate::bounds::{E_RANGE, M_RANGE};
 use crate::calibrate::{Moments, Ranges};
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 use std::ops::RangeInclusive;
 
 /// Inputs up to which rounding feeds its errors back: the decomposition of their covariance takes the cube of it.

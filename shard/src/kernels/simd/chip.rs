@@ -9,10 +9,10 @@ use super::shared::SharedPacks;
 use crate::kernels::proof::Evals;
 use crate::kernels::rows::derived_rows;
 use crate::packed::{N_LANES, Packed, PackedM31, PackedQM31, Registers, Unit, seen, seen_mut, vectorised};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{QM31, ZERO};
-use rayon::prelude::*;
 
 /// Output packs one task handles.
 const TASK: usize = 16;

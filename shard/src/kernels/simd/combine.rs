@@ -2,8 +2,8 @@
 
 use super::SimdExt;
 use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers, seen, seen_mut, vectorised};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector};
-use rayon::prelude::*;
 
 /// Columns one task handles: their sums stay in the first-level cache.
 const COLUMNS: usize = 512;

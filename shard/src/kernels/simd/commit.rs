@@ -9,10 +9,10 @@ use crate::kernels::{CodeShape, CommitKernels, Hasher, HostTree, Masks};
 use crate::packed::{N_LANES, PackedM31};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_model::wide;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, P, QM31, signed};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use rayon::prelude::*;
 
 /// Words of all rows, row after row, aligned for 16 lanes.
 #[derive(Clone, Debug)]

@@ -3,8 +3,9 @@
 use super::encode::{self, Tables};
 use crate::kernels::CodeShape;
 use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers, seen, seen_mut, vectorised};
+use obelysk_parallel::prelude::*;
+use obelysk_parallel::{Indexed, Tasks};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
-use rayon::prelude::*;
 
 /// Packs one task handles.
 const TASK: usize = 256;
@@ -60,7 +61,7 @@ impl SimdExt {
 }
 
 /// Sums of what tasks give.
-pub(super) fn total<const N: usize>(tasks: impl ParallelIterator<Item = [QM31; N]>) -> [QM31; N] {
+pub(super) fn total<const N: usize>(tasks: Tasks<impl Indexed<Item = [QM31; N]>>) -> [QM31; N] {
     tasks.reduce(|| [ZERO; N], |a, b| std::array::from_fn(|i| a[i] + b[i]))
 }
 

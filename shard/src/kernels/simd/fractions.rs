@@ -6,8 +6,8 @@
 use super::SimdExt;
 use super::leaves::Leaves;
 use crate::packed::{N_LANES, Packed, PackedM31, PackedQM31, Registers, Unit, seen, seen_mut, vectorised};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
-use rayon::prelude::*;
 use std::ops::Range;
 use std::sync::Arc;
 

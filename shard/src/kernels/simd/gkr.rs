@@ -12,8 +12,8 @@ use super::SimdExt;
 use super::ext::{outer, total};
 use super::fractions::{Fractions, Tile, element, halved};
 use crate::packed::{N_LANES, Packed, PackedM31, PackedQM31, Registers, Unit, seen, seen_mut, vectorised};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{ONE, QM31, ZERO, eq_vector, fold};
-use rayon::prelude::*;
 
 /// log2 of the weights of one task: 256 packs, whose layer packs stay in the second-level cache.
 const BLOCK_LOG: usize = 12;

@@ -1,10 +1,11 @@
 //! 16 Blake2s hashes at a time with the leaf and node personalisation, equal to `Blake2s::leaf` and `Blake2s::node`.
 
 use crate::packed::{PackedM31, Registers, Unit, blake2s, vectorised};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, P};
 use obelysk_protocol::masks::{self, Key, SYMBOL_PERSONAL, Stream};
 use obelysk_protocol::transcript::Digest;
-use rayon::prelude::*;
+use rayon::iter::{IndexedParallelIterator, ParallelIterator};
 
 /// One message word (or state word) of 16 instances.
 pub(super) type Lane = blake2s::Word;
@@ -182,7 +183,8 @@ pub(super) fn grind(on: Registers, prefix: &Digest, bits: u32) -> u64 {
     (1..u64::MAX / POW_TASK)
         .step_by(256)
         .find_map(|first| {
-            let tasks = (0..256u32).into_par_iter().with_max_len(1);
+            // Rayon's own search, which begins no task behind one that has found a nonce.
+            let tasks = rayon::iter::IntoParallelIterator::into_par_iter(0..256u32).with_max_len(1);
             tasks.find_map_first(|i| search((first + u64::from(i)) * POW_TASK, (first + u64::from(i) + 1) * POW_TASK))
         })
         .unwrap_or(u64::MAX)

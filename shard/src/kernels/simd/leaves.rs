@@ -9,11 +9,11 @@ use super::proof::Column;
 use super::shared::SharedPacks;
 use crate::kernels::rows::derived_rows;
 use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers, Unit, seen, seen_mut, vectorised};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::{Expr, Source, Term};
 use obelysk_protocol::circuit::segment::{Circuit, Leaf, LeafKind, Lookup};
 use obelysk_protocol::field::{M31, ONE, QM31, signed, signed_ext};
 use obelysk_protocol::verifier::product::powers;
-use rayon::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -100,7 +100,7 @@ impl<'a> Sources<'a> {
         let derived = circuit.lookups.iter().flat_map(read).filter(|(source, _)| circuit.kept_at(*source).is_none());
         let derived: BTreeSet<(Source, usize)> = derived.collect();
         let rows = |(source, n)| ((source, n), Rows(Column::new(&derived_rows(circuit, source, n)).packs));
-        Self { circuit, columns, derived: derived.into_par_iter().map(rows).collect() }
+        Self { circuit, columns, derived: Vec::from_iter(derived).into_par_iter().map(rows).collect() }
     }
 
     fn rows(&self, source: Source, n: usize) -> Rows {

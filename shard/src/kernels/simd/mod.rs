@@ -31,8 +31,8 @@ use super::layer::{Laid, LayerKernels};
 use super::waiting::{Narrow, Waiting, WaitingColumn};
 use crate::packed::Registers;
 use encode::Tables;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
-use rayon::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -63,7 +63,7 @@ impl LayerKernels for Simd {
         };
         let mut columns: Vec<Column> = offsets.iter().zip(&lengths).map(column).collect();
         let beside = sums.iter().map(|sum| size_of_val(sum.as_slice())).sum();
-        columns.par_extend(sums.into_par_iter().map(|sum| Column::new(&sum)));
+        columns.extend(sums.into_par_iter().map(|sum| Column::new(&sum)).into_vec());
         Laid { columns, rows, beside }
     }
 

@@ -12,12 +12,12 @@ use crate::kernels::reference::Reference;
 use crate::kernels::rows::place_bits;
 use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers, Unit, seen, seen_mut, vectorised};
 use bytemuck::cast_slice;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Eval, MatrixShape};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, fold, signed, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
-use rayon::prelude::*;
 
 /// Packs one task handles.
 const TASK: usize = 256;

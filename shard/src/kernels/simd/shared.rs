@@ -3,8 +3,8 @@
 use super::encode::aligned;
 use crate::packed::{N_LANES, PackedM31};
 use bytemuck::{cast_slice, cast_slice_mut};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
-use rayon::prelude::*;
 use std::ops::Deref;
 use std::sync::Arc;
 

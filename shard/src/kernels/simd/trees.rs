@@ -9,10 +9,10 @@ use crate::kernels::reference::joined;
 use crate::kernels::{CodeShape, CommitKernels as _, Hasher, HostTree, Masks};
 use crate::packed::{N_LANES, PackedM31, Registers, vectorised};
 use bytemuck::{cast_slice, cast_slice_mut};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Stream;
 use obelysk_protocol::transcript::Digest;
-use rayon::prelude::*;
 
 /// Groups of 16 positions one hashing task handles: long enough reads of every word, states still in the first-level cache.
 const GROUPS: usize = 16;
@@ -142,9 +142,8 @@ impl Simd {
             }
         }
         let on = self.on;
-        let digests =
-            states.par_iter().with_min_len(GROUPS).flat_map_iter(|state| vectorised!(on, U => hash::digests::<U>(state)));
-        tree(on, hasher, digests.collect())
+        let digests = states.par_iter().with_min_len(GROUPS).concat_map(|state| vectorised!(on, U => hash::digests::<U>(state)));
+        tree(on, hasher, digests)
     }
 
     pub(super) fn tree_of_words(&self, hasher: Hasher, words: &AlignedWords, shape: CodeShape) -> HostTree {
@@ -178,8 +177,7 @@ impl Simd {
     }
 
     pub(super) fn tree_of_blocks(&self, hasher: Hasher, word: &SimdExt, step: u32) -> HostTree {
-        let symbols: Vec<M31> =
-            word.packs.par_iter().flat_map_iter(|p| p.to_array().map(|v| v.to_m31_array())).flatten_iter().collect();
+        let symbols: Vec<M31> = word.packs.par_iter().concat_map(|p| p.to_array().into_iter().flat_map(|v| v.to_m31_array()));
         let symbols = &symbols[..4 * word.len];
         let per_leaf = 4usize << step;
         let leaves = word.len >> step;
@@ -202,7 +200,7 @@ impl Simd {
                 hash::digests::<U>(&state)
             })
         };
-        tree(on, hasher, symbols.par_chunks_exact(per_leaf * N_LANES).flat_map_iter(group).collect())
+        tree(on, hasher, symbols.par_chunks_exact(per_leaf * N_LANES).concat_map(group))
     }
 
     pub(super) fn tree_of_rows(&self, hasher: Hasher, rows: &StackedRows, shape: CodeShape, masks: Option<&Masks>) -> HostTree {

@@ -10,11 +10,11 @@ pub mod part;
 
 use crate::kernels::CommitKernels;
 use join::{AggregateError, JointRounds};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningError, OpeningParams, Reduced, TreeOpening};
 use part::{JointPart, PartRounds};
-use rayon::prelude::*;
 
 /// One segment, ready for the joint opening.
 pub struct Segment<B: CommitKernels> {

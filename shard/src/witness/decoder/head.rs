@@ -4,9 +4,9 @@ use super::super::Filler;
 use super::super::rounding::rounded;
 use super::{rms, stream};
 use obelysk_model::infer::decoder::HeadTrace;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::decoder::{ABSENT, GAP_LOG};
 use obelysk_protocol::circuit::descriptor::Decoder;
-use rayon::prelude::*;
 
 pub(super) fn fill(f: &mut Filler<'_>, d: &Decoder, t: &HeadTrace, targets: &[u32]) {
     stream(f, "x", &t.x);

@@ -3,11 +3,11 @@
 use super::super::{Filler, centred};
 use super::read;
 use obelysk_model::infer::language::LanguageLayerTrace;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{LanguageLayer, LanguageModel};
 use obelysk_protocol::circuit::language::{EXP_LOG, MASS_LOG, visible};
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks, exp_tables};
 use obelysk_protocol::field::{M31, signed};
-use rayon::prelude::*;
 use std::sync::Arc;
 
 /// What the scores of all heads are made from.

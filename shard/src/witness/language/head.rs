@@ -2,11 +2,11 @@
 
 use super::super::Filler;
 use obelysk_model::infer::language::LanguageHeadTrace;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::LanguageModel;
 use obelysk_protocol::circuit::input::Checked;
 use obelysk_protocol::circuit::language::{ABSENT, GAP_LOGS, best_from};
-use rayon::prelude::*;
 
 pub(super) fn fill(f: &mut Filler<'_>, d: &LanguageModel, checked: &[Checked], t: &LanguageHeadTrace) {
     let rows = TokenBlocks::of(checked.len());

@@ -4,9 +4,9 @@ use super::super::forward::{normaliser, weight};
 use super::super::kernel::add_scaled;
 use super::{key_of, keys_of};
 use crate::tables;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer};
 use obelysk_protocol::circuit::input::TokenRow;
-use rayon::prelude::*;
 
 /// Where the channels of each head lie in proof order.
 pub(super) struct Heads<'d> {

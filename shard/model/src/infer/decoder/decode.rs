@@ -16,9 +16,9 @@ use crate::tables;
 use crate::vector::dot;
 use crate::weights::Weights;
 use crate::wide;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer};
 use obelysk_protocol::circuit::sampling::Noise;
-use rayon::prelude::*;
 use std::sync::Arc;
 
 /// Where weights come from.

@@ -1,9 +1,9 @@
 //! Attention over all rows at once, one task per query head; every score between blocks that see each other is kept.
 
 use crate::vector::products;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::LanguageModel;
 use obelysk_protocol::circuit::{TokenBlocks, exp_tables};
-use rayon::prelude::*;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 

@@ -15,10 +15,10 @@ use crate::packed::{Packed, multiplied, stride};
 use crate::vector::products;
 use crate::weights::language_slot;
 use crate::wide;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel, NormSpec};
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
-use rayon::prelude::*;
 
 /// Multiplications that are worth a task of their own; fewer take less time than it takes to ask for another thread.
 const TASK: usize = 1 << 17;

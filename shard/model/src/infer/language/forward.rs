@@ -10,12 +10,12 @@ use super::trace::{AddedTrace, LanguageEmbedTrace, LanguageHeadTrace, LanguageLa
 use super::{padded_rows, positions_of, shape};
 use crate::biases::{self, Biases};
 use crate::weights::{Matrix, SegmentWeights, language_slot};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, IntoStream, LanguageLayer, LanguageModel, NormSpec};
 use obelysk_protocol::circuit::input::Checked;
 use obelysk_protocol::circuit::language::{EXACT, INDEX, SIGMA, best_from, reciprocals, turns, visible};
 use obelysk_protocol::circuit::sampling::Noise;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
-use rayon::prelude::*;
 
 /// Embedding segment.
 ///
@@ -335,7 +335,7 @@ fn added(d: &LanguageModel, (spec, m, hidden): (&IntoStream, &Matrix, &[i32]), x
         let limb = |i: usize| row.iter().map(move |&v| limbs(spec, v)[i]);
         limb(0).chain(limb(1)).collect::<Vec<i16>>()
     };
-    let split: Vec<i16> = v.par_chunks_exact(rows).flat_map_iter(both).collect();
+    let split: Vec<i16> = v.par_chunks_exact(rows).concat_map(both);
     let mut acc = accumulate(m, &split, 2 * rows);
     acc.chunks_exact_mut(2 * rows).zip(hidden).for_each(|(acc, &bias)| add_hidden(&mut acc[rows..], &[bias], (rows, rows)));
     let mut out = AddedTrace::default();

@@ -6,7 +6,7 @@
 use super::passed_on::PassedOn;
 use crate::tables::NORM_L2;
 use crate::weights::{Matrix, WIDE_TOP};
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 
 /// A matrix before it is rounded.
 pub(super) struct Folded<'a> {

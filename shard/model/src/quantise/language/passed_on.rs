@@ -2,7 +2,7 @@
 //! for, as far as their inputs go together in the calibration text. Inputs are taken in blocks, so that time and memory grow with their number only.
 
 use super::super::feedback::Feedback;
-use rayon::prelude::*;
+use obelysk_parallel::prelude::*;
 
 /// Inputs that make up for each other.
 const BLOCK: usize = 512;

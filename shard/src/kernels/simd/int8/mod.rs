@@ -19,9 +19,9 @@ use super::SimdExt;
 use super::gkr::eq;
 use crate::packed::{N_LANES, Registers};
 use bytemuck::{cast_slice, cast_slice_mut};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{P, QM31, signed};
 use portable::Portable;
-use rayon::prelude::*;
 
 /// One coordinate of 16 neighbours.
 type Lanes = [u32; N_LANES];
@@ -162,7 +162,9 @@ fn combine_with<K: Kernel>(k: K, rows: &[i8], n: usize, coefficients: &[QM31]) -
         a.packs.iter_mut().zip(&b.packs).for_each(|(a, &b)| *a += b);
         a
     };
-    rows.par_chunks(ROWS * n).zip(coefficients.par_chunks(ROWS)).map(part).reduce_with(add).unwrap_or_else(|| SimdExt::zeros(n))
+    let parts = rows.par_chunks(ROWS * n).zip(coefficients.par_chunks(ROWS)).map(part);
+    let added = |sum: Option<SimdExt>, part: SimdExt| Some(sum.into_iter().fold(part, add));
+    parts.fold(|| None, added).flatten().reduce(add).unwrap_or_else(|| SimdExt::zeros(n))
 }
 
 fn partials_with<K: Kernel>(k: K, rows: &[i8], e: &SimdExt) -> Vec<QM31> {
