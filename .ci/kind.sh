@@ -1,0 +1,15 @@
+# kind.sh KIND PROGRAM ARGUMENT…: cargo's runner in `.ci/run`, which starts a test program if it is of that kind. Each is of exactly one.
+# shellcheck shell=bash
+set -eu
+wanted=$1 name=${2##*/}
+shift
+
+# Only what has no lease, time limit or server may be named here: it can be left without a processor for minutes.
+case ${name%-*} in
+    chain | compiler | jobs | obelysk_shard | parity | proofs | soundness) kind=computing ;;
+    *) kind=timed ;;
+esac
+
+[[ $wanted == computing || $wanted == timed ]] || { echo "there is no kind $wanted" >&2; exit 2; }
+[[ $kind != "$wanted" ]] || exec "$@"
+echo "among the $kind programs"
