@@ -11,5 +11,9 @@ case ${name%-*} in
 esac
 
 [[ $wanted == computing || $wanted == timed ]] || { echo "there is no kind $wanted" >&2; exit 2; }
+# Small proofs, one after the other: memory that glibc gives back is at once asked for again, page by page.
+if [[ $kind == computing ]]; then
+    export GLIBC_TUNABLES=glibc.malloc.mmap_threshold=$((32 << 20)):glibc.malloc.trim_threshold=$((1 << 30)):glibc.malloc.top_pad=$((64 << 20))
+fi
 [[ $kind != "$wanted" ]] || exec "$@"
 echo "among the $kind programs"

@@ -297,11 +297,11 @@ fn an_encoder_s_job_is_the_proof_of_one_process() {
     same_as_one_process(&site, &job);
 }
 
-/// Under the suite of contracts, whose hashing is slow. More queries stand in for grinding.
+/// Under the suite of contracts, whose hashing is slow. More queries stand in for grinding, and in long rows each opens fewer cells.
 #[test]
 fn a_model_for_contracts_gives_the_bytes_of_one_process_whoever_does_which_step() {
     let security = SecurityParams { queries: 145, g_seed: 0, g_fold: 0, g_query: 0 };
-    let site = Site::of::<Poseidon252>(&toy::model(5), security);
+    let site = Site::of::<Poseidon252>(&toy::model_of(5, toy::Shape { row_log: 10, ..toy::SMALL }), security);
     let spec = site.spec(vec![1, 2, 3], Vec::new());
     let job = Job::run(&site, JobSpec { mode: MODE_AGGREGATED, ..spec });
     let other = engine(&site.folder);

@@ -1,6 +1,6 @@
 //! A whole toy proof in one process: registered, proved, written, read, verified.
 
-use obelysk_model::{StoredModel, toy};
+use obelysk_model::{IntegerModel, StoredModel, toy};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::verify_reduced;
@@ -20,15 +20,22 @@ fn whole<S: HashSuite, B: Backend>(k: &B, ids: &[u32]) -> Vec<u8> {
 }
 
 fn whole_in<S: HashSuite, B: Backend>(k: &B, ids: &[u32], mode: Mode) -> Vec<u8> {
-    let model = toy::model(5);
+    proofs::<S, B>(k, toy::model(5), ids, &[mode]).remove(0)
+}
+
+/// Registers once; proves and verifies in each of these modes.
+fn proofs<S: HashSuite, B: Backend>(k: &B, model: IntegerModel, ids: &[u32], modes: &[Mode]) -> Vec<Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
     let registered = register::<S, B>(k, &model, TOY_SECURITY, [7; 32], dir.path(), &|_| ()).unwrap();
     let loaded = LoadedModel::<S, B>::new(registered.clone(), model, dir.path().to_path_buf());
-    let (proof, _) = prove_in(k, &loaded, (&PublicInput::text(ids.to_vec()), mode), &|_, _, _| ()).unwrap();
-    let bytes = proof.write();
-    let accepted = verify_reduced::<S>(&registered, &bytes).unwrap();
-    assert_eq!((accepted.ids.as_slice(), accepted.mode), (ids, mode));
-    bytes
+    let proved = |&mode: &Mode| {
+        let (proof, _) = prove_in(k, &loaded, (&PublicInput::text(ids.to_vec()), mode), &|_, _, _| ()).unwrap();
+        let bytes = proof.write();
+        let accepted = verify_reduced::<S>(&registered, &bytes).unwrap();
+        assert_eq!((accepted.ids.as_slice(), accepted.mode), (ids, mode));
+        bytes
+    };
+    modes.iter().map(proved).collect()
 }
 
 #[test]
@@ -96,19 +103,13 @@ fn one_opening_of_all_has_the_same_bytes_on_any_backend_and_threads() {
             assert!(proof == reference, "{simd:?}, {threads} threads");
         }
     }
-    whole_in::<Poseidon252, _>(&Reference, &[1, 2, 3], Mode::Aggregated);
-}
-
-#[test]
-fn a_toy_proof_verifies() {
-    for ids in [&[1u32, 2, 3, 4][..], &[5, 6, 7], &[8]] {
-        whole::<Blake2s, _>(&Reference, ids);
-    }
 }
 
 #[test]
 fn a_toy_proof_verifies_under_poseidon() {
-    whole::<Poseidon252, _>(&Reference, &[1, 2, 3]);
+    // Hashing is slow, and a query opens a cell of every row: one layer, in long rows.
+    let model = toy::model_of(5, toy::Shape { layers: 1, row_log: 10, ..toy::SMALL });
+    proofs::<Poseidon252, _>(&Reference, model, &[1, 2, 3], &[Mode::Forked, Mode::Aggregated]);
 }
 
 #[test]

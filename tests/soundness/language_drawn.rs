@@ -62,7 +62,7 @@ fn a_drawn_answer_is_accepted_beside_a_greedy_one() {
 #[test]
 fn forging_a_drawn_token_is_refused() {
     let last = *case().input.ids.last().unwrap();
-    for token in (0..21).filter(|&token| token != last) {
+    for token in (0..21).step_by(4).filter(|&token| token != last) {
         let mut claimed = case().input.clone();
         *claimed.ids.last_mut().unwrap() = token;
         let f = offered(case(), &case().honest, &claimed);

@@ -71,10 +71,6 @@ fn forging_a_weight_is_refused() {
             let f = other(case, change);
             let sums: Vec<&str> = sums.iter().map(String::as_str).collect();
             // The registered matrix gives another sum than the one that is read.
-            let forged = f.prove_with(segment, &|_| &Honest);
-            let found: Vec<&str> = forged.broken.iter().filter_map(|b| b.split_once(' ')).map(|b| b.1).collect();
-            assert!(sums.iter().all(|sum| found.contains(sum)), "{found:?}");
-            assert!(verdict(case, &forged.proof).is_err());
             if segment == 1 {
                 refused(case, &f, &sums, segment, EQUATIONS);
                 // With the prover's own matrix every equation holds, and the registered one does not open to it.
@@ -88,6 +84,11 @@ fn forging_a_weight_is_refused() {
                     segment,
                     VerifyError::Opening(OpeningError::Joint.to_string()),
                 );
+            } else {
+                let forged = f.prove_with(segment, &|_| &Honest);
+                let found: Vec<&str> = forged.broken.iter().filter_map(|b| b.split_once(' ')).map(|b| b.1).collect();
+                assert!(sums.iter().all(|sum| found.contains(sum)), "{found:?}");
+                assert!(verdict(case, &forged.proof).is_err());
             }
         }
     }

@@ -1,13 +1,14 @@
 //! Models for a contract: registered for its hash suite, proved in one process or on nodes, verified by the same command as all others.
 
 use crate::toy::{Place, has_keys};
-use obelysk_model::toy::{LanguageToy, language};
+use obelysk_model::toy::{LanguageToy, SMALL, Shape, language, model_of};
 use serde_json::json;
 
 #[test]
 fn a_model_for_a_contract_is_registered_proved_and_verified() {
     let place = Place::with_toy();
-    place.integer("source", 5);
+    // Hashing is slow, and a query opens a cell of every row: one layer, in long rows.
+    model_of(5, Shape { layers: 1, row_log: 10, ..SMALL }).save(&place.path("source"), None).expect("saved");
     let made = ["model", "register", "source", "--name", "chain", "--suite", "poseidon252", "--json"];
     let made = place.run(&made).expect(0).json();
     has_keys(&made, &["name", "model_id", "folder"]);

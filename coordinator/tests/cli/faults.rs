@@ -3,6 +3,7 @@
 use crate::nodes::{Running, node};
 use crate::toy::Place;
 use obelysk_coordinator::netem::{Faults, UdpRelay};
+use obelysk_model::toy::{SMALL, Shape};
 use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
@@ -84,7 +85,8 @@ fn submit(place: &Place, address: &str) -> Running {
 #[test]
 fn packets_lost_copied_late_and_out_of_order_change_no_byte() {
     let place = Place::empty();
-    place.layers("toy", 5, 4);
+    // In rows of this length a proof takes thousands of packets, in the toy's own ten times as many.
+    place.shaped("toy", 5, Shape { layers: 4, row_log: 9, ..SMALL });
     let alone = place.prove(&["--ids", IDS], "alone.obk");
     let mut site = Site::new(&place);
     let (_coordinator, address) = site.start(&place);

@@ -68,9 +68,12 @@ impl Place {
 
     /// Registers a toy of so many layers, each a segment or more: enough to do for a fault to come in between.
     pub fn layers(&self, name: &str, seed: u64, layers: usize) {
+        self.shaped(name, seed, toy::Shape { layers, ..toy::SMALL });
+    }
+
+    /// Registers a toy of any shape.
+    pub fn shaped(&self, name: &str, seed: u64, shape: toy::Shape) {
         let folder = self.path(&format!("home/models/{name}"));
-        let (tile_logs, row_log) = ((2, 2), 6);
-        let shape = toy::Shape { vocab: 10, positions: 8, heads: 3, head_dim: 4, ffn: 20, layers, tile_logs, row_log };
         let model = toy::model_of(seed, shape);
         model.save(&folder, None).expect("saved");
         let security = SecurityParams::standard(2);

@@ -9,7 +9,7 @@ use crate::loopback::{Faulty, Outcome, PATIENCE, admissions, config, joined, nod
 use crate::toy::{expected_proof, joint_spec, toy};
 use obelysk_coordinator::evidence::{Case, Evidence};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, Facts, Handle, SuiteChecker};
-use obelysk_model::toy::model as toy_model;
+use obelysk_model::toy::{SMALL, Shape, model_of};
 use obelysk_node::engine::{Engine, Verdict, WorkKind, WorkOutput, WorkRequest};
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::joint_bytes::{JointRecord, JointStep};
@@ -31,11 +31,12 @@ struct Site {
     _dir: TempDir,
 }
 
-static SITE: LazyLock<Site> = LazyLock::new(|| Site::of::<NodeSuite>(SecurityParams::standard(2)));
+static SITE: LazyLock<Site> = LazyLock::new(|| Site::of::<NodeSuite>(SMALL, SecurityParams::standard(2)));
 
-/// The same model registered for contracts. More queries stand in for grinding, which is slow under that suite.
-static CHAIN: LazyLock<Site> =
-    LazyLock::new(|| Site::of::<Poseidon252>(SecurityParams { queries: 145, g_seed: 0, g_fold: 0, g_query: 0 }));
+/// A model registered for contracts, whose hashing is slow: more queries stand in for grinding, and in long rows each opens fewer cells.
+static CHAIN: LazyLock<Site> = LazyLock::new(|| {
+    Site::of::<Poseidon252>(Shape { row_log: 10, ..SMALL }, SecurityParams { queries: 145, g_seed: 0, g_fold: 0, g_query: 0 })
+});
 
 /// What one process proves.
 fn alone<S: HashSuite>(folder: &ModelFolder, spec: &JobSpec, mode: Mode) -> Vec<u8> {
@@ -44,8 +45,8 @@ fn alone<S: HashSuite>(folder: &ModelFolder, spec: &JobSpec, mode: Mode) -> Vec<
 }
 
 impl Site {
-    fn of<S: HashSuite>(security: SecurityParams) -> Self {
-        let (dir, model) = (tempfile::tempdir().expect("folder"), toy_model(5));
+    fn of<S: HashSuite>(shape: Shape, security: SecurityParams) -> Self {
+        let (dir, model) = (tempfile::tempdir().expect("folder"), model_of(5, shape));
         model.save(dir.path(), None).expect("saved");
         let registered = register::<S, _>(&NodeBackend::default(), &model, security, [7; 32], dir.path(), &|_| ());
         std::fs::write(dir.path().join("registered.obr"), registered.expect("registered").write()).expect("written");
@@ -163,8 +164,8 @@ async fn one_cluster_proves_models_of_both_suites() {
     let handle = start_checking(checker, Facts::in_memory()).await;
     let reached = Arc::new(AtomicBool::new(false));
     let told = reached.clone();
-    let bend = move |step: JointStep, _: &JointRecord, output: WorkOutput| {
-        if step == JointStep::Values && !told.swap(true, Ordering::SeqCst) {
+    let bend = move |_: JointStep, record: &JointRecord, output: WorkOutput| {
+        if record.step(CHAIN.h()) == JointStep::Values && !told.swap(true, Ordering::SeqCst) {
             std::thread::sleep(Duration::from_secs(2));
         }
         output

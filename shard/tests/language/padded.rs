@@ -66,11 +66,22 @@ impl Registrar {
     }
 
     /// Proves a witness, whatever it breaks. The opening gives the text's root and pad; a boundary's values are those of its sender.
-    pub fn prove<S: HashSuite>(&self, w: &Witness, (key, text): (&Key, &TextOpening), tamper: Tamper<'_>) -> Proof {
+    pub fn prove<S: HashSuite>(&self, w: &Witness, keys: (&Key, &TextOpening), tamper: Tamper<'_>) -> Proof {
+        self.prove_up_to::<S>(HEAD, w, keys, tamper)
+    }
+
+    /// The same without the segments behind `last`.
+    pub fn prove_up_to<S: HashSuite>(
+        &self,
+        last: usize,
+        w: &Witness,
+        (key, text): (&Key, &TextOpening),
+        tamper: Tamper<'_>,
+    ) -> Proof {
         let (model, place) = (&self.registered, self.place());
         let shared = SharedKeys { key: key.clone(), text: Some(text.clone()) };
         let states = [w.get(EMBED, "text"), w.streams[0].clone(), w.streams[1].clone(), w.get(HEAD, "text")];
-        let committed = [0, 1, 2].map(|l| {
+        let commit = |l: usize| {
             let (own, pads) =
                 (key.segment(l as u32), [segment_before(model, l), l].map(|l| shared.pads(model, w.stated.tokens(), l)));
             let mut random = random_rows(&self.k, &own, model.descriptor.row_log().into(), &pads.concat());
@@ -81,7 +92,8 @@ impl Registrar {
                 (&own, random),
                 (states[l].clone(), states[l + 1].clone()),
             )
-        });
+        };
+        let committed: Vec<_> = (0..=last).map(commit).collect();
         let roots: Vec<_> = committed.iter().map(|c| c.root()).chain([text.root()]).collect();
         let s = Outline::new::<S>(model, w.stated.clone(), MODE_FORKED).unwrap();
         let (seed, seed_nonce) = draw_seed::<S, _>(&self.k, model, &s, &roots);

@@ -1,6 +1,6 @@
 //! What a reader can do with many proofs, or with a list of likely texts and weights: nothing, unless what is random is left out.
 
-use super::padded::{Registrar, Tamper, Witness, model};
+use super::padded::{EMBED, HEAD, Registrar, Tamper, Witness, model};
 use super::toys::input;
 use crate::view::Fixed;
 use obelysk_protocol::field::signed;
@@ -22,7 +22,7 @@ fn key(number: u32) -> Key {
 }
 
 /// How often each pair of bits of a proof has each value, in so many proofs of one witness: its weights and text follow from `which`.
-fn histogram(which: u32, proofs: u32, tamper: Tamper<'_>) -> Vec<[u32; 4]> {
+fn histogram(which: u32, proofs: u32, last: usize, tamper: Tamper<'_>) -> Vec<[u32; 4]> {
     let model = model(which.into());
     let input = input(&model, &[(2, 1)], which.into());
     let mut stated = input.clone();
@@ -31,7 +31,8 @@ fn histogram(which: u32, proofs: u32, tamper: Tamper<'_>) -> Vec<[u32; 4]> {
     for n in 0..proofs {
         let [secret, job, salt] = [0, 1, 2].map(|part| key(which).segment(n).segment(part));
         let text = TextOpening { salt, ..text.clone() };
-        let bytes = Registrar::new::<Fixed>(model.clone(), secret).prove::<Fixed>(&witness, (&job, &text), tamper).write();
+        let bytes =
+            Registrar::new::<Fixed>(model.clone(), secret).prove_up_to::<Fixed>(last, &witness, (&job, &text), tamper).write();
         assert!(n == 0 || counts.len() == 4 * bytes.len());
         counts.resize(4 * bytes.len(), [0; 4]);
         let pairs = bytes.iter().flat_map(|byte| [0, 2, 4, 6].map(|shift| usize::from(byte >> shift & 3)));
@@ -40,9 +41,9 @@ fn histogram(which: u32, proofs: u32, tamper: Tamper<'_>) -> Vec<[u32; 4]> {
     counts
 }
 
-/// The largest χ² between proofs of two witnesses.
-fn distance(proofs: u32, tamper: Tamper<'_>) -> f64 {
-    let [a, b] = [0, 1].map(|which| histogram(which, proofs / 2, tamper));
+/// The largest χ² between proofs of two witnesses, up to the segment `last`.
+fn distance(proofs: u32, last: usize, tamper: Tamper<'_>) -> f64 {
+    let [a, b] = [0, 1].map(|which| histogram(which, proofs / 2, last, tamper));
     assert!(a.len() == b.len() && a.len() < 1_000_000, "{} and {} pairs of bits", a.len(), b.len());
     let term = |(&a, &b): (&u32, &u32)| f64::from(a.abs_diff(b)).powi(2) / f64::from((a + b).max(1));
     a.iter().zip(&b).map(|(a, b)| a.iter().zip(b).map(term).sum()).fold(0.0, f64::max)
@@ -52,14 +53,15 @@ fn distance(proofs: u32, tamper: Tamper<'_>) -> f64 {
 #[test]
 fn proofs_of_two_witnesses_cannot_be_told_apart() {
     let proofs = std::env::var(PROOFS.0).map_or(PROOFS.1, |n| n.parse().expect("a number"));
-    let found = distance(proofs, &|_, _| ());
+    let found = distance(proofs, HEAD, &|_, _| ());
     println!("largest χ² in {proofs} proofs: {found:.1}");
     assert!(found < TOLD_APART);
 }
 
+/// One segment is enough for the reader.
 #[test]
 fn without_one_of_their_pads_they_can() {
-    assert!(distance(PROOFS.1, &|_, random| random[1][400..404].fill(signed(0))) > TOLD_APART);
+    assert!(distance(PROOFS.1, EMBED, &|_, random| random[1][400..404].fill(signed(0))) > TOLD_APART);
 }
 
 /// The guesser has a key of his own; with the registrar's, or where there is none, he finds the right candidate.

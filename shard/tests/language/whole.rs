@@ -22,12 +22,11 @@ fn a_proof_of_every_option_and_number_of_rows_verifies() {
     let k = Simd::default();
     for toy in toys() {
         let place = Place::<Blake2s, _>::new(&k, toy::language(&toy));
-        for cuts in CUTS {
-            place.whole(&k, &input(&place.model, cuts, toy.seed));
-        }
+        let forked = CUTS.map(|cuts| place.whole(&k, &input(&place.model, cuts, toy.seed)));
         let input = input(&place.model, CUTS[4], toy.seed);
-        let proofs = [Mode::Sequential, Mode::Forked, Mode::Aggregated].map(|mode| place.whole_in(&k, &input, mode));
-        assert!(proofs[0] != proofs[1] && proofs[1] != proofs[2]);
+        for mode in [Mode::Sequential, Mode::Aggregated] {
+            assert!(place.whole_in(&k, &input, mode) != forked[4], "{mode:?}");
+        }
     }
 }
 
