@@ -113,3 +113,16 @@ fn nobody_asks_protobuf_to_read_or_write() {
     broken.extend(manifests.map(|f| format!("{f}: protobuf")));
     none("protobuf's codec", &broken);
 }
+
+/// Core libraries differ in the code that they make of these, and so would class hashes.
+#[test]
+fn contracts_count_and_cast_by_obelysk_bounded() {
+    let mut broken = Vec::new();
+    for file in files("", ".cairo").into_iter().filter(|file| !file.starts_with("protocol/cairo/bounded/")) {
+        let code = code(&read(&file));
+        let counts = |line: &&str| has_word(line, "for") && line.contains("..");
+        let casts = |line: &&str| line.contains("core::") && (has_word(line, "upcast") || has_word(line, "downcast"));
+        broken.extend(code.lines().filter(|line| counts(line) || casts(line)).map(|line| format!("{file}: {}", line.trim())));
+    }
+    none("write `while let Some(i) = numbers.step()` over `obelysk_bounded::range`, and take casts from there", &broken);
+}

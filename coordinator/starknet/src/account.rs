@@ -149,7 +149,7 @@ impl Account {
 
     fn from_file(path: &Path, source: &Source, rights: Rights) -> Result<Loaded, ChainError> {
         let name = path.display().to_string();
-        let bytes = read_private(path, rights)?;
+        let bytes = read_text(path, rights)?;
         // serde's messages may quote the value they stumble over, so they are not passed on.
         let file: AccountFile = match serde_json::from_slice(&bytes) {
             Ok(file) => file,
@@ -224,10 +224,10 @@ fn plain(address: Felt, key: &Felt) -> Result<Loaded, ChainError> {
 }
 
 fn open_keystore(address: Felt, path: &Path, source: &Source, rights: Rights) -> Result<Loaded, ChainError> {
-    let bytes = read_private(path, rights)?;
+    let bytes = read_text(path, rights)?;
     let password = match &source.password_file {
         Some(file) => {
-            let bytes = read_private(file, Rights::Demanded)?;
+            let bytes = read_text(file, Rights::Demanded)?;
             let text = std::str::from_utf8(&bytes).map_err(|_| bad(&file.display().to_string(), "it holds no text"))?;
             Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned())
         }
@@ -245,6 +245,22 @@ fn open_keystore(address: Felt, path: &Path, source: &Source, rights: Rights) ->
 /// It is missing, longer than 64 KiB, or others may read it.
 pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, ChainError> {
     read_private(path, Rights::Demanded)
+}
+
+/// Such a file as UTF-8 without a byte-order mark, however an editor or a shell of Windows wrote it.
+fn read_text(path: &Path, rights: Rights) -> Result<Zeroizing<Vec<u8>>, ChainError> {
+    let bytes = read_private(path, rights)?;
+    let (wide, unit): (_, fn([u8; 2]) -> u16) = match &bytes[..] {
+        [0xff, 0xfe, wide @ ..] => (wide, u16::from_le_bytes),
+        [0xfe, 0xff, wide @ ..] => (wide, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, text @ ..] => return Ok(Zeroizing::new(text.to_vec())),
+        _ => return Ok(bytes),
+    };
+    // With room for all: what grows leaves copies behind.
+    let mut text = String::with_capacity(2 * wide.len());
+    let units = wide.as_chunks().0.iter().copied().map(unit);
+    text.extend(char::decode_utf16(units).map(|found| found.unwrap_or(char::REPLACEMENT_CHARACTER)));
+    Ok(Zeroizing::new(text.into_bytes()))
 }
 
 /// A file that only its owner may read.

@@ -90,7 +90,14 @@ impl Chain {
     }
 
     pub(crate) async fn connect_by(rpc: Rpc, expected: &Network) -> Result<Self, ChainError> {
-        let version: String = rpc.read("starknet_specVersion", json!([])).await?;
+        let method = "starknet_specVersion";
+        let version: String = rpc.read(method, json!([])).await.map_err(|error| match error {
+            // Nodes of other chains speak JSON-RPC, too.
+            ChainError::Rpc { code: code::NO_METHOD, .. } => {
+                ChainError::Answer { method, reason: "it has no such method".to_owned() }
+            }
+            other => other,
+        })?;
         let mut parts = version.split(['.', '-']).map(|part| part.parse::<u32>().ok());
         if !matches!((parts.next(), parts.next()), (Some(Some(major)), Some(Some(minor))) if major > 0 || minor >= OLDEST_INTERFACE)
         {

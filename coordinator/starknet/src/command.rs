@@ -5,6 +5,7 @@ use crate::chain::{Chain, Network};
 use crate::class::Artifact;
 use crate::deploy::Deployment;
 use crate::fee::{Bid, parse_strk, strk};
+use crate::origin::{self, Role};
 use crate::paymaster::Paymaster;
 use crate::release::VERIFIER_ADDRESS;
 use crate::rpc::{Asking, Rpc};
@@ -479,9 +480,21 @@ async fn status(args: &StatusArgs) -> Result<Report, ChainError> {
         let abi = chain.abi_at(address).await?;
         let names: Vec<&str> = abi.functions().iter().map(|f| f.name.as_str()).collect();
         let _ = write!(text, "\ncontract {address:#x}: class {class:#x}, entry points {}", names.join(", "));
-        facts["contract"] = json!({ "address": address, "class": class, "entry_points": names });
+        let (role, judged) = role(&chain, address, class).await?;
+        let _ = write!(text, "\n{judged}");
+        facts["contract"] = json!({ "address": address, "class": class, "entry_points": names, "role": role });
     }
     Ok(Report { text, json: facts })
+}
+
+/// What a contract has been since it was deployed, if it is one of this program's; and the same for people.
+async fn role(chain: &Chain, address: Felt, class: Felt) -> Result<(Option<&'static str>, String), ChainError> {
+    let Some(role) = Role::of(class) else { return Ok((None, "it is neither verifier nor records of a release".to_owned())) };
+    match origin::check(chain, address, role, None).await {
+        Ok(()) => Ok((Some(role.name()), format!("it is the {} contract of a release, and never was another", role.name()))),
+        Err(ChainError::Origin { role, reason, .. }) => Ok((None, format!("do not believe it as {role}: {reason}"))),
+        Err(error) => Err(error),
+    }
 }
 
 /// A felt as people write it: hexadecimal with 0x, or decimal.

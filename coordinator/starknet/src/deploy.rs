@@ -8,7 +8,7 @@ use starknet_rust_core::types::Felt;
 use std::path::{Path, PathBuf};
 
 /// The universal deployer, at the same address on every network.
-const DEPLOYER: Felt = Felt::from_hex_unchecked("0x2ceed65a4bd731034c01113685c831b01c15d7d432f71afb1cf1634b53a2125");
+pub(crate) const DEPLOYER: Felt = Felt::from_hex_unchecked("0x2ceed65a4bd731034c01113685c831b01c15d7d432f71afb1cf1634b53a2125");
 
 /// What is deployed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -47,9 +47,7 @@ pub enum ChainError {
         bytes: usize,
     },
     /// The provider counts requests, and waiting did not help.
-    #[error(
-        "the provider at {node} takes no more requests for now (HTTP status 429): wait {wait_s} s, or name another with --rpc"
-    )]
+    #[error("the provider at {node} takes no more requests for now (HTTP status 429): wait {wait_s} s, or name another")]
     Throttled {
         /// Host and port.
         node: String,
@@ -131,6 +129,18 @@ pub enum ChainError {
         found: Felt,
         /// The class that was wanted.
         expected: Felt,
+    },
+    /// It is not known to be, and always to have been, one of this program's.
+    #[error(
+        "the contract at {address:#x} is not believed as {role}: {reason}; nothing was sent; use the one of `chain publish`, or your own of `chain deploy`"
+    )]
+    Origin {
+        /// The contract.
+        address: Felt,
+        /// What it was to be.
+        role: &'static str,
+        /// What is known of it.
+        reason: String,
     },
     /// The class is not on the chain.
     #[error("class {0:#x} is not declared on this network: run `chain declare` first")]

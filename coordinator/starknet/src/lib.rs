@@ -20,6 +20,7 @@ pub mod journal;
 mod keystore;
 mod network;
 pub mod new_account;
+pub mod origin;
 pub mod outside;
 pub mod paymaster;
 pub mod receipt;

@@ -95,7 +95,9 @@ impl Outside {
         };
         if fee > wanted.max_fee {
             let (fee, bound) = (crate::fee::strk(fee), crate::fee::strk(wanted.max_fee));
-            return Err(bad(&format!("it asks for {fee} STRK, and {bound} are left of what --max-fee allows")));
+            return Err(bad(&format!(
+                "it asks for {fee} STRK, and {bound} are left of what --max-fee allows: raise that, or name another service"
+            )));
         }
         Ok(Self { caller, nonce, window, fee, calls })
     }

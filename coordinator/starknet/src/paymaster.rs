@@ -3,7 +3,7 @@
 
 use crate::ChainError;
 use crate::outside::calls_json;
-use crate::rpc::Rpc;
+use crate::rpc::{Rpc, code};
 use crate::transaction::Call;
 use crate::variables::variable;
 use serde::{Deserialize, Serialize};
@@ -84,7 +84,13 @@ impl Paymaster {
             "transaction": { "type": "invoke", "invoke": { "user_address": account, "calls": calls_json(calls) } },
             "parameters": { "version": "0x1", "fee_mode": fee_mode, "time_bounds": bounds },
         });
-        self.rpc.read("paymaster_buildTransaction", params).await
+        self.rpc.read("paymaster_buildTransaction", params).await.map_err(|error| match error {
+            ChainError::Answer { .. } | ChainError::Rpc { code: code::NO_METHOD, .. } => {
+                let found = format!("what answers at {} makes no offer by SNIP-29", self.host());
+                ChainError::Refused { label: "the call".to_owned(), reason: format!("{found}: check the address of --paymaster") }
+            }
+            other => other,
+        })
     }
 
     /// Hands a signed offer over; returns the hash that the service says its transaction has. The same one may be handed over any number of

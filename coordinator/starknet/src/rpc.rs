@@ -185,6 +185,7 @@ fn typed<T: DeserializeOwned>(method: &'static str, result: Value) -> Result<T, 
 
 /// Codes of the interface that are told apart.
 pub(crate) mod code {
+    pub(crate) const NO_METHOD: i64 = -32601;
     pub(crate) const CONTRACT_NOT_FOUND: i64 = 20;
     pub(crate) const BLOCK_NOT_FOUND: i64 = 24;
     pub(crate) const CLASS_NOT_FOUND: i64 = 28;
@@ -198,7 +199,7 @@ pub(crate) mod code {
     /// A rehearsed transaction failed, in the account or in what it calls.
     pub(crate) const FAILURES: [i64; 3] = [CONTRACT_ERROR, EXECUTION_ERROR, VALIDATION_FAILURE];
     /// After these the node certainly did not take what was sent.
-    pub(crate) const REFUSALS: [i64; 16] = [-32602, -32601, 51, 52, 53, 54, 55, 56, 57, 58, 60, 61, 62, 64, 65, 66];
+    pub(crate) const REFUSALS: [i64; 16] = [-32602, NO_METHOD, 51, 52, 53, 54, 55, 56, 57, 58, 60, 61, 62, 64, 65, 66];
 }
 
 fn refusal(method: &'static str, error: &Value) -> ChainError {
@@ -236,6 +237,9 @@ fn chain_of(error: &dyn std::error::Error) -> String {
         }
         source = cause.source();
     }
+    if ["certificate expired", "certificate not valid yet"].iter().any(|words| text.contains(words)) {
+        text += "; if this machine's clock is off, set it, for example by NTP";
+    }
     shortened(&text)
 }
 
@@ -262,22 +266,51 @@ mod tests {
         assert!(error.to_string().contains("starknet_estimateFee: not your session (code 41)"), "{error}");
     }
 
-    #[tokio::test]
-    async fn a_provider_that_takes_no_large_request_is_named() {
+    #[test]
+    fn a_certificate_out_of_its_time_points_at_the_clock() {
+        use rustls::CertificateError::{ExpiredContext, NotValidYetContext, UnknownIssuer};
+        let [time, other] = [5, 9].map(|s| rustls::pki_types::UnixTime::since_unix_epoch(Duration::from_secs(s)));
+        let errors =
+            [ExpiredContext { time: other, not_after: time }, NotValidYetContext { time, not_before: other }, UnknownIssuer];
+        assert_eq!(errors.map(|e| chain_of(&rustls::Error::InvalidCertificate(e)).contains("clock")), [true, true, false]);
+    }
+
+    /// The address of a server that answers one request so.
+    async fn answering(status: &str, body: &str) -> String {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
-        let provider = tokio::spawn(async move {
+        let page = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
+        tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.expect("is asked");
             let mut request = Vec::new();
             while !request.ends_with(b"}") {
                 assert_ne!(stream.read_buf(&mut request).await.expect("reads"), 0);
             }
-            let page = b"HTTP/1.1 413 Payload Too Large\r\ncontent-length: 6\r\nconnection: close\r\n\r\n<html>";
-            stream.write_all(page).await.expect("answers");
+            stream.write_all(page.as_bytes()).await.expect("answers");
         });
+        url
+    }
+
+    #[tokio::test]
+    async fn a_provider_that_takes_no_large_request_is_named() {
+        let url = answering("413 Payload Too Large", "<html>").await;
         let asked = Rpc::new(&url).expect("an address").once::<Value>("starknet_estimateFee", &json!([1])).await;
         assert!(matches!(asked, Err(ChainError::RequestTooLarge { bytes, .. }) if bytes > 20), "{asked:?}");
-        provider.await.expect("ends");
+    }
+
+    #[tokio::test]
+    async fn the_address_of_something_else_gets_its_remedy() {
+        let unknown = r#"{"error": {"code": -32601, "message": "Method not found"}}"#;
+        for (body, remedy) in [(unknown, "is this a Starknet node"), (r#"{"result": "0.8.1"}"#, "/rpc/v0_10")] {
+            let url = answering("200 OK", body).await;
+            let error = crate::Chain::connect(&url, &crate::chain::Network::LOCAL).await.expect_err("no node").to_string();
+            assert!(error.contains(remedy), "{error}");
+        }
+        for body in [unknown, "<html>"] {
+            let service = crate::paymaster::Paymaster::with_key(&answering("200 OK", body).await, None).expect("an address");
+            let error = service.build(crate::Felt::ONE, &[], crate::Felt::ONE, 1).await.expect_err("no service").to_string();
+            assert!(error.contains("--paymaster") && !error.contains("/rpc"), "{error}");
+        }
     }
 }

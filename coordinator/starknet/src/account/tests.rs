@@ -35,6 +35,18 @@ fn a_file_gives_an_account_that_signs() {
 }
 
 #[test]
+fn marks_and_wide_letters_change_nothing() {
+    let folder = tempfile::tempdir().expect("folder");
+    let text = format!("\u{feff}{{\"address\": \"0x7\",\r\n\"private_key\": \"{KEY_TEXT}\"}}\r\n");
+    let path = private(folder.path(), "a.json", "");
+    let wide = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
+    for bytes in [text.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+        std::fs::write(&path, bytes).expect("written");
+        assert_eq!(*from(path.clone()).expect("an account").key_text(), KEY_TEXT);
+    }
+}
+
+#[test]
 fn bad_files_are_refused_without_showing_them() {
     let folder = tempfile::tempdir().expect("folder");
     let order = format!("{ORDER:#x}");

@@ -4,6 +4,7 @@ use super::submission::journal;
 use super::{PayArgs, Report, felt, rehearsed};
 use crate::chain::Landed;
 use crate::fee::strk;
+use crate::origin::{self, Role};
 use crate::session::{Session, Step, estimate, run};
 use crate::transaction::{Call, digest};
 use crate::{ChainError, Felt};
@@ -59,6 +60,7 @@ pub async fn record(args: &RecordArgs, home: &Path) -> Result<Report, ChainError
     let chain = args.pay.node.connect().await?;
     let abi = chain.abi_at(args.contract).await?;
     abi.require(ENTRY, &[INPUT])?;
+    origin::check(&chain, args.contract, Role::Records, Some(account.address())).await?;
     let calls = vec![Call::new(args.contract, ENTRY, halves.to_vec())?];
     let steps = [Step { label: "recording the file".to_owned(), calls }];
     let journal = journal(home, "record", [chain.id(), args.contract, account.address(), digest(&halves)]);

@@ -3,6 +3,7 @@
 use super::{About, Report, Reporting, SubmitArgs, done, rehearsed};
 use crate::abi::Abi;
 use crate::chain::{Chain, Landed};
+use crate::origin::{self, Role};
 use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
 use crate::submit::{ChainModel, EVENT, Submission, preflight};
@@ -18,12 +19,18 @@ pub fn key((model, proof): About<'_>) -> Result<Report, ChainError> {
     Ok(Report { text: format!("key {key:#x}\nclaim {claim:#x}"), json: json!({ "key": key, "claim": claim }) })
 }
 
+/// The interface of a contract whose word counts.
+async fn verifier(chain: &Chain, contract: Felt, account: &Account) -> Result<Abi, ChainError> {
+    let abi = preflight(chain, contract).await?;
+    origin::check(chain, contract, Role::Verifier, Some(account.address())).await.map(|()| abi)
+}
+
 /// Registers the proof's model, unless it is.
 pub async fn register(args: &SubmitArgs, (model, proof): About<'_>, home: &Path) -> Result<Report, ChainError> {
     let named = ChainModel::new(model, proof)?;
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
-    preflight(&chain, args.contract).await?;
+    verifier(&chain, args.contract, &account).await?;
     let (what, facts) = (format!("model {:#x}", named.key()), json!({ "key": named.key(), "contract": args.contract }));
     if named.is_registered(&chain, args.contract).await? {
         return Ok(done(&chain, &what, "registered", facts, None));
@@ -72,7 +79,7 @@ async fn entered_and_delivered(
     home: &Path,
 ) -> Result<Report, ChainError> {
     let chain = args.pay.node.connect().await?;
-    let abi = preflight(&chain, args.contract).await?;
+    let abi = verifier(&chain, args.contract, account).await?;
     let (mut args, named) = (args.clone(), &submission.model);
     // Whoever registered it, it is not done again; what it cost this account counts, as far as is known here.
     let paid = if named.is_registered(&chain, args.contract).await? {
@@ -98,7 +105,7 @@ async fn submitted(args: &SubmitArgs, (model, proof): About<'_>, home: &Path) ->
     let account = args.account()?;
     let submission = Submission::new(model, proof, args.contract, account.address(), args.salt)?;
     let chain = args.pay.node.connect().await?;
-    let abi = preflight(&chain, args.contract).await?;
+    let abi = verifier(&chain, args.contract, &account).await?;
     let registered = submission.model.is_registered(&chain, args.contract).await?;
     match (registered, args.register, args.pay.fee.dry_run) {
         (false, false, _) => return Err(ChainError::NotRegistered(submission.model.key())),

@@ -19,26 +19,29 @@ struct Cli {
 }
 
 /// A node with nothing on it, and an account file for it.
-struct Desk {
-    node: Devnet,
-    folder: tempfile::TempDir,
-    account: PathBuf,
+pub struct Desk {
+    pub node: Devnet,
+    pub folder: tempfile::TempDir,
+    pub account: PathBuf,
 }
 
 impl Desk {
     async fn new(test: &str) -> Option<Self> {
-        let node = Devnet::for_test(test, &[]).await?;
+        Some(Self::at(Devnet::for_test(test, &[]).await?).await)
+    }
+
+    pub async fn at(node: Devnet) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let known = node.ask("devnet_getPredeployedAccounts", serde_json::json!({})).await.expect("accounts");
         let account = folder.path().join("account.json");
         let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&account).expect("opens");
         let text = serde_json::json!({ "address": known[0]["address"], "private_key": known[0]["private_key"] });
         write!(file, "{text}").expect("writes");
-        Some(Self { node, folder, account })
+        Self { node, folder, account }
     }
 
     /// The words, then node and network, and the account if it is wanted.
-    async fn run(&self, words: &str, signed: bool) -> Result<Report, ChainError> {
+    pub async fn run(&self, words: &str, signed: bool) -> Result<Report, ChainError> {
         let artifacts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/artifacts/steps");
         let words = words.replace("STEPS", &artifacts.display().to_string());
         let mut all: Vec<String> = ["obelysk"].into_iter().chain(words.split_whitespace()).map(str::to_owned).collect();

@@ -4,6 +4,7 @@ mod account;
 mod commands;
 mod crashes;
 mod ground;
+mod origin;
 mod paymaster;
 mod prices;
 mod providers;

@@ -172,3 +172,14 @@ fn files_that_are_no_contract() {
         assert!(matches!(Artifact::read(first, second), Err(ChainError::Artifact { .. })), "{first:?} {second:?}");
     }
 }
+
+/// With a real proof: changed in its middle or in the model that it names, it is refused before a node is asked.
+pub fn proofs_that_do_not_hold(v: &crate::ground::Verifier) {
+    let id = v.proof.windows(32).position(|bytes| bytes == v.model.id()).expect("it names its model");
+    for (at, said) in [(v.proof.len() / 2, "nothing was sent"), (id, "give the model that it was made with")] {
+        let mut proof = v.proof.clone();
+        proof[at] ^= 1;
+        let made = obelysk_starknet::submit::Submission::new(&v.model, &proof, v.contract, v.account.address(), Felt::ZERO);
+        assert!(made.is_err_and(|e| matches!(e, ChainError::NotAccepted(_)) && e.to_string().contains(said)), "{said}");
+    }
+}

@@ -63,4 +63,6 @@ async fn a_proof_is_verified_by_the_contract() {
     let event = receipt.event.expect("an event");
     submission.check(&event).expect("about this proof");
     assert!(other.check(&event).is_err(), "the event of one session is not another's");
+    crate::refusals::proofs_that_do_not_hold(&v);
+    crate::origin::a_copy_of_a_verifier_is_not_believed(v).await;
 }
