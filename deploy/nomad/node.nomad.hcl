@@ -1,6 +1,12 @@
 # Nodes as a Nomad job. The token lies in a Nomad variable, which only this job may read:
 #   nomad var put nomad/jobs/obelysk-node token=$(obelysk token create --uses 3 --json | jq -r .token)
 #   nomad job run deploy/nomad/node.nomad.hcl
+# With `-var cards=8`, each of the three is a node for each of eight graphics cards, and uses the token as often. Their clients need NVIDIA's device plugin.
+variable "cards" {
+  type    = number
+  default = 0
+}
+
 job "obelysk-node" {
   type = "service"
 
@@ -34,8 +40,12 @@ job "obelysk-node" {
       kill_timeout = "30m"
 
       config {
-        image = "registry.example/obelysk:0.1.0"
-        args  = ["node", "join", "--name", "${NOMAD_ALLOC_NAME}", "--state", "${NOMAD_ALLOC_DIR}/data/node"]
+        # Built by deploy/Containerfile, the first with `--target cards`.
+        image = var.cards > 0 ? "registry.example/obelysk-cards:0.1.0" : "registry.example/obelysk:0.1.0"
+        args = [
+          "node", "join", "--name", "${NOMAD_ALLOC_NAME}", "--state", "${NOMAD_ALLOC_DIR}/data/node",
+          "--device", var.cards > 0 ? "cuda:all" : "cpu",
+        ]
       }
 
       env {
@@ -59,8 +69,16 @@ job "obelysk-node" {
       }
 
       resources {
-        cores  = 4
-        memory = 16384
+        cores  = 4 * max(1, var.cards)
+        memory = 16384 * max(1, var.cards)
+
+        dynamic "device" {
+          for_each = var.cards > 0 ? [var.cards] : []
+          labels   = ["nvidia/gpu"]
+          content {
+            count = device.value
+          }
+        }
       }
     }
   }

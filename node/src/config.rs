@@ -212,6 +212,12 @@ mod tests {
     }
 
     #[test]
+    fn file_for_kubernetes_is_valid() {
+        let text = include_str!("../../deploy/kubernetes/base/node.toml");
+        toml::from_str::<NodeConfig>(text).expect("settings").validate().expect("valid");
+    }
+
+    #[test]
     fn nodes_of_one_machine_share_it() {
         let machine = NodeConfig { threads: 9, metrics_listen: "127.0.0.1:7452".to_owned(), ..NodeConfig::new("é".repeat(31)) };
         assert_eq!(machine.shared_out(1), std::slice::from_ref(&machine));

@@ -342,6 +342,14 @@ mod tests {
         local.coordinator.validate().expect("valid");
     }
 
+    #[test]
+    fn files_for_kubernetes_are_valid() {
+        let base = include_str!("../../../deploy/kubernetes/base/coordinator.toml");
+        for text in [base, include_str!("../../../deploy/kubernetes/overlays/autoscale/coordinator.toml")] {
+            toml::from_str::<CoordinatorConfig>(text).expect("settings").validate().expect("valid");
+        }
+    }
+
     /// What a lost node had goes to another when its connection is given up and it has not come back.
     #[test]
     fn a_lost_node_is_missed_within_half_a_minute() {

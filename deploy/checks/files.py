@@ -1,0 +1,157 @@
+"""For deploy/check: every file below deploy/ has a reader; those whose reader is a library are read here. Runs none of them.
+
+Arguments: the program, whose own parser then reads the command lines of the samples, and what kustomize and Nomad made of theirs.
+"""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+from collections.abc import Callable, Iterator
+from fnmatch import fnmatch
+from pathlib import Path
+
+import dockerfile
+import yaml
+from debian.copyright import Copyright
+
+Reader = Callable[[Path], Iterator[str]]
+
+DEPLOY = Path(__file__).resolve().parent.parent
+# BuildKit's parser takes any word for an instruction.
+INSTRUCTIONS = {"ARG", "COPY", "ENTRYPOINT", "ENV", "FROM", "RUN", "STOPSIGNAL", "USER", "VOLUME", "WORKDIR"}
+
+
+def shell(script: str) -> Iterator[str]:
+    """What a shell finds wrong with a script that it does not run."""
+    parsed = subprocess.run(["sh", "-n"], input=script, capture_output=True, text=True, check=False, timeout=30)
+    if parsed.returncode:
+        yield parsed.stderr.strip()
+
+
+def image(path: Path) -> Iterator[str]:
+    stages = set()
+    for command in dockerfile.parse_file(str(path)):
+        name, words = command.cmd.upper(), command.value
+        if name not in INSTRUCTIONS:
+            yield f"line {command.start_line}: no instruction {name}"
+        elif name == "FROM":
+            stages.update(words[2:])
+        elif name == "RUN":
+            yield from shell(words[0])
+        elif name == "ENTRYPOINT" and not command.json:
+            yield f"line {command.start_line}: no JSON, so a shell would get the signals"
+        elif name == "COPY" and command.flags:
+            yield from (f"{flag} names no stage" for flag in command.flags if flag.removeprefix("--from=") not in stages)
+        elif name == "COPY":
+            yield from (f"there is no {source}" for source in words[:-1] if not (DEPLOY.parent / source).exists())
+
+
+def licence(path: Path) -> Iterator[str]:
+    if Copyright(path.read_text().splitlines(), strict=True).find_files_paragraph("Cargo.toml") is None:
+        yield "no licence for the sources"
+
+
+def task(path: Path) -> Iterator[str]:
+    """The scripts in a task of dstack or SkyPilot."""
+    given = yaml.safe_load(path.read_text())
+    for script in given.get("commands") or [given["setup"], given["run"]]:
+        yield from shell(script)
+
+
+def user_data(path: Path) -> Iterator[str]:
+    """The settings in it; its unit is verified with the others."""
+    if not path.read_text().startswith("#cloud-config\n"):
+        yield "cloud-init ignores what does not begin with #cloud-config"
+    known = tomllib.loads((DEPLOY.parent / "configs/node.toml").read_text())
+    for file in yaml.safe_load(path.read_text())["write_files"]:
+        if file["path"].endswith(".toml"):
+            yield from (f"no setting {key}" for key in tomllib.loads(file["content"]) if key not in known)
+
+
+def manifest(path: Path) -> Iterator[str]:
+    """kustomize reads only what is named."""
+    named = yaml.safe_load((path.parent / "kustomization.yaml").read_text())["resources"]
+    if path.name not in [*named, "kustomization.yaml"]:
+        yield "its kustomization does not name it"
+
+
+def script(path: Path) -> Iterator[str]:
+    """shellcheck is given what names a shell."""
+    first = path.read_text().partition("\n")[0]
+    if not (first.startswith("#!/") and first.endswith("sh")):
+        yield "nothing reads it: give it a check in deploy/check, and a line in READERS of deploy/checks/files.py"
+
+
+# The first that fits: a function here, or who else reads it.
+READERS: list[tuple[str, Reader | str]] = [
+    ("*Containerfile", image),
+    ("debian/copyright", licence),
+    ("dstack/*.yml", task),
+    ("skypilot/*.yaml", task),
+    ("cloud-init/node.yaml", user_data),
+    ("kubernetes/*.yaml", manifest),
+    ("kubernetes/*.toml", "the program's own reader of settings, in its tests"),
+    ("nomad/node.nomad.hcl", "Nomad"),
+    ("obelysk-*.service", "systemd-analyze"),
+    ("card.conf", "systemd-analyze"),
+    ("obelysk.sysusers.conf", "systemd-sysusers"),
+    ("starknet/addresses.json", "the tests of `chain publish`"),
+    ("inference-proofs/pocket.jsonl", "check.py beside it, in the program's tests"),
+    ("inference-proofs/*.py", "ruff"),
+    ("checks/*.py", "ruff and mypy"),
+    ("package", "ruff and mypy"),
+    ("ruff.toml", "ruff"),
+    ("*.md", "tests/tidy"),
+    ("*", script),
+]
+
+
+def nested(value: object) -> Iterator[list[str]]:
+    """Arguments for the program in manifests and jobs."""
+    if isinstance(value, dict):
+        if value.get("args") and "command" not in value:
+            yield value["args"]
+        if value.get("command", [""])[0] == "obelysk":
+            yield value["command"][1:]
+        value = list(value.values())
+    if isinstance(value, list):
+        for inner in value:
+            yield from nested(inner)
+
+
+def command_lines(program: str, samples: list[Path], made: list[Path]) -> Iterator[str]:
+    started = re.compile(r"^[^#\n]*?(?:exec |ExecStart=|- |~/)[\w/~]*obelysk ([a-z].*)$", re.MULTILINE)
+    lines = [shlex.split(line) for path in samples for line in started.findall(path.read_text())]
+    for path in made:
+        text = path.read_text()
+        lines.extend(nested(json.loads(text) if path.suffix == ".json" else list(yaml.safe_load_all(text))))
+    distinct = {tuple(word for word in line if word != "$@") for line in lines}
+    for words in sorted(distinct):
+        # Asked for help, it reads the words before that and does nothing.
+        parsed = subprocess.run([program, *words, "--help"], capture_output=True, text=True, check=False, timeout=60)
+        if parsed.returncode:
+            yield f"obelysk {shlex.join(words)}: {parsed.stderr.strip()}"
+    print(f"{len(distinct)} command lines were read by the program")
+
+
+def main() -> None:
+    paths = sorted(path for path in DEPLOY.rglob("*") if path.is_file() and "__pycache__" not in path.parts)
+    wrong: list[str] = []
+    for path in paths:
+        name = str(path.relative_to(DEPLOY))
+        reader = next(reader for pattern, reader in READERS if fnmatch(name, pattern))
+        if not isinstance(reader, str):
+            wrong.extend(f"deploy/{name}: {reason}" for reason in reader(path))
+    if sys.argv[1:]:
+        samples = [path for path in paths if path.suffix in {".service", ".yaml", ".yml", ".sh"}]
+        wrong.extend(command_lines(sys.argv[1], samples, [Path(made) for made in sys.argv[2:]]))
+    if wrong:
+        sys.exit("\n".join(wrong))
+    print(f"ok images, copyright, scripts and settings inside samples; each of {len(paths)} files has a reader")
+
+
+if __name__ == "__main__":
+    main()
