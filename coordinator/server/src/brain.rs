@@ -1,6 +1,7 @@
 //! The task that owns the [`State`]: feeds it inputs one at a time and carries out its effects when the facts they rest on are
 //! agreed. It waits for nobody.
 
+mod forget;
 mod judge;
 mod membership;
 mod output;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_consensus::{Consensus, Role};
-use obelysk_coordinator_core::ledger::{OpenJob, Roster, SharedLedger};
+use obelysk_coordinator_core::ledger::{EndedJob, OpenJob, Roster, SharedLedger};
 use obelysk_coordinator_core::{Effect, Input, JobEvent, JobId, NodeId, State};
 use obelysk_net::engine::{Checker, Engine};
 use obelysk_net::identity::{NodeKeyId, unix_now};
@@ -20,11 +21,13 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::lead::Parts;
 use super::observer::{Observer, Who};
+use super::onward::{self, Deliveries};
 use super::progress::Watcher;
 use super::store::Store;
 use super::stuck::{self, Way};
 use super::{Facts, clip};
 use crate::evidence::Evidence;
+use forget::Kept;
 use membership::Known;
 use output::Output;
 pub(super) use picture::{Face, Picture};
@@ -35,10 +38,6 @@ pub(super) const MAX_COMMANDS: usize = 1024;
 const TICK: Duration = Duration::from_millis(50);
 /// Watchers of one job: its client, and those it was before its connections broke.
 const MAX_WATCHERS: usize = 16;
-/// Ended jobs whose proof can still be fetched.
-const KEEP_ENDED: usize = 256;
-/// How long at least: a client that was cut off has a week.
-const KEEP_ENDED_S: u64 = 7 * 86_400;
 /// How often it is asked which ends are old.
 const SWEEP: Duration = Duration::from_secs(10);
 
@@ -275,14 +274,24 @@ impl Brain {
             return;
         }
         self.swept_at = Some(Instant::now());
-        let mut ended: Vec<(u64, u64, JobId)> =
-            self.ledger.lock().ended_jobs().map(|(id, job)| (job.ended_unix_s, job.number, id)).collect();
-        ended.sort_unstable();
-        // One goes when another has ended that much later: a clock that is weeks ahead makes nothing old by itself.
-        let now = ended.last().map_or(0, |(last, ..)| unix_now().min(*last));
-        let above = ended.len().saturating_sub(KEEP_ENDED);
-        let old = |(i, (at, _, job)): (usize, (u64, u64, JobId))| (i < above || at + KEEP_ENDED_S < now).then_some(job);
-        for job in ended.into_iter().enumerate().filter_map(old).collect::<Vec<_>>() {
+        let deliveries = Deliveries::read(&self.ledger);
+        let kept = |(job, ended): (JobId, &EndedJob)| Kept {
+            ended_unix_s: ended.ended_unix_s,
+            number: ended.number,
+            job,
+            unsent: deliveries.awaits(job, ended),
+        };
+        let all = self.ledger.lock().ended_jobs().map(kept).collect();
+        for Kept { job, unsent, .. } in forget::old(all, unix_now()) {
+            let ended = self.ledger.lock().ended(job).filter(|_| unsent).cloned();
+            if let Some(ended) = ended {
+                let (most, days) = forget::KEEP_UNSENT;
+                let text = format!(
+                    "its proof is dropped unsent, as at most {most} wait, for {days} days: see why they are delayed, and send the client's \
+                     file with `obelysk submit`"
+                );
+                self.observer.told(job, &ended, onward::event(false), &text);
+            }
             self.feed(Input::Forget { job });
         }
     }

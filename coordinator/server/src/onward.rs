@@ -54,19 +54,34 @@ pub trait Destination: Send + Sync + 'static {
 
 /// What is agreed about proofs that were sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Deliveries {
+pub(super) struct Deliveries {
     /// The destination, and since when.
     to: String,
     since_unix_s: u64,
+    /// Models that it is known to take: whoever leads keeps their proofs, also while it sends none.
+    models: BTreeSet<[u8; 32]>,
     /// Whether it is there, and what was said.
     ended: BTreeMap<JobId, (bool, String)>,
 }
 
 impl Deliveries {
     /// As agreed; lines that make no sense are left out, as a later release may write others.
-    fn read(ledger: &SharedLedger) -> Self {
+    pub(super) fn read(ledger: &SharedLedger) -> Self {
         let bytes = ledger.lock().document(Document::Deliveries);
         Self::decode(bytes.as_deref().map_or(&[][..], Vec::as_slice))
+    }
+
+    /// Whether a job's proof is still to be sent.
+    pub(super) fn awaits(&self, job: JobId, ended: &EndedJob) -> bool {
+        let due = matches!(ended.end, End::Proved { .. }) && ended.ended_unix_s >= self.since_unix_s;
+        due && self.models.contains(&ended.model) && !self.ended.contains_key(&job)
+    }
+
+    /// Enters the models of ended jobs that the destination takes; false if it had them all.
+    fn enter_models(&mut self, to: &dyn Destination, ledger: &SharedLedger) -> bool {
+        let before = self.models.len();
+        self.models.extend(ledger.lock().ended_jobs().map(|(_, ended)| ended.model).filter(|model| to.takes(model)));
+        self.models.len() > before
     }
 
     fn decode(bytes: &[u8]) -> Self {
@@ -76,6 +91,7 @@ impl Deliveries {
             let Some((first, text)) = rest.split_once(' ') else { continue };
             match (word, first.parse::<u64>(), first.parse::<Id<32>>()) {
                 ("to", Ok(since), _) => (found.since_unix_s, found.to) = (since, text.to_owned()),
+                ("takes", _, Ok(model)) => drop(found.models.insert(model.0)),
                 ("done" | "never", _, Ok(job)) => drop(found.ended.insert(JobId(job.0), (word == "done", text.to_owned()))),
                 _ => {}
             }
@@ -86,6 +102,9 @@ impl Deliveries {
     fn encode(&self) -> Vec<u8> {
         let line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
         let mut out = format!("to {} {}\n", self.since_unix_s, line(&self.to));
+        for model in &self.models {
+            out += &format!("takes {} model\n", Id(*model));
+        }
         for (job, (done, text)) in &self.ended {
             let word = if *done { "done" } else { "never" };
             out += &format!("{word} {} {}\n", Id(job.0), line(text));
@@ -95,7 +114,7 @@ impl Deliveries {
 }
 
 /// The event of a proof that was sent.
-const fn event(done: bool) -> &'static str {
+pub(super) const fn event(done: bool) -> &'static str {
     if done { "verified" } else { "unverified" }
 }
 
@@ -147,7 +166,11 @@ impl Sender {
         let mut known = Deliveries::read(&shared.ledger);
         if known.to != self.to.name() {
             (known.to, known.since_unix_s) = (self.to.name(), self.since_unix_s);
+            known.models.clear();
             return write(shared, term, &known).await;
+        }
+        if known.enter_models(&*self.to, &shared.ledger) {
+            write(shared, term, &known).await;
         }
         let Some(Next { job, ended, proof }) = self.next(&shared.ledger, &known) else { return };
         if !self.paused.contains_key(&job) {
@@ -156,7 +179,7 @@ impl Sender {
         let store = shared.store.in_this_term();
         let bytes = tokio::task::spawn_blocking(move || store.get(proof)).await;
         let delivery = match bytes {
-            Ok(Ok(bytes)) => self.to.send(ended.model, bytes).await,
+            Ok(Ok(bytes)) => self.send((shared, term), &mut known, ended.model, bytes).await,
             // The term is over, or the process.
             Ok(Err(super::store::NotHad::Over)) | Err(_) => return,
             Ok(Err(super::store::NotHad::Gone)) => Delivery::Never("the proof was lost from the coordinator's store".to_owned()),
@@ -173,6 +196,25 @@ impl Sender {
         let ledger = shared.ledger.lock().ended_jobs().map(|(job, _)| job).collect::<BTreeSet<_>>();
         known.ended.retain(|job, _| ledger.contains(job));
         write(shared, term, &known).await;
+    }
+
+    /// Sending may take hours, in which proofs of other models begin to wait.
+    async fn send(
+        &self,
+        (shared, term): (&Shared, u64),
+        known: &mut Deliveries,
+        model: [u8; 32],
+        proof: Arc<Vec<u8>>,
+    ) -> Delivery {
+        let mut sending = self.to.send(model, proof);
+        loop {
+            if let Ok(delivery) = tokio::time::timeout(LOOK, &mut sending).await {
+                return delivery;
+            }
+            if known.enter_models(&*self.to, &shared.ledger) {
+                write(shared, term, known).await;
+            }
+        }
     }
 
     /// The oldest proof that is to be sent now.
@@ -227,9 +269,18 @@ mod tests {
     fn what_is_agreed_reads_as_it_was_written() {
         let ended = [(1, true, "verified: key 0x1"), (2, false, "it reverted")];
         let ended = ended.map(|(job, done, text)| (JobId([job; 32]), (done, text.to_owned())));
-        let known = Deliveries { to: "contract 0x5 on devnet".to_owned(), since_unix_s: 77, ended: ended.into() };
+        let known = Deliveries {
+            to: "contract 0x5 on devnet".to_owned(),
+            since_unix_s: 77,
+            models: [[0xab; 32]].into(),
+            ended: ended.into(),
+        };
         assert_eq!(Deliveries::decode(&known.encode()), known);
         assert_eq!(Deliveries::decode(b""), Deliveries::default());
+        // As releases wrote it that named no models.
+        let earlier =
+            format!("to 77 contract 0x5 on devnet\ndone {} verified: key 0x1\nnever {} it reverted\n", Id([1; 32]), Id([2; 32]));
+        assert_eq!(Deliveries::decode(earlier.as_bytes()), Deliveries { models: BTreeSet::new(), ..known.clone() });
         let odd = [&known.encode()[..], b"later 7 x\ndone 00 x\nnonsense\n"].concat();
         assert_eq!(Deliveries::decode(&odd), known);
         let broken = Deliveries { to: "two\nlines".to_owned(), ..known.clone() };

@@ -147,3 +147,22 @@ async fn what_a_destination_does_not_take_and_what_ended_before_it_is_left_alone
     handle.shutdown().await;
     assert_eq!((stranger.sent(), later.sent()), (vec![], vec![expected_proof(&new, 64)]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proof_that_waits_is_not_pushed_out_by_later_jobs() {
+    let folder = tempfile::tempdir().expect("folder");
+    let silent = Letterbox::new("letterbox", MODEL, 0, 0);
+    let handle = start(folder.path(), &silent).await;
+    // More than are kept of other jobs.
+    for seed in 600..860 {
+        prove(&handle, spec(2, seed)).await.0.expect("proved");
+    }
+    silent.holds(1).await;
+    handle.shutdown().await;
+    // A coordinator looks for old jobs when it begins to lead, before it knows where proofs go.
+    let open = Letterbox::new("letterbox", MODEL, 1, 0);
+    let handle = start(folder.path(), &open).await;
+    open.holds(1).await;
+    handle.shutdown().await;
+    assert_eq!(open.sent()[0], expected_proof(&spec(2, 600), 64));
+}
