@@ -59,7 +59,7 @@ pub enum Command {
     Model(ModelCommand),
     /// Prove an encoder's output for a text, or a decoder's completion of a prompt.
     Prove(ProveArgs),
-    /// Complete a prompt with a decoder, greedily, without a proof.
+    /// Complete a prompt with a decoder, without a proof.
     Generate(GenerateArgs),
     /// Answer programs that speak OpenAI's interface, and prove each answer.
     Serve(EndpointArgs),
