@@ -51,11 +51,13 @@ fn the_doctor_looks_at_driver_and_cards_and_fails_only_what_was_asked_for() {
 fn what_a_card_would_be_asked_for_is_counted_without_one() {
     let place = Place::empty();
     let layer = |more: &[&str]| place.run(&[&["bench", "layer", "--shape", "128,4,2,32,320", "--tokens", "8"], more].concat());
-    let shown = layer(&["--device", "shim", "--layers", "2", "--json"]).expect(0).json();
-    let segments = shown["models"][0]["rows"][0]["segments"].as_array().expect("a list");
-    assert_eq!(segments.len(), 4);
-    assert!(segments.iter().all(|s| s["waits"].as_u64() > Some(0) && s["committed_twice_bytes"] == 0), "{shown}");
-    for wrong in [&["--device", "cuda:0"][..], &["--card-gib", "8"], &["--device", "shim", "--weights", "int16"]] {
+    for weights in ["int8", "int16"] {
+        let shown = layer(&["--device", "shim", "--layers", "2", "--weights", weights, "--json"]).expect(0).json();
+        let segments = shown["models"][0]["rows"][0]["segments"].as_array().expect("a list");
+        assert_eq!(segments.len(), 4);
+        assert!(segments.iter().all(|s| s["waits"].as_u64() > Some(0) && s["committed_twice_bytes"] == 0), "{shown}");
+    }
+    for wrong in [&["--device", "cuda:0"][..], &["--card-gib", "8"]] {
         layer(wrong).expect(2);
     }
 }

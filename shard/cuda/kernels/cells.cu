@@ -14,17 +14,17 @@ extern "C" __global__ void limb_columns(const i32* x, u32 limbs, const u64* at, 
 }
 
 // 16-bit values as inputs of a matrix: limbs are further columns of the same product.
-extern "C" __global__ void matrix_inputs(const i32* x, u32 token_log, u32 limbs, u64 n, short* out) {
+extern "C" __global__ void matrix_inputs(const i32* x, u64 rows, u32 bits, u32 limbs, u64 n, short* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 channel = i >> token_log, row = i & ((1ull << token_log) - 1);
-        for (u32 l = 0; l < limbs; l++) out[((channel * limbs + l) << token_log) + row] = (short)limb_of(x[i], l, limbs);
+        u64 channel = i / rows, row = i % rows;
+        for (u32 l = 0; l < limbs; l++) out[(channel * limbs + l) * rows + row] = (short)part_of(x[i], bits, l, limbs);
     }
 }
 
-extern "C" __global__ void add_cells(const i32* x, u64 n, i32* out) {
+extern "C" __global__ void add_cells(const i32* x, u32 shift, u64 n, i32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = (i32)((u32)out[i] + (u32)x[i]);
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = (i32)((u32)out[i] + ((u32)x[i] << shift));
 }
 
 extern "C" __global__ void multiply_cells(const i32* x, const i32* y, u64 n, i32* out) {
@@ -84,6 +84,20 @@ extern "C" __global__ void put_columns(const i64* values, u32 kinds, const u64* 
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
         for (u32 kind = 0; kind < kinds; kind++) put(at, kinds, kind, log, i, values[kind * n + i]);
+}
+
+// Field elements from chunks of 2^log integers. Of every chunk `narrow` has the least value, the bytes of an integer, and where in `narrow` they
+// lie: the lowest bytes of all first.
+extern "C" __global__ void widen_cells(const i64* narrow, u32 log, u64 n, u32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        const i64* chunk = narrow + 3 * (i >> log);
+        u64 first = i >> log << log, length = n - first < 1ull << log ? n - first : 1ull << log;
+        const unsigned char* bytes = (const unsigned char*)narrow + chunk[2] + (i - first);
+        i64 value = chunk[0];
+        for (i64 k = 0; k < chunk[1]; k++) value += (i64)bytes[k * length] << (8 * k);
+        out[i] = msigned(value);
+    }
 }
 
 // The clip value for the bits beyond 16.

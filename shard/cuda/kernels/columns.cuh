@@ -5,8 +5,9 @@ __device__ __forceinline__ void put(const u64* at, u32 kinds, u32 kind, u32 log,
     ((u32*)at[(cell >> log) * kinds + kind])[cell & ((1ull << log) - 1)] = msigned(value);
 }
 
-// Limb l of `limbs`: bytes, but for the last, which takes what is left.
-__device__ __forceinline__ i32 limb_of(i32 v, u32 l, u32 limbs) { return l + 1 == limbs ? v >> (8 * l) : (v >> (8 * l)) & 255; }
+// Limb l of `limbs`: of so many bits, or bytes, but for the last, which takes what is left.
+__device__ __forceinline__ i32 part_of(i32 v, u32 bits, u32 l, u32 limbs) { return l + 1 == limbs ? v >> (bits * l) : (v >> (bits * l)) & ((1 << bits) - 1); }
+__device__ __forceinline__ i32 limb_of(i32 v, u32 l, u32 limbs) { return part_of(v, 8, l, limbs); }
 
 __device__ __forceinline__ i32 clip16(i64 v) { return v < -32768 ? -32768 : v > 32767 ? 32767 : (i32)v; }
 

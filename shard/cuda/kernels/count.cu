@@ -4,6 +4,7 @@
 #define REMAINDER 1
 #define SPLIT 2
 #define OVER 3
+#define FIELDS 5
 
 // The row that should hold a tuple, by its first two entries; `rule` is `RowIndex` in the protocol: what it is, then its numbers.
 __device__ __forceinline__ i64 row_of(const i64* rule, i64 first, i64 second) {
@@ -19,6 +20,19 @@ __device__ __forceinline__ i64 row_of(const i64* rule, i64 first, i64 second) {
     if (first < 0 || second < 0 || first >= a) return -1;
     i64 row = rule[2 + first] + second;
     return row < rule[3 + first] ? row : -1;
+}
+
+// What an entry adds to its row. `rule` has its offset, the number of its fields, and of each from the highest down first bit, length and
+// scale; it is left at those of the next entry.
+__device__ __forceinline__ i64 fields_of(const i64*& rule, i64 entry) {
+    i64 rest = entry - rule[0], count = rule[1], row = 0;
+    for (rule += 2; count > 0; count--, rule += 3) {
+        i64 digit = rest / rule[2], most = (1ll << rule[1]) - 1;
+        digit = digit < 0 ? 0 : digit > most ? most : digit;
+        rest -= digit * rule[2];
+        row += digit << rule[0];
+    }
+    return row;
 }
 
 // The representative in (-p/2, p/2].
@@ -41,7 +55,11 @@ extern "C" __global__ void count_rows(const Source* sources, const BaseTerm* ter
         u32 tuple[MOST_ENTRIES];
 #pragma unroll
         for (u32 k = 0; k < MOST_ENTRIES; k++) tuple[k] = k < inputs ? sum_at(sources, terms, starts[k], starts[k + 1], i) : 0;
-        i64 row = row_of(rule, centred(tuple[0]), centred(tuple[1]));
+        i64 row = rule[0] == FIELDS ? 0 : row_of(rule, centred(tuple[0]), centred(tuple[1]));
+        const i64* fields = rule + 2;
+#pragma unroll
+        for (u32 k = 0; k < MOST_ENTRIES; k++)
+            if (rule[0] == FIELDS && k < rule[1]) row += fields_of(fields, centred(tuple[k]));
         bool found = row >= 0 && row < (i64)table_rows;
 #pragma unroll
         for (u32 k = 0; k < MOST_ENTRIES; k++) found = found && (k >= inputs || table[k * table_rows + row] == tuple[k]);

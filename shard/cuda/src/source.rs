@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 /// Files in the order in which they are compiled.
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     include_str!("../kernels/prelude.cuh"),
     include_str!("../kernels/field.cuh"),
     include_str!("../kernels/reduce.cuh"),
@@ -23,6 +23,7 @@ const FILES: [&str; 20] = [
     include_str!("../kernels/norm.cu"),
     include_str!("../kernels/attention.cu"),
     include_str!("../kernels/head.cu"),
+    include_str!("../kernels/language.cu"),
     include_str!("../kernels/count.cu"),
     include_str!("../kernels/logup.cu"),
     include_str!("../kernels/chip.cu"),

@@ -1,6 +1,7 @@
 //! The forward pass on a backend that has a segment's weights: it does the matrix products with them, the processors the rest.
 
 use super::{Backend, JobError, LoadedModel, SegmentTrace, forward};
+use crate::kernels::proof;
 use crate::prover::commitment::RegisteredOracle;
 use obelysk_model::infer::multiplier::{Multiplier, multiplied_by};
 use obelysk_model::{Matrix, SegmentWeights};
@@ -23,15 +24,8 @@ impl<B: Backend> Multiplier for Kept<B> {
     fn product(&self, m: &Matrix, x: &[i16], columns: usize) -> Option<Vec<i32>> {
         let (oracle, start) = (self.oracle.as_ref().as_ref()?, *self.starts.get(&m.name)?);
         let shape = MatrixShape { inputs: m.inputs, outputs: m.outputs };
-        let digit = |d: usize| {
-            let place = (start + d * oracle.plane(), self.tile_logs);
-            self.backend.multiply_kept(shape, oracle.values(), place, (x, columns))
-        };
-        let mut out = digit(0);
-        for d in 1..oracle.digits() {
-            out.iter_mut().zip(digit(d)).for_each(|(out, v)| *out = out.wrapping_add(v.wrapping_shl(8 * d as u32)));
-        }
-        Some(out)
+        let kept = proof::Kept { weights: oracle.values(), digits: oracle.digits(), plane: oracle.plane() };
+        Some(self.backend.multiply_digits(shape, &kept, (start, self.tile_logs), (x, columns)))
     }
 }
 

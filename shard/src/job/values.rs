@@ -4,7 +4,7 @@ use super::multiplied::forward_on;
 use super::{Backend, JobError, LoadedModel, SegmentTrace, State, narrow};
 use crate::hidden::hidden_len;
 use crate::kernels::CommitKernels;
-use crate::kernels::layer::{EncoderInput, HeadInput, Laid, LayerInput, LayerValues};
+use crate::kernels::layer::{EncoderInput, HeadInput, Laid, LanguageInput, LayerInput, LayerValues};
 use crate::kernels::proof::ProofKernels;
 use crate::witness::{self, decoder, encoder};
 use obelysk_model::infer::decoder::{check_rows, positions_of};
@@ -14,6 +14,7 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
+use obelysk_protocol::verifier::aggregate::check_input;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 
 /// Values where the backend keeps them.
@@ -40,9 +41,8 @@ pub(super) fn values<S: HashSuite, B: Backend>(
     received: &[i32],
 ) -> Result<Values<B>, JobError> {
     if let Some((circuit, made)) = computed_on(k, model, input, segment, received) {
-        let LayerValues { columns, stacked, x, state } = made;
-        // Its columns lie in their stack.
-        return Ok(Values { circuit, columns, stacked, beside: 0, handed: x, state });
+        let LayerValues { columns, stacked, beside, x, state } = made;
+        return Ok(Values { circuit, columns, stacked, beside, handed: x, state });
     }
     let trace = tracing::info_span!("forward").in_scope(|| forward_on(k, model, input, segment, received))?;
     let circuit = circuit::build(&model.registered.descriptor, &exp_tables(), input, segment)?;
@@ -85,9 +85,9 @@ fn computed_on<S: HashSuite, B: Backend>(
 ) -> Option<(Circuit, LayerValues<B>)> {
     let descriptor = &model.registered.descriptor;
     let layer = segment.checked_sub(1)?;
-    if let Descriptor::Encoder(d) = descriptor {
-        // The last segment only receives.
-        d.layers.get(layer)?;
+    // An encoder's last segment only receives; the processors compute a language model's.
+    if layer >= descriptor.layer_count() && !matches!(descriptor, Descriptor::Decoder(_)) {
+        return None;
     }
     // Without it, nothing of the forward pass is done with registered weights, and they need not be read.
     k.multiplier()?;
@@ -95,9 +95,8 @@ fn computed_on<S: HashSuite, B: Backend>(
     let (rows, t_pad) = (input.rows(), padded_length(input.tokens()));
     let rows_fit = match descriptor {
         Descriptor::Encoder(_) => true,
+        Descriptor::Language(_) => check_input(descriptor, input).is_ok(),
         Descriptor::Decoder(d) => check_rows(d, &rows, t_pad).is_ok(),
-        // The processors compute these.
-        Descriptor::Language(_) => return None,
     };
     let (fits, tables) = (rows_fit && received.len() == hidden_len(descriptor, input), exp_tables());
     let circuit = fits.then(|| circuit::build(descriptor, &tables, input, segment).ok()).flatten()?;
@@ -115,7 +114,10 @@ fn computed_on<S: HashSuite, B: Backend>(
             }
             None => k.head(HeadInput { decoder, circuit: c, checked: &input.checked(), x }, weights)?,
         },
-        Descriptor::Language(_) => return None,
+        Descriptor::Language(model) => {
+            let positions = &language::positions_of(input);
+            k.language_layer(LanguageInput { model, layer, input, circuit: c, tables, positions, x }, weights)?
+        }
     };
     Some((circuit, made))
 }

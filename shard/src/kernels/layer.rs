@@ -3,10 +3,10 @@
 use super::CommitKernels;
 use super::proof::ProofKernels;
 use super::waiting::Waiting;
-use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::attention::ExpTables;
-use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer, Encoder, LayerSpec};
+use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer, Encoder, LanguageModel, LayerSpec};
 use obelysk_protocol::circuit::input::Checked;
+use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::{M31, signed};
 use rayon::prelude::*;
 
@@ -55,12 +55,33 @@ pub struct EncoderInput<'a> {
     pub x: &'a [i32],
 }
 
+/// A layer of a language model and what it starts from.
+#[derive(Clone, Copy, Debug)]
+pub struct LanguageInput<'a> {
+    /// The model.
+    pub model: &'a LanguageModel,
+    /// Number of the layer, from 0.
+    pub layer: usize,
+    /// The texts.
+    pub input: &'a PublicInput,
+    /// The layer's circuit, which was built from both.
+    pub circuit: &'a Circuit,
+    /// The tables that the circuit was built with.
+    pub tables: &'a ExpTables,
+    /// Position of every row of the token axis, padding rows included.
+    pub positions: &'a [u32],
+    /// Received residual stream, `width` times as many values as there are rows.
+    pub x: &'a [i32],
+}
+
 /// Committed values of a layer or a head, where the backend keeps them.
 pub struct LayerValues<K: LayerKernels + ?Sized> {
-    /// All columns in the circuit's order.
+    /// All columns in the circuit's order, and behind them the rows of its sums.
     pub columns: Vec<<K as ProofKernels>::Base>,
     /// The same stacked in whole rows, see [`Circuit::stack`].
     pub stacked: <K as CommitKernels>::Base,
+    /// Bytes that columns take beside the rows.
+    pub beside: usize,
     /// The hidden state after a layer; nothing follows the head.
     pub x: Option<Vec<i32>>,
     /// The same where the backend has it, for [`LayerKernels::receiving`].
@@ -117,6 +138,11 @@ pub trait LayerKernels: CommitKernels + ProofKernels {
 
     /// The same for `obelysk_model::infer::layer` and [`crate::witness::encoder::columns`].
     fn encoder_layer(&self, _input: EncoderInput<'_>, _weights: &<Self as CommitKernels>::Int8) -> Option<LayerValues<Self>> {
+        None
+    }
+
+    /// The same for `obelysk_model::infer::language::layer` and [`crate::witness::language::columns`].
+    fn language_layer(&self, _input: LanguageInput<'_>, _weights: &<Self as CommitKernels>::Int8) -> Option<LayerValues<Self>> {
         None
     }
 

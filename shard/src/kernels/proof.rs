@@ -151,6 +151,18 @@ pub trait ProofKernels: Send + Sync + 'static {
     /// # Errors
     /// A fixed coordinate that `points` does not have.
     fn claim_vector(&self, eval: &Eval, columns: &[Self::Base], points: &Points, vars: usize) -> Result<Self::Ext, VerifyError>;
+    /// [`Self::claim_vector`] of every claim with its variables, so that devices exchange their parts once.
+    ///
+    /// # Errors
+    /// As [`Self::claim_vector`].
+    fn claim_vectors(
+        &self,
+        claims: &[(&Eval, usize)],
+        columns: &[Self::Base],
+        points: &Points,
+    ) -> Result<Vec<Self::Ext>, VerifyError> {
+        claims.iter().map(|&(eval, vars)| self.claim_vector(eval, columns, points, vars)).collect()
+    }
     /// `sum_n weight[n] W[n][k]` for every k, zero beyond K, length `2^vars`. `data` is row-major [N][K].
     fn fold_matrix(&self, shape: MatrixShape, data: &[i8], weight: &[QM31], vars: usize) -> Self::Ext;
     /// [`Self::fold_matrix`] tile by tile: `out[nt K + k] = sum_n low[n] W[2^b nt + n][k]` for tiles of `2^b = low.len()` outputs.
@@ -171,6 +183,15 @@ pub trait ProofKernels: Send + Sync + 'static {
     /// `out[n][t] = sum_k W[n][k] x[k][t]` for all n and `columns` values of t, in 32 bits that wrap. `x` comes with
     /// the number of its columns.
     fn multiply_kept(&self, shape: MatrixShape, weights: &Self::Weights, place: Place, x: (&[i16], usize)) -> Vec<i32>;
+    /// [`Self::multiply_kept`] with all digits of the weights; `place` is that of the lowest ones.
+    fn multiply_digits(&self, shape: MatrixShape, kept: &Kept<'_, Self>, place: Place, x: (&[i16], usize)) -> Vec<i32> {
+        let digit = |d: usize| self.multiply_kept(shape, kept.weights, (place.0 + d * kept.plane, place.1), x);
+        let mut out = digit(0);
+        for d in 1..kept.digits {
+            out.iter_mut().zip(digit(d)).for_each(|(out, v)| *out = out.wrapping_add(v.wrapping_shl(8 * d as u32)));
+        }
+        out
+    }
     /// `sum_nt high[nt] tiles[nt K + k]` for every k, zero beyond K, length `2^vars`: what [`Self::fold_matrix`] gives.
     fn sum_tiles(&self, shape: MatrixShape, tiles: &Self::Ext, high: &[QM31], vars: usize) -> Self::Ext;
     /// `<tiles[i 2^a..], eq(low)>` for every tile of `2^a` inputs, `a = low.len()`: a tile's value at its own point.

@@ -149,8 +149,8 @@ fn vectors<K: ProofKernels>(
     matrices: &Weights<'_, K>,
 ) -> Result<Vectors<K::Ext>, VerifyError> {
     let reader = |i: usize| c.products.iter().find(|p| p.factors.iter().any(|f| matches!(f, Factor::Claim(x) if *x == i)));
-    let claim = |(i, e)| k.claim_vector(e, columns, points, reader(i).map_or(0, |p| p.vars));
-    let claims = c.claims.iter().enumerate().map(claim).collect::<Result<_, _>>()?;
+    let claims: Vec<_> = c.claims.iter().enumerate().map(|(i, e)| (e, reader(i).map_or(0, |p| p.vars))).collect();
+    let claims = k.claim_vectors(&claims, columns, points)?;
     let (weights, tiles) = fold_weights(k, c, points, matrices)?;
     let (mut public, mut terms) = (Vec::new(), Vec::with_capacity(c.products.len()));
     for p in &c.products {

@@ -21,7 +21,7 @@ use std::time::Instant;
 /// Memory read to measure the stream: more than caches hold.
 const STREAM_BYTES: usize = 1 << 29;
 /// Seed of the weights: every run proves the same model.
-pub(super) const SEED: u64 = 1;
+const SEED: u64 = 1;
 /// What reads weights, once per segment: name of the span, and what it is.
 const READS: [(&str, &str); 5] = [
     ("forward", "forward"),
@@ -84,6 +84,14 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The model that is measured.
+pub(super) fn random(shape: &Shape, weights: Weights) -> Shaped {
+    match weights {
+        Weights::Int8 => Shaped::new(shape, SEED),
+        Weights::Int16 => Shaped::language(shape, SEED),
+    }
+}
+
 fn one(
     out: &Out,
     home: &Home,
@@ -94,10 +102,7 @@ fn one(
     std::fs::create_dir_all(home.root())?;
     let dir = tempfile::Builder::new().prefix(".bench-").tempdir_in(home.root())?;
     let spinner = out.spinner(format!("making {} layers of random weights", shape.layers));
-    let random = match args.weights {
-        Weights::Int8 => Shaped::new(shape, SEED),
-        Weights::Int16 => Shaped::language(shape, SEED),
-    };
+    let random = random(shape, args.weights);
     store::save(&random, dir.path())?;
     spinner.finish_and_clear();
     // One segment at a time: what a node with little memory does.

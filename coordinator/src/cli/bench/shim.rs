@@ -5,14 +5,13 @@ use super::super::home::Home;
 use super::super::output::{Out, size};
 use super::args::{BenchArgs, LayerArgs};
 use super::card::TILES;
-use super::layer::SEED;
+use super::layer::random;
 use super::{Model, input};
-use crate::cli::args::Weights;
 use obelysk_cuda::counts::{BUDGET_BYTES, SegmentCounts, counted};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, attempt};
 use obelysk_model::WeightSource as _;
-use obelysk_model::shaped::{Shape, Shaped};
+use obelysk_model::shaped::Shape;
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_node::{NodeSuite, whole};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
@@ -58,16 +57,11 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
 
 /// Counts for layers of a shape, and runs no kernel.
 pub fn layers(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<(), Failure> {
-    if matches!(args.weights, Weights::Int16) {
-        return Err(Failure::input(
-            "16-bit layers cannot be counted without computing them: use `bench --device shim --model NAME`",
-        ));
-    }
     let budget = args.card_gib.map_or(BUDGET_BYTES, |gib| (gib as usize) << 30);
     std::fs::create_dir_all(home.root())?;
     let mut models = Vec::new();
     for &layers in &args.layers {
-        let random = Shaped::new(&Shape { layers, vocab: args.vocab, ..*shape }, SEED);
+        let random = random(&Shape { layers, vocab: args.vocab, ..*shape }, args.weights);
         let dir = tempfile::Builder::new().prefix(".bench-").tempdir_in(home.root())?;
         let (k, security) = (CudaBackend::new(Host::counting()), SecurityParams::standard(random.descriptor().blowup_log()));
         let (bar, to) = (out.bar(random.segments(), "registering"), (dir.path(), args.codewords.into()));
@@ -76,7 +70,8 @@ pub fn layers(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result
         let registered = registered.code(Code::Input)?;
         let mut rows = Vec::new();
         for &tokens in &args.tokens {
-            let ids = (0..=tokens as u32).map(|i| i % args.vocab).collect();
+            // Where nothing is computed, every head goes on with token 0.
+            let ids = (0..tokens as u32).map(|i| i % args.vocab).chain([0]).collect();
             let input = PublicInput { ids, sequences: vec![Sequence::greedy(tokens as u32, 1)], output: Vec::new() };
             check_input(random.descriptor(), &input).code(Code::Input)?;
             let model = LoadedModel::within(registered.clone(), random.clone(), dir.path().to_owned(), budget / TILES);

@@ -45,7 +45,7 @@ impl<D: Device> CudaBackend<D> {
         let evaluator = (log_size >= self.evaluated_from).then(|| self.evaluator(&shape)).flatten();
         let coefficients = || self.upload_ext(&terms.iter().map(|t| t.0).collect::<Vec<_>>());
         let evaluator = evaluator.map(|e| (e, coefficients()));
-        Chip { sources, terms: self.upload(cast_slice(&program)), count: terms.len() as u32, evaluator, kept }
+        Chip { sources, terms: self.constant(cast_slice(&program)), count: terms.len() as u32, evaluator, kept }
     }
 
     pub(super) fn chip_sums(&self, chip: &Chip<D>, rest: &Ext<D>, out: Arg) {

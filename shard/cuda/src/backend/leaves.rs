@@ -155,9 +155,9 @@ impl<D: Device> CudaBackend<D> {
             let (tag, program) = readings.program(leaf);
             Block {
                 at: leaf.offset as usize..leaf.offset as usize + (1 << leaf.log_size),
-                sources: self.upload(cast_slice(&program.sources)),
-                terms: self.upload(cast_slice(&program.terms)),
-                starts: self.upload(cast_slice(&program.starts)),
+                sources: self.constant(cast_slice(&program.sources)),
+                terms: self.constant(cast_slice(&program.terms)),
+                starts: self.constant(cast_slice(&program.starts)),
                 inputs: program.starts.len() as u32 - 1,
                 first: ext(beta - signed_ext(i64::from(tag))),
                 kind: program.kind,

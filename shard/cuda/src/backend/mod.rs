@@ -16,6 +16,7 @@ mod layer;
 mod layout;
 mod leaves;
 mod multiply;
+mod narrow;
 mod proof;
 mod rates;
 mod run;

@@ -29,16 +29,35 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn product_of(
         &self,
         m: MatrixShape,
-        weights: &Column<D>,
+        (weights, digits): (&Column<D>, (usize, usize)),
         (at, tile_logs): Place,
         (x, columns): (&[i16], usize),
     ) -> Vec<i32> {
         let matrices = Matrices { weights, places: &[(m, at)], tile_logs };
-        cast_vec(self.products_of(&matrices, &self.constant(cast_slice(x)), columns).words(0, m.outputs * columns))
+        cast_vec(self.digit_products(&matrices, digits, &self.constant(cast_slice(x)), columns).words(0, m.outputs * columns))
     }
 
-    /// The same of 16-bit values on the device, outputs of one matrix after those of the other, 32 bits each.
-    pub(super) fn products_of(&self, m: &Matrices<'_, D>, x: &Buffer<D>, columns: usize) -> Buffer<D> {
+    /// The same of 16-bit values on the device, outputs of one matrix after those of the other, 32 bits each. Weights have so many `digits`,
+    /// which lie `plane` bytes apart.
+    pub(super) fn digit_products(
+        &self,
+        m: &Matrices<'_, D>,
+        (digits, plane): (usize, usize),
+        x: &Buffer<D>,
+        columns: usize,
+    ) -> Buffer<D> {
+        let out = self.products_of(m, x, columns);
+        let n = m.places.iter().map(|(shape, _)| (shape.outputs * columns) as u64).sum();
+        for digit in 1..digits {
+            let places: Vec<_> = m.places.iter().map(|&(shape, at)| (shape, at + digit * plane)).collect();
+            let higher = self.products_of(&Matrices { places: &places, ..*m }, x, columns);
+            self.each("add_cells", n, &[higher.arg(), Arg::U32(8 * digit as u32), Arg::U64(n), out.arg()]);
+        }
+        out
+    }
+
+    /// Of one digit.
+    fn products_of(&self, m: &Matrices<'_, D>, x: &Buffer<D>, columns: usize) -> Buffer<D> {
         let inputs = m.places.first().map_or(0, |(shape, _)| shape.inputs);
         let outputs: usize = m.places.iter().map(|(shape, _)| shape.outputs).sum();
         let (out, values, (a, b)) = (self.buffer(4 * outputs * columns), inputs * columns, m.tile_logs);

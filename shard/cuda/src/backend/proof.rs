@@ -13,7 +13,7 @@ use obelysk_protocol::field::{M31, ONE, QM31, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels as _;
-use obelysk_shard::kernels::proof::{Evals, Place, ProofKernels, Sum};
+use obelysk_shard::kernels::proof::{Evals, Kept, Place, ProofKernels, Sum};
 
 impl<D: Device> ProofKernels for CudaBackend<D> {
     type Base = Column<D>;
@@ -148,7 +148,11 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn multiply_kept(&self, shape: MatrixShape, weights: &Column<D>, place: Place, x: (&[i16], usize)) -> Vec<i32> {
-        self.product_of(shape, weights, place, x)
+        self.product_of(shape, (weights, (1, 0)), place, x)
+    }
+
+    fn multiply_digits(&self, shape: MatrixShape, kept: &Kept<'_, Self>, place: Place, x: (&[i16], usize)) -> Vec<i32> {
+        self.product_of(shape, (kept.weights, (kept.digits, kept.plane)), place, x)
     }
 
     fn sum_tiles(&self, shape: MatrixShape, tiles: &Ext<D>, high: &[QM31], vars: usize) -> Ext<D> {

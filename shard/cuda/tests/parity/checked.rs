@@ -61,6 +61,9 @@ fn every_kernel_is_launched_by_the_tests_of_its_twins() {
     for check in [proof::lookups, proof::chips, proof::claims, ceilings::rates, layers::values, layers::encoders] {
         check(&k);
     }
+    for check in [layers::spoken, layers::laid] {
+        check(&k);
+    }
     let generated = ["chip_base", "chip_ext"];
     let all: BTreeSet<&str> = source::kernels().keys().copied().chain(generated).collect();
     assert_eq!(k.device().launched(), all);

@@ -24,23 +24,35 @@ fn count(device: Host, model: IntegerModel, input: &PublicInput, security: Secur
     (proof.write(), counts)
 }
 
-#[test]
-fn a_layer_of_llama_3_8b_at_1024_tokens_keeps_its_budgets() {
-    let shaped = Shaped::new(&Shape { layers: 1, vocab: 1024, ..Shape::from(&preset::named("llama3-8b").unwrap()) }, 1);
-    let model = IntegerModel { descriptor: shaped.descriptor().clone(), weights: shaped.all().unwrap() };
-    let input = PublicInput {
-        ids: (0..1025).map(|i| i % 1024).collect(),
-        sequences: vec![Sequence::greedy(1024, 1)],
-        output: Vec::new(),
-    };
+/// One layer of a preset between an embedding and a head of 64 tokens, and a text of 1,024.
+pub fn one_layer(preset: &str, made: fn(&Shape, u64) -> Shaped) -> (IntegerModel, PublicInput) {
+    let shaped = made(&Shape { layers: 1, vocab: 64, ..Shape::from(&preset::named(preset).unwrap()) }, 1);
+    // Where nothing is computed, every head goes on with token 0.
+    let input =
+        PublicInput { ids: (0..1025).map(|i| i % 64).collect(), sequences: vec![Sequence::greedy(1024, 1)], output: Vec::new() };
+    (IntegerModel { descriptor: shaped.descriptor().clone(), weights: shaped.all().unwrap() }, input)
+}
+
+fn keeps_budgets(made: fn(&Shape, u64) -> Shaped, (committed_gib, weight_bytes): (usize, usize), launches: usize) {
+    let (model, input) = one_layer("llama3-8b", made);
     let security = SecurityParams::standard(model.descriptor.blowup_log());
     let layer = count(Host::counting().within(BUDGET_BYTES), model, &input, security).1[1];
     println!("{layer:#?}");
     let counts = layer.counts;
-    assert!(counts.committed_bytes > 8 << 30 && counts.uploaded_bytes > 218_000_000, "it is that layer");
+    assert!(counts.committed_bytes > committed_gib << 30 && counts.uploaded_bytes > weight_bytes, "it is that layer");
     assert_eq!([layer.committed_twice_bytes, layer.encoded_twice_bytes, counts.uploaded_twice_bytes], [0; 3]);
-    assert!(counts.waits <= 500 && counts.launches <= 7000);
+    assert!(counts.waits <= 500 && counts.launches <= launches);
     assert!(10 * counts.copied_bytes() <= 12 * layer.fewest_bytes);
+}
+
+#[test]
+fn a_layer_of_llama_3_8b_at_1024_tokens_keeps_its_budgets() {
+    keeps_budgets(Shaped::new, (8, 218_000_000), 7000);
+}
+
+#[test]
+fn the_same_layer_with_16_bit_weights_keeps_them() {
+    keeps_budgets(Shaped::language, (3, 436_000_000), 32_000);
 }
 
 /// On a card that has no room for the values of all segments, so that some are computed again under their trees.

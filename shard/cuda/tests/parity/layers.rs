@@ -1,21 +1,22 @@
 //! Layers, and heads of decoders: columns, their stack and the hidden state are those of the processors' executor and witness.
 
 use crate::chance::Rng;
-use crate::circuits::{decoders, text_of};
+use crate::circuits::{decoders, languages, text_of};
 use crate::proof::in_tiles;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::infer::decoder::{self as executor, positions_of, run};
 use obelysk_model::infer::padded_length;
-use obelysk_model::toy::{self, DecoderToy};
+use obelysk_model::toy::{self, DecoderToy, LanguageToy};
 use obelysk_model::{IntegerModel, SegmentWeights, infer};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables};
-use obelysk_protocol::field::M31;
+use obelysk_protocol::field::{M31, P, signed};
 use obelysk_shard::kernels::CommitKernels;
-use obelysk_shard::kernels::layer::{EncoderInput, HeadInput, LayerInput, LayerKernels, LayerValues};
+use obelysk_shard::kernels::layer::{EncoderInput, HeadInput, LanguageInput, LayerInput, LayerKernels, LayerValues};
+use obelysk_shard::registration::weight_stack;
 use obelysk_shard::witness::decoder::{Trace, columns};
-use obelysk_shard::witness::encoder;
+use obelysk_shard::witness::{encoder, language};
 
 /// Prompts and completions that give 1, 2, 5 and 8 rows, of one sequence and of several.
 const CUTS: [&[(u32, u32)]; 4] = [&[(1, 1)], &[(1, 2)], &[(2, 1), (2, 2)], &[(3, 2), (1, 1), (2, 2)]];
@@ -101,6 +102,50 @@ pub fn encoders<D: Device>(k: &CudaBackend<D>) {
     }
 }
 
+/// Layers of language models, in one block of rows and in three, of which the last sees nothing of the first; of random states, too.
+pub fn spoken<D: Device>(k: &CudaBackend<D>) {
+    let (mut rng, tables, mut found) = (Rng(23), exp_tables(), [0, 0]);
+    let windowed = LanguageToy { seed: 4, kv_heads: 2, head_dim: 4, window: 40, biases: true, ..LanguageToy::default() };
+    let [first, second] = languages();
+    for (toy, cuts) in [(first, CUTS[3]), (second, CUTS[0]), (second, CUTS[2]), (windowed, &[(100, 2), (30, 1)])] {
+        let model = toy::language(&toy);
+        let (d, input) = (toy::language_of(&model), text_of(&model, cuts));
+        let (run, layer) = (infer::language::run(&model, &input).unwrap(), toy.layers - 1);
+        let (weights, entering) =
+            (&model.weights.segments[layer + 1], run.layers[..layer].last().map_or(&run.embed.x, |t| &t.ffn.x));
+        let c = circuit::build(&model.descriptor, &tables, &input, layer + 1).unwrap();
+        let (on_device, positions) =
+            (k.int8(weight_stack(&model.descriptor, &weights.matrices).bytes), infer::language::positions_of(&input));
+        for bits in if toy.window == 0 { &[0, 4, 24, 31][..] } else { &[0] } {
+            let x: Vec<i32> = entering.iter().map(|&v| if *bits == 0 { v } else { rng.next() as i32 >> (32 - bits) }).collect();
+            let trace = infer::language::layer(d, layer, weights, &x, &input).unwrap();
+            let expected =
+                language::columns(d, &c, &input, language::Trace::Layer { spec: &d.layers[layer], input: &x, trace: &trace });
+            let given =
+                LanguageInput { model: d, layer, input: &input, circuit: &c, tables: &tables, positions: &positions, x: &x };
+            let (made, about) = (k.language_layer(given, &on_device), format!("{} {cuts:?}, {bits} bits", d.name));
+            let has = same(&made, expected.ok(), (d.row_log, &c), &about);
+            assert!(made.is_none_or(|made| made.x == Some(trace.ffn.x)) && (has || *bits > 0), "{about}");
+            found[usize::from(has)] += 1;
+        }
+    }
+    assert!(found[0] > 0 && found[1] > 6, "{found:?}");
+}
+
+/// Columns of the processors in every width, and where the last chunk is short.
+pub fn laid<D: Device>(k: &CudaBackend<D>) {
+    let top = i64::from(P / 2);
+    let column = |(least, most): (i64, i64), len| {
+        (0..len).map(|i| signed([least, most, least + i % (most - least + 1)][i as usize % 3])).collect()
+    };
+    let mut columns: Vec<Vec<M31>> =
+        [(0, 255), (-7, -7), (-1, 255), (0, 1 << 16), (-top, top)].map(|ends| column(ends, 1024)).into();
+    columns.extend([column((-300, 5), 64), column((9, 1 << 20), 16), column((0, 1), 2)]);
+    let laid = k.laid(columns.clone(), &[0, 1024, 2048, 3072, 4096, 5120], 5248);
+    assert!(laid.columns.iter().map(|column| column.to_host()).eq(columns.iter().cloned()));
+    assert!(laid.rows.to_host() == [columns[..6].concat(), vec![signed(0); 64]].concat());
+}
+
 /// Compares one layer; whether there is a witness.
 fn compare<D: Device>(
     k: &CudaBackend<D>,
@@ -168,7 +213,15 @@ fn same<D: Device>(
         assert!(own.len() == expected.len() && differs.is_none(), "{about}: {} in row {differs:?}", column.name);
         assert!(stacked[at..at + own.len()] == own, "{about}: {} in its stack", column.name);
     }
-    assert!(stacked[end..].iter().all(|v| v.0 == 0) && stacked.len().is_multiple_of(1 << row_log), "{about}");
+    for ((sum, expected), own) in c.sums.iter().zip(&expected[c.columns.len()..]).zip(&found.columns[c.columns.len()..]) {
+        assert!(own.to_host() == *expected, "{about}: {}", sum.name);
+    }
+    assert!(
+        found.columns.len() == expected.len()
+            && stacked[end..].iter().all(|v| v.0 == 0)
+            && stacked.len().is_multiple_of(1 << row_log),
+        "{about}"
+    );
     true
 }
 

@@ -47,6 +47,6 @@ macro_rules! checks {
 mod twins {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces, other_suites);
     checks!(ceilings: rates);
-    checks!(layers: values, encoders);
+    checks!(layers: values, encoders, spoken, laid);
     checks!(proof: layouts, vectors, products, matrices, forwards, lookups, chips, claims);
 }

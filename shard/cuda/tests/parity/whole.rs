@@ -56,7 +56,7 @@ fn equal<D: Device>(k: &CudaBackend<D>) {
     }
 }
 
-/// The processors compute the layers of language models, with matrix products of the device; the rest is the device's.
+/// The processors compute embedding and head of language models, with matrix products of the device; the rest is the device's.
 fn equal_of_languages<D: Device>(k: &CudaBackend<D>) {
     for toy in languages() {
         let model = toy::language(&toy);
@@ -73,7 +73,7 @@ fn proofs_of_toy_language_models_on_the_host_are_equal() {
     if let Some(host) = host() {
         let k = CudaBackend::new(host.in_order(3));
         equal_of_languages(&k);
-        assert!(k.device().launched().contains("multiply_each"), "it multiplies with the weights that it has");
+        assert!(k.device().launched().contains("block_softmax"), "it computes their layers by itself");
     }
 }
 

@@ -42,8 +42,13 @@ impl<D: Device> Run<'_, D> {
 
     /// 16-bit values as a matrix reads them; limbs are further columns.
     pub(super) fn matrix_inputs(&self, x: &Cells<D>, limbs: usize) -> Buffer<D> {
+        self.limb_inputs(x, 1 << self.token_log(), (limbs, 8))
+    }
+
+    /// The same of any number of rows, in limbs of so many bits.
+    pub(super) fn limb_inputs(&self, x: &Cells<D>, rows: usize, (limbs, bits): (usize, u8)) -> Buffer<D> {
         let out = self.backend.buffer(2 * limbs * x.len);
-        let args = [x.arg(), self.token_arg(), Arg::U32(limbs as u32), x.count(), out.arg()];
+        let args = [x.arg(), Arg::U64(rows as u64), Arg::U32(bits.into()), Arg::U32(limbs as u32), x.count(), out.arg()];
         self.backend.each("matrix_inputs", x.len as u64, &args);
         out
     }

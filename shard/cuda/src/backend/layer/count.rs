@@ -15,38 +15,49 @@ const PER_THREAD: u64 = 32;
 /// Blocks of a launch: enough to fill every card.
 const MOST_BLOCKS: u64 = 1 << 14;
 
+/// Entries of a tuple, as in `count.cu`.
+const MOST_ENTRIES: usize = 5;
+
 /// How a tuple's row is found, as `count.cu` reads it.
-fn rule(index: &RowIndex) -> Option<Vec<i64>> {
-    Some(match index {
+fn rule(index: &RowIndex) -> Vec<i64> {
+    match index {
         RowIndex::First { offset } => vec![0, *offset, 0],
         RowIndex::R1 { e } => vec![1, (*e).into(), 0],
         RowIndex::Split { low } => vec![2, (*low).into(), 0],
         RowIndex::Over { high, low } => vec![3, (*high).into(), (*low).into()],
-        // Of language models, whose layers are computed on the processors.
-        RowIndex::Fields { .. } => return None,
+        RowIndex::Fields { columns } => {
+            let mut rule = vec![5, columns.len() as i64];
+            for (offset, fields) in columns {
+                rule.extend([*offset, fields.len() as i64]);
+                rule.extend(fields.iter().rev().flat_map(|f| [f.from.into(), f.len.into(), f.scale]));
+            }
+            rule
+        }
         RowIndex::Runs { starts } => {
             let runs = starts.len().saturating_sub(1) as i64;
             [4, runs].into_iter().chain(starts.iter().map(|&start| start as i64)).chain([0]).collect()
         }
-    })
+    }
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// Adds every lookup up in its table's column of multiplicities, which is zero; nothing if a tuple is in no table, or a table's rows are
-    /// not found here.
+    /// Adds every lookup up in its table's column of multiplicities, which is zero; nothing if a tuple is in no table.
     pub(super) fn counted(&self, c: &Circuit, columns: &[Column<D>]) -> Option<()> {
+        if c.tuple_len() > MOST_ENTRIES {
+            return None;
+        }
         let mut readings = Readings::new(self, c, columns);
         let missing = self.zeros(1);
         for (i, table) in c.tables.iter().enumerate() {
             let values = self.table(table);
-            let rule = self.constant(cast_slice(&rule(&table.index)?));
+            let rule = self.constant(cast_slice(&rule(&table.index)));
             let near = table.log_size <= NEAR_LOG;
             let shared = if near { 4 << table.log_size } else { 0 };
             let counts = &columns[table.multiplicity as usize].data;
             for lookup in c.lookups.iter().filter(|l| l.table == i) {
                 let program = readings.lookup(lookup);
-                let (sources, terms) = (self.upload(cast_slice(&program.sources)), self.upload(cast_slice(&program.terms)));
-                let (starts, n) = (self.upload(cast_slice(&program.starts)), 1u64 << lookup.log_size);
+                let (sources, terms) = (self.constant(cast_slice(&program.sources)), self.constant(cast_slice(&program.terms)));
+                let (starts, n) = (self.constant(cast_slice(&program.starts)), 1u64 << lookup.log_size);
                 let args = [
                     sources.arg(),
                     terms.arg(),

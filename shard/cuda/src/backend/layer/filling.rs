@@ -7,7 +7,7 @@ use obelysk_protocol::circuit::segment::{Circuit, Column as Committed};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Columns by name, and which of them nobody has asked for yet.
+/// Columns and rows of sums by name, and which of them nobody has asked for yet.
 pub(super) struct Filling<'a, D: Device> {
     backend: &'a CudaBackend<D>,
     ids: BTreeMap<&'a str, usize>,
@@ -39,10 +39,12 @@ impl<'a, D: Device> Filling<'a, D> {
             let len = 1 << column.log_size;
             Column { data: stacked.data.piece(4 * at, 4 * len), len }
         };
-        let columns = c.columns.iter().zip(c.stack().0).map(column).collect();
-        let ids = c.columns.iter().enumerate().map(|(i, column)| (column.name.as_str(), i)).collect();
+        let mut columns: Vec<Column<D>> = c.columns.iter().zip(c.stack().0).map(column).collect();
+        columns.extend(c.sums.iter().map(|sum| Column { data: backend.buffer(4 << sum.log_size), len: 1 << sum.log_size }));
+        let names = c.columns.iter().map(|column| column.name.as_str()).chain(c.sums.iter().map(|sum| sum.name.as_str()));
+        let ids = names.zip(0..).collect();
         let counted: BTreeSet<usize> = c.tables.iter().map(|t| t.multiplicity as usize).collect();
-        let left = (0..c.columns.len()).filter(|i| !counted.contains(i)).collect();
+        let left = (0..columns.len()).filter(|i| !counted.contains(i)).collect();
         Self { backend, ids, left, columns, stacked }
     }
 

@@ -8,6 +8,7 @@ mod count;
 mod encoder;
 mod filling;
 mod head;
+mod language;
 mod norm;
 
 use super::CudaBackend;
@@ -16,12 +17,13 @@ use super::run::{Buffer, Column};
 use crate::device::{Arg, Device};
 use bytemuck::cast_vec;
 use filling::{Filling, blocks};
-use obelysk_protocol::circuit::Circuit;
-use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encoder};
+use language::Speaking;
+use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encoder, LanguageModel};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::shape::Blocks;
+use obelysk_protocol::circuit::{Circuit, TokenBlocks};
 use obelysk_protocol::field::{M31, signed};
-use obelysk_shard::kernels::layer::{EncoderInput, HeadInput, Laid, LayerInput, LayerKernels, LayerValues};
+use obelysk_shard::kernels::layer::{EncoderInput, HeadInput, Laid, LanguageInput, LayerInput, LayerKernels, LayerValues};
 
 /// Limbs of the residual stream.
 const LIMBS: usize = 3;
@@ -53,19 +55,28 @@ struct Frame {
     width: usize,
     row_log: usize,
     tile_logs: (usize, usize),
+    /// Of a weight, in base 256.
+    digits: usize,
 }
 
 impl From<&Decoder> for Frame {
     fn from(d: &Decoder) -> Self {
         let tile_logs = (d.tile_k_log.into(), d.tile_n_log.into());
-        Self { width: d.width as usize, row_log: d.row_log.into(), tile_logs }
+        Self { width: d.width as usize, row_log: d.row_log.into(), tile_logs, digits: 1 }
     }
 }
 
 impl From<&Encoder> for Frame {
     fn from(d: &Encoder) -> Self {
         let tile_logs = (d.tile_k_log.into(), d.tile_n_log.into());
-        Self { width: d.width as usize, row_log: d.row_log.into(), tile_logs }
+        Self { width: d.width as usize, row_log: d.row_log.into(), tile_logs, digits: 1 }
+    }
+}
+
+impl From<&LanguageModel> for Frame {
+    fn from(d: &LanguageModel) -> Self {
+        let tile_logs = (d.tile_k_log.into(), d.tile_n_log.into());
+        Self { width: d.width as usize, row_log: d.row_log.into(), tile_logs, digits: 2 }
     }
 }
 
@@ -75,7 +86,7 @@ struct Run<'a, D: Device> {
     frame: Frame,
     circuit: &'a Circuit,
     weights: &'a Column<D>,
-    /// Matrices not used yet, with their places among the weights: the circuit has them in the order in which they are used.
+    /// Matrices not used yet, with their places among the weights: they are registered in the order in which they are used.
     matrices: Vec<(MatrixShape, usize)>,
     filling: Filling<'a, D>,
 }
@@ -86,13 +97,20 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
         for (column, &at) in columns.iter().zip(offsets) {
             stack[at..at + column.len()].copy_from_slice(column);
         }
-        let rows = Column { data: self.upload_base(&stack), len };
+        let rows = Column { data: self.widened(&stack), len };
+        let others = columns.get(offsets.len()..).unwrap_or_default().concat();
+        let (beside, mut end) = ((!others.is_empty()).then(|| self.widened(&others)), 0);
         let column = |(i, values): (usize, &Vec<M31>)| {
-            let data = offsets.get(i).map_or_else(|| self.upload_base(values), |at| rows.data.piece(4 * at, 4 * values.len()));
-            Column { data, len: values.len() }
+            let (all, at) = match (offsets.get(i), &beside) {
+                (None, Some(beside)) => {
+                    end += values.len();
+                    (beside, end - values.len())
+                }
+                (at, _) => (&rows.data, at.copied().unwrap_or(0)),
+            };
+            Column { data: all.piece(4 * at, 4 * values.len()), len: values.len() }
         };
-        let beside = columns.iter().skip(offsets.len()).map(|column| 4 * column.len()).sum();
-        Laid { columns: columns.iter().enumerate().map(column).collect(), rows, beside }
+        Laid { columns: columns.iter().enumerate().map(column).collect(), rows, beside: 4 * others.len() }
     }
 
     fn receiving(&self, state: &Column<D>) -> Option<Self> {
@@ -105,34 +123,51 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
         if input.x.len() != input.decoder.width as usize * rows || input.circuit.visible.len() != rows {
             return None;
         }
-        let mut run = Run::new(self, input.decoder.into(), input.circuit, weights)?;
+        let mut run = Run::new(self, input.decoder.into(), (input.circuit, &input.circuit.matrices), weights)?;
         let x = run.layer(&input)?;
         run.finish(Some(&x))
     }
 
+    fn language_layer(&self, input: LanguageInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
+        let (d, tokens) = (input.model, TokenBlocks::of(input.input.tokens()));
+        let fits = input.positions.len() == tokens.rows() && input.x.len() == d.width as usize * tokens.rows();
+        // Hidden biases are the processors' to add.
+        if !fits || input.circuit.token_log != tokens.log || d.hidden_biases != 0 {
+            return None;
+        }
+        let mut run = Run::new(self, d.into(), (input.circuit, &language::matrices(d, input.layer)?), weights)?;
+        let x = Speaking { run: &mut run, input }.layer()?;
+        run.finish(Some(&x))
+    }
+
     fn head(&self, input: HeadInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
-        let mut run = Run::new(self, input.decoder.into(), input.circuit, weights)?;
+        let mut run = Run::new(self, input.decoder.into(), (input.circuit, &input.circuit.matrices), weights)?;
         run.head(&input)?;
         run.finish(None)
     }
 
     fn encoder_layer(&self, input: EncoderInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
-        let mut run = Run::new(self, input.encoder.into(), input.circuit, weights)?;
+        let mut run = Run::new(self, input.encoder.into(), (input.circuit, &input.circuit.matrices), weights)?;
         let u = run.encoder_layer(&input)?;
         run.finish(Some(&u))
     }
 }
 
 impl<'a, D: Device> Run<'a, D> {
-    fn new(backend: &'a CudaBackend<D>, frame: Frame, circuit: &'a Circuit, weights: &'a Column<D>) -> Option<Self> {
+    fn new(
+        backend: &'a CudaBackend<D>,
+        frame: Frame,
+        (circuit, matrices): (&'a Circuit, &[MatrixShape]),
+        weights: &'a Column<D>,
+    ) -> Option<Self> {
         let mut end = 0;
         let place = |m: &MatrixShape| {
             end += m.inputs * m.outputs;
             (*m, end - m.inputs * m.outputs)
         };
-        let matrices = circuit.matrices.iter().map(place).collect();
+        let matrices = matrices.iter().map(place).collect();
         let filling = Filling::new(backend, circuit, frame.row_log);
-        (end <= weights.len).then_some(Self { backend, frame, circuit, weights, matrices, filling })
+        (end * frame.digits <= weights.len).then_some(Self { backend, frame, circuit, weights, matrices, filling })
     }
 
     /// All columns, with the multiplicities of what they look up.
@@ -140,7 +175,8 @@ impl<'a, D: Device> Run<'a, D> {
         let (columns, stacked) = self.filling.finish()?;
         self.backend.counted(self.circuit, &columns)?;
         let state = x.map(|x| Column { data: x.data.clone(), len: x.len });
-        Some(LayerValues { columns, stacked, x: x.map(|x| cast_vec(x.data.words(0, x.len))), state })
+        let beside = self.circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
+        Some(LayerValues { columns, stacked, beside, x: x.map(|x| cast_vec(x.data.words(0, x.len))), state })
     }
 
     /// The residual stream after the layer.
@@ -186,7 +222,8 @@ impl<'a, D: Device> Run<'a, D> {
         }
         let len = places.iter().map(|(m, _)| m.outputs * columns).sum();
         let matrices = Matrices { weights: self.weights, places: &places, tile_logs: self.frame.tile_logs };
-        Some(Cells { data: self.backend.products_of(&matrices, x, columns), len })
+        let digits = (self.frame.digits, self.weights.len / self.frame.digits);
+        Some(Cells { data: self.backend.digit_products(&matrices, digits, x, columns), len })
     }
 
     /// A matrix in `parts` along its inputs, which are split in limbs, down to `t^`.
@@ -197,7 +234,7 @@ impl<'a, D: Device> Run<'a, D> {
         let acc = self.products(1, &inputs.piece(0, bytes), columns)?;
         for part in 1..parts {
             let more = self.products(1, &inputs.piece(part * bytes, bytes), columns)?;
-            self.backend.each("add_cells", acc.len as u64, &[more.arg(), acc.count(), acc.arg()]);
+            self.backend.each("add_cells", acc.len as u64, &[more.arg(), Arg::U32(0), acc.count(), acc.arg()]);
         }
         let names = self.stream(name);
         if limbs == 1 { self.rounded(&names, spec.e, &acc) } else { self.rounded_limbs(&names, spec.e, &acc) }
