@@ -5,6 +5,7 @@ use crate::job_bytes::JobSpec;
 use crate::model_folder::{ModelFolder, ModelFolderError};
 use crate::{NodeBackend, NodeSuite};
 use obelysk_cuda::card::Card;
+use obelysk_cuda::groups::grouped;
 use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{CudaBackend, Device, DeviceError};
 use obelysk_model::WeightSource;
@@ -53,6 +54,14 @@ impl<S: HashSuite, B: Backend> Prover for Loaded<S, B> {
 /// # Errors
 /// [`ModelFolderError`].
 pub fn load(model: &ModelFolder, cards: Vec<Card>) -> Result<Box<dyn Prover>, ModelFolderError> {
+    load_split(model, cards, 1)
+}
+
+/// As [`load`], onto groups of at least `split` cards, each of which splits its segments over them.
+///
+/// # Errors
+/// [`ModelFolderError`].
+pub fn load_split(model: &ModelFolder, cards: Vec<Card>, split: usize) -> Result<Box<dyn Prover>, ModelFolderError> {
     if model.registered.epoch.is_some() {
         let weights = model.checked(WEIGHT_BYTES, &|_| ())?;
         return Ok(match cards.into_iter().next() {
@@ -60,11 +69,7 @@ pub fn load(model: &ModelFolder, cards: Vec<Card>) -> Result<Box<dyn Prover>, Mo
             None => Box::new(hidden::Loaded::new(NodeBackend::default(), model, weights)?),
         });
     }
-    if cards.is_empty() {
-        load_on(model, vec![NodeBackend::default()])
-    } else {
-        load_on(model, cards.into_iter().map(CudaBackend::new).collect())
-    }
+    if cards.is_empty() { load_on(model, vec![NodeBackend::default()]) } else { load_on(model, grouped(cards, split)) }
 }
 
 fn load_on<B: Backend>(model: &ModelFolder, backends: Vec<B>) -> Result<Box<dyn Prover>, ModelFolderError> {

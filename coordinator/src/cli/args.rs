@@ -445,6 +445,9 @@ pub struct ProveArgs {
     /// What to compute on in this process.
     #[command(flatten)]
     pub device: DeviceArgs,
+    /// Cards that every segment is split over, at least; 1 for whole segments side by side [default: as many as a segment needs].
+    #[arg(long, value_name = "CARDS", requires = "device", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub split: Option<u32>,
     /// Share of the cluster beside other jobs, 0 to 9: ten times as much for 9 as for 0.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(0..=9), requires = "coordinator")]
     pub priority: u8,

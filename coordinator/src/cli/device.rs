@@ -6,7 +6,9 @@ use super::home::Home;
 use super::output::{Out, size};
 use obelysk_cuda::Device as _;
 use obelysk_cuda::card::{Card, nccl};
-use obelysk_node::DeviceChoice;
+use obelysk_cuda::groups::cards_per_segment;
+use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::{DeviceChoice, ModelFolder};
 
 /// The device that options name.
 pub fn chosen(args: &DeviceArgs) -> Result<DeviceChoice, Failure> {
@@ -20,6 +22,23 @@ pub fn chosen(args: &DeviceArgs) -> Result<DeviceChoice, Failure> {
 /// Opens the cards that were chosen, if any; their compiled kernels lie in the home folder.
 pub fn open(home: &Home, device: &DeviceChoice) -> Result<Vec<Card>, Failure> {
     Ok(device.open(&home.cache().join("cuda"))?)
+}
+
+/// Cards that every segment of a proof has at least: as many as were `asked` for, or as it needs.
+pub fn split(model: &ModelFolder, spec: &JobSpec, cards: &[Card], asked: Option<u32>) -> Result<usize, Failure> {
+    let (hidden, count) = (model.registered.epoch.is_some(), cards.len());
+    match asked.map(|cards| cards as usize) {
+        Some(asked) if asked > count.max(1) => Err(Failure::input(format!(
+            "--split {asked} needs as many cards, --device names {count}: name more, or leave it out"
+        ))),
+        Some(2..) if hidden => Err(Failure::input("hidden weights are proved on one card: leave --split out")),
+        Some(asked) => Ok(asked),
+        None if hidden => Ok(1),
+        None => {
+            let budgets: Vec<usize> = cards.iter().map(|card| card.facts().budget).collect();
+            Ok(cards_per_segment(&model.registered.descriptor, &spec.input(), &budgets))
+        }
+    }
 }
 
 /// Says what cards are.

@@ -1,6 +1,6 @@
 //! `obelysk prove`: in this process, on child processes, or at a running coordinator. The proof is the same bytes.
 
-use super::args::{DeviceArgs, ProveArgs};
+use super::args::ProveArgs;
 use super::demands::demand;
 use super::exit::{Code, Coded as _, Failure};
 use super::generate::{Generated, draws, generate, pairs};
@@ -87,12 +87,13 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     // Before a proof is counted for them.
     let here = args.nodes == 0 && args.coordinator.is_none();
     let cards = if here { device::open(home, &device::chosen(&args.device)?)? } else { Vec::new() };
+    let split = device::split(&model, &spec, &cards, args.split)?;
     if model.registered.epoch.is_some() {
         spec.permit = Some(hidden::permit(&model, &spec, text)?);
     }
     let proved = match &args.coordinator {
         Some(address) => at_coordinator((out, home), &model, &spec, (address, args))?,
-        None if args.nodes == 0 => on(out, cards, &model, &spec, &args.device)?,
+        None if args.nodes == 0 => on(out, (cards, split), &model, &spec, args.device.gpu_only)?,
         None => on_nodes(out, home, &model, &spec, args.nodes)?,
     };
     let opening = spec.text().map(|text| hidden_text::write(&args.out, text)).transpose()?;
@@ -209,14 +210,23 @@ fn check_ids(model: &ModelFolder, ids: &[u32]) -> Result<(), Failure> {
 }
 
 /// In this process, on cards if any are chosen.
-fn on(out: &Out, mut cards: Vec<Card>, model: &ModelFolder, spec: &JobSpec, args: &DeviceArgs) -> Result<Proved, Failure> {
+fn on(
+    out: &Out,
+    (mut cards, split): (Vec<Card>, usize),
+    model: &ModelFolder,
+    spec: &JobSpec,
+    gpu_only: bool,
+) -> Result<Proved, Failure> {
     if cards.is_empty() {
         return here(out, model, spec);
     }
     device::tell(out, &cards);
     device::link(out, &mut cards);
-    let on_cards = attempt(|| with(out, model, spec, cards));
-    settled(on_cards, args.gpu_only, |error| {
+    if split > 1 {
+        out.field("each segment", format_args!("split over {split} cards or more"));
+    }
+    let on_cards = attempt(|| with(out, model, spec, (cards, split)));
+    settled(on_cards, gpu_only, |error| {
         out.note(&format!("the card did not get through, proving on the CPU: {error}"));
         here(out, model, spec)
     })
@@ -244,14 +254,14 @@ fn settled<T>(
 
 /// On the processors of this machine, in this process, in any mode.
 pub fn here(out: &Out, model: &ModelFolder, spec: &JobSpec) -> Result<Proved, Failure> {
-    with(out, model, spec, Vec::new())
+    with(out, model, spec, (Vec::new(), 1))
 }
 
-/// On all these cards at once, or without any on the processors.
-fn with(out: &Out, model: &ModelFolder, spec: &JobSpec, cards: Vec<Card>) -> Result<Proved, Failure> {
+/// On all these cards at once, in groups of `split`, or without any on the processors.
+fn with(out: &Out, model: &ModelFolder, spec: &JobSpec, (cards, split): (Vec<Card>, usize)) -> Result<Proved, Failure> {
     let mode = mode(spec.mode, false)?;
     let spinner = out.spinner("loading weights");
-    let loaded = whole::load(model, cards);
+    let loaded = whole::load_split(model, cards, split);
     spinner.finish_and_clear();
     let loaded = loaded?;
     let (started, cpu) = (Instant::now(), usage::cpu_time());

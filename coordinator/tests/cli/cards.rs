@@ -15,6 +15,8 @@ fn a_device_that_cannot_be_used_is_refused_before_any_work() {
         (vec!["--device", "cpu", "--gpu-only"], "needs a card"),
         (vec!["--device", "cuda:0", "--nodes", "2"], "in this process"),
         (vec!["--device", NONE], "--device"),
+        (vec!["--split", "2"], "--device"),
+        (vec!["--device", "cpu", "--split", "2"], "needs as many cards"),
     ];
     let report = probe::report();
     if report.driver.is_err() {
@@ -57,7 +59,11 @@ fn what_a_card_would_be_asked_for_is_counted_without_one() {
         assert_eq!(segments.len(), 4);
         assert!(segments.iter().all(|s| s["waits"].as_u64() > Some(0) && s["committed_twice_bytes"] == 0), "{shown}");
     }
-    for wrong in [&["--device", "cuda:0"][..], &["--card-gib", "8"]] {
+    let shown = layer(&["--device", "shim", "--split", "1,3", "--json"]).expect(0).json();
+    let rows = shown["models"][0]["rows"].as_array().expect("a list");
+    assert!(rows.iter().map(|row| row["cards"].as_array().expect("a list").len()).eq([1, 3]), "{shown}");
+    assert!(rows[1]["segments"][1]["sent_bytes"].as_u64() > Some(0) && rows[0]["segments"][1]["sends"] == 0, "{shown}");
+    for wrong in [&["--device", "cuda:0"][..], &["--card-gib", "8"], &["--split", "2"], &["--device", "shim", "--split", "0"]] {
         layer(wrong).expect(2);
     }
 }

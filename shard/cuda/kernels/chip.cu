@@ -23,8 +23,8 @@ __device__ __forceinline__ void ext_lines(const Source* sources, const ExtTerm& 
     }
 }
 
-// Sums of rest[i] sum_t coef_t prod sources(X, i) at X = 0..3 over i < n; every source is of the base field.
-extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 n, QM31* partial) {
+// Sums of rest[i] sum_t coef_t prod sources(X, from + i) at X = 0..3 over i < n; every source is of the base field.
+extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, QM31* partial) {
     SHARED(QM31, shared);
     QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
@@ -32,7 +32,7 @@ extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm*
         QM31 row[4] = {qzero(), qzero(), qzero(), qzero()};
         for (u32 t = 0; t < count; t++) {
             u32 product[4] = {1, 1, 1, 1};
-            base_lines(sources, terms[t], i, product);
+            base_lines(sources, terms[t], from + i, product);
             for (u32 x = 0; x < 4; x++) row[x] = qadd(row[x], qscale(terms[t].coef, product[x]));
         }
         for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], qmul(rest[i], row[x]));
@@ -40,7 +40,7 @@ extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm*
     block_sums<4>(sums, shared, partial + 4ull * blockIdx.x);
 }
 
-extern "C" __global__ void chip_round_ext(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 n, QM31* partial) {
+extern "C" __global__ void chip_round_ext(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, QM31* partial) {
     SHARED(QM31, shared);
     QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
@@ -48,7 +48,7 @@ extern "C" __global__ void chip_round_ext(const Source* sources, const ExtTerm* 
         QM31 row[4] = {qzero(), qzero(), qzero(), qzero()};
         for (u32 t = 0; t < count; t++) {
             QM31 product[4] = {qone(), qone(), qone(), qone()};
-            ext_lines(sources, terms[t], i, product);
+            ext_lines(sources, terms[t], from + i, product);
             for (u32 x = 0; x < 4; x++) row[x] = qadd(row[x], qmul(terms[t].coef, product[x]));
         }
         for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], qmul(rest[i], row[x]));

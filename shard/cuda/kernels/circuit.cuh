@@ -7,7 +7,8 @@ struct Source {
     u32 low_mask, shift, high_mask, place;
     // Whether elements are of the extension.
     u32 is_ext;
-    u32 unused;
+    // Elements before the first one that lies at `data`: of a long column, a card has its share alone.
+    u32 first;
 };
 
 // coef times the product of up to three sources.
@@ -18,7 +19,7 @@ struct ExtTerm { QM31 coef; u32 count, factors[3]; };
 struct Binding { u64 from, to, length; u32 is_ext, unused; };
 
 __device__ __forceinline__ u64 source_index(const Source& s, u64 i) {
-    return (i & s.low_mask) | (((i >> s.shift) & s.high_mask) << s.place);
+    return ((i & s.low_mask) | (((i >> s.shift) & s.high_mask) << s.place)) - s.first;
 }
 __device__ __forceinline__ u32 base_at(const Source& s, u64 i) { return ((const u32*)s.data)[source_index(s, i)]; }
 __device__ __forceinline__ QM31 ext_at(const Source& s, u64 i) {

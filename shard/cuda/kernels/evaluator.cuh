@@ -72,16 +72,16 @@ template <typename F> __device__ __forceinline__ void times(Cubic& sum, Pair<F> 
 // The monomials of one pair of rows; those of three factors apart.
 template <typename F> __device__ __forceinline__ void evaluate(const Source* s, const QM31* c, u64 i, Quadratic& q, Cubic& k);
 
-// Sums of rest[i] sum_t c_t prod s(X, i) at X = 0..3 over i < n, four per block.
+// Sums of rest[i] sum_t c_t prod s(X, from + i) at X = 0..3 over i < n, four per block.
 template <typename F, bool CUBIC>
-__device__ __forceinline__ void round_sums(const Source* s, const QM31* c, const QM31* rest, u64 n, QM31* shared, QM31* partial) {
+__device__ __forceinline__ void round_sums(const Source* s, const QM31* c, const QM31* rest, u64 from, u64 n, QM31* shared, QM31* partial) {
     Quadratic q = {qzero(), qzero(), qzero()};
     Cubic k = {qzero(), qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
         Quadratic row = {qzero(), qzero(), qzero()};
         Cubic row3 = {qzero(), qzero(), qzero(), qzero()};
-        evaluate<F>(s, c, i, row, row3);
+        evaluate<F>(s, c, from + i, row, row3);
         QM31 weight = rest[i];
         q.at0 = qadd(q.at0, qmul(weight, row.at0));
         q.at1 = qadd(q.at1, qmul(weight, row.at1));

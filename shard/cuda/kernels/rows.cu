@@ -131,3 +131,16 @@ extern "C" __global__ void gather_blocks(const u32* data, u64 width, const u64* 
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 k = (u64)blockIdx.x * blockDim.x + threadIdx.x; k < total; k += step) out[k] = data[positions[k / width] * width + k % width];
 }
+
+// to[tiles[i / 2^log] 2^log + i mod 2^log] = from[i]
+extern "C" __global__ void place_tiles(const QM31* from, const u64* tiles, u32 log, u64 n, QM31* to) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) to[(tiles[i >> log] << log) | (i & ((1ull << log) - 1))] = from[i];
+}
+
+// Copies runs of words, each given by where from, where to, and how many; `per` blocks work on each.
+extern "C" __global__ void copy_runs(const u64* runs, u32 per) {
+    const u64* run = runs + 3ull * (blockIdx.x / per);
+    u64 step = (u64)per * blockDim.x;
+    for (u64 i = (u64)(blockIdx.x % per) * blockDim.x + threadIdx.x; i < run[2]; i += step) ((u32*)run[1])[i] = ((const u32*)run[0])[i];
+}

@@ -38,6 +38,12 @@ pub struct Counts {
     pub encoded_bytes: usize,
     /// Words that were hashed into trees.
     pub committed_bytes: usize,
+    /// Memory taken, however soon it was given back. Kernels write it once, so this measures their work.
+    pub allocated_bytes: usize,
+    /// Copies straight to another device.
+    pub sends: usize,
+    /// Their bytes.
+    pub sent_bytes: usize,
 }
 
 impl Counts {
@@ -50,6 +56,9 @@ impl Counts {
         self.downloaded_bytes += more.downloaded_bytes;
         self.encoded_bytes += more.encoded_bytes;
         self.committed_bytes += more.committed_bytes;
+        self.allocated_bytes += more.allocated_bytes;
+        self.sends += more.sends;
+        self.sent_bytes += more.sent_bytes;
     }
 
     /// Between host and device, both ways.
@@ -73,7 +82,16 @@ pub struct SegmentCounts {
     pub encoded_twice_bytes: usize,
 }
 
-/// Proves in mode 1 and counts, segment by segment. Twiddles and the seed's grinding count for the first one.
+/// One device of those that a proof's segments are split over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct CardCounts {
+    /// Most of its memory in use at once.
+    pub card_bytes: usize,
+    /// Its part of every segment.
+    pub segments: Vec<Counts>,
+}
+
+/// Proves in mode 1 and counts, segment by segment, for all devices together. Twiddles and the seed's grinding count for the first one.
 ///
 /// # Errors
 /// [`JobError`]. A device that fails ends the step, see [`crate::attempt`].
@@ -82,14 +100,37 @@ pub fn counted(
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
 ) -> Result<(Proof, Vec<SegmentCounts>), JobError> {
+    counted_by_card(k, model, input).map(|(proof, segments, _)| (proof, segments))
+}
+
+/// As [`counted`], and the same for each device.
+///
+/// # Errors
+/// As [`counted`].
+pub fn counted_by_card(
+    k: &CudaBackend<Host>,
+    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
+    input: &PublicInput,
+) -> Result<(Proof, Vec<SegmentCounts>, Vec<CardCounts>), JobError> {
     let d = &model.registered.descriptor;
-    let all = Mutex::new(vec![Counts::default(); segment_count(d)]);
-    k.device().take_counts();
-    let progress =
-        |_, done: usize, _| all.lock().unwrap_or_else(PoisonError::into_inner)[done - 1].add(&k.device().take_counts());
+    let fresh = |device: &Host| {
+        device.take_counts();
+        vec![Counts::default(); segment_count(d)]
+    };
+    let all = Mutex::new(k.devices().map(fresh).collect::<Vec<_>>());
+    let progress = |_, done: usize, _| {
+        let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter_mut().zip(k.devices()).for_each(|(own, device)| own[done - 1].add(&device.take_counts()));
+    };
     let (proof, _) = prove_in(k, model, (input, Mode::Forked), &progress)?;
-    let all = all.into_inner().unwrap_or_else(PoisonError::into_inner).into_iter().enumerate();
-    Ok((proof, all.map(|(segment, counts)| judged(d, input, segment, counts)).collect::<Result<_, _>>()?))
+    let all = all.into_inner().unwrap_or_else(PoisonError::into_inner).into_iter().zip(k.devices());
+    let cards: Vec<_> = all.map(|(segments, device)| CardCounts { card_bytes: device.most_used(), segments }).collect();
+    let together = |segment: usize| {
+        let mut sum = Counts::default();
+        cards.iter().for_each(|card| sum.add(&card.segments[segment]));
+        judged(d, input, segment, sum)
+    };
+    Ok((proof, (0..segment_count(d)).map(together).collect::<Result<_, _>>()?, cards))
 }
 
 /// Counts beside what the segment's circuit needs.

@@ -205,14 +205,25 @@ pub trait Device: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`DeviceError::Failed`], also if either has less.
-    fn fetch(
+    fn fetch(&self, memory: &Self::Memory, from: (&Self, &Self::Memory), at: usize, bytes: usize) -> Result<bool, DeviceError> {
+        self.fetch_to((memory, 0), from, at, bytes)
+    }
+    /// As [`Self::fetch`], to any byte of the memory.
+    ///
+    /// # Errors
+    /// As [`Self::fetch`].
+    fn fetch_to(
         &self,
-        _memory: &Self::Memory,
+        _to: (&Self::Memory, usize),
         _from: (&Self, &Self::Memory),
         _at: usize,
         _bytes: usize,
     ) -> Result<bool, DeviceError> {
         Ok(false)
+    }
+    /// Whether there is such a way from another device, so far.
+    fn reaches(&self, _from: &Self) -> bool {
+        false
     }
     /// Compiles kernels that were written for one purpose; they are kept as the device's own are.
     ///

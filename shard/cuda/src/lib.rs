@@ -12,6 +12,7 @@ pub mod card;
 pub mod ceilings;
 pub mod counts;
 pub mod device;
+pub mod groups;
 pub mod host;
 pub mod metered;
 pub mod source;

@@ -124,8 +124,12 @@ impl<D: Device> Device for Metered<D> {
         self.measured("download", out.len(), || self.device.download(memory, at, out))
     }
 
-    fn fetch(&self, memory: &D::Memory, from: (&Self, &D::Memory), at: usize, bytes: usize) -> Result<bool, DeviceError> {
-        self.device.fetch(memory, (&from.0.device, from.1), at, bytes)
+    fn fetch_to(&self, to: (&D::Memory, usize), from: (&Self, &D::Memory), at: usize, bytes: usize) -> Result<bool, DeviceError> {
+        self.device.fetch_to(to, (&from.0.device, from.1), at, bytes)
+    }
+
+    fn reaches(&self, from: &Self) -> bool {
+        self.device.reaches(&from.device)
     }
 
     fn compile(&self, text: &str) -> Result<D::Module, DeviceError> {

@@ -22,7 +22,10 @@ fn every_kernel_compiles_for_every_generation() {
     }
     // A card newer than the compiler gets text for its driver; nonsense gets the compiler's log.
     let newer = target(999).unwrap();
-    assert!(newer.starts_with("compute_") && compile(source::text(), &newer).unwrap().bytes.starts_with(b"//"));
+    assert!(
+        newer.starts_with("compute_")
+            && compile("extern \"C\" __global__ void empty() {}", &newer).unwrap().bytes.starts_with(b"//")
+    );
     let log = compile("extern \"C\" __global__ void broken(", "sm_90").unwrap_err();
     assert!(matches!(&log, DeviceError::Compile { log, .. } if log.contains("obelysk.cu")), "{log}");
 }

@@ -153,4 +153,7 @@ pub struct LayerArgs {
     /// Memory that this card has for buffers [default: 128, an H200's].
     #[arg(long, requires = "device", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub card_gib: Option<u32>,
+    /// Numbers of such cards that every segment is split over, separated by commas [default: 1].
+    #[arg(long, value_name = "CARDS", value_delimiter = ',', requires = "device", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub split: Vec<u32>,
 }

@@ -7,7 +7,8 @@ use super::args::{BenchArgs, LayerArgs};
 use super::card::TILES;
 use super::layer::random;
 use super::{Model, input};
-use obelysk_cuda::counts::{BUDGET_BYTES, SegmentCounts, counted};
+use obelysk_cuda::counts::{BUDGET_BYTES, CardCounts, Counts, SegmentCounts, counted_by_card};
+use obelysk_cuda::groups::grouped;
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, attempt};
 use obelysk_model::WeightSource as _;
@@ -24,13 +25,15 @@ use serde::Serialize;
 /// What `--device` calls it.
 pub const NAME: &str = "shim";
 
-/// One proof on a card that had nothing before.
+/// One proof on cards that had nothing before.
 #[derive(Debug, Serialize)]
 struct Row {
     tokens: usize,
-    /// Most of the card's memory in use at once.
+    /// Most of any card's memory in use at once.
     card_bytes: usize,
+    /// Of all cards together.
     segments: Vec<SegmentCounts>,
+    cards: Vec<CardCounts>,
 }
 
 /// Runs the kernels of a card on the processors; the proof must be the usual one.
@@ -41,7 +44,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
         let (input, on_shim) = (input(&model, tokens)?, folder.load_parted((WEIGHT_BYTES / 2, BUDGET_BYTES / TILES), &|_| ())?);
-        let (proof, row) = count(out, host.within(BUDGET_BYTES), &on_shim, &input)?;
+        let (proof, row) = count(out, vec![host.within(BUDGET_BYTES)], &on_shim, &input)?;
         if proof != whole::prove(&model, &input)?.0.write() {
             return Err(Failure {
                 code: Code::Internal,
@@ -74,8 +77,11 @@ pub fn layers(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result
             let ids = (0..tokens as u32).map(|i| i % args.vocab).chain([0]).collect();
             let input = PublicInput { ids, sequences: vec![Sequence::greedy(tokens as u32, 1)], output: Vec::new() };
             check_input(random.descriptor(), &input).code(Code::Input)?;
-            let model = LoadedModel::within(registered.clone(), random.clone(), dir.path().to_owned(), budget / TILES);
-            rows.push(count(out, Host::counting().within(budget), &model, &input)?.1);
+            for &cards in if args.split.is_empty() { &[1][..] } else { &args.split } {
+                let (cards, dir) = (cards as usize, dir.path().to_owned());
+                let model = LoadedModel::within(registered.clone(), random.clone(), dir, cards * budget / TILES);
+                rows.push(count(out, Host::counting().within(budget).several(cards, usize::MAX), &model, &input)?.1);
+            }
         }
         models.push(serde_json::json!({ "layers": layers, "rows": rows }));
     }
@@ -85,23 +91,25 @@ pub fn layers(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result
 
 fn count(
     out: &Out,
-    device: Host,
+    devices: Vec<Host>,
     model: &LoadedModel<NodeSuite, CudaBackend<Host>>,
     input: &PublicInput,
 ) -> Result<(Vec<u8>, Row), Failure> {
     // Chips are interpreted, in as many launches: their own code takes a C++ compiler minutes.
-    let k = CudaBackend::new(device).evaluating_from(usize::MAX);
+    let k = grouped(devices, usize::MAX)[0].evaluating_from(usize::MAX);
     let spinner = out.spinner(format!("counting {} tokens", input.tokens()));
-    let outcome = attempt(|| counted(&k, model, input));
+    let outcome = attempt(|| counted_by_card(&k, model, input));
     spinner.finish_and_clear();
-    let (proof, segments) = outcome??;
-    let row = Row { tokens: input.tokens(), card_bytes: k.device().most_used(), segments };
+    let (proof, segments, cards) = outcome??;
+    let card_bytes = cards.iter().map(|card| card.card_bytes).max().unwrap_or(0);
+    let row = Row { tokens: input.tokens(), card_bytes, segments, cards };
     print_row(out, &row);
     Ok((proof.write(), row))
 }
 
 fn print_row(out: &Out, row: &Row) {
-    out.heading(&format!("{} tokens", row.tokens));
+    let several = if row.cards.len() > 1 { format!(", {} cards together", row.cards.len()) } else { String::new() };
+    out.heading(&format!("{} tokens{several}", row.tokens));
     out.line("  segment  launches   waits      copied  of fewest  uploaded twice  committed twice  encoded twice");
     for (segment, s) in row.segments.iter().enumerate() {
         let (launches, waits, times) =
@@ -113,4 +121,19 @@ fn print_row(out: &Out, row: &Row) {
         ));
     }
     out.field("card's memory", format_args!("{} at most", size(row.card_bytes as u64)));
+    if row.cards.len() > 1 {
+        print_cards(out, &row.cards);
+    }
+}
+
+fn print_cards(out: &Out, cards: &[CardCounts]) {
+    out.line("  card  holds at most   in the first layer: launches   waits   committed     written   sends        sent");
+    for (number, card) in cards.iter().enumerate() {
+        let layer = &card.segments[1];
+        let bytes = [card.card_bytes, layer.committed_bytes, layer.allocated_bytes, layer.sent_bytes];
+        let ([held, committed, written, sent], Counts { launches, waits, sends, .. }) = (bytes.map(|b| size(b as u64)), layer);
+        out.line(format_args!(
+            "  {number:>4} {held:>14} {launches:>30} {waits:>7} {committed:>11} {written:>11} {sends:>7} {sent:>11}"
+        ));
+    }
 }

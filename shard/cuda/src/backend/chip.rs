@@ -5,6 +5,7 @@ use super::CudaBackend;
 use super::evaluator::{Evaluator, shape};
 use super::layout::{Binding, ExtTerm, Source as Read};
 use super::run::{Buffer, Column, EXT, Ext, THREADS, ext};
+use super::sources::Rows;
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::expr::Source;
@@ -17,23 +18,28 @@ const BINDING_BLOCKS: u64 = 256;
 
 /// A chip group being folded.
 pub struct Chip<D: Device> {
-    sources: Vec<Read>,
+    pub(super) sources: Vec<Read>,
     terms: Buffer<D>,
     count: u32,
     /// Code of its own, with the coefficients that it takes.
     evaluator: Option<(Arc<Evaluator<D>>, Buffer<D>)>,
-    /// What sources read that is not a column of the circuit.
+    /// What sources read.
     kept: Vec<Buffer<D>>,
+    /// The rows that are left, and the sources that are here in these rows alone.
+    pub(super) rows: Rows,
+    pub(super) cut: Vec<usize>,
+    /// Where a group has it: the chip of each card, in place of all the above.
+    pub(super) shares: Vec<Self>,
 }
 
 impl<D: Device> CudaBackend<D> {
-    pub(super) fn chip_of(&self, c: &Circuit, log_size: usize, terms: &[(QM31, Vec<Source>)], columns: &[Column<D>]) -> Chip<D> {
+    pub(super) fn chip_of(&self, c: &Circuit, rows: Rows, terms: &[(QM31, Vec<Source>)], columns: &[Column<D>]) -> Chip<D> {
         let (all, shape) = shape(terms);
         let (mut sources, mut kept) = (Vec::new(), Vec::new());
         for &s in &all {
-            let reading = self.reading(c, s, columns);
+            let reading = self.reading(c, s, columns, &rows);
             sources.push(reading.read);
-            kept.extend(reading.own);
+            kept.push(reading.own);
         }
         let term = |((coef, _), factors): (&(QM31, Vec<Source>), &Vec<u32>)| {
             let mut at = [0; 3];
@@ -42,32 +48,38 @@ impl<D: Device> CudaBackend<D> {
             ExtTerm { coef, count: factors.len() as u32, factors: at }
         };
         let program: Vec<ExtTerm> = terms.iter().zip(&shape).map(term).collect();
-        let evaluator = (log_size >= self.evaluated_from).then(|| self.evaluator(&shape)).flatten();
+        let evaluator = (rows.all.ilog2() as usize >= self.evaluated_from).then(|| self.evaluator(&shape)).flatten();
         let coefficients = || self.upload_ext(&terms.iter().map(|t| t.0).collect::<Vec<_>>());
         let evaluator = evaluator.map(|e| (e, coefficients()));
-        Chip { sources, terms: self.constant(cast_slice(&program)), count: terms.len() as u32, evaluator, kept }
+        let cut = (0..all.len()).filter(|&i| c.kept_at(all[i]).is_some_and(|at| rows.cut(&columns[at]))).collect();
+        let (count, terms) = (terms.len() as u32, self.constant(cast_slice(&program)));
+        Chip { sources, terms, count, evaluator, kept, rows, cut, shares: Vec::new() }
     }
 
     pub(super) fn chip_sums(&self, chip: &Chip<D>, rest: &Ext<D>, out: Arg) {
         let is_ext = chip.sources.iter().any(|s| s.is_ext != 0);
         let (sources, n) = (self.upload(cast_slice(&chip.sources)), rest.len as u64);
+        let from = Arg::U64(chip.rows.own.start as u64 / 2);
         if let Some((evaluator, coefficients)) = &chip.evaluator {
             let kernel = if is_ext { "chip_ext" } else { "chip_base" };
-            let args = [sources.arg(), coefficients.arg(), rest.data.arg(), Arg::U64(n)];
+            let args = [sources.arg(), coefficients.arg(), rest.data.arg(), from, Arg::U64(n)];
             return self.sums_of(Some(evaluator), kernel, n, &args, (4, out));
         }
         let kernel = if is_ext { "chip_round_ext" } else { "chip_round_base" };
-        let args = [sources.arg(), chip.terms.arg(), Arg::U32(chip.count), rest.data.arg(), Arg::U64(n)];
+        let args = [sources.arg(), chip.terms.arg(), Arg::U32(chip.count), rest.data.arg(), from, Arg::U64(n)];
         self.sums(kernel, n, &args, (4, out));
     }
 
     pub(super) fn bind_chip(&self, chip: &mut Chip<D>, r: QM31) {
         let (mut bindings, mut at) = (Vec::new(), Vec::new());
-        let mut total = 0;
+        let (mut total, Rows { own, all }) = (0, chip.rows.clone());
+        chip.rows = Rows { own: own.start / 2..own.end / 2, all: all / 2 };
         for (i, s) in chip.sources.iter_mut().enumerate() {
             let from = s.data;
             // Columns are as long as the largest index and no longer.
-            let (length, is_ext) = (s.elements() / 2, s.is_ext);
+            let (length, is_ext) =
+                (if chip.cut.binary_search(&i).is_ok() { own.len() as u64 } else { s.elements() } / 2, s.is_ext);
+            s.first /= 2;
             if s.drop_bit() {
                 bindings.push(Binding { from, to: 0, length, is_ext, unused: 0 });
                 at.push((i, total));
@@ -98,8 +110,23 @@ impl<D: Device> CudaBackend<D> {
 }
 
 impl<D: Device> Chip<D> {
+    /// Of at least one.
+    pub(super) fn of_shares(shares: Vec<Self>) -> Self {
+        let (terms, rows) = (shares[0].terms.clone(), Rows::default());
+        Self { sources: Vec::new(), terms, count: 0, evaluator: None, kept: Vec::new(), rows, cut: Vec::new(), shares }
+    }
+
+    /// What is left of every source that is cut, from one download: all were bound together.
+    pub(super) fn cut_values(&self) -> Vec<Vec<u8>> {
+        let Some(bound) = self.kept.last().filter(|_| !self.cut.is_empty()) else { return Vec::new() };
+        let mut all = vec![0; bound.len()];
+        bound.read(0, &mut all);
+        let values = |&i: &usize| all[(self.sources[i].data - bound.address()) as usize..][..EXT * self.rows.own.len()].to_vec();
+        self.cut.iter().map(values).collect()
+    }
+
     /// Keeps a buffer, and lets go of those that no source reads any more.
-    fn keep(&mut self, buffer: Buffer<D>) {
+    pub(super) fn keep(&mut self, buffer: Buffer<D>) {
         self.kept.push(buffer);
         let sources = &self.sources;
         self.kept.retain(|b| sources.iter().any(|s| b.holds(s.data)));

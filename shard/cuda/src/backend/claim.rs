@@ -1,11 +1,11 @@
 //! A claim's vector: a column contracted along the fixed coordinates of its point.
 
 use super::CudaBackend;
-use super::run::{Column, EXT, Ext, THREADS, ext, threads_for};
+use super::run::{Buffer, Column, EXT, Ext, THREADS, ext, threads_for};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::segment::{Coord, Eval};
-use obelysk_protocol::field::ONE;
+use obelysk_protocol::field::{ONE, QM31};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::rows::place_bits;
@@ -28,6 +28,42 @@ fn bits(lo: &[Coord]) -> (Vec<u32>, Vec<u32>, Vec<u32>) {
     (from, to, fixed)
 }
 
+/// How columns of some variables are contracted, on one card.
+pub(super) struct Claim<D: Device> {
+    weights: Ext<D>,
+    places: Buffer<D>,
+    free: usize,
+    fixed: usize,
+}
+
+impl<D: Device> Claim<D> {
+    pub(super) fn of(k: &CudaBackend<D>, lo: &[Coord], points: &Points) -> Result<Self, VerifyError> {
+        let contracted: Vec<Coord> = lo.iter().filter(|c| !matches!(c, Coord::Kappa(_))).copied().collect();
+        let weights = k.eq_of(&points.resolve(&contracted)?);
+        let (from, to, fixed) = bits(lo);
+        let places = k.upload(cast_slice(&[from.as_slice(), &to, &fixed].concat()));
+        Ok(Self { weights, places, free: from.len(), fixed: fixed.len() })
+    }
+
+    /// Adds `scale` times what is left of a column to the vector at `out`, at indices with the bits of `base`.
+    pub(super) fn add(&self, k: &CudaBackend<D>, column: Arg, (base, scale): (usize, QM31), out: Arg) {
+        let [free, fixed] = [self.free, self.fixed].map(|bits| Arg::U32(bits as u32));
+        let args = [column, self.weights.data.arg(), ext(scale), self.places.arg(), free, fixed, Arg::U64(base as u64), out];
+        if self.fixed >= DEEP_LOG {
+            let threads = threads_for(1 << self.fixed).min(THREADS);
+            k.blocks("claim_deep", 1 << self.free, threads, (threads as usize + 1) * EXT, &args);
+        } else {
+            k.each("claim_wide", 1 << self.free, &args);
+        }
+    }
+}
+
+/// Bits and weight of block `b`: a fixed block index weighs the block, a summed one places it.
+pub(super) fn block(eval: &Eval, b: usize, points: &Points) -> Result<(usize, QM31), VerifyError> {
+    let summed = eval.hi.iter().all(|c| matches!(c, Coord::Kappa(_)));
+    Ok(if summed { (place_bits(b, &eval.hi).0, ONE) } else { (0, points.block_weight(eval, b)?) })
+}
+
 impl<D: Device> CudaBackend<D> {
     pub(super) fn claim_of(
         &self,
@@ -36,31 +72,10 @@ impl<D: Device> CudaBackend<D> {
         points: &Points,
         vars: usize,
     ) -> Result<Ext<D>, VerifyError> {
-        let contracted: Vec<Coord> = eval.lo.iter().filter(|c| !matches!(c, Coord::Kappa(_))).copied().collect();
-        let weights = self.eq_of(&points.resolve(&contracted)?);
-        let (from, to, fixed) = bits(&eval.lo);
-        let places = self.upload(cast_slice(&[from.as_slice(), &to, &fixed].concat()));
+        let claim = Claim::of(self, &eval.lo, points)?;
         let out = Ext { data: self.zeros(4 << vars), len: 1 << vars };
-        let summed = eval.hi.iter().all(|c| matches!(c, Coord::Kappa(_)));
         for (b, &column) in eval.blocks.iter().enumerate() {
-            // A fixed block index weighs the block; a summed one places it.
-            let (base, scale) = if summed { (place_bits(b, &eval.hi).0, ONE) } else { (0, points.block_weight(eval, b)?) };
-            let args = [
-                columns[column as usize].data.arg(),
-                weights.data.arg(),
-                ext(scale),
-                places.arg(),
-                Arg::U32(from.len() as u32),
-                Arg::U32(fixed.len() as u32),
-                Arg::U64(base as u64),
-                out.data.arg(),
-            ];
-            if fixed.len() >= DEEP_LOG {
-                let threads = threads_for(1 << fixed.len()).min(THREADS);
-                self.blocks("claim_deep", 1 << from.len(), threads, (threads as usize + 1) * EXT, &args);
-            } else {
-                self.each("claim_wide", 1 << from.len(), &args);
-            }
+            claim.add(self, columns[column as usize].data.arg(), block(eval, b, points)?, out.data.arg());
         }
         Ok(out)
     }

@@ -4,6 +4,7 @@ use super::CudaBackend;
 use super::encode::{BASE, EXTENSION, INT8, Symbols};
 use super::fold::{Entries, Matrix};
 use super::run::{Buffer, Column, EXT, Ext, THREADS, must, threads_for};
+use super::split::Cards;
 use super::tree::{Tree, on_device};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
@@ -32,6 +33,8 @@ pub struct Words<D: Device> {
     rows: Column<D>,
     masked: Option<Masked<D>>,
     kept: Option<Buffer<D>>,
+    /// Where a group has the rows: the words of some of them after those of others, each on one card.
+    parts: Vec<Self>,
 }
 
 /// What is random in a tree.
@@ -119,6 +122,34 @@ impl<D: Device> CudaBackend<D> {
         (out, CodeShape { h: code.h + 1, blowup_log: code.blowup_log - 1 })
     }
 
+    /// Hashes all words into the states, after `first` of `count` rows.
+    pub(super) fn absorb_all(&self, words: &Words<D>, code: CodeShape, (first, count): (usize, usize), states: &Buffer<D>) {
+        let absorb = |at: usize, some: &Buffer<D>, rows| self.absorb(some, (first + at, rows, count), 1 << code.log_n(), states);
+        match &words.kept {
+            Some(kept) => absorb(0, kept, words.count(code)),
+            None => self.each_batch(&words.rows(), code, None, absorb),
+        }
+    }
+
+    /// Words of rows, which are encoded now if they take no more than `room` bytes.
+    fn words_within(&self, rows: &Column<D>, code: CodeShape, room: usize) -> Words<D> {
+        let count = rows.len >> code.h;
+        let bytes = (4 * count) << code.log_n();
+        let kept = (bytes <= room).then(|| self.buffer(bytes));
+        if let Some(words) = &kept {
+            self.encode(BASE, &[rows.data.arg()], count, code, words);
+        }
+        Words { kept, ..Words::of(rows) }
+    }
+
+    /// The same words, encoded if that leaves a little room.
+    pub(super) fn for_a_moment(&self, words: &Words<D>, code: CodeShape) -> Words<D> {
+        match &words.kept {
+            Some(kept) => Words { kept: Some(kept.clone()), ..Words::of(&words.rows) },
+            None => self.words_within(&words.rows, code, self.free() - self.free() / WORDS_SHARE),
+        }
+    }
+
     /// Hashes `batch` rows of words into the states, after `first` of `count`.
     fn absorb(&self, words: &Buffer<D>, (first, batch, count): (usize, usize, usize), n: usize, states: &Buffer<D>) {
         let last = Arg::U32(u32::from(first + batch == count));
@@ -136,6 +167,13 @@ impl<D: Device> CudaBackend<D> {
         );
     }
 
+    /// Values at a point of every slot of rows whose entries have so many bytes.
+    fn partials(&self, kernel: &'static str, (rows, bytes): (&Column<D>, usize), point: &[QM31]) -> Vec<QM31> {
+        let own = |card: &Self, rows: &Column<D>, _| card.dots(kernel, &[(&rows.data, rows.len)], &card.eq_of(point));
+        let shared = |cards: &Cards<D>| cards.by_rows((self, rows), (1 << point.len(), bytes), own).concat();
+        self.sharers(&rows.data).map_or_else(|| own(self, rows, 0), shared)
+    }
+
     /// The values that index bits multiply at a position: y, x, and x doubled again and again.
     fn factors(domain: &CodeDomain, h: u32, position: usize) -> Vec<M31> {
         let (x, y) = domain.point(position);
@@ -145,6 +183,19 @@ impl<D: Device> CudaBackend<D> {
 }
 
 impl<D: Device> Words<D> {
+    /// The rows alone.
+    fn of(rows: &Column<D>) -> Self {
+        Self { rows: Column { data: rows.data.clone(), len: rows.len }, masked: None, kept: None, parts: Vec::new() }
+    }
+
+    pub(super) fn data(&self) -> &Buffer<D> {
+        &self.rows.data
+    }
+
+    pub(super) fn count(&self, code: CodeShape) -> usize {
+        self.rows().words(code)
+    }
+
     fn rows(&self) -> Rows<'_, D> {
         self.masked.as_ref().map_or(Rows::Base(&self.rows), |masked| Rows::Masked(&self.rows, masked))
     }
@@ -193,15 +244,15 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     type Tree = Tree<D>;
 
     fn own_memory(&self) -> Option<usize> {
-        Some(self.device.facts().budget)
+        self.devices().map(|device| device.facts().budget.saturating_mul(self.cards().len())).min()
     }
 
     fn base(&self, values: Vec<M31>) -> Column<D> {
-        Column { data: self.upload_base(&values), len: values.len() }
+        Column { data: self.upload_dealt(cast_slice(&values)), len: values.len() }
     }
 
     fn int8(&self, values: Vec<i8>) -> Column<D> {
-        Column { data: self.upload(cast_slice(&values)), len: values.len() }
+        Column { data: self.upload_dealt(cast_slice(&values)), len: values.len() }
     }
 
     fn ext(&self, values: Vec<QM31>) -> Ext<D> {
@@ -222,17 +273,12 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn encode_base(&self, rows: &Column<D>, code: CodeShape) -> Words<D> {
-        let count = rows.len >> code.h;
-        let bytes = (4 * count) << code.log_n();
-        let kept = (bytes <= self.free() / WORDS_SHARE).then(|| self.buffer(bytes));
-        if let Some(words) = &kept {
-            self.encode(BASE, &[rows.data.arg()], count, code, words);
-        }
-        Words { rows: Column { data: rows.data.piece(0, rows.data.len()), len: rows.len }, masked: None, kept }
+        let alone = || self.words_within(rows, code, self.free() / WORDS_SHARE);
+        self.sharers(&rows.data).map_or_else(alone, |cards| Words { parts: cards.encode(self, rows, code), ..Words::of(rows) })
     }
 
     fn encode_masked(&self, rows: &Column<D>, code: CodeShape, masks: &Masks) -> Words<D> {
-        let (n, count) = (1usize << code.log_n(), rows.len >> code.h);
+        let (n, count, rows) = (1usize << code.log_n(), rows.len >> code.h, &self.whole_column(rows));
         let tails: Vec<M31> = (0..count).into_par_iter().flat_map_iter(|row| masks.tail(row)).collect();
         let salts: Vec<M31> =
             (0..masks.salt).into_par_iter().flat_map_iter(|i| masks.key.symbols(Stream::Salt(i), 0, n)).collect();
@@ -243,7 +289,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         if let Some(words) = &kept {
             self.encode_batch(rows, &masked, code, (0, all), words);
         }
-        Words { rows: Column { data: rows.data.piece(0, rows.data.len()), len: rows.len }, masked: Some(masked), kept }
+        Words { masked: Some(masked), kept, ..Words::of(rows) }
     }
 
     fn words_tree<S: HashSuite>(&self, words: &Words<D>, code: CodeShape) -> Tree<D> {
@@ -252,15 +298,18 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
             let positions: Vec<usize> = (0..n).collect();
             return Self::host_tree::<S>(&self.words_at(words, code, &positions), count);
         }
-        let nodes = self.tree_room(code.log_n());
-        match &words.kept {
-            Some(kept) => self.absorb(kept, (0, count, count), n, &nodes),
-            None => self.each_batch(&words.rows(), code, Some(&nodes), |_, _, _| ()),
+        if let Some(cards) = self.sharers(words.data()) {
+            return cards.tree(self, &words.parts, code);
         }
+        let nodes = self.tree_room(code.log_n());
+        self.absorb_all(words, code, (0, count), &nodes);
         self.grow(nodes, code.log_n())
     }
 
     fn words_at(&self, words: &Words<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
+        if let Some(cards) = self.sharers(words.data()) {
+            return cards.words_at(&words.parts, code, positions);
+        }
         let (n, count) = (1usize << code.log_n(), words.rows().words(code));
         let at = self.upload_positions(positions.iter().copied());
         let (at, wanted) = ((&at, positions.len()), positions.len().max(1));
@@ -296,7 +345,8 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         code: CodeShape,
         mut leaves: Option<&mut [u8]>,
     ) -> Tree<D> {
-        let rows = Rows::Int8(rows, digits);
+        let whole = self.whole_column(rows);
+        let rows = Rows::Int8(&whole, digits);
         let (n, count) = (1usize << code.log_n(), rows.len() >> code.h);
         let show =
             |first: usize, words: &Buffer<D>, batch: usize, to: &mut [u8]| scatter(&words.words(0, batch * n), first, count, to);
@@ -319,6 +369,9 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn symbols_int8(&self, rows: &Column<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
+        if let Some(cards) = self.sharers(&rows.data) {
+            return cards.symbols((self, rows), code, positions);
+        }
         let (domain, count) = (CodeDomain::new(code.log_n()), rows.len >> code.h);
         let out = self.buffer(4 * count * positions.len());
         let threads = threads_for(1 << code.h);
@@ -347,23 +400,29 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn combine_base(&self, rows: &Column<D>, h: u32, coefficients: &[QM31]) -> Ext<D> {
+        if let Some(cards) = self.sharers(&rows.data) {
+            return cards.combined((self, rows), (h, 4), coefficients);
+        }
         let count = (rows.len >> h).min(coefficients.len()) as u64;
         let m = Matrix { entries: Entries::Base, data: rows.data.arg(), rows: count, columns: 1 << h };
         self.combined(m, coefficients, 1 << h)
     }
 
     fn combine_int8(&self, rows: &Column<D>, h: u32, coefficients: &[QM31]) -> Ext<D> {
+        if let Some(cards) = self.sharers(&rows.data) {
+            return cards.combined((self, rows), (h, 1), coefficients);
+        }
         let count = (rows.len >> h).min(coefficients.len()) as u64;
         let m = Matrix { entries: Entries::Int8, data: rows.data.arg(), rows: count, columns: 1 << h };
         self.combined(m, coefficients, 1 << h)
     }
 
     fn partials_base(&self, rows: &Column<D>, point: &[QM31]) -> Vec<QM31> {
-        self.dots("dots_base", &[(&rows.data, rows.len)], &self.eq_of(point))
+        self.partials("dots_base", (rows, 4), point)
     }
 
     fn partials_int8(&self, rows: &Column<D>, point: &[QM31]) -> Vec<QM31> {
-        self.dots("dots_int8", &[(&rows.data, rows.len)], &self.eq_of(point))
+        self.partials("dots_int8", (rows, 1), point)
     }
 
     fn outer(&self, low: &[QM31], high: &[QM31]) -> Ext<D> {

@@ -3,7 +3,7 @@
 
 use super::CudaBackend;
 use super::run::Buffer;
-use crate::device::Device;
+use crate::device::{Device, QUEUED_BYTES};
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
@@ -40,7 +40,7 @@ impl<D: Device> CudaBackend<D> {
         }
         // Not locked during the upload: a device that is full forgets them.
         let older = held().older.remove_entry(bytes);
-        let (key, buffer) = older.unwrap_or_else(|| (bytes.to_vec(), self.upload(bytes)));
+        let (key, buffer) = older.unwrap_or_else(|| (bytes.to_vec(), self.first_constant(bytes)));
         let mut held = held();
         if held.bytes + key.len() > room {
             (held.older, held.bytes) = (std::mem::take(&mut held.newer), 0);
@@ -48,6 +48,12 @@ impl<D: Device> CudaBackend<D> {
         held.bytes += key.len();
         held.newer.insert(key, buffer.clone());
         buffer
+    }
+
+    /// What all cards of a group read is uploaded to the first one alone, if the others can fetch it and would have to wait for it anyway.
+    fn first_constant(&self, bytes: &[u8]) -> Buffer<D> {
+        let first = self.first.as_ref().filter(|first| bytes.len() > QUEUED_BYTES && self.device.reaches(&first.device));
+        first.map_or_else(|| self.upload(bytes), |first| self.whole(&first.constant(bytes)))
     }
 
     pub(super) fn forget_constants(&self) {

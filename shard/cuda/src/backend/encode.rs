@@ -83,6 +83,10 @@ impl<D: Device> CudaBackend<D> {
         // The map only ever gains finished tables.
         let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         let make = || {
+            if let Some(first) = &self.first {
+                let theirs = first.tables(log_n);
+                return Arc::new(Tables { twiddles: self.whole(&theirs.twiddles), inverses: self.whole(&theirs.inverses) });
+            }
             let twiddles = twiddles(log_n);
             let inverses = M31::batch_inverse(&twiddles);
             Arc::new(Tables { twiddles: self.upload_base(&twiddles), inverses: self.upload_base(&inverses) })

@@ -113,13 +113,14 @@ impl<D: Device> CudaBackend<D> {
     /// From now on, compiles chips' evaluators beside the work, which interprets them until then: with equal results, but no wait in the middle of
     /// an item. A large chip takes half a minute.
     pub fn compile_beside(&self) {
-        self.evaluators.beside.store(true, Ordering::Relaxed);
+        self.cards().iter().for_each(|card| card.evaluators.beside.store(true, Ordering::Relaxed));
     }
 
     /// Shapes that are being compiled.
     #[must_use]
     pub fn compiling(&self) -> usize {
-        self.evaluators.known().values().filter(|state| matches!(state, State::Underway)).count()
+        let underway = |card: &Self| card.evaluators.known().values().filter(|state| matches!(state, State::Underway)).count();
+        self.cards().iter().map(underway).sum()
     }
 }
 
@@ -148,7 +149,7 @@ fn written(terms: &[Vec<u32>]) -> String {
     for (name, field) in [("chip_base", "u32"), ("chip_ext", "QM31")] {
         let _ = writeln!(
             out,
-            "extern \"C\" __global__ void {name}(const Source* s, const QM31* c, const QM31* rest, u64 n, QM31* partial) {{ SHARED(QM31, shared); round_sums<{field}, {is_cubic}>(s, c, rest, n, shared, partial); }}"
+            "extern \"C\" __global__ void {name}(const Source* s, const QM31* c, const QM31* rest, u64 from, u64 n, QM31* partial) {{ SHARED(QM31, shared); round_sums<{field}, {is_cubic}>(s, c, rest, from, n, shared, partial); }}"
         );
     }
     out

@@ -4,6 +4,7 @@
 
 use super::CudaBackend;
 use super::run::{Buffer, EXT, Ext, elements, ext};
+use super::split::{SharedFractions, SharedLayer};
 use super::streamed::Streamed;
 use crate::device::{Arg, Device, DeviceError, leave};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
@@ -22,6 +23,8 @@ pub struct Fractions<D: Device>(pub(super) Kept<D>);
 pub(super) enum Kept<D: Device> {
     Whole(Held<D>),
     Nothing(Streamed<D>),
+    /// On the cards of a group.
+    Shared(SharedFractions<D>),
 }
 
 /// Numerators and denominators of the first `stored` of `2^log` fractions; the others are 0 over 1.
@@ -40,13 +43,13 @@ pub(super) enum Numerators<D: Device> {
 
 /// A layer in its sumcheck.
 pub struct Layer<D: Device> {
-    parts: Parts<D>,
+    pub(super) parts: Parts<D>,
     /// Of the current round; while nothing of the layer is kept, those of the rounds before, too.
-    weights: Vec<Weights<D>>,
+    pub(super) weights: Vec<Weights<D>>,
     /// Challenges so far.
-    bound: Vec<QM31>,
-    point: Vec<QM31>,
-    mu: QM31,
+    pub(super) bound: Vec<QM31>,
+    pub(super) point: Vec<QM31>,
+    pub(super) mu: QM31,
 }
 
 /// Weights of the variables after the current one: low bits, high bits.
@@ -65,6 +68,7 @@ pub(super) enum Parts<D: Device> {
         stored: usize,
     },
     Streamed(Streamed<D>),
+    Shared(SharedLayer<D>),
     /// All that are left, the constant ones too.
     Host(Vec<Children>),
 }
@@ -92,11 +96,41 @@ impl<D: Device> Parts<D> {
             Self::Bound { stored, .. } => *stored,
             Self::Streamed(layer) => layer.stored().div_ceil(2),
             Self::Host(all) => all.len(),
+            Self::Shared(_) => not_kept("children"),
         }
+    }
+
+    /// Vectors, room and elements of those that were bound on the device.
+    pub(super) fn bound(&self) -> (&Buffer<D>, usize, usize) {
+        let Self::Bound { data, room, stored } = self else { not_kept("children") };
+        (data, *room, *stored)
+    }
+}
+
+impl<D: Device> Fractions<D> {
+    pub(super) fn held(&self) -> &Held<D> {
+        let Kept::Whole(held) = &self.0 else { not_kept("fractions") };
+        held
+    }
+}
+
+impl<D: Device> Layer<D> {
+    /// Of one card's fractions, before its first round.
+    pub(super) fn new(f: Fractions<D>, weights: Weights<D>, point: &[QM31], mu: QM31) -> Self {
+        let parts = match f.0 {
+            Kept::Whole(layer) => Parts::Layer(layer),
+            Kept::Nothing(layer) => Parts::Streamed(layer),
+            Kept::Shared(_) => not_kept("the first round"),
+        };
+        Self { parts, weights: vec![weights], bound: Vec::new(), point: point.to_vec(), mu }
     }
 }
 
 impl<D: Device> Weights<D> {
+    pub(super) fn new(low: Ext<D>, high: Ext<D>) -> Self {
+        Self { low: Arc::new(low), high: Arc::new(high) }
+    }
+
     /// As kernels read them, from weight `from` on: a multiple of the power of two of weights that are read.
     pub(super) fn args(&self, from: usize) -> [Arg; 3] {
         let log = self.low.len.trailing_zeros();
@@ -110,6 +144,7 @@ impl<D: Device> CudaBackend<D> {
         match &f.0 {
             Kept::Whole(layer) => Fractions(Kept::Whole(self.parents_of(layer))),
             Kept::Nothing(layer) => self.streamed_parents(layer),
+            Kept::Shared(layer) => layer.cards.parents(layer),
         }
     }
 
@@ -132,6 +167,7 @@ impl<D: Device> CudaBackend<D> {
         match &f.0 {
             Kept::Whole(layer) => self.pairs(layer, 1)[0],
             Kept::Nothing(layer) => self.pairs(&self.tile(layer, 0), 1)[0],
+            Kept::Shared(layer) => self.children_of(&layer.shares[0]),
         }
     }
 
@@ -161,22 +197,29 @@ impl<D: Device> CudaBackend<D> {
                 (0..count).map(at).collect()
             }
             Parts::Host(all) => all.clone(),
-            Parts::Streamed(_) => not_kept("values"),
+            Parts::Streamed(_) | Parts::Shared(_) => not_kept("values"),
         }
     }
 
     pub(super) fn layer(&self, f: Fractions<D>, point: &[QM31], mu: QM31) -> Layer<D> {
-        let rest = point.get(1..).unwrap_or_default();
+        match f.0 {
+            Kept::Shared(layer) => layer.cards.clone().layer(layer, point, mu),
+            own => Layer::new(Fractions(own), self.weights_of(point.get(1..).unwrap_or_default()), point, mu),
+        }
+    }
+
+    /// Of the variables at this point.
+    pub(super) fn weights_of(&self, rest: &[QM31]) -> Weights<D> {
         let (low, high) = rest.split_at(rest.len() / 2);
-        let [low, high] = [low, high].map(|part| Arc::new(self.eq_of(part)));
-        let parts = match f.0 {
-            Kept::Whole(layer) => Parts::Layer(layer),
-            Kept::Nothing(layer) => Parts::Streamed(layer),
-        };
-        Layer { parts, weights: vec![Weights { low, high }], bound: Vec::new(), point: point.to_vec(), mu }
+        Weights::new(self.eq_of(low), self.eq_of(high))
     }
 
     pub(super) fn layer_round(&self, layer: &mut Layer<D>, bind: Option<QM31>) -> [QM31; 2] {
+        let mu = layer.mu;
+        let with_constants = |[at_zero, at_two, weight]: [QM31; 3]| [at_zero, at_two].map(|sum| sum + mu * (ONE - weight));
+        if let Some(sums) = self.cards.as_ref().and_then(|cards| cards.round(layer, bind)) {
+            return with_constants(sums);
+        }
         let variables = layer.point.len() - layer.bound.len();
         if variables <= HOST_VARIABLES && matches!(layer.parts, Parts::Layer(_) | Parts::Bound { .. }) {
             layer.parts = Parts::Host(self.left(&layer.parts, 1 << variables));
@@ -188,6 +231,11 @@ impl<D: Device> CudaBackend<D> {
             }
             return host_round(all, &layer.point[layer.bound.len() + 1..], layer.mu);
         }
+        with_constants(self.device_round(layer, bind))
+    }
+
+    /// A round's sums at 0 and 2 over the children that this device has, and their total weight.
+    pub(super) fn device_round(&self, layer: &mut Layer<D>, bind: Option<QM31>) -> [QM31; 3] {
         if let (Some(r), Some(before)) = (bind, layer.weights.last()) {
             let next = self.without_lowest(before);
             if !matches!(layer.parts, Parts::Streamed(_)) {
@@ -197,7 +245,7 @@ impl<D: Device> CudaBackend<D> {
             layer.bound.push(r);
         }
         let Some(weights) = layer.weights.last() else { not_kept("weights") };
-        let ([at_zero, at_two, weight], bound) = match (&layer.parts, bind) {
+        let (sums, bound) = match (&layer.parts, bind) {
             (Parts::Streamed(streamed), _) => self.streamed_round(streamed, &layer.weights, &layer.bound, layer.mu),
             (parts, None) => (self.written(|sums| self.evaluate_layer(parts, &weights.args(0), layer.mu, sums)), None),
             (parts, Some(r)) => {
@@ -210,8 +258,7 @@ impl<D: Device> CudaBackend<D> {
         if let Some(bound) = bound {
             layer.parts = bound;
         }
-        let beyond = layer.mu * (ONE - weight);
-        [at_zero + beyond, at_two + beyond]
+        sums
     }
 
     /// The lowest weighted variable becomes the current one.
@@ -252,7 +299,7 @@ impl<D: Device> CudaBackend<D> {
             Parts::Bound { data, room, stored } => {
                 ("gkr_bind_parts", [data.arg(), Arg::U64(*room as u64), Arg::U64(*stored as u64)])
             }
-            Parts::Streamed(_) | Parts::Host(_) => not_kept("binding"),
+            Parts::Streamed(_) | Parts::Shared(_) | Parts::Host(_) => not_kept("binding"),
         };
         let tail =
             [weights[0], weights[1], weights[2], ext(mu), ext(r), Arg::U64(n), out, Arg::U64(room as u64), Arg::U64(kept as u64)];

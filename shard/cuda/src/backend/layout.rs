@@ -16,7 +16,8 @@ pub(super) struct Source {
     pub(super) high_mask: u32,
     pub(super) place: u32,
     pub(super) is_ext: u32,
-    pub(super) unused: u32,
+    /// Elements before the first one that lies at `data`.
+    pub(super) first: u32,
 }
 
 /// `coef` times the product of `count` sources, in the base field.

@@ -5,11 +5,11 @@ use super::CudaBackend;
 use super::gkr::{Held, Numerators};
 use super::layout::{BaseTerm, Source as Read};
 use super::run::{Buffer, Column, EXT, ext};
-use super::sources::repeating;
+use super::sources::{Rows, repeating};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::expr::{Expr, Source};
-use obelysk_protocol::circuit::segment::{Circuit, Leaf, LeafKind, Lookup};
+use obelysk_protocol::circuit::segment::{Circuit, Leaf, LeafKind, Lookup, log2_ceil};
 use obelysk_protocol::circuit::table::Table;
 use obelysk_protocol::field::{QM31, signed, signed_ext};
 use obelysk_protocol::verifier::product::powers;
@@ -37,26 +37,26 @@ pub(super) struct Readings<'a, D: Device> {
     backend: &'a CudaBackend<D>,
     circuit: &'a Circuit,
     columns: &'a [Column<D>],
-    known: BTreeMap<Source, Read>,
+    /// Those that are read now.
+    rows: Rows,
+    /// By whether they are cut.
+    known: BTreeMap<(Source, bool), Read>,
     kept: Vec<Buffer<D>>,
 }
 
 impl<'a, D: Device> Readings<'a, D> {
     pub(super) fn new(backend: &'a CudaBackend<D>, circuit: &'a Circuit, columns: &'a [Column<D>]) -> Self {
-        Self { backend, circuit, columns, known: BTreeMap::new(), kept: Vec::new() }
+        Self { backend, circuit, columns, rows: Rows::default(), known: BTreeMap::new(), kept: Vec::new() }
     }
 
     fn of(&mut self, source: Source) -> Read {
-        if let Some(read) = self.known.get(&source) {
+        let key = (source, self.circuit.kept_at(source).is_some_and(|at| self.rows.cut(&self.columns[at])));
+        if let Some(read) = self.known.get(&key) {
             return *read;
         }
-        let reading = self.backend.reading(self.circuit, source, self.columns);
-        self.kept.extend(reading.own);
-        if let Some(at) = self.circuit.kept_at(source) {
-            let column = &self.columns[at].data;
-            self.kept.push(column.piece(0, column.len()));
-        }
-        self.known.insert(source, reading.read);
+        let reading = self.backend.reading(self.circuit, source, self.columns, &self.rows);
+        self.kept.push(reading.own);
+        self.known.insert(key, reading.read);
         reading.read
     }
 
@@ -117,9 +117,17 @@ impl<'a, D: Device> Readings<'a, D> {
     }
 }
 
-/// The leaves of a lookup or a table, ready to be computed.
+/// Rows of a lookup or a table.
+pub(super) struct Stretch {
+    pub(super) leaf: Leaf,
+    pub(super) rows: Range<usize>,
+}
+
+/// Their leaves, ready to be computed.
 struct Block<D: Device> {
     at: Range<usize>,
+    /// The row of the first one.
+    from: usize,
     sources: Buffer<D>,
     terms: Buffer<D>,
     starts: Buffer<D>,
@@ -129,7 +137,7 @@ struct Block<D: Device> {
     numerator: u32,
 }
 
-/// All leaves of a circuit, ready to be computed.
+/// All leaves of a circuit that a card has, ready to be computed.
 pub(super) struct Leaves<D: Device> {
     blocks: Vec<Block<D>>,
     alphas: Buffer<D>,
@@ -146,15 +154,22 @@ impl<D: Device> CudaBackend<D> {
         self.constant(cast_slice(&table.materialise().concat()))
     }
 
-    pub(super) fn leaves_of(&self, c: &Circuit, columns: &[Column<D>], alpha: QM31, beta: QM31) -> Leaves<D> {
-        let leaves = c.leaves();
-        let stored = leaves.iter().map(|l| 1usize << l.log_size).sum();
+    /// The leaves of these stretches, one after the other.
+    pub(super) fn leaves_of(
+        &self,
+        (c, columns): (&Circuit, &[Column<D>]),
+        own: Vec<Stretch>,
+        (alpha, beta): (QM31, QM31),
+    ) -> Leaves<D> {
         let alphas = self.upload_ext(&powers(alpha, 1 + c.tuple_len())[1..]);
-        let mut readings = Readings::new(self, c, columns);
-        let block = |leaf: Leaf| {
+        let (mut readings, mut stored) = (Readings::new(self, c, columns), 0);
+        let block = |Stretch { leaf, rows }| {
+            readings.rows = Rows { own: rows.clone(), all: 1 << leaf.log_size };
             let (tag, program) = readings.program(leaf);
+            stored += rows.len();
             Block {
-                at: leaf.offset as usize..leaf.offset as usize + (1 << leaf.log_size),
+                at: stored - rows.len()..stored,
+                from: rows.start,
                 sources: self.constant(cast_slice(&program.sources)),
                 terms: self.constant(cast_slice(&program.terms)),
                 starts: self.constant(cast_slice(&program.starts)),
@@ -164,8 +179,8 @@ impl<D: Device> CudaBackend<D> {
                 numerator: program.numerator,
             }
         };
-        let blocks = leaves.into_iter().map(block).collect();
-        Leaves { blocks, alphas, stored, log: c.tree_log(), _read: readings.kept }
+        let blocks = own.into_iter().map(block).collect();
+        Leaves { blocks, alphas, stored, log: log2_ceil(stored), _read: readings.kept }
     }
 
     /// The leaves in `range`, as a layer of `2^log` of its own.
@@ -187,7 +202,7 @@ impl<D: Device> CudaBackend<D> {
                 b.first,
                 Arg::U32(b.kind),
                 Arg::U32(b.numerator),
-                Arg::U64((start - b.at.start) as u64),
+                Arg::U64((b.from + start - b.at.start) as u64),
                 Arg::U64(n),
                 num.arg_at(4 * (start - range.start)),
                 den.arg_at(EXT * (start - range.start)),

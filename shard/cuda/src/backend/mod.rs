@@ -21,6 +21,7 @@ mod proof;
 mod rates;
 mod run;
 mod sources;
+mod split;
 mod streamed;
 mod sums;
 mod tree;
@@ -33,6 +34,7 @@ pub use evaluator::evaluator_text;
 pub use gkr::{Fractions, Layer};
 pub use rates::Effort;
 pub use run::{Column, Ext};
+pub(crate) use streamed::WHOLE as LEAF_BYTES;
 pub use tree::Tree;
 
 use crate::device::Device;
@@ -40,10 +42,11 @@ use constants::Constants;
 use encode::Tables;
 use evaluator::{Evaluators, WORTH_LOG};
 use run::Buffer;
+use split::{Cards, LONG_LOG};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-/// All kernels on one device. Keeps the twiddles of the word lengths it has seen, tables and parameters, and the evaluators of chips.
+/// All kernels on one device, or on [several](Self::with). Keeps the twiddles of the word lengths it has seen, tables and parameters, and the evaluators of chips.
 pub struct CudaBackend<D: Device> {
     device: Arc<D>,
     tables: Arc<Mutex<BTreeMap<u32, Arc<Tables<D>>>>>,
@@ -55,13 +58,20 @@ pub struct CudaBackend<D: Device> {
     evaluated_from: usize,
     /// Bytes that are taken for free, at most.
     room: usize,
+    /// The group that it is the first card of and works for.
+    cards: Option<Arc<Cards<D>>>,
+    /// The first card of the group that it is another one of.
+    first: Option<Arc<Self>>,
+    /// log2 of the elements from which on a group shares a vector, and of the bytes from which on its cards copy to each other directly.
+    long_log: usize,
 }
 
 impl<D: Device> Clone for CudaBackend<D> {
     /// The same device and all that is kept on it.
     fn clone(&self) -> Self {
         let (device, tables, evaluators) = (self.device.clone(), self.tables.clone(), self.evaluators.clone());
-        Self { device, tables, evaluators, constants: self.constants.clone(), received: self.received.clone(), ..*self }
+        let (constants, received) = (self.constants.clone(), self.received.clone());
+        Self { device, tables, evaluators, constants, received, cards: self.cards.clone(), first: self.first.clone(), ..*self }
     }
 }
 
@@ -81,6 +91,9 @@ impl<D: Device> CudaBackend<D> {
             received: None,
             evaluated_from,
             room: usize::MAX,
+            cards: None,
+            first: None,
+            long_log: LONG_LOG,
         }
     }
 
@@ -88,14 +101,20 @@ impl<D: Device> CudaBackend<D> {
     /// interpreted. Results are the same; by default, `log` is where a compilation is worth its time.
     #[must_use]
     pub fn evaluating_from(&self, log: usize) -> Self {
-        Self { room: self.room, ..Self::over(self.device.clone(), log) }
+        self.anew(self.room, log)
     }
 
     /// The same device, on which what can be computed again is not kept beyond `room` bytes. Results are the same; by default, that is what is
     /// free.
     #[must_use]
     pub fn sparing(&self, room: usize) -> Self {
-        Self { room, ..Self::over(self.device.clone(), self.evaluated_from) }
+        self.anew(room, self.evaluated_from)
+    }
+
+    /// The same devices, with nothing kept on them.
+    fn anew(&self, room: usize, evaluated_from: usize) -> Self {
+        let card = |card: &Self| Self { room, ..Self::over(card.device.clone(), evaluated_from) };
+        Self::of_cards(self.cards().iter().map(card).collect(), self.long_log)
     }
 
     /// Bytes that the device has left.
@@ -103,7 +122,7 @@ impl<D: Device> CudaBackend<D> {
         self.device.facts().budget.saturating_sub(self.device.used()).min(self.room)
     }
 
-    /// The device.
+    /// The device; of several, the first.
     #[must_use]
     pub fn device(&self) -> &D {
         &self.device

@@ -57,7 +57,10 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Of one digit.
-    fn products_of(&self, m: &Matrices<'_, D>, x: &Buffer<D>, columns: usize) -> Buffer<D> {
+    pub(super) fn products_of(&self, m: &Matrices<'_, D>, x: &Buffer<D>, columns: usize) -> Buffer<D> {
+        if let Some(cards) = self.sharers(&m.weights.data) {
+            return cards.products(self, m, x, columns);
+        }
         let inputs = m.places.first().map_or(0, |(shape, _)| shape.inputs);
         let outputs: usize = m.places.iter().map(|(shape, _)| shape.outputs).sum();
         let (out, values, (a, b)) = (self.buffer(4 * outputs * columns), inputs * columns, m.tile_logs);

@@ -3,9 +3,11 @@
 use super::chip::Chip;
 use super::fold::{Entries, Matrix};
 use super::gkr::{Fractions, Layer};
+use super::leaves::Stretch;
 use super::run::{Column, Ext};
+use super::sources::Rows;
 use super::{CudaBackend, run};
-use crate::device::{Arg, Device};
+use crate::device::Device;
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape};
@@ -24,11 +26,12 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     type Weights = Column<D>;
 
     fn column(&self, values: &[M31]) -> Column<D> {
-        Column { data: self.upload_base(values), len: values.len() }
+        let data = self.upload_base(values);
+        Column { data: self.sharing(values.len()).map(|cards| cards.shared(&data)).unwrap_or(data), len: values.len() }
     }
 
     fn vector(&self, values: &[QM31]) -> Ext<D> {
-        self.vector_of(values)
+        self.shared_ext(self.vector_of(values))
     }
 
     fn len(&self, v: &Ext<D>) -> usize {
@@ -40,7 +43,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn eq(&self, point: &[QM31]) -> Ext<D> {
-        self.eq_of(point)
+        self.eq_among(point, 0, point.len())
     }
 
     fn eq_among(&self, point: &[QM31], offset: usize, vars: usize) -> Ext<D> {
@@ -49,19 +52,19 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         // Bits beyond the last variable are zero.
         let scale = factors.iter().skip(vars).fold(ONE, |scale, pair| scale * pair[0]);
         factors.resize(vars, [ONE; 2]);
-        self.tensor(scale, &factors)
+        self.sharing(1 << vars).map_or_else(|| self.tensor(scale, &factors), |cards| cards.tensor(scale, &factors))
     }
 
     fn drop_low(&self, v: &Ext<D>) -> Ext<D> {
-        self.drop_low_of(v)
+        self.sharers(&v.data).map_or_else(|| self.drop_low_of(v), |cards| cards.halved(v, None))
     }
 
     fn fold(&self, v: &Ext<D>, r: QM31) -> Ext<D> {
-        self.bind_of(v, r)
+        self.sharers(&v.data).map_or_else(|| self.bind_of(v, r), |cards| cards.halved(v, Some(r)))
     }
 
     fn join_digits(&self, low: &Ext<D>, high: &Ext<D>) -> Ext<D> {
-        self.weighted_sum(&[(low, ONE), (high, signed_ext(256))])
+        self.weighted_sum(&[(&self.whole_ext(low), ONE), (&self.whole_ext(high), signed_ext(256))])
     }
 
     fn evaluate(&self, column: &Column<D>, eq: &Ext<D>) -> QM31 {
@@ -69,16 +72,12 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn combine(&self, n: usize, terms: &[(&Column<D>, QM31)]) -> Ext<D> {
-        let out = self.empty_ext(1 << n);
-        let columns = self.upload_u64(&terms.iter().map(|(c, _)| c.data.address()).collect::<Vec<_>>());
-        let weights = self.upload_ext(&terms.iter().map(|t| t.1).collect::<Vec<_>>());
-        let (count, n) = (Arg::U32(terms.len() as u32), out.len as u64);
-        self.each("weighted_base", n, &[columns.arg(), weights.arg(), count, Arg::U64(n), out.data.arg()]);
-        out
+        self.sharing(1 << n).map_or_else(|| self.combined_columns(1 << n, terms), |cards| cards.combine(1 << n, terms))
     }
 
     fn linear_round(&self, rest: &Ext<D>, l: &Ext<D>) -> [QM31; 2] {
-        self.written(|out| self.launch_sum(&Sum::Linear(rest, l), out))
+        let [at_zero, at_one, ..] = self.alone(Sum::Linear(rest, l));
+        [at_zero, at_one]
     }
 
     fn product_round(&self, factors: &[&Ext<D>]) -> Evals {
@@ -86,11 +85,15 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn round_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
-        self.together(sums.iter(), |sum, out| self.launch_sum(sum, out))
+        let alone = || self.together(sums.iter(), |sum, out| self.launch_sum(sum, out));
+        self.cards.as_ref().map_or_else(alone, |cards| cards.round_sums(sums))
     }
 
     fn leaves(&self, c: &Circuit, columns: &[Column<D>], alpha: QM31, beta: QM31) -> Fractions<D> {
-        self.lowest(self.leaves_of(c, columns, alpha, beta))
+        self.cards.as_ref().and_then(|cards| cards.leaves(c, columns, (alpha, beta))).unwrap_or_else(|| {
+            let all = c.leaves().into_iter().map(|leaf| Stretch { leaf, rows: 0..1 << leaf.log_size }).collect();
+            self.lowest(self.leaves_of((c, columns), all, (alpha, beta)), usize::MAX)
+        })
     }
 
     fn next_layer(&self, f: &Fractions<D>) -> Fractions<D> {
@@ -114,7 +117,17 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn claim_vector(&self, eval: &Eval, columns: &[Column<D>], points: &Points, vars: usize) -> Result<Ext<D>, VerifyError> {
-        self.claim_of(eval, columns, points, vars)
+        Ok(self.claim_vectors(&[(eval, vars)], columns, points)?.swap_remove(0))
+    }
+
+    fn claim_vectors(
+        &self,
+        claims: &[(&Eval, usize)],
+        columns: &[Column<D>],
+        points: &Points,
+    ) -> Result<Vec<Ext<D>>, VerifyError> {
+        let alone = || claims.iter().map(|&(eval, vars)| self.claim_of(eval, columns, points, vars)).collect();
+        self.cards.as_ref().map_or_else(alone, |cards| cards.claims(claims, columns, points))
     }
 
     fn fold_matrix(&self, shape: MatrixShape, data: &[i8], weight: &[QM31], vars: usize) -> Ext<D> {
@@ -136,6 +149,9 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn fold_kept(&self, shape: MatrixShape, weights: &Column<D>, (at, tile_k_log): (usize, usize), low: &[QM31]) -> Ext<D> {
+        if let Some(cards) = self.sharers(&weights.data) {
+            return cards.folded((self, weights), shape, (at, tile_k_log), low);
+        }
         let columns = 1u64 << tile_k_log;
         let rows = (shape.inputs * shape.outputs) as u64 / columns;
         // Every tile is a slab of its own.
@@ -158,7 +174,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     fn sum_tiles(&self, shape: MatrixShape, tiles: &Ext<D>, high: &[QM31], vars: usize) -> Ext<D> {
         let rows = (tiles.len / shape.inputs).min(high.len()) as u64;
         let m = Matrix { entries: Entries::Ext, data: tiles.data.arg(), rows, columns: shape.inputs as u64 };
-        self.combined(m, high, 1 << vars)
+        self.shared_ext(self.combined(m, high, 1 << vars))
     }
 
     fn tile_values(&self, tiles: &Ext<D>, low: &[QM31]) -> Vec<QM31> {
@@ -170,7 +186,8 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn chip(&self, c: &Circuit, log_size: usize, terms: &[(QM31, Vec<Source>)], columns: &[Column<D>]) -> Chip<D> {
-        self.chip_of(c, log_size, terms, columns)
+        let alone = || self.chip_of(c, Rows::all(log_size), terms, columns);
+        self.sharing(1 << log_size).map_or_else(alone, |cards| cards.chip(c, log_size, terms, columns))
     }
 
     fn chip_round(&self, chip: &Chip<D>, rest: &Ext<D>) -> Evals {
@@ -178,7 +195,10 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn chip_fold(&self, chip: &mut Chip<D>, r: QM31) {
-        self.bind_chip(chip, r);
+        match self.cards.as_ref().filter(|_| !chip.shares.is_empty()) {
+            Some(cards) => cards.bind_chip(chip, r),
+            None => self.bind_chip(chip, r),
+        }
     }
 
     fn chip_value(&self, chip: &Chip<D>) -> QM31 {

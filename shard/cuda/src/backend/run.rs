@@ -6,7 +6,7 @@ use crate::device::{Arg, Device, DeviceError, Shape, leave};
 use crate::source;
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_protocol::field::{M31, ONE, QM31};
-use obelysk_shard::kernels::proof::ProofKernels as _;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Threads of a block.
@@ -26,20 +26,71 @@ pub(super) const EXT: usize = 16;
 
 /// A piece of device memory, which is given back with the last buffer that lies in it.
 pub(super) struct Buffer<D: Device> {
-    device: Arc<D>,
-    memory: Arc<D::Memory>,
-    start: usize,
+    pub(super) device: Arc<D>,
+    pub(super) memory: Arc<D::Memory>,
+    pub(super) start: usize,
     bytes: usize,
+    pub(super) spread: Spread<D>,
+}
+
+/// How a buffer lies on the cards of a group.
+pub(super) enum Spread<D: Device> {
+    /// On one.
+    Alone,
+    /// In pieces, one after the other; no kernel can read it as it is.
+    Shares(Arc<[Buffer<D>]>),
+    /// On several; kernels read the first copy.
+    Copies(Arc<[Buffer<D>]>),
 }
 
 impl<D: Device> Clone for Buffer<D> {
     /// In the same place.
     fn clone(&self) -> Self {
-        self.piece(0, self.bytes)
+        let spread = match &self.spread {
+            Spread::Alone => Spread::Alone,
+            Spread::Shares(all) => Spread::Shares(all.clone()),
+            Spread::Copies(all) => Spread::Copies(all.clone()),
+        };
+        Self { device: self.device.clone(), memory: self.memory.clone(), spread, ..*self }
     }
 }
 
 impl<D: Device> Buffer<D> {
+    /// Of at least one.
+    pub(super) fn of_shares(shares: Vec<Self>) -> Self {
+        let (first, bytes) = (shares[0].clone(), shares.iter().map(Self::len).sum());
+        Self { bytes, spread: Spread::Shares(shares.into()), ..first }
+    }
+
+    /// Of at least one.
+    pub(super) fn of_copies(copies: Vec<Self>) -> Self {
+        let first = copies[0].clone();
+        Self { spread: Spread::Copies(copies.into()), ..first }
+    }
+
+    pub(super) fn is_shared(&self) -> bool {
+        matches!(self.spread, Spread::Shares(_))
+    }
+
+    /// A range of its bytes, in pieces that are not empty and lie on one card each.
+    pub(super) fn pieces(&self, range: &Range<usize>) -> Vec<Self> {
+        let (shares, mut at) = (if let Spread::Shares(all) = &self.spread { all } else { std::slice::from_ref(self) }, 0);
+        let piece = |share: &Self| {
+            let (start, end, first) = (range.start.max(at), range.end.min(at + share.bytes), at);
+            at += share.bytes;
+            (start < end).then(|| share.piece(start - first, end - start))
+        };
+        shares.iter().filter_map(piece).collect()
+    }
+
+    /// Where it begins in its memory.
+    fn begin(&self) -> usize {
+        if self.is_shared() {
+            leave(DeviceError::Kernel { kernel: "any".to_owned(), reason: "is given what lies on several cards".to_owned() });
+        }
+        self.start
+    }
+
     /// As a kernel's argument.
     pub(super) fn arg(&self) -> Arg {
         self.arg_at(0)
@@ -51,13 +102,13 @@ impl<D: Device> Buffer<D> {
     }
 
     pub(super) fn address(&self) -> u64 {
-        self.device.address(&self.memory) + self.start as u64
+        self.device.address(&self.memory) + self.begin() as u64
     }
 
     /// `bytes` of it from byte `at` on, in the same place.
     pub(super) fn piece(&self, at: usize, bytes: usize) -> Self {
         debug_assert!(at + bytes <= self.bytes, "a piece lies in its buffer");
-        Self { device: self.device.clone(), memory: self.memory.clone(), start: self.start + at, bytes }
+        Self { device: self.device.clone(), memory: self.memory.clone(), start: self.begin() + at, bytes, spread: Spread::Alone }
     }
 
     /// Bytes.
@@ -71,9 +122,12 @@ impl<D: Device> Buffer<D> {
     }
 
     pub(super) fn read(&self, at: usize, out: &mut [u8]) {
-        if !out.is_empty() {
-            must(self.device.download(&self.memory, self.start + at, out));
+        let mut done = 0;
+        for piece in self.pieces(&(at..at + out.len())) {
+            must(piece.device.download(&piece.memory, piece.start, &mut out[done..done + piece.bytes]));
+            done += piece.bytes;
         }
+        debug_assert_eq!(done, out.len(), "what is read lies in its buffer");
     }
 
     /// The first `count` 64-bit integers.
@@ -150,7 +204,7 @@ impl<D: Device> CudaBackend<D> {
             memory = self.device.allocate(bytes);
         }
         let memory = Arc::new(must(memory));
-        Buffer { memory, device: self.device.clone(), start: 0, bytes }
+        Buffer { memory, device: self.device.clone(), start: 0, bytes, spread: Spread::Alone }
     }
 
     /// `count` 32-bit zeros.
@@ -292,7 +346,7 @@ impl<D: Device> CudaBackend<D> {
 
     /// `eq(point, i)` for all i.
     pub(super) fn eq_of(&self, point: &[QM31]) -> Ext<D> {
-        self.eq_among(point, 0, point.len())
+        self.tensor(ONE, &point.iter().map(|&z| [ONE - z, z]).collect::<Vec<_>>())
     }
 
     /// `scale` times the product of `factors[b][bit b of i]`, for all i.
@@ -305,6 +359,16 @@ impl<D: Device> CudaBackend<D> {
         let (out, low_log) = (self.empty_ext(1 << factors.len()), Arg::U32(low.len() as u32));
         let (low, high, n) = (self.tensor(scale, low), self.tensor(ONE, high), out.len as u64);
         self.each("outer", n, &[low.data.arg(), high.data.arg(), low_log, Arg::U64(n), out.data.arg()]);
+        out
+    }
+
+    /// `sum_k coef_k column_k` of columns that are here, `len` elements each.
+    pub(super) fn combined_columns(&self, len: usize, terms: &[(&Column<D>, QM31)]) -> Ext<D> {
+        let out = self.empty_ext(len);
+        let columns = self.upload_u64(&terms.iter().map(|(c, _)| c.data.address()).collect::<Vec<_>>());
+        let weights = self.upload_ext(&terms.iter().map(|t| t.1).collect::<Vec<_>>());
+        let (count, n) = (Arg::U32(terms.len() as u32), len as u64);
+        self.each("weighted_base", n, &[columns.arg(), weights.arg(), count, Arg::U64(n), out.data.arg()]);
         out
     }
 

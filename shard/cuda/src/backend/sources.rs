@@ -7,11 +7,30 @@ use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, PublicColumn};
 use obelysk_protocol::field::{M31, signed};
+use std::ops::Range;
 
-/// A column as it is read, and the memory it is read from where that is not the circuit's own column.
+/// Those of `all` rows of a lookup or a chip that a card has.
+#[derive(Clone, Default)]
+pub(super) struct Rows {
+    pub(super) own: Range<usize>,
+    pub(super) all: usize,
+}
+
+impl Rows {
+    pub(super) fn all(log: usize) -> Self {
+        Self { own: 0..1 << log, all: 1 << log }
+    }
+
+    /// Whether they read a share of this column; one that repeats, they read whole.
+    pub(super) fn cut<D: Device>(&self, column: &Column<D>) -> bool {
+        column.len == self.all && self.own.len() < self.all
+    }
+}
+
+/// A column as it is read, and the memory it is read from.
 pub(super) struct Reading<D: Device> {
     pub(super) read: Read,
-    pub(super) own: Option<Buffer<D>>,
+    pub(super) own: Buffer<D>,
 }
 
 /// Reads a whole column of `len` elements, again and again.
@@ -24,10 +43,12 @@ fn mask(bits: usize) -> u32 {
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// How `source` is read.
-    pub(super) fn reading(&self, c: &Circuit, source: Source, columns: &[Column<D>]) -> Reading<D> {
+    /// How `source` is read in these rows.
+    pub(super) fn reading(&self, c: &Circuit, source: Source, columns: &[Column<D>], rows: &Rows) -> Reading<D> {
         if let Some(column) = c.kept_at(source).map(|at| &columns[at]) {
-            return Reading { read: repeating(column.data.address(), column.len), own: None };
+            let own = if rows.cut(column) { rows.own.clone() } else { 0..column.len };
+            let data = self.gathered(&column.data, 4 * own.start..4 * own.end);
+            return Reading { read: Read { first: own.start as u32, ..repeating(data.address(), column.len) }, own: data };
         }
         match source {
             Source::Param(id) => {
@@ -46,7 +67,7 @@ impl<D: Device> CudaBackend<D> {
                     let (limits, out) = (self.constant(bytemuck::cast_slice(&limits)), self.buffer(4 * len));
                     let args = [limits.arg(), Arg::U32(c.token_log as u32), Arg::U64(len as u64), out.arg()];
                     self.each("below_column", len as u64, &args);
-                    Reading { read: repeating(out.address(), len), own: Some(out) }
+                    Reading { read: repeating(out.address(), len), own: out }
                 }
                 PublicColumn::Keys { visible, heads_log } => self.attended(c.token_log, *heads_log, visible),
                 PublicColumn::Noise(noise) => {
@@ -67,7 +88,7 @@ impl<D: Device> CudaBackend<D> {
         let (ends, out) = (self.constant(bytemuck::cast_slice(&ends)), self.buffer(4 * len));
         let logs = [token_log, heads_log].map(|v| Arg::U32(v as u32));
         self.each("mask_column", len as u64, &[ends.arg(), logs[0], logs[1], Arg::U64(len as u64), out.arg()]);
-        Reading { read: repeating(out.address(), len), own: Some(out) }
+        Reading { read: repeating(out.address(), len), own: out }
     }
 
     /// `len` values, those missing zero, read by `low` low bits and by `high` bits from `shift` on.
@@ -77,7 +98,7 @@ impl<D: Device> CudaBackend<D> {
         let data = self.constant(bytemuck::cast_slice(&all));
         let (shift, place) = (shift as u32, low as u32);
         let read = Read { data: data.address(), low_mask: mask(low), shift, high_mask: mask(high), place, ..Read::default() };
-        Reading { read, own: Some(data) }
+        Reading { read, own: data }
     }
 }
 

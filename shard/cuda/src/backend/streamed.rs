@@ -11,7 +11,7 @@ use obelysk_protocol::field::{QM31, ZERO};
 use std::sync::Arc;
 
 /// Bytes for each leaf of a tree whose layers are all kept: 20 for itself, 32 for the layers above it, and something for what is small.
-const WHOLE: usize = 56;
+pub(crate) const WHOLE: usize = 56;
 /// Bytes for each fraction of a layer of extension elements, with all layers above.
 const WITH_ABOVE: usize = 4 * EXT;
 /// Bytes for each child that is bound.
@@ -32,6 +32,8 @@ pub(super) struct Streamed<D: Device> {
     level: usize,
     /// log2 of the leaves of a tile.
     tile_log: usize,
+    /// log2 of the neighbouring leaves within which the layer must come to be kept: those of a tile, or fewer.
+    within: usize,
     /// Bytes that the tree may take.
     room: usize,
 }
@@ -51,14 +53,19 @@ impl<D: Device> Streamed<D> {
         self.tile_log - self.level - 1
     }
 
+    /// Those of them that can be bound before it is kept, and one more.
+    fn spare(&self) -> usize {
+        self.within - self.level - 1
+    }
+
     fn above(&self) -> Self {
         Self { leaves: self.leaves.clone(), level: self.level + 1, ..*self }
     }
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// The lowest layer of a tree, which is kept if all of it fits.
-    pub(super) fn lowest(&self, leaves: Leaves<D>) -> Fractions<D> {
+    /// The lowest layer of a tree, which is kept if all of it fits; else as soon as only two children are left of `2^within` leaves.
+    pub(super) fn lowest(&self, leaves: Leaves<D>, within: usize) -> Fractions<D> {
         let room = self.free();
         if leaves.stored.saturating_mul(WHOLE) <= room || leaves.log <= TILE_LOGS.0 {
             return Fractions(Kept::Whole(self.computed(&leaves, &(0..leaves.stored), leaves.log)));
@@ -71,7 +78,7 @@ impl<D: Device> CudaBackend<D> {
             tile_log,
             "lookups are larger than what is free on the device, and computed in tiles"
         );
-        Fractions(Kept::Nothing(Streamed { leaves: Arc::new(leaves), level: 0, tile_log, room }))
+        Fractions(Kept::Nothing(Streamed { leaves: Arc::new(leaves), level: 0, tile_log, within: within.min(tile_log), room }))
     }
 
     /// Fractions of a layer over one tile of leaves.
@@ -86,7 +93,7 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn streamed_parents(&self, layer: &Streamed<D>) -> Fractions<D> {
         let above = layer.above();
         let stored = above.stored();
-        if stored * WITH_ABOVE > layer.room / 2 && layer.variables() > VARIABLES {
+        if stored * WITH_ABOVE > layer.room / 2 && layer.spare() > VARIABLES {
             return Fractions(Kept::Nothing(above));
         }
         let (num, den) = (self.buffer(EXT * stored), self.buffer(EXT * stored));
@@ -107,7 +114,7 @@ impl<D: Device> CudaBackend<D> {
     ) -> ([QM31; 3], Option<Parts<D>>) {
         let (variables, rounds) = (layer.variables(), bound.len());
         let left = layer.stored().div_ceil(2 << rounds);
-        let fits = left * BOUND <= layer.room / 2 || rounds + 1 == variables;
+        let fits = left * BOUND <= layer.room / 2 || rounds + 1 == layer.spare();
         let kept = (rounds > 0 && fits).then(|| self.buffer(BOUND * left));
         // Sums of a tile's earlier rounds are overwritten by those of its last one.
         let of_tiles: Vec<[QM31; 3]> = self.together(0..layer.tiles(), |tile, sums| {

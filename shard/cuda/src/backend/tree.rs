@@ -12,7 +12,7 @@ use obelysk_shard::kernels::Hasher;
 /// log2 of the nodes from which on one block does all levels.
 const TOP_LOG: u32 = 8;
 /// Bytes of a digest.
-const DIGEST: usize = 32;
+pub(super) const DIGEST: usize = 32;
 
 /// All nodes of a tree, leaves first.
 pub struct Tree<D: Device> {
@@ -67,9 +67,10 @@ impl<D: Device> CudaBackend<D> {
             Nodes::Host(nodes) => flat.map(|i| nodes[i]).collect(),
             Nodes::Device(nodes) => {
                 let (words, total) = (DIGEST / 4, wanted.len() * DIGEST / 4);
-                let (positions, out) = (self.upload_positions(flat), self.buffer(DIGEST * wanted.len()));
+                let card = self.holder(nodes);
+                let (positions, out) = (card.upload_positions(flat), card.buffer(DIGEST * wanted.len()));
                 let args = [nodes.arg(), Arg::U64(words as u64), positions.arg(), Arg::U64(total as u64), out.arg()];
-                self.each("gather_blocks", total as u64, &args);
+                card.each("gather_blocks", total as u64, &args);
                 digests(&out, 0, wanted.len())
             }
         }

@@ -168,22 +168,27 @@ impl Device for Card {
         memory.read(at, out)
     }
 
-    fn fetch(
+    fn reaches(&self, from: &Self) -> bool {
+        let (Some((link, rank)), Some((theirs, their_rank))) = (&self.link, &from.link) else { return false };
+        Arc::ptr_eq(link, theirs) && rank != their_rank && link.stands()
+    }
+
+    fn fetch_to(
         &self,
-        memory: &CardMemory,
+        (memory, to): (&CardMemory, usize),
         (other, from): (&Self, &CardMemory),
         at: usize,
         bytes: usize,
     ) -> Result<bool, DeviceError> {
-        let (Some((link, rank)), Some((theirs, their_rank))) = (&self.link, &other.link) else { return Ok(false) };
-        if !Arc::ptr_eq(link, theirs) || rank == their_rank {
+        let (Some((link, rank)), Some((_, their_rank))) = (&self.link, &other.link) else { return Ok(false) };
+        if !self.reaches(other) {
             return Ok(false);
         }
-        memory.fits("fetching", 0, bytes).and(from.fits("fetching", at, bytes))?;
+        memory.fits("fetching", to, bytes).and(from.fits("fetching", at, bytes))?;
         // Memory of the pool is there for another stream once this one has come to its allocation.
         self.synchronise()?;
         // SAFETY: both ranges lie in memory of these cards, which is borrowed until the copy has ended.
-        Ok(unsafe { link.copy((*their_rank, from.address() + at as u64), (*rank, memory.address()), bytes) })
+        Ok(unsafe { link.copy((*their_rank, from.address() + at as u64), (*rank, memory.address() + to as u64), bytes) })
     }
 
     fn compile(&self, text: &str) -> Result<CardModule, DeviceError> {

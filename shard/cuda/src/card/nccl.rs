@@ -212,6 +212,11 @@ impl Ranks {
 pub(super) struct Link(Mutex<Option<Ranks>>);
 
 impl Link {
+    /// Whether no copy has failed yet.
+    pub(super) fn stands(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     /// Whether the bytes have arrived.
     ///
     /// # Safety

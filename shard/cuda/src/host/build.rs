@@ -11,6 +11,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 /// How kernels run on the processor.
 const SHIM: &str = include_str!("shim.h");
@@ -42,8 +43,13 @@ impl Kernels {
         let unit = unit(text);
         let path = folder.join(format!("obelysk-kernels-{}.so", name(&unit)));
         if !path.exists() {
+            // Threads that want the same text would all compile it.
+            static TURN: Mutex<()> = Mutex::new(());
+            let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
             std::fs::create_dir_all(folder).map_err(refused)?;
-            build(&unit, &path, text.starts_with(UNOPTIMISED).then_some("-O0"))?;
+            if !path.exists() {
+                build(&unit, &path, text.starts_with(UNOPTIMISED).then_some("-O0"))?;
+            }
         }
         // SAFETY: the library is what was compiled from our text and has no initialisers.
         let library = unsafe { Library::new(&path) }.map_err(refused)?;

@@ -4,12 +4,14 @@
 //! beside its buffers shows. It is for correctness; it says nothing about speed, but it counts what a card would be asked for.
 
 mod build;
+mod machine;
 mod tally;
 
 use crate::counts::Counts;
-use crate::device::{Arg, Device, DeviceError, Facts, Shape};
+use crate::device::{Arg, Device, DeviceError, Facts, QUEUED_BYTES, Shape};
 use crate::source;
 pub use build::{Kernels, UNOPTIMISED};
+use machine::Machine;
 use rayon::prelude::*;
 use std::alloc::{Layout, alloc, dealloc};
 use std::collections::BTreeSet;
@@ -39,6 +41,8 @@ pub struct Host {
     gone: bool,
     tally: Mutex<Tally>,
     launched: Mutex<BTreeSet<&'static str>>,
+    /// The machine that it is one of several devices of, and which.
+    machine: Option<(Arc<Machine>, usize)>,
 }
 
 impl Host {
@@ -72,6 +76,7 @@ impl Host {
             gone: false,
             tally: Mutex::default(),
             launched: Mutex::default(),
+            machine: None,
         }
     }
 
@@ -108,6 +113,19 @@ impl Host {
         Self { budget, ..self.fresh() }
     }
 
+    /// So many of the same in one machine. They have a way to each other, which fails for good at copy number `copies`; none if that is 0.
+    #[must_use]
+    pub fn several(&self, count: usize, copies: usize) -> Vec<Self> {
+        let machine = Arc::new(Machine::new(copies));
+        (0..count).map(|number| Self { machine: Some((machine.clone(), number)), ..self.fresh() }).collect()
+    }
+
+    /// Refuses addresses of the machine's other devices.
+    fn own(&self, at: &str, numbers: impl Iterator<Item = u64>) -> Result<(), DeviceError> {
+        let foreign = self.machine.as_ref().is_some_and(|(machine, number)| machine.is_foreign(*number, numbers));
+        if foreign { Err(failed(at, "an address of another device")) } else { Ok(()) }
+    }
+
     /// The same, but no call succeeds any more, as on a card that was lost.
     #[must_use]
     pub fn gone(&self) -> Self {
@@ -138,6 +156,7 @@ pub struct HostMemory {
     real: bool,
     bytes: usize,
     used: Arc<AtomicUsize>,
+    machine: Option<Arc<Machine>>,
 }
 
 // SAFETY: the pointer is to memory that this value alone owns; who writes it when is decided by the caller of launches, as on a card.
@@ -172,6 +191,7 @@ impl Drop for HostMemory {
             return;
         }
         let whole = self.is_whole();
+        self.machine.iter().for_each(|machine| machine.given_back(self.data() as u64));
         if let Some(layout) = Self::layout(self.bytes) {
             // SAFETY: allocated with this layout, given back once.
             unsafe { dealloc(self.base, layout) };
@@ -205,9 +225,10 @@ impl Device for Host {
             return Err(DeviceError::Full { wanted: bytes, used, budget: self.budget });
         };
         self.most.fetch_max(used + bytes, Ordering::Relaxed);
+        self.tally().counts.allocated_bytes += bytes;
         if self.kernels.is_none() {
             let base = std::ptr::without_provenance_mut(self.tally().addresses(layout.pad_to_align().size()));
-            return Ok(HostMemory { base, real: false, bytes, used: self.used.clone() });
+            return Ok(HostMemory { base, real: false, bytes, used: self.used.clone(), machine: None });
         }
         // SAFETY: the layout is not empty.
         let base = unsafe { alloc(layout) };
@@ -217,7 +238,11 @@ impl Device for Host {
         }
         // SAFETY: freshly allocated with this size.
         unsafe { base.write_bytes(PATTERN, layout.size()) };
-        Ok(HostMemory { base, real: true, bytes, used: self.used.clone() })
+        let machine = self.machine.as_ref().map(|(machine, number)| {
+            machine.taken((base as usize + GUARD) as u64, bytes, *number);
+            machine.clone()
+        });
+        Ok(HostMemory { base, real: true, bytes, used: self.used.clone(), machine })
     }
 
     fn address(&self, memory: &HostMemory) -> u64 {
@@ -233,6 +258,8 @@ impl Device for Host {
         if !memory.real {
             return Ok(());
         }
+        // Kernels are told where columns lie by such uploads, too.
+        self.own("upload", bytes.as_chunks().0.iter().take(QUEUED_BYTES / 8).map(|&word| u64::from_le_bytes(word)))?;
         // SAFETY: the range lies inside the buffer, and source and target cannot overlap: nobody else has a reference into it.
         unsafe { memory.data().add(at).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
         Ok(())
@@ -253,6 +280,34 @@ impl Device for Host {
         if memory.is_whole() { Ok(()) } else { Err(failed("download", "a kernel wrote beside this buffer")) }
     }
 
+    fn reaches(&self, from: &Self) -> bool {
+        let (Some((machine, number)), Some((theirs, other))) = (&self.machine, &from.machine) else { return false };
+        Arc::ptr_eq(machine, theirs) && number != other && machine.is_linked()
+    }
+
+    fn fetch_to(
+        &self,
+        (memory, to): (&HostMemory, usize),
+        (other, from): (&Self, &HostMemory),
+        at: usize,
+        bytes: usize,
+    ) -> Result<bool, DeviceError> {
+        self.there("fetching").and(other.there("fetching"))?;
+        if [(memory, to), (from, at)].iter().any(|(memory, at)| at.checked_add(bytes).is_none_or(|end| end > memory.bytes)) {
+            return Err(failed("fetching", "more than there is"));
+        }
+        if !self.reaches(other) || !self.machine.as_ref().is_some_and(|(machine, _)| machine.copies()) {
+            return Ok(false);
+        }
+        other.tally().send(bytes);
+        self.tally().counts.waits += 1;
+        if memory.real && from.real {
+            // SAFETY: both ranges lie inside their buffers, which are of two devices.
+            unsafe { memory.data().add(to).copy_from_nonoverlapping(from.data().add(at), bytes) };
+        }
+        Ok(true)
+    }
+
     fn compile(&self, text: &str) -> Result<Option<Kernels>, DeviceError> {
         self.there("compilation")?;
         self.kernels.as_ref().map(|_| Kernels::compile(&self.folder, text)).transpose()
@@ -269,6 +324,7 @@ impl Device for Host {
         self.tally().launch(kernel, shape, args);
         let Some(kernels) = module.map_or(self.kernels.as_deref(), Option::as_ref) else { return Ok(()) };
         let run = *kernels.get(kernel)?;
+        self.own(kernel, args.iter().filter_map(|arg| if let Arg::Address(at) = arg { Some(*at) } else { None }))?;
         self.launched.lock().unwrap_or_else(PoisonError::into_inner).insert(kernel);
         let tasks = shape.blocks.div_ceil(BLOCKS_PER_TASK);
         let faults = (0..tasks).into_par_iter().map(|task| {

@@ -8,6 +8,8 @@ use std::hash::{DefaultHasher, Hasher as _};
 
 /// Uploads that are remembered: a proof of the largest model has some ten thousand.
 const MOST_SEEN: usize = 1 << 20;
+/// Bytes that an upload is known by, evenly spread over a longer one: two that are equal are never taken for different.
+const HASHED_BYTES: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Tally {
@@ -34,7 +36,8 @@ impl Tally {
             return;
         }
         let mut hasher = DefaultHasher::new();
-        hasher.write(bytes);
+        hasher.write_usize(bytes.len());
+        bytes.chunks(LEAST_BYTES).step_by(bytes.len().div_ceil(HASHED_BYTES)).for_each(|piece| hasher.write(piece));
         if self.seen.contains(&hasher.finish()) {
             self.counts.uploaded_twice_bytes += bytes.len();
         } else if self.seen.len() < MOST_SEEN {
@@ -45,6 +48,11 @@ impl Tally {
     pub(super) fn download(&mut self, bytes: usize) {
         self.counts.waits += 1;
         self.counts.downloaded_bytes += bytes;
+    }
+
+    pub(super) fn send(&mut self, bytes: usize) {
+        self.counts.sends += 1;
+        self.counts.sent_bytes += bytes;
     }
 
     pub(super) fn launch(&mut self, kernel: &str, shape: Shape, args: &[Arg]) {

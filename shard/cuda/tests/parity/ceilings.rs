@@ -1,7 +1,7 @@
 //! Kernels that measure what a device can do compute what they should, or there is no rate.
 
-use crate::places::{folder, host};
-use obelysk_cuda::host::{Host, UNOPTIMISED};
+use crate::places::{altered, host};
+use obelysk_cuda::host::UNOPTIMISED;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, Effort, source};
 
 /// More than one block, and little of everything.
@@ -15,9 +15,8 @@ pub fn rates<D: Device>(k: &CudaBackend<D>) {
 
 #[test]
 fn a_rate_of_wrong_results_is_none() {
-    if host().is_none() {
-        return;
-    }
+    let Some(k) = host().map(CudaBackend::new) else { return };
+    rates(&k);
     let slips = [
         ("out[i] = in[i]", "out[i] = in[0]"),
         ("hash_pair(state, state)", "hash_pair(state, in[0])"),
@@ -25,7 +24,7 @@ fn a_rate_of_wrong_results_is_none() {
     ];
     for (right, wrong) in slips {
         assert!(source::text().contains(right), "{right}");
-        let slipped = Host::of_text(folder(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0).unwrap();
+        let slipped = altered(k.device(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0);
         assert!(matches!(CudaBackend::new(slipped).ceilings(LITTLE, 7), Err(DeviceError::Differs { .. })), "{right}");
     }
 }

@@ -1,8 +1,8 @@
 //! What is asked of a device before it gets work, and that tests ask every kernel something.
 
-use crate::places::{folder, host};
+use crate::places::{LINKED, altered, group, host};
 use crate::{ceilings, commit, layers, proof};
-use obelysk_cuda::host::{Host, UNOPTIMISED};
+use obelysk_cuda::host::UNOPTIMISED;
 use obelysk_cuda::{CudaBackend, DeviceError, answers, compared, source};
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ fn a_device_is_taken_if_it_computes_what_the_processor_does() {
     assert!(device.launched().contains("fold_packed"), "weights are folded by digits");
     for (right, wrong, shows) in SLIPS {
         assert!(source::text().contains(right), "{right}");
-        let slipped = Host::of_text(folder(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0).unwrap();
+        let slipped = altered(&device, &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0);
         assert!(matches!(compared(slipped), Err(DeviceError::Differs { what, .. }) if what == shows), "{right}");
     }
     assert!(matches!(compared(device.within(1 << 12)), Err(DeviceError::Full { .. })));
@@ -36,35 +36,32 @@ fn a_device_answers_until_it_is_gone() {
 #[test]
 fn weights_are_folded_without_tensor_cores_too() {
     let Some(device) = host() else { return };
-    let older = format!("#undef TENSOR_CORES\n#define TENSOR_CORES 0\n{}", source::text());
-    let older = Host::of_text(folder(), &older, 3).unwrap();
-    for device in [device, older] {
-        let k = CudaBackend::new(device);
-        proof::matrices(&k);
-        assert!(k.device().launched().contains("fold_packed"));
-    }
+    let (k, older) = (CudaBackend::new(device), format!("#undef TENSOR_CORES\n#define TENSOR_CORES 0\n{}", source::text()));
+    proof::matrices(&k);
+    let k = CudaBackend::new(altered(k.device(), &older, 3));
+    proof::matrices(&k);
+    assert!(k.device().launched().contains("fold_packed"));
 }
 
 #[test]
 fn every_kernel_is_launched_by_the_tests_of_its_twins() {
     let Some(device) = host() else { return };
-    let k = CudaBackend::new(device);
+    let (two, k) = (group(&device, 2, LINKED), CudaBackend::new(device));
     for check in [commit::words_and_trees, commit::masked, commit::int8_words, commit::combinations] {
         check(&k);
     }
-    for check in [commit::extension_vectors, commit::nonces] {
+    for check in [commit::extension_vectors, commit::nonces, proof::layouts, proof::vectors, proof::products] {
         check(&k);
     }
-    for check in [proof::layouts, proof::vectors, proof::products, proof::matrices, proof::forwards] {
+    for check in [proof::matrices, proof::forwards, ceilings::rates, layers::values, layers::encoders] {
         check(&k);
     }
-    for check in [proof::lookups, proof::chips, proof::claims, ceilings::rates, layers::values, layers::encoders] {
-        check(&k);
-    }
-    for check in [layers::spoken, layers::laid] {
-        check(&k);
+    for check in [proof::lookups, proof::chips, proof::claims, layers::spoken, layers::laid] {
+        check(&two);
     }
     let generated = ["chip_base", "chip_ext"];
     let all: BTreeSet<&str> = source::kernels().keys().copied().chain(generated).collect();
-    assert_eq!(k.device().launched(), all);
+    assert_eq!(&k.device().launched() | &two.device().launched(), all);
+    let shared = ["chip_base", "chip_ext", "chip_round_ext", "claim_wide", "claim_deep", "gkr_bind_parts"];
+    assert!(two.devices().all(|device| shared.iter().all(|kernel| device.launched().contains(kernel))));
 }

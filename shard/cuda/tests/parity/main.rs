@@ -1,4 +1,4 @@
-//! Twins: every kernel on a device returns the reference's bytes. On the processor always, in several orders of threads; on a
+//! Twins: every kernel on a device returns the reference's bytes. On the processor always, in several orders of threads, and split over several devices; on a
 //! card where there is one.
 //!
 //! `REQUIRE_KERNELS=1` makes a machine without a C++ compiler a failure instead of a skip, `REQUIRE_GPU=1` one without a card.
@@ -17,6 +17,7 @@ mod places;
 mod pocket;
 mod proof;
 mod shim;
+mod split;
 mod whole;
 
 /// One test per check and place.
@@ -26,8 +27,8 @@ macro_rules! checks {
             mod on_the_host {
                 $(#[test]
                 fn $name() {
-                    for host in crate::places::hosts() {
-                        crate::$module::$name(&obelysk_cuda::CudaBackend::new(host));
+                    for k in crate::places::hosts() {
+                        crate::$module::$name(&k);
                     }
                 })+
             }

@@ -23,10 +23,11 @@ const KERNELS: &str = "STAND_IN_KERNELS";
 const WORK: i32 = 0;
 const FAIL: i32 = 1;
 const CHANGE: i32 = 2;
+const LATER: i32 = 3;
 
-/// Proves a decoder of two layers on two cards, with the processors' bytes; gives the bytes that have to go from card to card.
-fn equal(cards: &[CudaBackend<Card>; 2]) -> usize {
-    let (model, dir) = (plain_decoder(2), tempfile::tempdir().unwrap());
+/// Proves a decoder of so many layers on cards side by side, with the processors' bytes; gives the bytes that have to go between two of them.
+fn equal(cards: &[CudaBackend<Card>], layers: usize) -> usize {
+    let (model, dir) = (plain_decoder(layers), tempfile::tempdir().unwrap());
     let (input, simd, mode) = (text(&model), Simd::default(), Mode::Aggregated);
     let registered = register::<Blake2s, _>(&simd, &model, TOY_SECURITY, [7; 32], dir.path(), &|_| ()).unwrap();
     let loaded = [0, 1].map(|_| LoadedModel::<Blake2s, _>::new(registered.clone(), model.clone(), dir.path().to_owned()));
@@ -48,7 +49,9 @@ fn the_library_links_two_cards_or_says_why_not() {
     if probe::cards().is_ok_and(|cards| cards > 1) {
         let mut cards = [0, 1].map(|ordinal| Card::open(ordinal, folder(), None).unwrap());
         link(&mut cards).unwrap();
-        equal(&cards.map(CudaBackend::new));
+        let [first, second] = cards.map(CudaBackend::new);
+        equal(&[first.clone(), second.clone()], 2);
+        equal(&[first.with(&[second]).sharing_from(0)], 2);
     } else {
         let Err(error @ DeviceError::Link(_)) = Communicators::open(&[0, 1]) else { panic!("there are no two cards") };
         println!("SKIPPED, nothing was copied: {error}");
@@ -110,7 +113,8 @@ fn among_stand_ins() {
 
     next(WORK);
     let cards = cards.map(|card| CudaBackend::new(card).evaluating_from(usize::MAX));
-    assert_eq!(equal(&cards), next(FAIL), "all of it went by NCCL");
-    equal(&cards);
-    assert_eq!((next(WORK), communicators()), (0, 0), "it failed in the middle, and was given up");
+    assert_eq!(equal(&cards, 2), next(LATER), "all of it went by NCCL");
+    equal(&[cards[0].with(&cards[1..]).sharing_from(0)], 1);
+    assert!(next(WORK) > 0 && communicators() == 0, "it failed in the middle of a segment that was split, and was given up");
+    equal(&cards, 1);
 }

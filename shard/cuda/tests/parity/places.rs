@@ -1,12 +1,13 @@
 //! Where kernels run in tests. It refuses to be skipped where tests must run.
 
-use obelysk_cuda::DeviceError;
 use obelysk_cuda::card::Card;
+use obelysk_cuda::groups::grouped;
 use obelysk_cuda::host::Host;
+use obelysk_cuda::{CudaBackend, DeviceError, source};
 use std::path::Path;
 
-/// Orders of threads: theirs, and two others, forwards and backwards over blocks.
-const ORDERS: [u64; 3] = [0, 3, 6];
+/// A way between devices that never fails.
+pub const LINKED: usize = usize::MAX;
 
 fn required(variable: &str) -> bool {
     std::env::var(variable).is_ok_and(|v| v == "1")
@@ -34,9 +35,23 @@ pub fn host() -> Option<Host> {
     place(Host::new(folder(), 0), "REQUIRE_KERNELS")
 }
 
-/// The processor, once per order of threads.
-pub fn hosts() -> Vec<Host> {
-    host().map_or_else(Vec::new, |host| ORDERS.map(|order| host.in_order(order)).into())
+/// So many devices that share whatever they can, and whose way to each other fails at copy number `copies`: 0 for none.
+pub fn group(host: &Host, count: usize, copies: usize) -> CudaBackend<Host> {
+    grouped(host.several(count, copies), count)[0].sharing_from(0)
+}
+
+/// Threads forwards over blocks on one device, and backwards on three. Their own order is that of the test that all kernels are launched.
+pub fn hosts() -> Vec<CudaBackend<Host>> {
+    host().map_or_else(Vec::new, |host| vec![CudaBackend::new(host.in_order(3)), group(&host.in_order(6), 3, LINKED)])
+}
+
+/// The processor with another text of the kernels, of which only those that `like` has launched are compiled.
+pub fn altered(like: &Host, text: &str, order: u64) -> Host {
+    let (launched, mut text) = (like.launched(), text.to_owned());
+    for kernel in source::kernels().keys().filter(|kernel| !launched.contains(*kernel)) {
+        text = text.replace(&format!("extern \"C\" __global__ void {kernel}("), &format!("inline void {kernel}("));
+    }
+    Host::of_text(folder(), &text, order).unwrap()
 }
 
 /// The first card.

@@ -21,7 +21,7 @@ static std::map<char*, Memory> memory;
 static thread_local Handle current;
 static thread_local bool grouped;
 static thread_local std::vector<End> sends, receives;
-static std::atomic<size_t> moved, communicators;
+static std::atomic<size_t> moved, copies, communicators;
 static std::atomic<int> fault;
 
 static bool on(Handle card, char* at, size_t bytes, bool pooled_too = true) {
@@ -46,8 +46,8 @@ static int issue(std::vector<End>& all, End end, int type, Handle stream) {
 }
 
 extern "C" {
-// From now on copies between cards work (0), fail (1) or change a byte (2). Gives the bytes moved since the last call.
-size_t stand_in_next(int what) { return fault = what, moved.exchange(0); }
+// From now on copies between cards work (0), fail (1), change a byte (2), or fail after fifty (3). Gives the bytes moved since the last call.
+size_t stand_in_next(int what) { return fault = what, copies = 0, moved.exchange(0); }
 size_t stand_in_communicators() { return communicators; }
 
 int cuInit(unsigned) { return OK; }
@@ -117,6 +117,7 @@ int ncclGroupEnd() {
     if (sends.size() != 1 || receives.size() != 1) return NCCL_USAGE;
     End from = sends[0], to = receives[0];
     if (from.peer != to.card || to.peer != from.card || from.bytes != to.bytes) return NCCL_USAGE;
+    if (fault == 3 && ++copies > 50) fault = 1;
     if (fault == 1) return OK;
     memcpy(to.data, from.data, to.bytes);
     to.data[0] ^= fault == 2;

@@ -1,7 +1,8 @@
 //! Whole proofs: equal bytes to the processor's backend, whatever the device, in every mode.
 
-use crate::circuits::{decoders, languages, text};
-use crate::places::{card, host};
+use crate::circuits::{decoders, languages, text, text_of};
+use crate::places::{LINKED, card, group, host};
+use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::toy::{self, LanguageToy};
 use obelysk_model::{IntegerModel, infer};
@@ -41,29 +42,56 @@ fn whole<S: HashSuite, B: Backend>(k: &B, model: &IntegerModel, input: &PublicIn
     whole_at::<S, B>(k, model, input, TOY_SECURITY, (mode, words))
 }
 
-fn equal<D: Device>(k: &CudaBackend<D>) {
+/// Prompt and completion of 16 rows: their columns are long enough for three devices to share.
+const CUT: (u32, u32) = (15, 2);
+/// Copy between devices at which their way fails: after the first rows have gone over it.
+const MIDWAY: usize = 25;
+
+/// One device to four: with a way to each other, without one, and with one that fails.
+fn groups(host: &Host) -> Vec<CudaBackend<Host>> {
+    let groups = [(2, LINKED), (3, 0), (1, 0), (4, MIDWAY), (3, LINKED), (4, 0)];
+    groups.map(|(count, copies)| group(&host.in_order(3), count, copies).evaluating_from(usize::MAX)).into()
+}
+
+/// That the way of the fourth of [`groups`] failed in the middle of the proof, and that devices had work.
+fn assert_used(groups: &[CudaBackend<Host>], kernel: &str) {
+    let sends = |k: &CudaBackend<Host>| k.devices().map(|device| device.take_counts().sends).sum::<usize>();
+    assert_eq!([sends(&groups[1]), sends(&groups[3])], [0, MIDWAY - 1]);
+    assert!(sends(&groups[0]) > MIDWAY && groups[3].device().launched().contains(kernel), "it computes layers by itself");
+    for device in groups[3..5].iter().flat_map(CudaBackend::devices) {
+        let heavy = ["multiply_each", "absorb_rows", "gkr_bind_base", "claim_wide", "product_round", "chip_round_ext"];
+        assert!(heavy.iter().all(|kernel| device.launched().contains(kernel)), "{:?}", device.launched());
+    }
+}
+
+/// Each proof on the next of these backends.
+fn equal<D: Device>(backends: &[CudaBackend<D>]) {
+    let mut backends = backends.iter().cycle();
+    let mut k = || backends.next().unwrap();
     let encoder = toy::model(5);
     let ids = PublicInput::text(vec![1, 2, 3]);
     for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
         let expected = whole::<Blake2s, _>(&Simd::default(), &encoder, &ids, mode, Codewords::Kept);
-        assert!(whole::<Blake2s, _>(k, &encoder, &ids, mode, Codewords::Kept) == expected, "{mode:?}");
+        assert!(whole::<Blake2s, _>(k(), &encoder, &ids, mode, Codewords::Kept) == expected, "{mode:?}");
     }
     for d in decoders() {
         let model = toy::decoder(&d);
-        let input = text(&model);
+        let input = text_of(&model, &[CUT]);
         let expected = whole::<Blake2s, _>(&Simd::default(), &model, &input, Mode::Forked, Codewords::Recomputed);
-        assert!(whole::<Blake2s, _>(k, &model, &input, Mode::Forked, Codewords::Recomputed) == expected, "{d:?}");
+        assert!(whole::<Blake2s, _>(k(), &model, &input, Mode::Forked, Codewords::Recomputed) == expected, "{d:?}");
     }
 }
 
 /// The processors compute embedding and head of language models, with matrix products of the device; the rest is the device's.
-fn equal_of_languages<D: Device>(k: &CudaBackend<D>) {
+fn equal_of_languages<D: Device>(backends: &[CudaBackend<D>]) {
+    let mut backends = backends.iter().cycle();
+    let mut k = || backends.next().unwrap();
     for toy in languages() {
         let model = toy::language(&toy);
-        let input = text(&model);
+        let input = text_of(&model, &[CUT]);
         for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
             let expected = whole::<Blake2s, _>(&Simd::default(), &model, &input, mode, Codewords::Recomputed);
-            assert!(whole::<Blake2s, _>(k, &model, &input, mode, Codewords::Recomputed) == expected, "{toy:?} {mode:?}");
+            assert!(whole::<Blake2s, _>(k(), &model, &input, mode, Codewords::Recomputed) == expected, "{toy:?} {mode:?}");
         }
     }
 }
@@ -71,9 +99,9 @@ fn equal_of_languages<D: Device>(k: &CudaBackend<D>) {
 #[test]
 fn proofs_of_toy_language_models_on_the_host_are_equal() {
     if let Some(host) = host() {
-        let k = CudaBackend::new(host.in_order(3));
-        equal_of_languages(&k);
-        assert!(k.device().launched().contains("block_softmax"), "it computes their layers by itself");
+        let groups = groups(&host);
+        equal_of_languages(&groups);
+        assert_used(&groups, "block_softmax");
     }
 }
 
@@ -121,23 +149,23 @@ fn proofs_with_hidden_weights_on_a_card_are_equal() {
 #[test]
 fn proofs_of_toy_language_models_on_a_card_are_equal() {
     if let Some(card) = card() {
-        equal_of_languages(&CudaBackend::new(card));
+        equal_of_languages(&[CudaBackend::new(card)]);
     }
 }
 
 #[test]
 fn proofs_of_toys_on_the_host_are_equal() {
     if let Some(host) = host() {
-        let k = CudaBackend::new(host.in_order(3));
-        equal(&k);
-        assert!(k.device().launched().contains("count_rows"), "it computes the layers of decoders by itself");
+        let groups = groups(&host);
+        equal(&groups);
+        assert_used(&groups, "softmax");
     }
 }
 
 #[test]
 fn proofs_of_toys_on_a_card_are_equal() {
     if let Some(card) = card() {
-        equal(&CudaBackend::new(card));
+        equal(&[CudaBackend::new(card)]);
     }
 }
 

@@ -110,7 +110,7 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
             };
             Column { data: all.piece(4 * at, 4 * values.len()), len: values.len() }
         };
-        Laid { columns: columns.iter().enumerate().map(column).collect(), rows, beside: 4 * others.len() }
+        self.spread(Laid { columns: columns.iter().enumerate().map(column).collect(), rows, beside: 4 * others.len() }, None)
     }
 
     fn receiving(&self, state: &Column<D>) -> Option<Self> {
@@ -176,6 +176,8 @@ impl<'a, D: Device> Run<'a, D> {
         self.backend.counted(self.circuit, &columns)?;
         let state = x.map(|x| Column { data: x.data.clone(), len: x.len });
         let beside = self.circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
+        let Laid { columns, rows: stacked, beside } =
+            self.backend.spread(Laid { columns, rows: stacked, beside }, Some(self.frame.row_log));
         Some(LayerValues { columns, stacked, beside, x: x.map(|x| cast_vec(x.data.words(0, x.len))), state })
     }
 
