@@ -38,7 +38,8 @@ struct Fiber {
 };
 
 constexpr uint32_t MOST_THREADS = 1024;
-constexpr size_t STACK_BYTES = 32 * 1024;
+// No multiple of a page: the tops of all stacks would share a few lines of the cache.
+constexpr size_t STACK_BYTES = 32 * 1024 + 320;
 // What every card gives a block without being asked for more.
 constexpr size_t SHARED_BYTES = 48 * 1024;
 // Behind a block's shared memory, however much it has: what is written there is an error.
@@ -178,7 +179,7 @@ static Fault run_block(uint64_t seed, size_t shared) {
         // Seed 0 is the order of the threads; others go up or down from any of them.
         uint64_t chance = seed ? mix(seed) : 0;
         uint32_t from = (uint32_t)((chance >> 8) % n), step = chance & 1 ? n - 1 : 1;
-        for (uint32_t k = 0, i = from; k < n; k++, i = (i + step) % n) {
+        for (uint32_t k = 0, i = from; k < n; k++, i = i + step < n ? i + step : i + step - n) {
             if (machine->fibers[i].wait > READY) continue;
             resume(i);
             live -= machine->fibers[i].wait == DONE;

@@ -24,7 +24,7 @@ fn a_rate_of_wrong_results_is_none() {
     ];
     for (right, wrong) in slips {
         assert!(source::text().contains(right), "{right}");
-        let slipped = altered(k.device(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0);
+        let slipped = altered(&k.device().launched(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0);
         assert!(matches!(CudaBackend::new(slipped).ceilings(LITTLE, 7), Err(DeviceError::Differs { .. })), "{right}");
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::places::{LINKED, altered, group, host};
 use crate::{ceilings, commit, layers, proof};
-use obelysk_cuda::host::UNOPTIMISED;
+use obelysk_cuda::host::{Host, UNOPTIMISED};
 use obelysk_cuda::{CudaBackend, DeviceError, answers, compared, source};
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ fn a_device_is_taken_if_it_computes_what_the_processor_does() {
     assert!(device.launched().contains("fold_packed"), "weights are folded by digits");
     for (right, wrong, shows) in SLIPS {
         assert!(source::text().contains(right), "{right}");
-        let slipped = altered(&device, &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0);
+        let slipped = altered(&device.launched(), &[UNOPTIMISED, &source::text().replace(right, wrong)].concat(), 0);
         assert!(matches!(compared(slipped), Err(DeviceError::Differs { what, .. }) if what == shows), "{right}");
     }
     assert!(matches!(compared(device.within(1 << 12)), Err(DeviceError::Full { .. })));
@@ -35,10 +35,10 @@ fn a_device_answers_until_it_is_gone() {
 /// Cards before sm_80 have no tensor cores for signed bytes: kernels that use them are compiled without.
 #[test]
 fn weights_are_folded_without_tensor_cores_too() {
-    let Some(device) = host() else { return };
-    let (k, older) = (CudaBackend::new(device), format!("#undef TENSOR_CORES\n#define TENSOR_CORES 0\n{}", source::text()));
-    proof::matrices(&k);
-    let k = CudaBackend::new(altered(k.device(), &older, 3));
+    let Some(_) = host() else { return };
+    let older = format!("#undef TENSOR_CORES\n#define TENSOR_CORES 0\n{}", source::text());
+    let folding = ["digits", "fold_packed", "fold_int8", "fold_ext", "sum_slabs", "dots_ext", "outer", "multiply_tiles"];
+    let k = CudaBackend::new(altered(&folding.into(), &older, 3));
     proof::matrices(&k);
     assert!(k.device().launched().contains("fold_packed"));
 }
@@ -63,5 +63,7 @@ fn every_kernel_is_launched_by_the_tests_of_its_twins() {
     let all: BTreeSet<&str> = source::kernels().keys().copied().chain(generated).collect();
     assert_eq!(&k.device().launched() | &two.device().launched(), all);
     let shared = ["chip_base", "chip_ext", "chip_round_ext", "claim_wide", "claim_deep", "gkr_bind_parts"];
-    assert!(two.devices().all(|device| shared.iter().all(|kernel| device.launched().contains(kernel))));
+    for launched in two.devices().map(Host::launched) {
+        assert!(shared.iter().all(|kernel| launched.contains(kernel)), "{launched:?}");
+    }
 }

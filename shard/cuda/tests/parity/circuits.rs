@@ -19,13 +19,19 @@ pub fn decoders() -> [DecoderToy; 2] {
     ]
 }
 
-/// A decoder whose rows are long enough for the shim to be quick.
-pub fn plain_decoder(layers: usize) -> IntegerModel {
-    let mut model = toy::decoder(&DecoderToy { layers, ..DecoderToy::default() });
-    if let Descriptor::Decoder(d) = &mut model.descriptor {
-        d.row_log = 10;
+/// The same in rows that are long enough for the shim to be quick.
+pub fn in_long_rows(mut model: IntegerModel) -> IntegerModel {
+    match &mut model.descriptor {
+        Descriptor::Encoder(d) => d.row_log = 10,
+        Descriptor::Decoder(d) => d.row_log = 10,
+        Descriptor::Language(d) => d.row_log = 10,
     }
     model
+}
+
+/// A decoder in such rows.
+pub fn plain_decoder(layers: usize) -> IntegerModel {
+    in_long_rows(toy::decoder(&DecoderToy { layers, ..DecoderToy::default() }))
 }
 
 /// Language models that together have every option.

@@ -4,6 +4,7 @@ use obelysk_cuda::card::Card;
 use obelysk_cuda::groups::grouped;
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, DeviceError, source};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// A way between devices that never fails.
@@ -45,10 +46,10 @@ pub fn hosts() -> Vec<CudaBackend<Host>> {
     host().map_or_else(Vec::new, |host| vec![CudaBackend::new(host.in_order(3)), group(&host.in_order(6), 3, LINKED)])
 }
 
-/// The processor with another text of the kernels, of which only those that `like` has launched are compiled.
-pub fn altered(like: &Host, text: &str, order: u64) -> Host {
-    let (launched, mut text) = (like.launched(), text.to_owned());
-    for kernel in source::kernels().keys().filter(|kernel| !launched.contains(*kernel)) {
+/// The processor with another text of the kernels, of which only the `wanted` ones are compiled.
+pub fn altered(wanted: &BTreeSet<&str>, text: &str, order: u64) -> Host {
+    let mut text = text.to_owned();
+    for kernel in source::kernels().keys().filter(|kernel| !wanted.contains(*kernel)) {
         text = text.replace(&format!("extern \"C\" __global__ void {kernel}("), &format!("inline void {kernel}("));
     }
     Host::of_text(folder(), &text, order).unwrap()

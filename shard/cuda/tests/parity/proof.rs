@@ -165,7 +165,8 @@ fn tree<D: Device>(k: &CudaBackend<D>, c: &Circuit, rng: &mut Rng) {
 const LITTLE_ROOM: usize = 1 << 14;
 
 pub fn lookups<D: Device>(k: &CudaBackend<D>) {
-    for k in [k, &k.sparing(LITTLE_ROOM)] {
+    // Several devices share so little that their tiles have some layers and rounds; whole proofs have the least ones.
+    for k in [&k.sharing_from(9), &k.sharing_from(10).sparing(LITTLE_ROOM)] {
         let mut rng = Rng(11);
         let circuits: Vec<Circuit> = circuits().iter().filter_map(smaller).collect();
         let masks: BTreeSet<_> = circuits.iter().flat_map(|c| &c.lookups).filter_map(|l| l.masked).collect();
@@ -215,7 +216,8 @@ pub fn chips<D: Device>(k: &CudaBackend<D>) {
             terms.sort_by(|a, b| a.1.cmp(&b.1));
             terms.dedup_by(|a, b| a.1 == b.1);
             seen.extend(terms.iter().flat_map(|t| &t.1).map(std::mem::discriminant).map(|d| format!("{d:?}")));
-            let small = generated < EVALUATORS && (2..=MONOMIALS).contains(&terms.len());
+            // The first one is so long that several devices share it.
+            let small = generated < EVALUATORS && (2..=MONOMIALS).contains(&terms.len()) && (generated > 0 || log >= 5);
             generated += usize::from(small);
             let used = &ways[..if small { 3 } else { 1 }];
             let mut chips: Vec<_> = used.iter().map(|k| k.chip(c, log, &terms, &device)).collect();

@@ -2,7 +2,7 @@
 
 use crate::counts::one_layer;
 use crate::places::LINKED;
-use obelysk_cuda::counts::{CardCounts, Counts, counted_by_card};
+use obelysk_cuda::counts::{Counts, counted_by_card};
 use obelysk_cuda::groups::{cards_per_segment, grouped};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device as _};
@@ -28,7 +28,6 @@ fn cards_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
         loaded.forget_tiles();
         let k = grouped(Host::counting().within(budget).several(count, LINKED), count)[0].evaluating_from(usize::MAX);
         let (_, segments, cards) = counted_by_card(&k, &loaded, &input).unwrap();
-        cards.iter().for_each(|card| println!("{count}: {} {:?}", card.card_bytes, card.segments[1]));
         (segments[1], cards)
     };
     let (one, alone) = on(1, usize::MAX);
@@ -36,7 +35,7 @@ fn cards_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
     for count in [3, 8] {
         let (all, cards) = on(count, BUDGET);
         let most = |of: fn(&Counts) -> usize| cards.iter().map(|card| of(&card.segments[1])).max().unwrap();
-        let held = cards.iter().map(|card: &CardCounts| card.card_bytes).max().unwrap();
+        let held = cards.iter().map(|card| card.card_bytes).max().unwrap();
         // In tenths of an equal share of what one card has alone.
         let tenths = |own: usize, whole: usize| 10 * own * count / whole;
         assert!(tenths(held, alone[0].card_bytes) < 13, "{count}: {held} bytes");

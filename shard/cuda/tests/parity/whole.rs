@@ -1,6 +1,6 @@
 //! Whole proofs: equal bytes to the processor's backend, whatever the device, in every mode.
 
-use crate::circuits::{decoders, languages, text, text_of};
+use crate::circuits::{decoders, in_long_rows, languages, text, text_of};
 use crate::places::{LINKED, card, group, host};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
@@ -75,7 +75,7 @@ fn equal<D: Device>(backends: &[CudaBackend<D>]) {
         assert!(whole::<Blake2s, _>(k(), &encoder, &ids, mode, Codewords::Kept) == expected, "{mode:?}");
     }
     for d in decoders() {
-        let model = toy::decoder(&d);
+        let model = in_long_rows(toy::decoder(&d));
         let input = text_of(&model, &[CUT]);
         let expected = whole::<Blake2s, _>(&Simd::default(), &model, &input, Mode::Forked, Codewords::Recomputed);
         assert!(whole::<Blake2s, _>(k(), &model, &input, Mode::Forked, Codewords::Recomputed) == expected, "{d:?}");
@@ -87,7 +87,7 @@ fn equal_of_languages<D: Device>(backends: &[CudaBackend<D>]) {
     let mut backends = backends.iter().cycle();
     let mut k = || backends.next().unwrap();
     for toy in languages() {
-        let model = toy::language(&toy);
+        let model = in_long_rows(toy::language(&toy));
         let input = text_of(&model, &[CUT]);
         for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
             let expected = whole::<Blake2s, _>(&Simd::default(), &model, &input, mode, Codewords::Recomputed);
@@ -172,7 +172,7 @@ fn proofs_of_toys_on_a_card_are_equal() {
 #[test]
 fn a_proof_under_another_suite_is_equal() {
     let Some(host) = host() else { return };
-    let (model, ids) = (toy::model(5), PublicInput::text(vec![1, 2]));
+    let (model, ids) = (in_long_rows(toy::model(5)), PublicInput::text(vec![1, 2]));
     let expected = whole::<Poseidon252, _>(&Simd::default(), &model, &ids, Mode::Forked, Codewords::Kept);
     assert!(whole::<Poseidon252, _>(&CudaBackend::new(host), &model, &ids, Mode::Forked, Codewords::Kept) == expected);
 }
