@@ -95,15 +95,20 @@ extern "C" __global__ void dot_base(const u32* column, const QM31* weights, u64 
     block_sums<1>(sums, shared, partial + blockIdx.x);
 }
 
-// The code's basis at some positions: basis[k * 2^h + i] = product of factors[k * h + bit] over the bits of i.
-extern "C" __global__ void basis_at(const u32* factors, u32 h, u64 n, u32* basis) {
+// The code's basis at some positions: basis[k * 2^h + i] = product of factors[k * h + bit] over the bits of i. Each of `n` threads makes the
+// elements that differ in their `top` highest bits alone, every one from another with a bit less.
+extern "C" __global__ void basis_at(const u32* factors, u32 h, u32 top, u64 n, u32* basis) {
     u64 step = (u64)gridDim.x * blockDim.x;
+    u32 low = h - top;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        const u32* f = factors + (i >> h) * h;
+        const u32* f = factors + (i >> low) * h;
+        u32* own = basis + (i >> low << h) + (i & ((1ull << low) - 1));
         u32 product = 1;
-        for (u32 bit = 0; bit < h; bit++)
+        for (u32 bit = 0; bit < low; bit++)
             if ((i >> bit) & 1) product = mmul(product, f[bit]);
-        basis[i] = product;
+        own[0] = product;
+        for (u32 bit = 0; bit < top; bit++)
+            for (u64 k = 0; k < 1ull << bit; k++) own[(k | 1ull << bit) << low] = mmul(own[k << low], f[low + bit]);
     }
 }
 

@@ -19,6 +19,8 @@ use rayon::prelude::*;
 const BATCH: usize = 64;
 /// Positions whose symbols are computed together.
 const POSITIONS: usize = 32;
+/// log2 of the elements of their basis that one thread makes, with about a product for each.
+const BASIS_BITS: u32 = 4;
 /// Bits of grinding up to which the host's few hundred hashes spare a round its second wait.
 pub(super) const HOST_BITS: u32 = 8;
 /// log2 of the nonces of a launch over those expected, and at most: one search in nine million needs a second launch.
@@ -379,7 +381,8 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
             let factors: Vec<M31> = at.iter().flat_map(|&p| Self::factors(&domain, code.h, p)).collect();
             let (factors, n) = (self.upload_base(&factors), (at.len() as u64) << code.h);
             let basis = self.buffer(4 * n as usize);
-            self.each("basis_at", n, &[factors.arg(), Arg::U32(code.h), Arg::U64(n), basis.arg()]);
+            let top = BASIS_BITS.min(code.h);
+            self.each("basis_at", n >> top, &[factors.arg(), Arg::U32(code.h), Arg::U32(top), Arg::U64(n >> top), basis.arg()]);
             let to = out.arg_at(4 * count * batch * POSITIONS);
             let args = [rows.data.arg(), Arg::U32(code.h), Arg::U64(count as u64), basis.arg(), to];
             self.blocks("symbols_int8", (count * at.len()) as u64, threads, (threads as usize + 1) * EXT, &args);

@@ -42,9 +42,8 @@ fn every_generation_of_cards_compiles_them() {
         println!("SKIPPED, no evaluator was compiled: {error}");
         return;
     }
-    let model = toy::decoder(&decoders()[0]);
-    // The smallest: NVRTC takes minutes for chips of hundreds of monomials, which are interpreted for that reason.
-    let smallest = layer(&model.descriptor, &text(&model), 1).into_iter().min_by_key(String::len).unwrap();
+    // A monomial of each degree, which is all that evaluators are made of: NVRTC takes half a minute for a chip of a model.
+    let smallest = evaluator_text(&[1, 2, 3].map(|degree| (ONE, (0..degree).map(Source::Col).collect())));
     for architecture in [80, 90, 120] {
         let image = compile(&smallest, &target(architecture).unwrap()).unwrap();
         println!("sm_{architecture}: {} lines, {} bytes", smallest.lines().count(), image.bytes.len());

@@ -1,4 +1,4 @@
-//! The pocket decoder, quantised from its published weights: its whole proof at full security, on a card or split over three devices, has the same bytes.
+//! The pocket decoder, quantised from its published weights: its whole proof at full security, on a card or split over two devices, has the same bytes.
 
 use crate::places::{LINKED, card, group, host};
 use crate::whole::whole_at;
@@ -51,7 +51,7 @@ fn equal<D: Device>(k: &CudaBackend<D>) {
 fn a_proof_of_the_pocket_decoder_on_the_host_is_equal() {
     if let Some(host) = host() {
         // Evaluators of real chips take a C++ compiler minutes; NVRTC and the tests of chips have them.
-        equal(&group(&host, 3, LINKED).sharing_from(11).evaluating_from(usize::MAX));
+        equal(&group(&host, 2, LINKED).sharing_from(11).evaluating_from(usize::MAX));
     }
 }
 

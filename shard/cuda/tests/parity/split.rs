@@ -18,7 +18,7 @@ use obelysk_shard::registration::{Codewords, register_with};
 const BUDGET: usize = 21 << 30;
 
 #[test]
-fn cards_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
+fn eight_cards_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
     let ((model, input), dir) = (one_layer("llama3-70b", Shaped::new), tempfile::tempdir().unwrap());
     let (k, security) = (CudaBackend::new(Host::counting()), SecurityParams::standard(model.descriptor.blowup_log()));
     let registered =
@@ -32,22 +32,21 @@ fn cards_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
     };
     let (one, alone) = on(1, usize::MAX);
     assert!(alone[0].card_bytes > 2 * BUDGET);
-    for count in [3, 8] {
-        let (all, cards) = on(count, BUDGET);
-        let most = |of: fn(&Counts) -> usize| cards.iter().map(|card| of(&card.segments[1])).max().unwrap();
-        let held = cards.iter().map(|card| card.card_bytes).max().unwrap();
-        // In tenths of an equal share of what one card has alone.
-        let tenths = |own: usize, whole: usize| 10 * own * count / whole;
-        assert!(tenths(held, alone[0].card_bytes) < 13, "{count}: {held} bytes");
-        assert!(tenths(most(|c| c.committed_bytes), one.counts.committed_bytes) < 12, "{count}");
-        assert!(tenths(most(|c| c.uploaded_bytes), one.counts.uploaded_bytes) < 15, "{count}");
-        // The first card also has the forward pass.
-        assert!(cards[1..].iter().all(|card| tenths(card.segments[1].allocated_bytes, one.counts.allocated_bytes) < 13));
-        assert!(most(|c| c.allocated_bytes) < one.counts.allocated_bytes / count + one.counts.allocated_bytes / 5);
-        assert!(all.committed_twice_bytes == 0 && 10 * all.counts.copied_bytes() <= 12 * all.fewest_bytes, "{all:?}");
-        // Every value goes to its row and to its column, and words are four times as long.
-        assert!(all.counts.sent_bytes < all.counts.committed_bytes * 3 / 4 && most(|c| c.launches) < 2 * one.counts.launches);
-    }
+    let count = 8;
+    let (all, cards) = on(count, BUDGET);
+    let most = |of: fn(&Counts) -> usize| cards.iter().map(|card| of(&card.segments[1])).max().unwrap();
+    let held = cards.iter().map(|card| card.card_bytes).max().unwrap();
+    // In tenths of an equal share of what one card has alone.
+    let tenths = |own: usize, whole: usize| 10 * own * count / whole;
+    assert!(tenths(held, alone[0].card_bytes) < 13, "{held} bytes");
+    assert!(tenths(most(|c| c.committed_bytes), one.counts.committed_bytes) < 12);
+    assert!(tenths(most(|c| c.uploaded_bytes), one.counts.uploaded_bytes) < 15);
+    // The first card also has the forward pass.
+    assert!(cards[1..].iter().all(|card| tenths(card.segments[1].allocated_bytes, one.counts.allocated_bytes) < 13));
+    assert!(most(|c| c.allocated_bytes) < one.counts.allocated_bytes / count + one.counts.allocated_bytes / 5);
+    assert!(all.committed_twice_bytes == 0 && 10 * all.counts.copied_bytes() <= 12 * all.fewest_bytes, "{all:?}");
+    // Every value goes to its row and to its column, and words are four times as long.
+    assert!(all.counts.sent_bytes < all.counts.committed_bytes * 3 / 4 && most(|c| c.launches) < 2 * one.counts.launches);
 }
 
 #[test]

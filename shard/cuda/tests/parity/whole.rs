@@ -68,7 +68,7 @@ fn assert_used(groups: &[CudaBackend<Host>], kernel: &str) {
 fn equal<D: Device>(backends: &[CudaBackend<D>]) {
     let mut backends = backends.iter().cycle();
     let mut k = || backends.next().unwrap();
-    let encoder = toy::model(5);
+    let encoder = in_long_rows(toy::model(5));
     let ids = PublicInput::text(vec![1, 2, 3]);
     for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
         let expected = whole::<Blake2s, _>(&Simd::default(), &encoder, &ids, mode, Codewords::Kept);
