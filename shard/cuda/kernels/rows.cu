@@ -95,15 +95,20 @@ extern "C" __global__ void dot_base(const u32* column, const QM31* weights, u64 
     block_sums<1>(sums, shared, partial + blockIdx.x);
 }
 
-// The code's basis at some positions: basis[k * 2^h + i] = product of factors[k * h + bit] over the bits of i.
-extern "C" __global__ void basis_at(const u32* factors, u32 h, u64 n, u32* basis) {
+// The code's basis at some positions: basis[k * 2^h + i] = product of factors[k * h + bit] over the bits of i. Each of `n` threads makes the
+// elements that differ in their `top` highest bits alone, every one from another with a bit less.
+extern "C" __global__ void basis_at(const u32* factors, u32 h, u32 top, u64 n, u32* basis) {
     u64 step = (u64)gridDim.x * blockDim.x;
+    u32 low = h - top;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        const u32* f = factors + (i >> h) * h;
+        const u32* f = factors + (i >> low) * h;
+        u32* own = basis + (i >> low << h) + (i & ((1ull << low) - 1));
         u32 product = 1;
-        for (u32 bit = 0; bit < h; bit++)
+        for (u32 bit = 0; bit < low; bit++)
             if ((i >> bit) & 1) product = mmul(product, f[bit]);
-        basis[i] = product;
+        own[0] = product;
+        for (u32 bit = 0; bit < top; bit++)
+            for (u64 k = 0; k < 1ull << bit; k++) own[(k | 1ull << bit) << low] = mmul(own[k << low], f[low + bit]);
     }
 }
 
@@ -130,4 +135,17 @@ extern "C" __global__ void gather_leaves(const u32* words, u64 n, u64 rows, cons
 extern "C" __global__ void gather_blocks(const u32* data, u64 width, const u64* positions, u64 total, u32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 k = (u64)blockIdx.x * blockDim.x + threadIdx.x; k < total; k += step) out[k] = data[positions[k / width] * width + k % width];
+}
+
+// to[tiles[i / 2^log] 2^log + i mod 2^log] = from[i]
+extern "C" __global__ void place_tiles(const QM31* from, const u64* tiles, u32 log, u64 n, QM31* to) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) to[(tiles[i >> log] << log) | (i & ((1ull << log) - 1))] = from[i];
+}
+
+// Copies runs of words, each given by where from, where to, and how many; `per` blocks work on each.
+extern "C" __global__ void copy_runs(const u64* runs, u32 per) {
+    const u64* run = runs + 3ull * (blockIdx.x / per);
+    u64 step = (u64)per * blockDim.x;
+    for (u64 i = (u64)(blockIdx.x % per) * blockDim.x + threadIdx.x; i < run[2]; i += step) ((u32*)run[1])[i] = ((const u32*)run[0])[i];
 }
