@@ -11,6 +11,8 @@ pub trait IObelysk<T> {
     fn register_model(ref self: T, descriptor: Span<felt252>) -> felt252;
     /// Opens a session. Returns its name.
     fn open(ref self: T, salt: felt252, statement: Span<felt252>) -> felt252;
+    /// Stores the values of a list at points, for segments whose programs hold only its hash. Anyone may, and twice is no error.
+    fn evaluate(ref self: T, list: Span<felt252>, variables: u32, points: Span<felt252>);
     /// Verifies a segment of a session.
     fn segment(
         ref self: T,
@@ -93,6 +95,7 @@ pub trait IObelysk<T> {
 pub mod Obelysk {
     use starknet::get_caller_address;
     use crate::entry::{Submission, verify};
+    use crate::lists::evaluate;
     use crate::registry::{model_id, register};
     use crate::session::{Caller, Held, close, join, open, open_trees, part, segment};
     use crate::soundness::MINIMUM_SECURITY_BITS;
@@ -164,6 +167,10 @@ pub mod Obelysk {
 
         fn open(ref self: ContractState, salt: felt252, statement: Span<felt252>) -> felt252 {
             open(caller(salt), statement)
+        }
+
+        fn evaluate(ref self: ContractState, list: Span<felt252>, variables: u32, points: Span<felt252>) {
+            evaluate(list, variables, points)
         }
 
         fn segment(

@@ -8,6 +8,7 @@ pub mod contract;
 pub mod entry;
 pub mod field;
 pub mod final_sumcheck;
+pub mod lists;
 pub mod logup;
 pub mod merkle;
 pub mod mle;

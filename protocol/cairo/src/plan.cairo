@@ -6,7 +6,7 @@
 //! is read once, after the rounds, and adds to `X - A C`; [`verify`] compares the sum with B.
 //!
 //! An item `w` times an expression over `2^n` rows adds `w v`, where v sums over the monomials: the coefficient times
-//! - A for a constant, A times its value at rho for one public source: these were moved to the claim, with a minus sign;
+//! - A for a constant, A times its value at rho for one public source or accumulator: these were moved to the claim, with a minus sign;
 //! - `E_m value` for one column of `2^m` rows, where `E_m = eq(rho[..m], r[..m]) prod_{m <= j < max_log} (1 - r_j)`;
 //! - `E_n` times the values at r of all factors for everything else.
 
@@ -35,6 +35,8 @@ pub struct Env {
     pub points: Box<Points>,
     pub rows: Rows,
     pub columns: Span<Column>,
+    /// Values of the products at rho, which their sumcheck proved.
+    pub accumulators: Span<QM31>,
     /// rho, and where the final sumcheck ended.
     pub rho: RowPoint,
     pub r: RowPoint,
@@ -91,8 +93,12 @@ pub fn find(mut known: Nullable<Known>, key: felt252) -> Option<QM31> {
 
 /// The first source that is no column.
 const PUBLIC: u32 = 8192;
+/// The first source that is a public column.
+const PUBLIC_COLUMN: u32 = 16384;
 /// The source that is the attention mask.
 const MASK: u32 = 24576;
+/// The first source that is an accumulator.
+const SUM: u32 = 32768;
 /// A term's degree, above its coefficient's index.
 const DEGREE: NonZero<u32> = 16384;
 /// Added to a source's key where it is read at r.
@@ -166,10 +172,15 @@ fn rare_leaf(
         value = if kind == 1 {
             table_leaf(ref w, env, tree, log, value)
         } else {
-            assert(kind == 2, 'kind of leaf');
+            assert(kind < 4, 'kind of leaf');
+            let source = if kind == 2 {
+                MASK
+            } else {
+                PUBLIC_COLUMN + w.next()
+            };
             let header = env.circuit.header;
             assert(log >= 2 * header.token_log + header.block_heads_log, 'rows of a masked lookup');
-            let mask = public_at(env, ref known, MASK, false);
+            let mask = public_at(env, ref known, source, false);
             env.slope * mask + tree.lambda * (value - inputs(ref w, env, ref known, tree, log))
         };
     }
@@ -287,8 +298,13 @@ fn monomial(
         } else {
             second
         };
+        // An accumulator has a value at rho alone: as a factor at r it is no kind of source.
         value = if degree == 1 {
-            value * public_at(env, ref known, word, false)
+            value * if word < SUM {
+                public_at(env, ref known, word, false)
+            } else {
+                *env.accumulators.at(word - SUM)
+            }
         } else if left == degree {
             *env.eq.at(n) * factor(word, env, ref known)
         } else {
@@ -342,7 +358,7 @@ fn evaluate(env: Box<Env>, word: u32, at: RowPoint) -> QM31 {
             public_eval(circuit, circuit.publics.at(index), env.rows, at.z)
         } else {
             assert(kind == 3 && index == 0, 'kind of source');
-            mask_eval(circuit, at.z)
+            mask_eval(circuit, circuit.header.block_heads_log, circuit.mask, at.z)
         };
     }
     value

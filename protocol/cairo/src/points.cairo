@@ -3,11 +3,11 @@
 //! It refuses a circuit that names a coordinate, a row or an entry that is not there: whatever was put in its place would be
 //! a value that nobody proved.
 
-use crate::field::{QM31, mul_add, no_sum, unpack8, zero};
+use crate::field::{QM31, mul_add, zero};
+use crate::lists::{SHARED, rows_eval, values_eval};
 use crate::mle::{eq_at_index, eq_eval, eq_vector, lt_mle};
-use crate::program::{Circuit, Public, Selection, Values};
+use crate::program::{Block, Circuit, Public, Selection, Values};
 use crate::words::{Words, WordsTrait};
-use crate::sum;
 use crate::transcript::power;
 
 /// One half, the only coordinate of its kind: `2^31 = 1` mod p.
@@ -72,13 +72,28 @@ fn corner(index: u32, z: Span<QM31>) -> QM31 {
     eq_at_index(index, z)
 }
 
-/// The target of row s: 0 beyond the last checked one.
-fn target(targets: Span<u32>, s: u32) -> u32 {
-    if s < targets.len() {
-        *targets.at(s)
-    } else {
-        0
+/// The targets of a block's rows: its filling beyond the last checked one.
+#[inline(never)]
+fn targets(c: Box<Circuit>, rows: Rows, block: Block) -> Span<u32> {
+    let size = power(c.header.token_log);
+    let mut out: Array<u32> = array![];
+    out.append_span(within(c, rows.targets, block));
+    while out.len() != size {
+        out.append(block.filling);
     }
+    out.span()
+}
+
+/// What a block has of a list with one entry for each real row.
+#[inline(never)]
+fn within(c: Box<Circuit>, all: Span<u32>, block: Block) -> Span<u32> {
+    assert(all.len() == c.header.tokens, 'number of rows');
+    let (left, size) = (all.len() - block.first, power(c.header.token_log));
+    all.slice(block.first, if left < size {
+        left
+    } else {
+        size
+    })
 }
 
 /// Reads an `eq` factor and evaluates it at kappa.
@@ -106,33 +121,29 @@ pub fn selection_eval(c: Box<Circuit>, s: @Selection, rows: Rows, p: Box<Points>
         let [t, k, high] = (*entry).unbox();
         sum = mul_add(*weights.at(t), corner(k + 0x10000 * high, y), sum);
     }
-    if *s.kind == 1 || *s.kind == 3 {
-        assert(rows.ids.len() == c.header.tokens, 'number of ids');
-        let (mut ids, mut t) = (rows.ids, 0);
-        while let Option::Some(id) = ids.pop_front() {
-            sum = mul_add(*weights.at(t), corner(*id, y), sum);
-            t += 1;
-        }
-    } else if *s.kind == 2 {
-        let size = power(token_log);
-        assert(rows.targets.len() == c.header.tokens, 'number of targets');
-        let mut row = 0;
-        while row != size {
-            let k = row + size * target(rows.targets, row);
-            sum = mul_add(*weights.at(row), corner(k, y), sum);
-            row += 1;
-        }
+    if *s.kind == 0 {
+        return sum;
+    }
+    // Targets are summed over together with their rows.
+    let (mut chosen, unit, step) = if *s.kind == 2 {
+        (targets(c, rows, *s.block), weights.len(), 1)
+    } else {
+        (within(c, rows.ids, *s.block), 1, 0)
+    };
+    let mut t = 0;
+    while let Option::Some(id) = chosen.pop_front() {
+        sum = mul_add(*weights.at(t), corner(step * t + unit * *id, y), sum);
+        t += 1;
     }
     sum
 }
 
-/// The extension of the attention mask over (i, head, j) at `z`: `sum_i eq(z_i, i) sum_{j visible to i} eq(z_j, j)`.
+/// The extension of a mask over (i, head, j) at `z`: `sum_i eq(z_i, i) sum_{j visible to i} eq(z_j, j)`.
 #[inline(never)]
-pub fn mask_eval(c: Box<Circuit>, z: Span<QM31>) -> QM31 {
+pub fn mask_eval(c: Box<Circuit>, heads_log: u32, mut visible: Span<u32>, z: Span<QM31>) -> QM31 {
     let token_log = c.header.token_log;
     let mut i = eq_vector(range(z, 0, token_log)).span();
-    let mut j = eq_vector(range(z, token_log + c.header.block_heads_log, token_log)).span();
-    let mut visible = c.mask;
+    let mut j = eq_vector(range(z, token_log + heads_log, token_log)).span();
     assert(visible.len() == 2 * i.len(), 'rows of the mask');
     // before[k]: sum of the first k.
     let mut total = zero();
@@ -150,9 +161,6 @@ pub fn mask_eval(c: Box<Circuit>, z: Span<QM31>) -> QM31 {
     }
     sum
 }
-
-/// Variables that all larger parameters share the weights of.
-const SHARED: u32 = 5;
 
 /// A row's point, and the `eq` vector of the first [`SHARED`] coordinates above its token axis; none if it has fewer.
 #[derive(Copy, Drop)]
@@ -176,7 +184,7 @@ pub fn row_point(c: Box<Circuit>, z: Span<QM31>) -> RowPoint {
 #[inline(never)]
 pub fn param_eval(c: Box<Circuit>, v: @Values, at: RowPoint) -> QM31 {
     let z = range(at.z, c.header.token_log, *v.log);
-    if *v.log < SHARED {
+    if *v.log < SHARED || *v.apart {
         values_eval(v, z)
     } else {
         rows_eval(v, at.shared, range(z, SHARED, *v.log - SHARED))
@@ -198,17 +206,15 @@ pub fn public_eval(c: Box<Circuit>, column: @Public, rows: Rows, z: Span<QM31>) 
             values_eval(v, point.span())
         },
         Public::Below((
-            log, block,
+            log, block, own,
         )) => {
             let at = range(z, token_log, *log);
             let size = power(*log);
             let start = *block * size;
             let mut weights = eq_vector(range(z, 0, token_log)).span();
-            assert(rows.targets.len() == c.header.tokens, 'number of targets');
-            let (mut sum, mut s) = (zero(), 0);
+            let (mut sum, mut targets) = (zero(), targets(c, rows, *own));
             while let Option::Some(weight) = weights.pop_front() {
-                let target = target(rows.targets, s);
-                s += 1;
+                let target = *targets.pop_front().unwrap();
                 // The threshold is the part of [0, target) that lies in this block: none, some or all of it.
                 if target > start {
                     sum = if target - start >= size {
@@ -220,57 +226,8 @@ pub fn public_eval(c: Box<Circuit>, column: @Public, rows: Rows, z: Span<QM31>) 
             }
             sum
         },
+        Public::Keys((heads_log, visible)) => mask_eval(c, *heads_log, *visible, z),
     }
-}
-
-/// The extension at `z` of the integers, zeros beyond them.
-#[inline(never)]
-fn values_eval(v: @Values, z: Span<QM31>) -> QM31 {
-    let low = if z.len() < SHARED {
-        z.len()
-    } else {
-        SHARED
-    };
-    rows_eval(v, eq_vector(range(z, 0, low)).span(), range(z, low, z.len() - low))
-}
-
-/// The same, with weights of the low variables, fewer than eight only without high ones: one extension product per row.
-#[inline(never)]
-fn rows_eval(v: @Values, weights: Span<QM31>, high: Span<QM31>) -> QM31 {
-    assert(*v.count <= weights.len() * power(high.len()), 'more values than rows');
-    let mut rows = eq_vector(high).span();
-    let (mut felts, mut sum) = (*v.felts, zero());
-    while !felts.is_empty() {
-        sum = mul_add(*rows.pop_front().expect('more values than rows'), row_eval(ref felts, weights), sum);
-    }
-    sum
-}
-
-/// Inner product of one row of values with the weights; the last row may end early, or inside its only felt.
-#[inline(never)]
-fn row_eval(ref felts: Span<felt252>, mut weights: Span<QM31>) -> QM31 {
-    let mut sum = no_sum();
-    while !weights.is_empty() {
-        if felts.is_empty() {
-            break;
-        }
-        let felt = felts.pop_front().unwrap();
-        match weights.multi_pop_front::<8>() {
-            Option::Some(eight) => {
-                let [w0, w1, w2, w3, w4, w5, w6, w7] = (*eight).unbox();
-                let [v0, v1, v2, v3, v4, v5, v6, v7] = unpack8(*felt);
-                sum = sum::add(sum::add(sum::add(sum::add(sum, w0, v0), w1, v1), w2, v2), w3, v3);
-                sum = sum::add(sum::add(sum::add(sum::add(sum, w4, v4), w5, v5), w6, v6), w7, v7);
-            },
-            Option::None => {
-                let mut values = unpack8(*felt).span();
-                while let Option::Some(w) = weights.pop_front() {
-                    sum = sum::add(sum, *w, *values.pop_front().unwrap());
-                }
-            },
-        }
-    }
-    sum::value(sum)
 }
 
 /// `ceil(n / 2^log)`.

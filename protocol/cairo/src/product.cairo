@@ -37,13 +37,14 @@ pub fn verify(
     weights: Span<QM31>,
 ) {
     let corners = corners(points.kappa);
+    let selections = selections(c, rows, points);
     let (mut power, mut expected, mut left) = (one(), zero(), c.header.products);
     while left != 0 {
         let vars = w.next();
         let mut value = *corners.at(points.kappa.len() - vars);
         let mut factors = w.next();
         while factors != 0 {
-            value = value * factor(ref w, c, rows, points, claims, weights);
+            value = value * factor(ref w, c, selections, points, claims, weights);
             factors -= 1;
         }
         expected = mul_add(power, value, expected);
@@ -53,6 +54,16 @@ pub fn verify(
     assert(end == expected, 'products');
     t.absorb_felts('product.claims', claims);
     t.absorb_felts('product.weights', weights);
+}
+
+/// Every selection at kappa: each is a factor of many products.
+#[inline(never)]
+fn selections(c: Box<Circuit>, rows: Rows, points: Box<Points>) -> Span<QM31> {
+    let (mut out, mut left) = (array![], c.selections);
+    while let Option::Some(s) = left.pop_front() {
+        out.append(selection_eval(c, s, rows, points));
+    }
+    out.span()
 }
 
 /// `prod_{j >= len - i} (1 - z_j)` for i from 0.
@@ -68,12 +79,14 @@ pub fn corners(mut z: Span<QM31>) -> Span<QM31> {
 
 /// Reads a factor and gives its value at kappa.
 #[inline(never)]
-fn factor(ref w: Words, c: Box<Circuit>, rows: Rows, points: Box<Points>, claims: Span<QM31>, weights: Span<QM31>) -> QM31 {
+fn factor(
+    ref w: Words, c: Box<Circuit>, selections: Span<QM31>, points: Box<Points>, claims: Span<QM31>, weights: Span<QM31>,
+) -> QM31 {
     match w.next() {
         0 => *claims.at(w.next()),
         1 => *weights.at(w.next()),
         2 => eq_factor(ref w, points),
-        3 => selection_eval(c, c.selections.at(w.next()), rows, points),
+        3 => *selections.at(w.next()),
         4 => real_tokens(c, points),
         _ => core::panic_with_felt252('kind of factor'),
     }

@@ -1,4 +1,4 @@
-//! A segment's circuit as the contract reads it: words, coefficients and data of one program (`docs/onchain.md`). Twin of
+//! A segment's circuit as the contract reads it: words, coefficients and data of one program (`docs/chain-format.md`). Twin of
 //! `protocol/src/chain`'s decoder.
 //!
 //! The caller has checked the program's hash, so its content is the registered circuit. What is read here is still bounded: no list
@@ -51,12 +51,24 @@ pub struct Group {
     pub ids: Span<u32>,
 }
 
-/// Integers in the program's data: `count` of them from the start of `felts`, eight per felt.
+/// Integers in the program's data: `count` of them from the start of `felts`, eight per felt. Of a list that is apart, `felts`
+/// is the hash of these.
 #[derive(Copy, Drop)]
 pub struct Values {
     pub log: u32,
     pub count: u32,
+    pub apart: bool,
     pub felts: Span<felt252>,
+}
+
+/// Added to the count of a list that is apart.
+const APART: u32 = 0x80000000;
+
+/// Which of a statement's rows are those of a token axis: from `first` on. Rows beyond the last one have the target `filling`.
+#[derive(Copy, Drop)]
+pub struct Block {
+    pub first: u32,
+    pub filling: u32,
 }
 
 /// A column both sides know.
@@ -64,15 +76,18 @@ pub struct Values {
 pub enum Public {
     /// Bits between the token's and the channel's; values per (token, channel), `log` that of the channels.
     Table: (u32, Values),
-    /// log2 of the channels, index of the block.
-    Below: (u32, u32),
+    /// log2 of the channels, index of their block, rows.
+    Below: (u32, u32, Block),
+    /// log2 of the heads between queries and keys; first key and end of each row.
+    Keys: (u32, Span<u32>),
 }
 
-/// A public selection: number of summed variables, kind, fixed entries (t, k low, k high).
+/// A public selection: number of summed variables, kind, rows, fixed entries (t, k low, k high).
 #[derive(Copy, Drop)]
 pub struct Selection {
     pub vars: u32,
     pub kind: u32,
+    pub block: Block,
     pub fixed: Span<u32>,
 }
 
@@ -221,8 +236,26 @@ fn groups(ref w: Words) -> Span<Group> {
     out.span()
 }
 
+#[inline(never)]
 fn values(log: u32, count: u32, ref data: Span<felt252>) -> Values {
-    Values { log, count, felts: take(ref data, (count + 7) / 8) }
+    let (apart, count) = DivRem::div_rem(count, APART.try_into().unwrap());
+    let apart = apart != 0;
+    let felts = if apart {
+        1
+    } else {
+        (count + 7) / 8
+    };
+    Values { log, count, apart, felts: take(ref data, felts) }
+}
+
+/// The block that the next words name; without them the first, filled with zeros.
+#[inline(never)]
+fn block(ref w: Words, named: bool) -> Block {
+    if named {
+        Block { first: w.next2(), filling: w.next2() }
+    } else {
+        Block { first: 0, filling: 0 }
+    }
 }
 
 fn params(ref w: Words, n: u32, ref data: Span<felt252>) -> Span<Values> {
@@ -240,12 +273,17 @@ fn publics(ref w: Words, n: u32, ref data: Span<felt252>) -> Span<Public> {
         let kind = w.next();
         let first = w.next();
         let second = w.next();
-        if kind == 0 {
-            out.append(Public::Table((first, values(second, w.next2(), ref data))));
-        } else {
-            assert(kind == 1, 'kind of public column');
-            out.append(Public::Below((first, second)));
-        }
+        assert(kind < 4, 'kind of public column');
+        out
+            .append(
+                if kind == 0 {
+                    Public::Table((first, values(second, w.next2(), ref data)))
+                } else if kind == 2 {
+                    Public::Keys((first, w.take(2 * second)))
+                } else {
+                    Public::Below((first, second, block(ref w, kind == 3)))
+                },
+            );
     }
     out.span()
 }
@@ -254,14 +292,15 @@ fn selections(ref w: Words, n: u32) -> Span<Selection> {
     let mut out: Array<Selection> = array![];
     while out.len() != n {
         let vars = w.next();
-        let kind = w.next();
-        assert(kind < 4, 'kind of selection');
+        let (named, kind) = DivRem::div_rem(w.next(), 4);
+        assert(named < 2, 'kind of selection');
+        let block = block(ref w, named != 0);
         let fixed = if kind == 0 || kind == 3 {
             w.next()
         } else {
             0
         };
-        out.append(Selection { vars, kind, fixed: w.take(3 * fixed) });
+        out.append(Selection { vars, kind, block, fixed: w.take(3 * fixed) });
     }
     out.span()
 }

@@ -14,6 +14,8 @@ use crate::transcript::{Transcript, TranscriptTrait};
 
 /// Opens every descriptor: its encoding, the protocol's version 2, hash suite 2.
 pub const DESCRIPTOR_TAG: felt252 = 'obelysk descriptor 1.2.2';
+/// Likewise in encoding 2, which has language models, and lists apart from their programs.
+pub const SECOND_TAG: felt252 = 'obelysk descriptor 2.2.2';
 /// Most tokens of one proof.
 const MAX_TOKENS: u32 = 1024;
 /// Most segments of a model; each has at most three oracles, and one opening takes 4,096.
@@ -24,6 +26,8 @@ const MAX_WIDTH: u32 = 65536;
 const ENCODER: u32 = 0;
 /// Kind of a model that proves its completions.
 const DECODER: u32 = 1;
+/// Kind of a decoder with 16-bit weights, whose rows are cut in blocks.
+const LANGUAGE: u32 = 2;
 
 /// A parsed descriptor.
 #[derive(Copy, Drop)]
@@ -38,6 +42,8 @@ pub struct Descriptor {
     pub vocab: u32,
     /// Whether it is a decoder.
     pub decoder: bool,
+    /// Whether that decoder is a language model.
+    pub language: bool,
     /// Channels of the hidden state.
     pub width: u32,
     /// Longest sequence.
@@ -60,7 +66,7 @@ pub fn read(felts: Span<felt252>) -> Box<Descriptor> {
     let mut rest = felts;
     let tag = take(ref rest);
     let registration = take(ref rest);
-    assert(tag == DESCRIPTOR_TAG, 'descriptor: tag');
+    assert(tag == DESCRIPTOR_TAG || tag == SECOND_TAG, 'descriptor: tag');
     let mut numbers = integers(take_felts(ref rest, 11));
     let numbers: @Box<[u32; 11]> = numbers.multi_pop_front().unwrap();
     let [h, blowup_log, queries, g_seed, g_fold, g_query, vocab, kind, width, positions, ids] = (*numbers).unbox();
@@ -69,17 +75,19 @@ pub fn read(felts: Span<felt252>) -> Box<Descriptor> {
     let mut counts = integers(take_felts(ref rest, 2));
     let counts: @Box<[u32; 2]> = counts.multi_pop_front().unwrap();
     let [n_sequences, n_segments] = (*counts).unbox();
-    assert(kind == ENCODER || kind == DECODER, 'descriptor: kind');
+    let language = kind == LANGUAGE && tag == SECOND_TAG;
+    assert(kind == ENCODER || kind == DECODER || language, 'descriptor: kind');
     assert(n_sequences <= MAX_TOKENS, 'descriptor: sequences');
     assert(n_segments >= 2 && n_segments <= MAX_SEGMENTS, 'descriptor: segments');
     let sequences = integers(take_felts(ref rest, 2 * n_sequences));
     let segments = take_felts(ref rest, 2 * n_segments);
     assert(rest.is_empty(), 'descriptor: length');
     let security = Security { h, blowup_log, queries, g_seed, g_fold, g_query };
-    let (key, decoder) = (poseidon_hash_span(felts), kind == DECODER);
+    let (key, decoder) = (poseidon_hash_span(felts), kind != ENCODER);
     BoxTrait::new(
         Descriptor {
-            key, registration, security, vocab, decoder, width, positions, ids, tables, dimensions, sequences, segments,
+            key, registration, security, vocab, decoder, language, width, positions, ids, tables, dimensions, sequences,
+            segments,
         },
     )
 }

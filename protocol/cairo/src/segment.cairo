@@ -175,6 +175,7 @@ fn last(
         points: claimed.points,
         rows: Rows { ids: input.ids, targets: input.targets },
         columns,
+        accumulators: claimed.values.accumulators,
         rho: row_point(c, claimed.points.rho),
         r: row_point(c, reduced.r),
         slope: reduced.slope,

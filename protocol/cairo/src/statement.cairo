@@ -9,6 +9,7 @@
 use core::poseidon::poseidon_hash_span;
 use crate::field::QM31;
 use crate::opening::packed::{felts_of, take, take_felts, take_u64, take_words, unpack_many};
+use crate::points::rows_of;
 use crate::registry::{Descriptor, registered, segment_count};
 use crate::soundness::log2_ceil;
 
@@ -116,18 +117,34 @@ pub fn opens_each(mode: u32) -> bool {
     mode != AGGREGATED
 }
 
-/// Columns of a boundary.
+/// Columns of a boundary. A language model has two for each block of rows.
+#[inline(never)]
 pub fn boundary_limbs(model: Box<Descriptor>) -> u32 {
-    if model.decoder {
+    if model.language {
+        2 * rows_of(tokens(model), block_log(model))
+    } else if model.decoder {
         3
     } else {
         1
     }
 }
 
-/// Variables of a boundary point: tokens, then channels.
+/// Variables of a boundary point: rows of a block, then channels.
 pub fn boundary_vars(model: Box<Descriptor>) -> u32 {
-    log2_ceil(tokens(model)) + log2_ceil(model.width)
+    block_log(model) + log2_ceil(model.width)
+}
+
+/// log2 of the rows of a block. A language model has up to eight blocks, of 64 rows or more unless there is only one; others have one.
+#[inline(never)]
+fn block_log(model: Box<Descriptor>) -> u32 {
+    let whole = log2_ceil(tokens(model));
+    if !model.language || whole < 6 {
+        whole
+    } else if whole < 9 {
+        6
+    } else {
+        whole - 3
+    }
 }
 
 /// Rows of the token axis that are real. The last token of a sequence is only ever predicted, never read.

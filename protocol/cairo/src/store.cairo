@@ -1,6 +1,6 @@
 //! Storage: one felt per (kind, key), at an address that is a hash of both. Nothing else of the contract is stored.
 //!
-//! A slot that was never written reads zero, so every value stored here is a hash or a one, never zero.
+//! A slot that was never written reads zero, so every value stored here is a hash or holds a one: none is zero.
 
 use core::poseidon::poseidon_hash_span;
 use starknet::SyscallResultTrait;
@@ -17,6 +17,8 @@ pub const SESSION: felt252 = 'session';
 pub const SEGMENT: felt252 = 'segment';
 /// Openings of sessions: hash of how far one has come.
 pub const OPENING: felt252 = 'opening';
+/// Lists at points: the value, packed with a one.
+pub const VALUE: felt252 = 'value';
 
 #[inline(never)]
 fn address(kind: felt252, key: felt252) -> StorageAddress {

@@ -22,6 +22,9 @@ pub fn column(ref w: Words, coefs: Span<M31>, functions: Span<u32>, claims: Span
     if kind == 0 {
         return identity_mle(z) + from_base(*coefs.at(w.next()));
     }
+    if kind == 8 {
+        return fields(ref w, coefs, z);
+    }
     if kind < 4 {
         return rounding(kind, w.next(), z);
     }
@@ -40,6 +43,18 @@ pub fn column(ref w: Words, coefs: Span<M31>, functions: Span<u32>, claims: Span
     assert(kind == 6, 'kind of table column');
     let f = function(w.next(), functions, claims, n - 1);
     f - top * f
+}
+
+/// An offset, and numbers in some bits of the index, each times its scale.
+#[inline(never)]
+fn fields(ref w: Words, coefs: Span<M31>, z: Span<QM31>) -> QM31 {
+    let mut sum = from_base(*coefs.at(w.next()));
+    let mut words = w.list();
+    while let Option::Some(field) = words.multi_pop_front::<3>() {
+        let [from, bits, scale] = (*field).unbox();
+        sum = sum + mul_base(identity_mle(z.slice(from, bits)), *coefs.at(scale));
+    }
+    sum
 }
 
 /// The claimed value of a function of `2^n` entries.

@@ -19,12 +19,15 @@ pub fn tile_weights(c: Box<Circuit>, p: Box<Points>, mut gamma: Span<QM31>, h: u
     let slots_log = h - header.tile_k_log - header.tile_n_log;
     let mut out: Array<QM31> = array![];
     let mut matrices = c.matrices;
+    // Blocks of one matrix follow each other, and have the same weights along k.
+    let mut ek: Span<QM31> = array![].span();
     while let Option::Some(m) = matrices.multi_pop_front::<2>() {
         let [tk, tn] = (*m).unbox();
         let g = *gamma.pop_front().expect('weights of matrices');
-        let k_hi = range(p.kappa, header.tile_k_log, log2_ceil(tk));
+        if tk != ek.len() {
+            ek = eq_vector(range(p.kappa, header.tile_k_log, log2_ceil(tk))).span().slice(0, tk);
+        }
         let n_hi = range(p.rho, header.token_log + header.tile_n_log, log2_ceil(tn));
-        let ek = eq_vector(k_hi).span().slice(0, tk);
         let mut en = eq_vector(n_hi).span().slice(0, tn);
         while let Option::Some(wn) = en.pop_front() {
             let row = g * *wn;
