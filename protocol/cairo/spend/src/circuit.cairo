@@ -1,5 +1,6 @@
 //! All constraints of a spend at the values that a proof says, in the order of `protocol/spend/src/circuit/spend.rs`.
 
+use obelysk_bounded::{Counting, range};
 use obelysk_verifier::field::{M31, QM31, from_base, m31, mul_base, one, zero};
 use crate::kernels::total;
 use crate::permutation::{Joined, JoinedTrait, permute};
@@ -76,7 +77,8 @@ impl EndImpl of EndTrait {
 /// All constraints by Horner's rule in alpha. `eq` weighs the steps.
 pub fn joined(statement: @Statement, alpha: QM31, values: Span<QM31>, eq: Span<QM31>) -> QM31 {
     let mut both = array![];
-    for step in 0..HALF {
+    let mut each_step = range(0, HALF);
+    while let Some(step) = each_step.step() {
         both.append(*eq.at(step) + *eq.at(HALF + step));
     }
     let (end, mut joined) = (End { values, eq, both: both.span() }, Joined { alpha, sum: zero() });
@@ -99,7 +101,8 @@ fn bit(ref joined: Joined, bit: QM31, allowed: QM31) {
 #[inline(never)]
 fn permutation(ref joined: Joined, end: End, compressing: QM31) {
     let state = permute(ref joined, end.values.slice(LEFT, 2 * LANES), end.values.slice(SBOXES, 2 * 142));
-    for lane in 0..LANES {
+    let mut each_lane = range(0, LANES);
+    while let Some(lane) = each_lane.step() {
         joined.equate(end.col(DIGEST + lane), *state.at(lane) + compressing * end.col(LEFT + lane));
         joined.equate(end.col(REST + lane), *state.at(LANES + lane));
     }
@@ -110,7 +113,8 @@ fn limbs(ref joined: Joined, end: End) {
     let digit = end.powers(INPUT_DIGITS, DIGITS, 1) + end.powers(OUTPUT_DIGITS, DIGITS, 1);
     let power = end.powers(INPUT_DIGITS, DIGITS, 4) + end.powers(OUTPUT_DIGITS, DIGITS, 4);
     let sign = end.at(BODY) - end.at(OUTPUT_BODY);
-    for limb in 0..LIMBS {
+    let mut each_limb = range(0, LIMBS);
+    while let Some(limb) = each_limb.step() {
         let (low, high, value) = (end.col(LOW + limb), end.col(HIGH + limb), end.col(VALUE + limb));
         bit(ref joined, low, digit);
         bit(ref joined, high, digit);
@@ -137,7 +141,8 @@ fn taken_in(ref joined: Joined, end: End, domain: Span<M31>, asset: M31) {
     }
     block.append_span(array![zero(), zero(), zero()].span());
     let (capacity, block) = (capacity.span(), block.span());
-    for lane in 0..LANES {
+    let mut each_lane = range(0, LANES);
+    while let Some(lane) = each_lane.step() {
         let (left, right) = (end.col(LEFT + lane), end.col(RIGHT + lane));
         let copied = end.linked(link::DIGEST, DIGEST + lane) + end.linked(link::KEY, RIGHT + lane);
         joined.equate(bound * left + end.col(BIT) * (right - left), copied + *block.at(lane));
@@ -149,7 +154,8 @@ fn taken_in(ref joined: Joined, end: End, domain: Span<M31>, asset: M31) {
 fn given_out(ref joined: Joined, end: End, statement: @Statement) {
     let (shown, top, limbs) = (end.at(NULLIFIER) + end.at(OUTPUT_BODY), end.at(TOP), total(end.values.slice(VALUE, LIMBS)));
     let (root, nullifiers, commitments) = (*statement.root, *statement.nullifiers, *statement.commitments);
-    for lane in 0..LANES {
+    let mut each_lane = range(0, LANES);
+    while let Some(lane) = each_lane.step() {
         let digest = end.col(DIGEST + lane);
         joined.equate(shown * digest, end.stated(NULLIFIER, nullifiers, lane) + end.stated(OUTPUT_BODY, commitments, lane));
         joined.equate(limbs * top * (digest - from_base(*root.at(lane))), zero());
@@ -169,7 +175,8 @@ fn balance(ref joined: Joined, end: End, leaving: Span<M31>) {
     }
     carries.append(zero());
     let carries = carries.span();
-    for limb in 0..LIMBS {
+    let mut each_limb = range(0, LIMBS);
+    while let Some(limb) = each_limb.step() {
         let left = end.linked(link::BALANCE, SIGNED + limb) - mul_base(*end.eq.at(OWNER), *leaving.at(limb)) + *carries.at(limb);
         joined.equate(left, mul_base(*carries.at(limb + 1), m31(0x10000000)));
     }

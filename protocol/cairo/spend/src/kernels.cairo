@@ -1,5 +1,6 @@
 //! The linear maps of a proof: the message under each kernel, and the weights that combine rows.
 
+use obelysk_bounded::{Counting, range};
 use obelysk_verifier::field::{QM31, mul_add, unpack2, zero};
 use obelysk_verifier::mle::{eq_vector, inner};
 use crate::shape::{DEGREE, GROUPS, LINKS, PAD, PADS, ROUND_PADS, ROWS, STEPS, TAIL};
@@ -20,7 +21,8 @@ pub fn round_weights(mut rho: Span<QM31>, point: Span<QM31>) -> Span<QM31> {
     let mut weights = array![];
     for r in point {
         let (at, mut power) = (*rho.pop_front().unwrap(), *r);
-        for _ in 0..DEGREE {
+        let mut turns = range(0, DEGREE);
+        while let Some(_) = turns.step() {
             weights.append(power - at);
             power = power * *r;
         }
@@ -32,11 +34,13 @@ pub fn round_weights(mut rho: Span<QM31>, point: Span<QM31>) -> Span<QM31> {
 pub fn applied(message: Span<QM31>, eq: Span<QM31>, y: QM31, round_weights: Span<QM31>) -> Span<QM31> {
     let units = units();
     let mut readings = array![];
-    for group in 0..GROUPS {
+    let mut each_group = range(0, GROUPS);
+    while let Some(group) = each_group.step() {
         readings.append(inner(eq, message.slice(TAIL + group * STEPS, STEPS)));
     }
     let (column, first, second) = (message.slice(TAIL, STEPS), runs(0), runs(HALF));
-    for link in 0..LINKS {
+    let mut each_link = range(0, LINKS);
+    while let Some(link) = each_link.step() {
         readings.append(linked(column, eq, *first.at(link)) + linked(column, eq, *second.at(link)));
     }
     let (mut out, mut cell) = (array![], PADS);

@@ -2,6 +2,7 @@
 //!
 //! An S-box has two columns, x and its square. The state between S-boxes is computed from them, and compared with the next x.
 
+use obelysk_bounded::{Counting, range};
 use obelysk_verifier::field::{QM31, from_base, m31, mul_add, mul_base};
 use crate::kernels::total;
 
@@ -24,7 +25,8 @@ pub impl JoinedImpl of JoinedTrait {
 /// Joins the constraints of all S-boxes, whose columns these are, and gives what P makes of `state`.
 pub fn permute(ref joined: Joined, state: Span<QM31>, mut sboxes: Span<QM31>) -> Span<QM31> {
     let (mut state, mut constants) = (external_layer(state), CONSTANTS.span());
-    for round in 0..22_u32 {
+    let mut each_round = range(0, 22);
+    while let Some(round) = each_round.step() {
         let full = round < 4 || round >= 18;
         let mut raised = array![];
         for lane in state {
@@ -59,11 +61,13 @@ fn external_layer(mut state: Span<QM31>) -> Span<QM31> {
         mixed.append(all + d + a + a);
     }
     let (mixed, mut sums, mut out) = (mixed.span(), array![], array![]);
-    for k in 0..4_u32 {
+    let mut each_k = range(0, 4);
+    while let Some(k) = each_k.step() {
         sums.append(*mixed.at(k) + *mixed.at(k + 4) + *mixed.at(k + 8) + *mixed.at(k + 12));
     }
     let sums = sums.span();
-    for i in 0..16_u32 {
+    let mut each_i = range(0, 16);
+    while let Some(i) = each_i.step() {
         out.append(*mixed.at(i) + *sums.at(i % 4));
     }
     out.span()

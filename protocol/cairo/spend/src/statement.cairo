@@ -1,5 +1,6 @@
 //! A statement from its ten felts. It refuses every felt that is not the one encoding of a value in range.
 
+use obelysk_bounded::{Counting, range};
 use obelysk_verifier::field::{M31, m31, unpack8};
 
 /// The context is not here: it is absorbed, and the circuit does not read it.
@@ -42,7 +43,8 @@ fn digest(felt: felt252) -> Span<M31> {
 
 fn limbs(mut value: u128) -> Span<M31> {
     let mut limbs = array![];
-    for _ in 0..4_u32 {
+    let mut turns = range(0, 4);
+    while let Some(_) = turns.step() {
         let (higher, limb) = DivRem::div_rem(value, 0x10000000);
         limbs.append(m31(limb.try_into().unwrap()));
         value = higher;

@@ -1,5 +1,7 @@
 //! Which permutation each step of the circuit is, and which steps it reads.
 
+use obelysk_bounded::{Counting, range};
+
 /// The first step of the second half. All steps below count from the first of their half.
 pub const HALF: u32 = 32;
 pub const OWNER: u32 = 0;
@@ -33,7 +35,8 @@ pub type Run = (u32, u32, u32);
 /// The runs of every link, in the half that begins at step h.
 pub fn runs(h: u32) -> Span<Span<Run>> {
     let mut digest = array![(h + INNER, OWNER, 1), (h + NOTE, h + INNER, 1), (h + NULLIFIER, h + BODY, 1)];
-    for step in (h + PATH)..(h + KEY) {
+    let mut each_step = range(h + PATH, h + KEY);
+    while let Some(step) = each_step.step() {
         digest.append((step, step - 1, 1));
     }
     let key = array![(h + KEY, OWNER, 1)];

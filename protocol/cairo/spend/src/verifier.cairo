@@ -1,5 +1,6 @@
 //! The verifier, step for step as section 4 of `docs/pool-proof.md`. It panics on everything but a proof of the very statement.
 
+use obelysk_bounded::{Counting, range};
 use obelysk_verifier::field::{QM31, mul_add, zero};
 use obelysk_verifier::merkle;
 use obelysk_verifier::mle::{eq_vector, inner};
@@ -25,7 +26,8 @@ pub fn verify(felts: Span<felt252>, mut proof: Span<felt252>) {
     rho.append(zero());
     // Step 2.
     let (mut rounds, mut point) = (array![], array![]);
-    for _ in 0..ROUNDS {
+    let mut turns = range(0, ROUNDS);
+    while let Some(_) = turns.step() {
         rounds.append_span(hear(ref t, 'round', ref proof, DEGREE));
         point.append(t.draw('point'));
     }
@@ -81,7 +83,8 @@ fn sort(mut positions: Span<u32>, ref sorted: Array<u32>) {
 /// Under each kernel the message has the combination of the values; under the last, the first row has `pads` and the others 0.
 #[inline(never)]
 fn check_values(applied: Span<QM31>, values: Span<QM31>, pads: QM31, weights: Span<QM31>) {
-    for kernel in 0..READINGS + 1 {
+    let mut each_kernel = range(0, READINGS + 1);
+    while let Some(kernel) = each_kernel.step() {
         let rows = if kernel == READINGS {
             pads * *weights.at(0)
         } else {

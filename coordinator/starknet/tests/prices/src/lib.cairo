@@ -33,6 +33,7 @@ pub trait IPrices<T> {
 #[starknet::contract]
 mod Prices {
     use core::poseidon::poseidon_hash_span;
+    use obelysk_bounded::{Counting, range};
     use obelysk_verifier::field::{QM31, one, unpack2};
     use obelysk_verifier::merkle;
     use obelysk_verifier::opening::code::fold_blocks;
@@ -62,28 +63,32 @@ mod Prices {
 
         fn products(self: @ContractState, n: u32) {
             let (a, mut b) = (element(), element());
-            for _ in 0..n {
+            let mut turns = range(0, n);
+            while let Some(_) = turns.step() {
                 b = a * b;
             }
         }
 
         fn absorbs(self: @ContractState, n: u32) {
             let mut t = TranscriptTrait::new('prices');
-            for _ in 0..n {
+            let mut turns = range(0, n);
+            while let Some(_) = turns.step() {
                 t.absorb_one('absorb', 2, 1);
             }
         }
 
         fn draws(self: @ContractState, n: u32) {
             let mut t = TranscriptTrait::new('prices');
-            for _ in 0..n {
+            let mut turns = range(0, n);
+            while let Some(_) = turns.step() {
                 t.draw('draw');
             }
         }
 
         fn grinds(self: @ContractState, n: u32) {
             let mut t = TranscriptTrait::new('prices');
-            for _ in 0..n {
+            let mut turns = range(0, n);
+            while let Some(_) = turns.step() {
                 t.accept_pow(0, 1);
             }
         }
@@ -105,11 +110,13 @@ mod Prices {
 
         fn leaves(self: @ContractState, root: felt252, depth: u32, symbols: u32, data: Span<felt252>) {
             let (mut positions, mut values, mut shares) = (array![], array![], array![]);
-            for position in 0..power(depth) {
+            let mut each_position = range(0, power(depth));
+            while let Some(position) = each_position.step() {
                 positions.append(position);
                 values.append(element());
             }
-            for _ in 0..row_vars(symbols) + 1 {
+            let mut turns = range(0, row_vars(symbols) + 1);
+            while let Some(_) = turns.step() {
                 shares.append(element());
             }
             let mut trees = array![root];
@@ -132,9 +139,11 @@ mod Prices {
 
         fn folds(self: @ContractState, n: u32) {
             let (mut blocks, mut values) = (array![], array![]);
-            for block in 0..n {
+            let mut each_block = range(0, n);
+            while let Some(block) = each_block.step() {
                 blocks.append(block);
-                for _ in 0..8_u32 {
+                let mut turns = range(0, 8);
+                while let Some(_) = turns.step() {
                     values.append(element());
                 }
             }
