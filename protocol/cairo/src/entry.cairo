@@ -4,6 +4,7 @@
 //! layers, dimensions and shifts must be the registered ones, and every felt must be used exactly once.
 
 use core::poseidon::poseidon_hash_span;
+use obelysk_bounded::{Counting, range};
 use crate::aggregate::{chained, open_statement};
 use crate::opening::combined;
 use crate::opening::packed::{take_felts, take_u64};
@@ -65,7 +66,8 @@ pub fn verify(x: Box<Submission>) -> Box<Accepted> {
     let mut oracles: Array<Reduced> = array![];
     let mut closings: Array<felt252> = array![];
     let mut previous = 0;
-    for index in 0..s.roots.len() {
+    let mut each_index = range(0, s.roots.len());
+    while let Some(index) = each_index.step() {
         let start = if chained(s, index) {
             previous
         } else {

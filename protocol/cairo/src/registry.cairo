@@ -7,6 +7,7 @@
 //! here, so no proof of a weak model is ever looked at.
 
 use core::poseidon::poseidon_hash_span;
+use obelysk_bounded::{Counting, range};
 use crate::opening::packed::{take, take_felts};
 use crate::soundness::{Security, check_parameters};
 use crate::store;
@@ -109,7 +110,8 @@ fn check(d: Box<Descriptor>, floor: u32) {
     assert(d.tables != 0, 'descriptor: tables');
     assert(d.vocab >= 1, 'descriptor: vocabulary');
     assert(d.width >= 1 && d.width <= MAX_WIDTH, 'descriptor: width');
-    for index in 0..segment_count(d) {
+    let mut each_index = range(0, segment_count(d));
+    while let Some(index) = each_index.step() {
         let (_, program) = segment_of(d, index);
         assert(program != 0, 'descriptor: program');
     }
@@ -128,7 +130,8 @@ fn check(d: Box<Descriptor>, floor: u32) {
 fn longest_sequence(sequences: Span<u32>, ids: u32) -> u32 {
     assert(!sequences.is_empty(), 'descriptor: sequences');
     let (mut total, mut longest) = (0_u32, 0_u32);
-    for i in 0..sequences.len() / 2 {
+    let mut each_i = range(0, sequences.len() / 2);
+    while let Some(i) = each_i.step() {
         let (prompt, completion) = (*sequences.at(2 * i), *sequences.at(2 * i + 1));
         assert(prompt != 0 && completion != 0, 'descriptor: empty sequence');
         // Checked additions: what does not fit 32 bits panics.

@@ -6,6 +6,7 @@
 //! all follows the last segment. It refuses a part twice, out of order, or from any state but the one that was left.
 
 use core::poseidon::poseidon_hash_span;
+use obelysk_bounded::{Counting, range};
 use crate::aggregate::{chained, open_statement};
 use crate::opening::combined;
 use crate::opening::shape::{Reduced, read_reduced, write_reduced};
@@ -170,7 +171,8 @@ pub fn open_trees(
     assert(store::read(store::OPENING, slot) == under_way(digest, state), 'opening: state');
     let mut o: Opening = read_opening(state);
     let mut data = data;
-    for _ in 0..steps {
+    let mut turns = range(0, steps);
+    while let Some(_) = turns.step() {
         advance(ref o, ref data);
     }
     if run != 0 {

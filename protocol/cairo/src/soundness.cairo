@@ -4,6 +4,8 @@
 //! Everything is integer arithmetic: an error `a / p^4` protected by `g` bits of grinding is small enough iff
 //! `a 2^floor <= p^4 2^g`. The table of `docs/onchain.md` lists the smallest numbers of queries that pass.
 
+use obelysk_bounded::{Counting, range};
+
 /// Bits below which no proof is accepted.
 pub const MINIMUM_SECURITY_BITS: u32 = 96;
 /// Most grinding bits: a prover could not find more in reasonable time.
@@ -82,7 +84,8 @@ fn enough(numerator: u128, grinding: u32, floor: u32) -> bool {
 pub fn power(n: u32) -> u128 {
     assert(n < 128, 'power of two');
     let mut out: u128 = 1;
-    for _ in 0..n {
+    let mut turns = range(0, n);
+    while let Some(_) = turns.step() {
         out *= 2;
     }
     out

@@ -7,6 +7,7 @@
 //! It refuses inputs that the model does not take.
 
 use core::poseidon::poseidon_hash_span;
+use obelysk_bounded::{Counting, range};
 use crate::field::QM31;
 use crate::opening::packed::{felts_of, take, take_felts, take_u64, take_words, unpack_many};
 use crate::points::rows_of;
@@ -178,7 +179,8 @@ pub fn row_ids(s: Box<Statement>) -> Array<u32> {
         out.append_span(ids);
         return out;
     }
-    for i in 0..sequences.len() / 2 {
+    let mut each_i = range(0, sequences.len() / 2);
+    while let Some(i) = each_i.step() {
         let length = *sequences.at(2 * i) + *sequences.at(2 * i + 1);
         out.append_span(ids.slice(0, length - 1));
         ids = ids.slice(length, ids.len() - length);
@@ -191,7 +193,8 @@ pub fn targets(s: Box<Statement>) -> Array<u32> {
     let mut out: Array<u32> = array![];
     let mut ids = s.input.ids;
     let sequences = s.model.sequences;
-    for i in 0..sequences.len() / 2 {
+    let mut each_i = range(0, sequences.len() / 2);
+    while let Some(i) = each_i.step() {
         let (prompt, completion) = (*sequences.at(2 * i), *sequences.at(2 * i + 1));
         out.append_span(ids.slice(prompt, completion));
         ids = ids.slice(prompt + completion, ids.len() - prompt - completion);
@@ -203,7 +206,8 @@ pub fn targets(s: Box<Statement>) -> Array<u32> {
 fn checked_output(halves: Span<u32>, ids: u32) -> Span<u64> {
     let bound: u64 = ids.into() * 32768;
     let mut out: Array<u64> = array![];
-    for i in 0..halves.len() / 2 {
+    let mut each_i = range(0, halves.len() / 2);
+    while let Some(i) = each_i.step() {
         let value: u64 = (*halves.at(2 * i)).into() + (*halves.at(2 * i + 1)).into() * 0x100000000;
         // The absolute value: of a negative one, its complement to 2^64; that of -2^63 is 2^63.
         let size = if value < 0x8000000000000000 {

@@ -1,6 +1,7 @@
 //! Steps 2 to 4 of an opening, for oracles whose rows are combined: those of one segment, or of all. What is left is asked of
 //! the trees at the positions drawn here.
 
+use obelysk_bounded::{Counting, range};
 use crate::field::{QM31, zero};
 use crate::mle::{eq_eval, eq_vector, inner};
 use crate::stream::StreamTrait;
@@ -82,7 +83,8 @@ fn theta_phase(ref t: Transcript, bits: u32, vars: u32, ref data: Span<felt252>)
     // Three nonces per felt.
     let mut nonces = StreamTrait::new(take_felts(ref data, (vars + 2) / 3));
     let mut theta = array![];
-    for _ in 0..vars {
+    let mut turns = range(0, vars);
+    while let Some(_) = turns.step() {
         t.accept_pow(bits, nonces.u64());
         theta.append(t.draw(label::THETA));
     }
@@ -170,10 +172,12 @@ fn merged(mut a: Span<u32>, mut b: Span<u32>) -> Array<u32> {
 /// their number and their felts in the state.
 fn trees(reduced: Span<Reduced>, theta: Span<QM31>) -> (u32, Span<felt252>) {
     let (mut count, mut out) = (0, array![]);
-    for i in 0..reduced.len() {
+    let mut each_i = range(0, reduced.len());
+    while let Some(i) = each_i.step() {
         let Reduced { root, rows, .. } = *reduced.at(i);
         let (mut shares, mut n_shares, mut first) = (array![], 0, true);
-        for j in 0..reduced.len() {
+        let mut each_j = range(0, reduced.len());
+        while let Some(j) = each_j.step() {
             let o = reduced.at(j);
             if *o.root == root {
                 first = first && j >= i;

@@ -1,6 +1,7 @@
 //! Values packed in felts, as calldata and state carry them. Refuses coordinates that are not canonical and padding that is
 //! not zero, so that every value has one encoding.
 
+use obelysk_bounded::{Counting, range};
 use crate::field::{QM31, unpack2, zero};
 
 /// The next felt.
@@ -68,7 +69,8 @@ const WORDS: u32 = 7;
 pub fn pack_words(ref out: Array<felt252>, mut words: Span<u32>) {
     while !words.is_empty() {
         let (mut felt, mut unit) = (0, 1);
-        for _ in 0..WORDS {
+        let mut turns = range(0, WORDS);
+        while let Some(_) = turns.step() {
             if let Some(word) = words.pop_front() {
                 felt += (*word).into() * unit;
                 unit *= 0x100000000;
@@ -85,7 +87,8 @@ pub fn take_words(ref data: Span<felt252>, n: u32) -> Array<u32> {
     while words.len() != n {
         let felt: u256 = take(ref data).into();
         let mut rest = felt.low;
-        for k in 0..WORDS {
+        let mut each_k = range(0, WORDS);
+        while let Some(k) = each_k.step() {
             if k == 4 {
                 rest = felt.high;
             }

@@ -1,5 +1,6 @@
 //! Step 1 of an opening: every oracle's claim becomes one about a combination of its rows.
 
+use obelysk_bounded::{Counting, range};
 use crate::field::kernel::{sum_mul, sum_reduce};
 use crate::field::{QM31, no_sum, one, unpack2};
 use crate::mle::eq_vector;
@@ -69,7 +70,8 @@ pub fn rounds(
     ref point: Array<QM31>,
 ) -> QM31 {
     let mut claim = claim;
-    for _ in 0..count {
+    let mut turns = range(0, count);
+    while let Some(_) = turns.step() {
         let poly = take(ref data);
         let (at0, at2) = unpack2(poly);
         t.absorb_one(absorbed, 2, poly);
@@ -88,10 +90,12 @@ fn slot_weights(weights: Span<QM31>, slots: u32, beta: Span<QM31>) -> Array<QM31
     let eq = eq_vector(beta).span();
     let rows = weights.len() / slots;
     let mut out = array![];
-    for slot in 0..slots {
+    let mut each_slot = range(0, slots);
+    while let Some(slot) = each_slot.step() {
         let mut sum = no_sum();
         let mut at = slot;
-        for row in 0..rows {
+        let mut each_row = range(0, rows);
+        while let Some(row) = each_row.step() {
             sum = sum_mul(sum, *eq.at(row), *weights.at(at));
             at += slots;
         }

@@ -1,5 +1,6 @@
 //! Public shapes of an opening: parameters, claims, fold schedule. Nothing here comes from a proof.
 
+use obelysk_bounded::{Counting, range};
 use crate::field::QM31;
 use crate::mle::{eq_eval, eq_vector, inner};
 use crate::transcript::{Transcript, TranscriptTrait, pack, power};
@@ -234,7 +235,8 @@ pub fn write_reduced(reduced: Span<Reduced>) -> Array<felt252> {
 #[inline(never)]
 pub fn read_reduced(ref data: Span<felt252>, n: u32) -> Array<Reduced> {
     let mut out = array![];
-    for _ in 0..n {
+    let mut turns = range(0, n);
+    while let Some(_) = turns.step() {
         let root = take(ref data);
         let mut counts = take_words(ref data, 4).span();
         let [rows, betas, slots, points] = (*counts.multi_pop_front::<4>().unwrap()).unbox();

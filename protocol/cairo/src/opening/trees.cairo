@@ -5,6 +5,7 @@
 
 use core::hash::HashStateTrait;
 use core::poseidon::HashState;
+use obelysk_bounded::{Counting, range};
 use crate::field::QM31;
 use crate::field::kernel::{split, unpack_eight};
 use crate::merkle;
@@ -112,7 +113,8 @@ fn felt_bound(rows: u32) -> u256 {
         held
     };
     let mut bound = 1;
-    for _ in 0..symbols {
+    let mut turns = range(0, symbols);
+    while let Some(_) = turns.step() {
         bound *= 0x80000000;
     }
     bound
