@@ -4,7 +4,12 @@
 #[expect(dead_code, reason = "shared with the toy decoders' tests")]
 mod toys;
 
+#[path = "../../shard/tests/language/toys.rs"]
+mod wide_toys;
+
 mod calls;
+mod golden;
+mod language;
 mod needs;
 mod programs;
 mod proofs;

@@ -4,7 +4,7 @@ use crate::programs::{cut, described};
 use crate::proofs::usual;
 use obelysk_model::preset::named;
 use obelysk_model::validate::outline;
-use obelysk_protocol::chain::calls::{MAX_CARRIED, invoke_felts, session_calls_within, shape_of, split_within};
+use obelysk_protocol::chain::calls::{MAX_CARRIED, invoke_felts, session_calls_within, shape_of};
 use obelysk_protocol::chain::{Felt, programs, session};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::proof::Proof;
@@ -14,12 +14,12 @@ use obelysk_starknet::forecast::{CHAIN_RATE, Forecast, drawn};
 /// At the proof's own positions the forecast has every call to the felt. Returns whether a tree was cut.
 pub fn is_foreseen(model: &Registered, proof: &Proof) -> bool {
     let s = session(model, proof).unwrap();
-    let calls = session_calls_within(model, proof, &s, (Felt::ONE, MAX_CARRIED)).unwrap().calls;
+    let calls = session_calls_within(model, proof, &s, (Felt::ONE, MAX_CARRIED)).unwrap();
+    let (runs, calls) = (calls.transactions(MAX_CARRIED).unwrap(), &calls.calls);
     let positions = &s.openings[0].shape.positions;
     let forecast = Forecast::of(model, &shape_of(&proof.header), &s.programs, positions, MAX_CARRIED).unwrap();
     let lengths: Vec<usize> = forecast.calls.iter().map(|(_, felts)| *felts).collect();
     assert_eq!(lengths, calls.iter().map(|call| call.calldata.len()).collect::<Vec<_>>());
-    let runs = split_within(&calls, MAX_CARRIED).unwrap();
     assert_eq!((forecast.transactions(), forecast.felts()), (runs.len(), runs.into_iter().map(invoke_felts).sum()));
     calls.iter().any(|call| call.label.contains("a part"))
 }
@@ -30,7 +30,7 @@ fn the_arithmetic_is_that_of_sessions() {
     is_foreseen(model, proof);
 }
 
-/// The figures of `docs/onchain.md`: by the models' shapes, every layer with the program of the first.
+/// With their lists apart, all calls fit: by the models' shapes, every layer with the program of the first.
 #[test]
 fn what_published_decoders_take() {
     for name in ["llama3-8b", "qwen3-14b"] {
@@ -43,10 +43,8 @@ fn what_published_decoders_take() {
         all.splice(1..2, vec![all[1].clone(); preset.layers as usize]);
         let forecast = Forecast::of(&model, &shape, &all, &drawn(&model.opening()), MAX_CARRIED).unwrap();
         println!("{name}: {} felts in {} transactions, {:?}", forecast.felts(), forecast.transactions(), forecast.parts);
+        println!("{name}: {} L2 gas, above a transaction's: {:?}", forecast.l2_gas(), forecast.too_dear());
         let oversized = forecast.oversized();
-        assert!(
-            !oversized.is_empty() && oversized.iter().all(|(label, _)| label.starts_with("segment")),
-            "{name}: {oversized:?}"
-        );
+        assert!(oversized.is_empty(), "{name}: {oversized:?}");
     }
 }

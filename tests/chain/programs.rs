@@ -78,10 +78,3 @@ fn shapes_that_the_model_does_not_take_have_no_program() {
         assert!(matches!(programs(&model, &shape), Err(ProgramError::Shape(_))), "{shape:?}");
     }
 }
-
-#[test]
-fn models_with_16_bit_weights_have_no_program() {
-    let model = described(toy::language(&toy::LanguageToy::default()).descriptor);
-    let refused = programs(&model, &cut(CUTS[0])).unwrap_err();
-    assert!(matches!(&refused, ProgramError::Shape(reason) if reason.contains("16-bit weights")), "{refused}");
-}

@@ -322,7 +322,7 @@ pub enum ModelCommand {
         /// Hash suite of its proofs: poseidon252 for a contract to verify, which takes much longer to prove.
         #[arg(long, value_enum, default_value_t = Suite::Blake2s)]
         suite: Suite,
-        /// Precision of a decoder's weights [default: int16 where the architecture allows it, int8 for a contract].
+        /// Precision of a decoder's weights [default: int16 where the architecture allows it; for a contract int8 where the model allows it].
         #[arg(long, value_enum)]
         weights: Option<Weights>,
         /// Keep the weights to yourself: neither proofs nor the registration tell them. For language models with 16-bit weights.

@@ -252,16 +252,8 @@ pub fn register_with(
 ) -> Result<ModelFolder, Failure> {
     home.model(name)?;
     let chain = suite == Suite::Poseidon252;
-    if chain && weights == Some(Weights::Int16) {
-        return Err(Failure::input("no contract verifies models with 16-bit weights: leave --weights away, or the suite"));
-    }
     let integer = source.join("descriptor.bin").is_file();
-    if chain && integer && StoredModel::open(source, 0)?.descriptor().language().is_some() {
-        let found = format!("{} is an integer model with 16-bit weights, which no contract verifies", source.display());
-        let remedy =
-            "leave --suite away, or register the float model it was made from, which --suite poseidon252 gives int8 weights";
-        return Err(Failure::input(format!("{found}: {remedy}")));
-    }
+    let wide = integer && StoredModel::open(source, 0)?.descriptor().language().is_some();
     if integer && StoredModel::open(source, 0)?.descriptor().language().is_some_and(|d| d.hidden_weights) != hidden {
         let text = if hidden {
             "this integer model was made to be published: give --hidden the float model it was made from"
@@ -270,17 +262,14 @@ pub fn register_with(
         };
         return Err(Failure::input(text));
     }
-    let rate = chain.then_some(CHAIN_RATE);
-    let weights = match weights {
-        _ if chain => Some(Weights::Int8),
-        None if hidden => Some(Weights::Int16),
-        wanted => wanted,
-    };
+    let weights = weights.or(hidden.then_some(Weights::Int16));
     home.install(name, replace, |dest| {
         if integer {
-            copy_integer(source, dest, rate)?;
+            copy_integer(source, dest, (chain && !wide).then_some(CHAIN_RATE))?;
+        } else if chain {
+            quantise_for_contract(out, source, weights, dest)?;
         } else {
-            let report = quantise_into(out, source, (rate, weights, hidden), dest)?;
+            let report = quantise_into(out, source, (None, weights, hidden), dest)?;
             if hidden {
                 super::model::fidelity_lines(out, &report);
             }
@@ -289,6 +278,22 @@ pub fn register_with(
         let suite = if chain { Poseidon252::ID } else { NodeSuite::ID };
         commit(out, &model, (suite, hidden), (dest, codewords))
     })
+}
+
+/// Unless they are wanted otherwise, weights are int8 where the model has such a form: its proofs are the shorter ones. 16-bit weights keep their usual
+/// rate, as [`CHAIN_RATE`] would take four times the hashing to save a tenth of the transactions.
+fn quantise_for_contract(out: &Out, source: &Path, weights: Option<Weights>, dest: &Path) -> Result<Value, Failure> {
+    let wide = || quantise_into(out, source, (None, Some(Weights::Int16), false), dest);
+    if weights == Some(Weights::Int16) {
+        return wide();
+    }
+    match quantise_into(out, source, (Some(CHAIN_RATE), Some(Weights::Int8), false), dest) {
+        Err(narrow) if weights.is_none() && narrow.error.is::<QuantiseError>() => {
+            out.note("this model has no form with int8 weights: trying 16 bits");
+            wide().map_err(|failure| if failure.error.is::<QuantiseError>() { narrow } else { failure })
+        }
+        made => made,
+    }
 }
 
 /// Where the registration before goes when a model is renewed: beside the link, as its proofs are judged by it.

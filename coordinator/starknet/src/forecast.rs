@@ -1,12 +1,15 @@
 //! What a session of mode 2 takes, before there is a proof: calls and felts counted from the model's circuits, gas by measured rates.
 //!
 //! Only the opened positions are not known beforehand; they move the felts of trees by a few percent. A call that no transaction holds is named,
-//! and counted as if it could be cut.
+//! and counted as if it could be cut. So is one that would take more gas than a transaction may.
 
 use crate::ChainError;
+use crate::fee::MAX_L2_GAS;
 use crate::transaction::CALL_OVERHEAD;
-use obelysk_protocol::chain::calldata::{ClaimsShape, OpenedShape, TreeShape};
-use obelysk_protocol::chain::calls::{MAX_CALL, MAX_CARRIED};
+use obelysk_protocol::chain::calldata::{OpenedShape, TreeShape};
+use obelysk_protocol::chain::calls::{MAX_CALL, MAX_CARRIED, takes_second_encoding};
+use obelysk_protocol::chain::lists::evaluations;
+use obelysk_protocol::chain::needs::{self, SHARED_GAS};
 use obelysk_protocol::chain::{HALVES, NONCES, Program, SYMBOLS, Shape, programs};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -14,19 +17,15 @@ use obelysk_protocol::verifier::opening::{OpeningParams, STEP, row_vars};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use serde::Serialize;
 
-/// log2 of the inverse rate of models for a contract: the fewest queries, which is what calldata and gas are paid for.
+/// log2 of the inverse rate of encoders and int8 decoders for a contract: the fewest queries, which is what calldata and gas are paid for.
 pub const CHAIN_RATE: u8 = 4;
-/// L2 gas for a felt of a call that opens trees, and of any other: `docs/onchain.md`, "Costs".
-pub(crate) const TREE_FELT_GAS: u64 = 25_000;
-const OTHER_FELT_GAS: u64 = 145_000;
-/// Felts of a descriptor before its sequences and segments.
-const DESCRIPTOR_FELTS: usize = 17;
+pub(crate) const TREE_FELT_GAS: u64 = needs::TREE_FELT_GAS;
 const TREES: &str = "trees";
 
 /// Felts of a session by what they hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Parts {
-    /// Circuits of the segments, with their parameters.
+    /// Circuits of the segments, with their parameters, be these apart or not.
     pub programs: usize,
     /// Sumchecks and lookups of the segments.
     pub claims: usize,
@@ -45,6 +44,10 @@ pub struct Forecast {
     pub parts: Parts,
     /// Most felts of a transaction.
     most: usize,
+    /// Estimated L2 gas of each call.
+    gas: Vec<u64>,
+    /// Whether gas, too, decides which calls share a transaction.
+    weighed: bool,
 }
 
 /// Oracles with one root.
@@ -63,16 +66,16 @@ impl Forecast {
     /// For a model as it is registered for contracts, or as it would be.
     ///
     /// # Errors
-    /// The model has no programs for this shape, as none with 16-bit weights has.
+    /// The model has no programs for this shape, as none with hidden weights has.
     pub fn new(model: &Registered, shape: &Shape) -> Result<Self, ChainError> {
         let mut model = model.clone();
         if model.suite() != Poseidon252::ID {
-            model.security = SecurityParams::standard(CHAIN_RATE);
             match &mut model.descriptor {
                 Descriptor::Encoder(d) => d.blowup_log = CHAIN_RATE,
                 Descriptor::Decoder(d) => d.blowup_log = CHAIN_RATE,
                 Descriptor::Language(_) => {}
             }
+            model.security = SecurityParams::standard(model.descriptor.blowup_log());
         }
         model.opening().validate().map_err(input)?;
         let programs = programs(&model, shape).map_err(input)?;
@@ -91,18 +94,22 @@ impl Forecast {
         most: usize,
     ) -> Result<Self, ChainError> {
         let (params, segments) = (model.opening(), programs.len());
-        let (h, statement) = (params.h as usize, statement(model, shape, programs));
+        let (h, statement) = (params.h as usize, needs::statement_felts(model, shape, programs));
         // Salt, the statement behind its length, seed and transcript.
         let held = statement + 4;
-        let mut own = Self { calls: vec![("open".to_owned(), 2 + statement)], parts: Parts::default(), most };
+        let mut own = Self { most, weighed: takes_second_encoding(model, programs), ..Self::default() };
+        own.plain("open", 2 + statement);
+        for evaluation in evaluations(programs) {
+            own.parts.programs += evaluation.felts();
+            own.add(evaluation.label(), evaluation.felts(), evaluation.gas());
+        }
         let (mut trees, mut functions, mut reduced) = (Vec::<Tree>::new(), None, 0);
         for (index, p) in programs.iter().enumerate() {
             let (weights, tables, values) = p.oracle_rows(h);
-            let rounds: usize = weights.iter().chain(&tables).map(|&rows| row_vars(rows) as usize).sum();
-            let (program, claims) = (p.write().map_err(input)?.len(), ClaimsShape::of(p, h).felts() + 2 * rounds);
+            let (program, claims) = (p.write().map_err(input)?.len(), needs::data_felts(p, h));
             own.parts.programs += program;
             own.parts.claims += claims;
-            own.calls.push((format!("segment {index}"), held + 4 + program + claims));
+            own.add(format!("segment {index}"), needs::segment_felts(statement, program, claims), needs::segment_gas(p, h));
             let tile = p.sizes.tile_k_log + p.sizes.tile_n_log;
             for (rows, point, shared) in
                 [(weights, tile, false), (tables, p.sizes.table_tile_log, true), (Some(values), h, false)]
@@ -120,10 +127,20 @@ impl Forecast {
         let oracles = trees.iter().map(|tree| tree.oracles).sum();
         let head = h + extension(oracles) + NONCES.felts(row_vars(oracles) as usize);
         let folds = params.layers() as usize + 2 * params.folds() as usize + extension(params.clear_len()) + 1;
-        own.calls.push(("join".to_owned(), held + 4 + 3 * segments + reduced + head + folds));
+        own.plain("join", held + 4 + 3 * segments + reduced + head + folds);
         own.open_trees(params, &trees, positions);
-        own.calls.push(("close".to_owned(), held + 2));
+        own.plain("close", held + 2);
         Ok(own)
+    }
+
+    fn add(&mut self, label: String, felts: usize, gas: u64) {
+        self.calls.push((label, felts));
+        self.gas.push(gas);
+    }
+
+    /// Adds a call that is named by its entry point.
+    fn plain(&mut self, entry: &str, felts: usize) {
+        self.add(entry.to_owned(), felts, needs::felts_gas(entry, felts));
     }
 
     /// Fills calls with whole trees, a run of positions of one more, and at last the committed words.
@@ -154,7 +171,7 @@ impl Forecast {
                     None => layer += 1,
                 }
             }
-            self.calls.push((TREES.to_owned(), felts));
+            self.add(TREES.to_owned(), felts, needs::felts_gas("open_trees", felts));
         }
     }
 
@@ -174,11 +191,20 @@ impl Forecast {
         self.calls.iter().filter(|(_, felts)| *felts > MAX_CALL).collect()
     }
 
+    /// The call of most gas, and its estimate, if that is more than a transaction may take.
+    pub fn too_dear(&self) -> Option<(&str, u64)> {
+        let all = self.calls.iter().zip(&self.gas).map(|((label, _), &gas)| (label.as_str(), gas));
+        all.max_by_key(|&(_, gas)| gas).filter(|&(_, gas)| gas > MAX_L2_GAS)
+    }
+
     /// Number of transactions.
     pub fn transactions(&self) -> usize {
-        let (mut count, mut free) = (0, 0_usize);
-        for (_, felts) in &self.calls {
-            free = free.checked_sub(felts + CALL_OVERHEAD).unwrap_or_else(|| {
+        let (mut count, mut free, mut spent) = (0, 0_usize, 0);
+        for ((_, felts), &gas) in self.calls.iter().zip(&self.gas) {
+            spent += gas;
+            let shares = !self.weighed || spent <= SHARED_GAS;
+            free = free.checked_sub(felts + CALL_OVERHEAD).filter(|_| shares).unwrap_or_else(|| {
+                spent = gas;
                 count += if *felts > MAX_CALL { felts.div_ceil(self.room()) } else { 1 };
                 self.room().saturating_sub(*felts)
             });
@@ -193,19 +219,8 @@ impl Forecast {
 
     /// L2 gas, roughly, from an account that is charged by gas.
     pub fn l2_gas(&self) -> u64 {
-        self.calls.iter().map(|(label, felts)| *felts as u64 * if label == TREES { TREE_FELT_GAS } else { OTHER_FELT_GAS }).sum()
+        self.gas.iter().sum()
     }
-}
-
-/// Felts of a statement.
-fn statement(model: &Registered, shape: &Shape, programs: &[Program]) -> usize {
-    let (cuts, output) = match shape {
-        Shape::Sequences(cuts) => (cuts.len(), 0),
-        Shape::Text(_) => (0, model.descriptor.width() as usize),
-    };
-    let descriptor = DESCRIPTOR_FELTS + 2 * cuts + 2 * programs.len();
-    let boundaries = extension(programs.iter().skip(1).map(|p| p.sizes.boundary_in.1).sum());
-    4 + descriptor + HALVES.felts(shape.ids() as usize) + HALVES.felts(2 * output) + programs.len() + boundaries
 }
 
 /// Felts of an opening's state, with these trees left and `layer` committed words done.

@@ -11,6 +11,8 @@ use std::path::Path;
 
 /// Address of [`VERIFIER`], wherever it is deployed.
 pub const VERIFIER_ADDRESS: &str = "0x35622cfb63f5c58434509583504786a33407bafa058934de49704c923bfb77d";
+/// Where earlier releases published theirs, which verifies models of encoding 1.
+pub const FORMER_ADDRESS: &str = "0x35622cfb63f5c58434509583504786a33407bafa058934de49704c923bfb77d";
 /// The verifier of proofs.
 pub const VERIFIER: Contract =
     Contract::new("verifier", "obelysk", "0x34b5018a302c6a246974de600a8ef2300c079ddc22bd13d2f614b5cd22f33bb", 5_106_000_000);

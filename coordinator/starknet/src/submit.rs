@@ -6,6 +6,7 @@
 use crate::ChainError;
 use crate::abi::{Abi, Decoded};
 use crate::chain::Chain;
+use crate::release::{FORMER_ADDRESS, VERIFIER_ADDRESS};
 use crate::session::Step;
 use crate::transaction::Call;
 use obelysk_protocol::chain::calls::{
@@ -46,6 +47,8 @@ pub struct ChainModel {
     descriptor: Vec<Felt>,
     key: Felt,
     claim: Felt,
+    /// Whether it takes encoding 2.
+    second: bool,
 }
 
 impl ChainModel {
@@ -77,7 +80,32 @@ impl ChainModel {
         let shape = shape_of(&header);
         let programs = programs(model, &shape).map_err(not_ready)?;
         let descriptor = calls::descriptor(model, &shape, &programs).map_err(not_ready)?;
-        Ok((Self { key: calls::key(&descriptor), claim: calls::claim(&header), descriptor }, programs))
+        let second = calls::takes_second_encoding(model, &programs);
+        Ok((Self { key: calls::key(&descriptor), claim: calls::claim(&header), descriptor, second }, programs))
+    }
+
+    /// As [`preflight`], and that the contract is of a class that verifies this model.
+    ///
+    /// # Errors
+    /// As [`preflight`]; `Input` for a class that knows encoding 1 alone, if the model takes encoding 2.
+    pub async fn preflight(&self, chain: &Chain, contract: Felt) -> Result<Abi, ChainError> {
+        let abi = preflight(chain, contract).await?;
+        self.is_known_to(&abi, contract)?;
+        Ok(abi)
+    }
+
+    /// Whether a verifier of this interface reads the model's encoding: the second came with `evaluate`.
+    ///
+    /// # Errors
+    /// `Input` if it does not.
+    pub fn is_known_to(&self, abi: &Abi, contract: Felt) -> Result<(), ChainError> {
+        match self.second.then(|| abi.require("evaluate", &[FELTS, U32, FELTS])) {
+            Some(Err(ChainError::NoEntryPoint { .. })) => Err(ChainError::Input(format!(
+                "the verifier at {contract:#x} is of an earlier class, which takes neither 16-bit weights nor programs above one call, so nothing \
+                 was sent: `obelysk chain publish` deploys today's, at {VERIFIER_ADDRESS}"
+            ))),
+            found => found.unwrap_or(Ok(())),
+        }
     }
 
     /// The model's name on chain, for inputs of this shape.
@@ -140,13 +168,20 @@ impl Submission {
         let read = session_with(model, &proof, programs).map_err(not_ready)?;
         let cut = |most: usize| -> Result<(SessionCalls, Vec<Step>), ChainError> {
             let calls = session_calls_within(model, &proof, &read, (salt, most)).map_err(not_ready)?;
-            let runs = calls::split_within(&calls.calls, most).map_err(not_ready)?;
+            let runs = calls.transactions(most).map_err(not_ready)?;
             let steps = runs.into_iter().map(|run| step(contract, run)).collect::<Result<_, _>>()?;
             Ok((calls, steps))
         };
         let (calls, fullest) = cut(MAX_TRANSACTION)?;
         let steps = cut(MAX_CARRIED).map_or_else(|_| fullest.clone(), |(_, steps)| steps);
         Ok(Self { session: calls.name(opener, salt), model: named, steps, fullest, opener })
+    }
+
+    /// The same for another contract.
+    #[must_use]
+    pub fn at(mut self, contract: Felt) -> Self {
+        self.steps.iter_mut().chain(&mut self.fullest).flat_map(|step| &mut step.calls).for_each(|call| call.to = contract);
+        self
     }
 
     /// Checks what the event of the last transaction says against what this proof gives.
@@ -165,6 +200,16 @@ impl Submission {
         }
         Ok(())
     }
+}
+
+/// The contract that is meant by an address: where a network has only the verifier of earlier releases, that stands for this release's.
+///
+/// # Errors
+/// No answer.
+pub async fn meant(chain: &Chain, contract: Felt) -> Result<Felt, ChainError> {
+    let [own, former] = [VERIFIER_ADDRESS, FORMER_ADDRESS].map(Felt::from_hex_unchecked);
+    let missing = contract == own && chain.class_hash_at(own).await?.is_none();
+    Ok(if missing && chain.class_hash_at(former).await?.is_some() { former } else { contract })
 }
 
 /// Checks that the contract at an address has all that is called.

@@ -63,15 +63,10 @@ fn secret(path: &std::path::Path, text: &str) {
 }
 
 #[test]
-fn integer_models_with_16_bit_weights_are_refused_for_a_contract_before_anything_is_made() {
+fn models_with_16_bit_weights_are_registered_for_a_contract() {
     let place = Place::empty();
-    language(&LanguageToy::default()).save(&place.path("wide"), None).expect("saved");
-    let register = ["model", "register", "wide", "--name", "wide"];
-    let refused = place.run(&[&register[..], &["--suite", "poseidon252"]].concat()).expect(2).stderr;
-    for part in ["16-bit weights", "no contract", "leave --suite away"] {
-        assert!(refused.contains(part), "{part}: {refused}");
-    }
-    assert!(!place.path("home/models/wide").exists());
-    place.run(&register).expect(0);
-    assert!(place.path("home/models/wide/registered.obr").is_file());
+    language(&LanguageToy { layers: 1, ..LanguageToy::default() }).save(&place.path("wide"), None).expect("saved");
+    place.run(&["model", "register", "wide", "--name", "wide", "--suite", "poseidon252"]).expect(0);
+    let cost = place.run(&["chain", "cost", "--model", "wide", "--json"]).expect(0).json();
+    assert_eq!(cost["submit"]["fits"], true, "{cost}");
 }

@@ -1,13 +1,14 @@
 //! A circuit as a program, once it is known which of its public data depend on the ids, and how.
 
 use super::program::{
-    Entries, Group, Leaf, LeafKind, Product, Program, Public, Relation, Selected, Sizes, TableClaim, TableColumn, Term, Values,
+    Entries, Group, Leaf, LeafKind, Product, Program, Public, Relation, RowBlock, Selected, Sizes, TableClaim, TableColumn, Term,
+    Values,
 };
 use crate::circuit::expr::{Expr, Source};
 use crate::circuit::functions::{FunctionLayout, function_of};
 use crate::circuit::sampling::LogitNoise;
-use crate::circuit::segment::{Circuit, LeafKind as Kind, PublicColumn};
-use crate::circuit::table::{Table, TableColumn as Column};
+use crate::circuit::segment::{Circuit, LeafKind as Kind, PublicColumn, Selection};
+use crate::circuit::table::{Field, Table, TableColumn as Column};
 use crate::field::{M31, signed};
 use crate::verifier::final_sumcheck::{point_len, value_rows};
 use crate::verifier::points::weight_rows;
@@ -16,9 +17,9 @@ use std::collections::BTreeSet;
 /// What a circuit does not say by itself.
 pub(super) struct Symbols<'a> {
     /// One per selection.
-    pub selections: Vec<Entries>,
-    /// The block of each public column that has thresholds.
-    pub blocks: Vec<Option<usize>>,
+    pub selections: Vec<(Entries, RowBlock)>,
+    /// The blocks of channels and rows of each public column that has thresholds.
+    pub blocks: Vec<Option<(usize, RowBlock)>>,
     /// Claims on functions.
     pub tables: Vec<TableClaim>,
     /// All functions of the model.
@@ -30,19 +31,19 @@ pub(super) struct Symbols<'a> {
 impl Symbols<'_> {
     pub fn program(self) -> Program {
         let c = self.circuit;
-        let eval = |terms: &Expr| expression(terms);
+        let selected = |(s, (entries, rows)): (&Selection, _)| Selected { vars: s.vars, entries, rows };
         Program {
             sizes: self.sizes(),
             stack: stack(c),
             mask: reads_mask(c).then(|| c.visible.clone()),
-            params: c.params.iter().map(|p| Values { log: p.log_size, values: reduced(&p.values) }).collect(),
+            params: c.params.iter().map(|p| Values { log: p.log_size, values: reduced(&p.values), apart: false }).collect(),
             publics: self.publics(),
             matrices: c.matrices.iter().map(|m| (m.inputs >> c.tile_k_log, m.outputs >> c.tile_n_log)).collect(),
             products: c.products.iter().map(|p| Product { vars: p.vars, factors: p.factors.clone() }).collect(),
             leaves: leaves(c),
-            constraints: c.constraints.iter().map(|k| (k.log_size, eval(&k.expr))).collect(),
+            constraints: c.constraints.iter().map(|k| (k.log_size, expression(c, &k.expr))).collect(),
             relations: relations(c),
-            selections: c.selections.iter().zip(self.selections).map(|(s, entries)| Selected { vars: s.vars, entries }).collect(),
+            selections: c.selections.iter().zip(self.selections).map(selected).collect(),
             tables: self.tables,
         }
     }
@@ -74,15 +75,15 @@ impl Symbols<'_> {
     }
 
     fn publics(&self) -> Vec<Public> {
-        let public = |(p, block): (&PublicColumn, &Option<usize>)| match p {
+        let public = |(p, block): (&PublicColumn, &Option<(usize, RowBlock)>)| match p {
             PublicColumn::Table { values, skip, log_channels } => {
-                Public::Table { skip: *skip, log_channels: *log_channels, values: reduced(values) }
+                Public::Table { skip: *skip, log_channels: *log_channels, values: reduced(values), apart: false }
             }
-            // No circuit of a model that is lowered has any other.
-            PublicColumn::Below { log_channels, .. }
-            | PublicColumn::Keys { heads_log: log_channels, .. }
-            | PublicColumn::Noise(LogitNoise { log_channels, .. }) => {
-                Public::Below { log_channels: *log_channels, block: block.unwrap_or_default() }
+            PublicColumn::Keys { visible, heads_log } => Public::Keys { heads_log: *heads_log, visible: visible.to_vec() },
+            // No shape that is lowered has answers that are drawn.
+            PublicColumn::Below { log_channels, .. } | PublicColumn::Noise(LogitNoise { log_channels, .. }) => {
+                let (block, rows) = block.unwrap_or_default();
+                Public::Below { log_channels: *log_channels, block, rows }
             }
         };
         self.circuit.public.iter().zip(&self.blocks).map(public).collect()
@@ -97,7 +98,7 @@ fn reduced(values: &[i32]) -> Vec<M31> {
 fn reads_mask(c: &Circuit) -> bool {
     let inputs = c.lookups.iter().flat_map(|l| &l.inputs);
     let mut read = inputs.chain(c.constraints.iter().map(|k| &k.expr));
-    c.lookups.iter().any(|l| l.masked.is_some()) || read.any(|e| e.sources().contains(&Source::Mask))
+    c.lookups.iter().any(|l| l.masked == Some(Source::Mask)) || read.any(|e| e.sources().contains(&Source::Mask))
 }
 
 fn stack(c: &Circuit) -> Vec<Group> {
@@ -106,8 +107,19 @@ fn stack(c: &Circuit) -> Vec<Group> {
     logs.into_iter().rev().map(|log| Group { log, columns: of(log).collect() }).collect()
 }
 
-fn expression(e: &Expr) -> Vec<Term> {
-    e.terms().map(|t| Term { coef: signed(t.coef), factors: t.factors.to_vec() }).collect()
+/// A sum stands alone in its monomial, and becomes one term for the accumulator of each of its products.
+fn expression(c: &Circuit, e: &Expr) -> Vec<Term> {
+    let mut out = Vec::new();
+    for term in e.terms() {
+        let coef = signed(term.coef);
+        if let [Source::Sum(i)] = term.factors {
+            let products = &c.sums[*i as usize].products;
+            out.extend(products.iter().map(|&product| Term { coef, factors: vec![Source::Sum(product as u32)] }));
+        } else {
+            out.push(Term { coef, factors: term.factors.to_vec() });
+        }
+    }
+    out
 }
 
 fn leaves(c: &Circuit) -> Vec<Leaf> {
@@ -125,9 +137,9 @@ fn leaves(c: &Circuit) -> Vec<Leaf> {
     let leaf = |l: crate::circuit::segment::Leaf| match l.kind {
         Kind::Lookup(i) => {
             let lookup = c.lookups.get(i)?;
-            let inputs = lookup.inputs.iter().map(expression).collect();
+            let inputs = lookup.inputs.iter().map(|e| expression(c, e)).collect();
             let tag = c.tables.get(lookup.table)?.tag;
-            Some(Leaf { log: l.log_size, tag, kind: LeafKind::Lookup { masked: lookup.masked.is_some(), inputs } })
+            Some(Leaf { log: l.log_size, tag, kind: LeafKind::Lookup { masked: lookup.masked, inputs } })
         }
         Kind::Table(i) => {
             let (t, mut claim) = (c.tables.get(i)?, *starts.get(i)?);
@@ -145,8 +157,12 @@ fn table_column(c: &Column, claim: &mut usize) -> TableColumn {
         Column::R1Value { e } => TableColumn::R1Value(*e),
         Column::R1Saturated { e } => TableColumn::R1Saturated(*e),
         Column::R1Clip { e } => TableColumn::R1Clip(*e),
-        // No circuit of a model that is lowered has fields, or hidden weights.
-        Column::LowBits | Column::Fields { .. } | Column::Later(_) => TableColumn::LowBits,
+        Column::Fields { offset, fields } => {
+            let field = |f: &Field| (f.from.into(), f.len.into(), signed(f.scale));
+            TableColumn::Fields(signed(*offset), fields.iter().map(field).collect())
+        }
+        // No model that is lowered has hidden weights.
+        Column::LowBits | Column::Later(_) => TableColumn::LowBits,
         Column::TopBit => TableColumn::TopBit,
         Column::HalfFunction(_) => TableColumn::HalfFunction(next()),
         Column::Function(_) => TableColumn::Function(next()),

@@ -14,6 +14,8 @@ pub(super) const INDEX: u64 = 1 << 12;
 pub(super) const COLUMNS: u64 = 1 << 13;
 /// Numbers of variables are below it: no circuit has `2^32` rows of anything.
 pub(super) const LOGS: u64 = 32;
+/// Added to the number of values of a list that is apart.
+pub(super) const APART: u64 = 1 << 31;
 /// Coefficients have 14 bits.
 pub(super) const COEFFICIENTS: u64 = 1 << 14;
 
@@ -192,6 +194,7 @@ impl<'a> WordReader<'a> {
             (1, i) => Ok(Source::Param(i as u32)),
             (2, i) => Ok(Source::Public(i as u32)),
             (3, 0) => Ok(Source::Mask),
+            (4, i) => Ok(Source::Sum(i as u32)),
             _ => Err(self.refuse("an unknown source")),
         }
     }

@@ -3,7 +3,7 @@
 use super::{CostArgs, NodeArgs, Report};
 use crate::ChainError;
 use crate::chain::Chain;
-use crate::fee::{Bid, Bound, Bounds, LEAST_L2_PRICE, about, strk};
+use crate::fee::{Bid, Bound, Bounds, LEAST_L2_PRICE, MAX_L2_GAS, about, strk};
 use crate::forecast::{Forecast, Parts};
 use crate::release::{CONTRACTS, DEPLOY_GAS};
 use obelysk_protocol::chain::Shape;
@@ -92,8 +92,16 @@ fn add_session(report: &mut Report, forecast: &Forecast, price: u128) {
             oversized.len()
         );
     }
+    let dear = forecast.too_dear();
+    if let Some((label, gas)) = dear {
+        let [gas, most] = [gas, MAX_L2_GAS].map(|gas| gas as f64 / 1e9);
+        let _ = write!(
+            report.text,
+            "\n  it cannot be sent: `{label}` takes about {gas:.2} G of L2 gas, and a transaction may take {most}"
+        );
+    }
     (facts["transactions"], facts["felts"]) = (json!(transactions), json!(felts));
-    (facts["parts"], facts["fits"]) = (json!(forecast.parts), json!(oversized.is_empty()));
+    (facts["parts"], facts["fits"]) = (json!(forecast.parts), json!(oversized.is_empty() && dear.is_none()));
     facts["calls"] = forecast.calls.iter().map(|(label, felts)| json!({ "label": label, "felts": felts })).collect();
     report.json["submit"] = facts;
 }

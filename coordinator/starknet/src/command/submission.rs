@@ -5,7 +5,7 @@ use crate::abi::Abi;
 use crate::chain::{Chain, Landed};
 use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
-use crate::submit::{ChainModel, EVENT, Submission, preflight};
+use crate::submit::{ChainModel, EVENT, Submission, meant};
 use crate::{Account, ChainError, Felt};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
@@ -23,7 +23,8 @@ pub async fn register(args: &SubmitArgs, (model, proof): About<'_>, home: &Path)
     let named = ChainModel::new(model, proof)?;
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
-    preflight(&chain, args.contract).await?;
+    let args = &SubmitArgs { contract: meant(&chain, args.contract).await?, ..args.clone() };
+    named.preflight(&chain, args.contract).await?;
     let (what, facts) = (format!("model {:#x}", named.key()), json!({ "key": named.key(), "contract": args.contract }));
     if named.is_registered(&chain, args.contract).await? {
         return Ok(done(&chain, &what, "registered", facts, None));
@@ -72,7 +73,7 @@ async fn entered_and_delivered(
     home: &Path,
 ) -> Result<Report, ChainError> {
     let chain = args.pay.node.connect().await?;
-    let abi = preflight(&chain, args.contract).await?;
+    let abi = submission.model.preflight(&chain, args.contract).await?;
     let (mut args, named) = (args.clone(), &submission.model);
     // Whoever registered it, it is not done again; what it cost this account counts, as far as is known here.
     let paid = if named.is_registered(&chain, args.contract).await? {
@@ -98,7 +99,9 @@ async fn submitted(args: &SubmitArgs, (model, proof): About<'_>, home: &Path) ->
     let account = args.account()?;
     let submission = Submission::new(model, proof, args.contract, account.address(), args.salt)?;
     let chain = args.pay.node.connect().await?;
-    let abi = preflight(&chain, args.contract).await?;
+    let args = &SubmitArgs { contract: meant(&chain, args.contract).await?, ..args.clone() };
+    let submission = submission.at(args.contract);
+    let abi = submission.model.preflight(&chain, args.contract).await?;
     let registered = submission.model.is_registered(&chain, args.contract).await?;
     match (registered, args.register, args.pay.fee.dry_run) {
         (false, false, _) => return Err(ChainError::NotRegistered(submission.model.key())),

@@ -46,6 +46,11 @@ impl Verifier {
             eprintln!("SKIPPED {test}: {PROOF} names no folder with registered.obr and proof.obk");
             return None;
         };
+        Self::of(test, &files).await
+    }
+
+    /// With the proof in a folder; `None` where there is no node.
+    pub async fn of(test: &str, files: &Path) -> Option<Self> {
         let node = Devnet::for_test(test, &[]).await?;
         let read = |name: &str| std::fs::read(files.join(name)).expect("reads");
         let model = Registered::read(&read("registered.obr")).expect("a registration");

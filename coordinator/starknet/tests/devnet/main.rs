@@ -4,6 +4,7 @@ mod account;
 mod commands;
 mod crashes;
 mod ground;
+mod language;
 mod paymaster;
 mod prices;
 mod providers;

@@ -11,6 +11,7 @@ use obelysk_protocol::verifier::aggregate::{Stated as _, neighbours, open_statem
 use obelysk_protocol::verifier::proof::{Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_starknet::session::{Step, estimate};
+use obelysk_starknet::submit::Submission;
 use obelysk_starknet::transaction::Call;
 use obelysk_starknet::{ChainError, Felt};
 
@@ -33,7 +34,7 @@ enum Part {
     Head,
     /// Which of the session's stretches of trees.
     Trees(usize),
-    /// Opening or closing a session: nothing of the proof.
+    /// Opening or closing a session, or a list: nothing of the proof.
     Frame,
 }
 
@@ -126,11 +127,16 @@ async fn contract_and_verifier_agree() {
     let wanted = std::env::var("OBELYSK_VERDICTS").ok().and_then(|n| n.parse().ok()).unwrap_or(CHANGES);
     let submission = v.submission(Felt::ZERO);
     v.register(&submission).await;
+    agree(&v, &submission, wanted).await;
+}
+
+/// Sends a session of a registered model call by call, and about so many changed calls before the honest ones.
+pub async fn agree(v: &Verifier, submission: &Submission, wanted: usize) {
     let proof = parse(&v.model, &v.proof).expect("parses");
     let calls: Vec<_> = submission.steps.iter().flat_map(|s| s.calls.clone()).collect();
     let trees = calls.iter().filter_map(stretch).collect();
     let judge = Judge { model: &v.model, session: session(&v.model, &proof).expect("holds"), proof, trees };
-    let each = wanted.div_ceil(calls.len() - 2);
+    let each = wanted.div_ceil(calls.iter().filter(|call| judge.part(&call.data).1 > 0).count());
     let (mut random, mut compared, mut kept) = (Random(7), 0, 0);
     for (index, call) in calls.iter().enumerate() {
         let (part, length) = judge.part(&call.data);

@@ -7,14 +7,19 @@ mod opening;
 mod split;
 mod statement;
 
-pub use split::{CARRIER_FELTS, MAX_CALL, MAX_CARRIED, MAX_TRANSACTION, SplitError, invoke_felts, split, split_within};
-pub use statement::{claim, dequantize_bits, descriptor, key, matmul_dims, public_data, statement};
+pub(super) use split::call_room;
+pub use split::{
+    CARRIER_FELTS, MAX_CALL, MAX_CARRIED, MAX_TRANSACTION, SplitError, invoke_felts, split, split_weighed, split_within,
+};
+pub use statement::{claim, dequantize_bits, descriptor, key, matmul_dims, public_data, statement, takes_second_encoding};
 
 use super::calldata::OpeningData;
 use super::felts::{HALVES, put_extension};
 use super::interpret::RowReading;
+use super::lists::{Evaluation, evaluations};
+use super::needs;
 use super::session::{Opened, Session};
-use super::{Felt, ProgramError, ReadError, Shape};
+use super::{Felt, Program, ProgramError, ReadError, Shape};
 use crate::circuit::PublicInput;
 use crate::verifier::proof::{Header, Proof};
 use crate::verifier::registered::Registered;
@@ -55,9 +60,19 @@ pub struct SessionCalls {
     pub statement: Vec<Felt>,
     /// From `open` to `close`.
     pub calls: Vec<ContractCall>,
+    /// Estimated L2 gas of each call; empty for models of encoding 1, whose sessions are cut by felts alone.
+    pub gas: Vec<u64>,
 }
 
 impl SessionCalls {
+    /// The calls of each transaction of at most so many felts.
+    ///
+    /// # Errors
+    /// As [`split`].
+    pub fn transactions(&self, most: usize) -> Result<Vec<&[ContractCall]>, SplitError> {
+        split_weighed(&self.calls, &self.gas, most)
+    }
+
     /// The name that the contract gives the session.
     #[must_use]
     pub fn name(&self, opener: Felt, salt: Felt) -> Felt {
@@ -127,6 +142,8 @@ pub fn session_calls_within(
     let mut open = vec![salt];
     list(&statement, &mut open);
     let mut calls = vec![ContractCall { entry: "open", label: "open the session".to_owned(), calldata: open }];
+    let evaluations = evaluations(&s.programs);
+    calls.extend(evaluations.iter().map(|e| evaluate(e, s)));
     let each = s.joined.is_none();
     let mut previous = Felt::ZERO;
     for (index, segment) in s.segments.iter().enumerate() {
@@ -155,7 +172,32 @@ pub fn session_calls_within(
     close.push(Felt::from_bytes_be(&s.digest));
     calls.push(ContractCall { entry: "close", label: "close the session".to_owned(), calldata: close });
     split_within(&calls, most)?;
-    Ok(SessionCalls { descriptor, statement, calls })
+    let gas = if takes_second_encoding(model, &s.programs) { gas(model, &s.programs, &evaluations, &calls) } else { Vec::new() };
+    Ok(SessionCalls { descriptor, statement, calls, gas })
+}
+
+/// The call that evaluates a list where the segments of a session read it.
+fn evaluate(e: &Evaluation, s: &Session) -> ContractCall {
+    let (mut calldata, mut points) = (Vec::new(), Vec::new());
+    list(&e.list, &mut calldata);
+    calldata.push(Felt::from(e.variables as u64));
+    for place in &e.places {
+        put_extension(&place.point(&s.segments[place.segment].reading), &mut points);
+    }
+    list(&points, &mut calldata);
+    ContractCall { entry: "evaluate", label: e.label(), calldata }
+}
+
+/// Estimated gas of the calls of a session.
+fn gas(model: &Registered, programs: &[Program], evaluations: &[Evaluation], calls: &[ContractCall]) -> Vec<u64> {
+    let h = model.opening().h as usize;
+    let (mut programs, mut evaluations) = (programs.iter(), evaluations.iter());
+    let of = |call: &ContractCall| match call.entry {
+        "segment" => programs.next().map_or(0, |p| needs::segment_gas(p, h)),
+        "evaluate" => evaluations.next().map_or(0, Evaluation::gas),
+        entry => needs::felts_gas(entry, call.calldata.len()),
+    };
+    calls.iter().map(of).collect()
 }
 
 /// The calls of one opening: `join`, then as many `open_trees` as it takes.
@@ -181,7 +223,7 @@ fn opening_calls(
         let mut calldata = vec![frame.salt, statement, Felt::from(index as u64), digest];
         list(&state.write(), &mut calldata);
         // Three more: of steps, of positions, of data.
-        let Taken { steps, run, data } = state.take(split::call_room(most).saturating_sub(calldata.len() + 3))?;
+        let Taken { steps, run, data } = state.take(call_room(most).saturating_sub(calldata.len() + 3))?;
         calldata.extend([Felt::from(steps as u64), Felt::from(run as u64)]);
         list(&data, &mut calldata);
         let part = if run > 0 { " and a part" } else { "" };
@@ -207,8 +249,11 @@ fn reduced(rows: &[RowReading]) -> Vec<Felt> {
 /// A whole proof in one call.
 ///
 /// # Errors
-/// [`CallError`], most often because no transaction holds it: a session does.
+/// [`CallError`], most often because no transaction holds it, or because lists are apart from its programs: a session takes both.
 pub fn whole_call(model: &Registered, proof: &Proof, s: &Session) -> Result<ContractCall, CallError> {
+    if !evaluations(&s.programs).is_empty() {
+        return Err(ProgramError::Shape("lists of its programs take calls of their own: send it as a session".into()).into());
+    }
     let descriptor = descriptor(model, &shape_of(&proof.header), &s.programs)?;
     let opening = |o: &OpeningData| [o.head.clone(), o.trees.concat()].concat();
     let mut data = vec![Felt::from(proof.header.seed_nonce)];

@@ -2,6 +2,7 @@
 //!
 //! The limit counts what the account adds. A local node does not enforce it, so it is enforced here.
 
+use super::super::needs::SHARED_GAS;
 use super::ContractCall;
 
 /// Most felts of a transaction's calldata, the account's encoding included.
@@ -19,7 +20,7 @@ pub const CARRIER_FELTS: usize = 64;
 pub const MAX_CARRIED: usize = MAX_TRANSACTION - CARRIER_FELTS;
 
 /// Felts that a call may have by itself in a transaction of so many.
-pub(super) const fn call_room(transaction: usize) -> usize {
+pub(in crate::chain) const fn call_room(transaction: usize) -> usize {
     transaction.saturating_sub(CALL_FELTS + INVOKE_FELTS)
 }
 
@@ -58,6 +59,14 @@ pub fn split(calls: &[ContractCall]) -> Result<Vec<&[ContractCall]>, SplitError>
 /// # Errors
 /// As [`split`].
 pub fn split_within(calls: &[ContractCall], most: usize) -> Result<Vec<&[ContractCall]>, SplitError> {
+    split_weighed(calls, &[], most)
+}
+
+/// As [`split_within`]; where `gas` has an estimate for each call, calls share a transaction up to [`SHARED_GAS`].
+///
+/// # Errors
+/// As [`split`].
+pub fn split_weighed<'a>(calls: &'a [ContractCall], gas: &[u64], most: usize) -> Result<Vec<&'a [ContractCall]>, SplitError> {
     let mut out = Vec::new();
     let mut first = 0;
     for (i, call) in calls.iter().enumerate() {
@@ -65,7 +74,8 @@ pub fn split_within(calls: &[ContractCall], most: usize) -> Result<Vec<&[Contrac
         if alone > most {
             return Err(SplitError::TooLarge { name: call.label.clone(), felts: alone });
         }
-        if calls.get(first..=i).is_some_and(|run| invoke_felts(run) > most) {
+        let dear = first < i && gas.get(first..=i).is_some_and(|run| run.iter().sum::<u64>() > SHARED_GAS);
+        if dear || calls.get(first..=i).is_some_and(|run| invoke_felts(run) > most) {
             out.extend(calls.get(first..i));
             first = i;
         }
@@ -96,6 +106,15 @@ mod tests {
         assert_eq!(split(&calls), Err(SplitError::TooLarge { name: "of 4997".to_owned(), felts: MAX_TRANSACTION + 1 }));
         assert_eq!(split_within(&calls[..1], 5).map(|runs| runs.len()), Ok(1));
         assert!(split_within(&calls[..1], 4).is_err());
+    }
+
+    #[test]
+    fn calls_share_a_transaction_while_their_gas_allows() {
+        let (calls, half) = (calls(&[1; 4]), SHARED_GAS / 2);
+        let sizes = |gas: [u64; 4]| split_weighed(&calls, &gas, 100).unwrap().iter().map(|r| r.len()).collect::<Vec<_>>();
+        assert_eq!(sizes([half; 4]), [2, 2]);
+        assert_eq!(sizes([half, half + 1, 0, half]), [1, 2, 1]);
+        assert_eq!(sizes([3 * half, 1, 1, 3 * half]), [1, 2, 1]);
     }
 
     #[test]

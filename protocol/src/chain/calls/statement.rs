@@ -1,6 +1,7 @@
 //! What a contract is told before anything is proved: the descriptor of a model for a shape, and the statement of a proof.
 
 use super::super::felts::{HALVES, put_extension};
+use super::super::lists::lists;
 use super::super::{Felt, Program, ProgramError, Shape};
 use crate::circuit::descriptor::Descriptor;
 use crate::transcript::{HashSuite as _, Poseidon252, digest_of_large};
@@ -12,6 +13,14 @@ use starknet_types_core::hash::{Poseidon, StarkHash as _};
 
 /// Opens every descriptor: its encoding, the protocol's version, the hash suite.
 const DESCRIPTOR_TAG: &[u8] = b"obelysk descriptor 1.2.2";
+/// Encoding 2, of models that the first cannot say.
+const SECOND_TAG: &[u8] = b"obelysk descriptor 2.2.2";
+
+/// Whether a model takes encoding 2: it has 16-bit weights, or lists apart from its programs.
+#[must_use]
+pub fn takes_second_encoding(model: &Registered, programs: &[Program]) -> bool {
+    model.descriptor.language().is_some() || programs.iter().flat_map(lists).any(|list| list.apart)
+}
 
 /// A short string as the contract's language reads it.
 pub(super) fn short(text: &[u8]) -> Felt {
@@ -34,7 +43,8 @@ pub fn descriptor(model: &Registered, shape: &Shape, programs: &[Program]) -> Re
         Descriptor::Decoder(_) => 1,
         Descriptor::Language(_) => 2,
     };
-    let mut out = vec![short(DESCRIPTOR_TAG), Felt::from_bytes_be(&digest_of_large(&model.write()))];
+    let tag = if takes_second_encoding(model, programs) { SECOND_TAG } else { DESCRIPTOR_TAG };
+    let mut out = vec![short(tag), Felt::from_bytes_be(&digest_of_large(&model.write()))];
     let numbers = [
         params.h.into(),
         params.blowup_log.into(),

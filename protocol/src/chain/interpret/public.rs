@@ -1,6 +1,6 @@
 //! Public data of a program at the points of a proof.
 
-use super::super::program::{Entries, Program, Public, Selected, TableColumn};
+use super::super::program::{Entries, Program, Public, RowBlock, Selected, TableColumn};
 use super::{Setting, Stated};
 use crate::field::{M31, ONE, QM31, ZERO, eq_at_index, eq_vector, identity_mle, lt_mle, signed_ext};
 use crate::verifier::VerifyError;
@@ -41,31 +41,39 @@ pub(super) fn column(p: &Program, stated: &Stated, i: usize, z: &[QM31]) -> Resu
     let nt = p.sizes.token_log;
     let rows = eq_vector(part("a row's point", z, 0, nt)?);
     match p.publics.get(i) {
-        Some(Public::Table { skip, log_channels, values }) => {
+        Some(Public::Table { skip, log_channels, values, .. }) => {
             let channels = eq_vector(part("a row's point", z, nt + skip, *log_channels)?);
             Ok(values.chunks(1 << nt).zip(channels).fold(ZERO, |sum, (values, c)| sum + c * weighed(values, &rows)))
         }
-        Some(Public::Below { log_channels, block }) => {
+        Some(Public::Below { log_channels, block, rows: own }) => {
             let at = part("a row's point", z, nt, *log_channels)?;
             let size = 1usize << log_channels;
-            let threshold = |s: usize| (target(stated, s) as usize).saturating_sub(block * size).min(size);
+            let threshold = |s: usize| (target(stated, *own, s) as usize).saturating_sub(block * size).min(size);
             Ok(rows.iter().enumerate().fold(ZERO, |sum, (s, &e)| sum + e * lt_mle(threshold(s), at)))
         }
+        Some(Public::Keys { heads_log, visible }) => keys(visible, (nt, *heads_log), z),
         None => dangling("a public column", i),
     }
 }
 
-/// The target of a row of the checked rows' axis.
-fn target(stated: &Stated, row: usize) -> u32 {
-    stated.targets.get(row).copied().unwrap_or(0)
+/// The target of a row of a block of the checked rows' axis.
+fn target(stated: &Stated, rows: RowBlock, row: usize) -> u32 {
+    stated.targets.get(rows.first.saturating_add(row)).copied().unwrap_or(rows.filling)
 }
 
 /// The mask over (query, head, key).
 pub(super) fn mask(p: &Program, z: &[QM31]) -> Result<QM31, VerifyError> {
-    let nt = p.sizes.token_log;
-    let queries = eq_vector(part("a row's point", z, 0, nt)?);
-    let keys = eq_vector(part("a row's point", z, nt + p.sizes.block_heads_log, nt)?);
     let Some(visible) = &p.mask else { return dangling("the mask", 0) };
+    keys(visible, (p.sizes.token_log, p.sizes.block_heads_log), z)
+}
+
+/// `[first_i <= j < end_i]` over (query i, head, key j).
+fn keys(visible: &[(u32, u32)], (nt, heads_log): (usize, usize), z: &[QM31]) -> Result<QM31, VerifyError> {
+    let queries = eq_vector(part("a row's point", z, 0, nt)?);
+    let keys = eq_vector(part("a row's point", z, nt + heads_log, nt)?);
+    if visible.len() != queries.len() {
+        return Err(VerifyError::Count { step: "rows of the mask", found: visible.len(), expected: queries.len() });
+    }
     let mut sum = ZERO;
     for (&(first, end), &e) in visible.iter().zip(&queries) {
         let Some(seen) = keys.get(first as usize..end as usize) else { return dangling("a visible key", end as usize) };
@@ -77,14 +85,14 @@ pub(super) fn mask(p: &Program, z: &[QM31]) -> Result<QM31, VerifyError> {
 /// A selection at `rho[..token_log]` and kappa.
 pub(super) fn selection(s: &Setting<'_>, points: &Points, i: usize) -> Result<QM31, VerifyError> {
     let (p, stated) = (s.program, s.stated);
-    let Some(Selected { vars, entries }) = p.selections.get(i) else { return dangling("a selection", i) };
+    let Some(Selected { vars, entries, rows: own }) = p.selections.get(i) else { return dangling("a selection", i) };
     let (rows, y) = (eq_vector(points.rho_range(0, p.sizes.token_log)?), points.kappa_to(*vars)?);
-    let ids = || stated.ids.iter().enumerate().map(|(t, &id)| (t, id as usize));
+    let ids = || stated.ids.iter().skip(own.first).take(rows.len()).enumerate().map(|(t, &id)| (t, id as usize));
     let fixed = |entries: &[(u32, u32)]| entries.iter().map(|&(t, k)| (t as usize, k as usize)).collect::<Vec<_>>();
     let entries = match entries {
         Entries::Fixed(entries) => fixed(entries),
         Entries::Ids => ids().collect(),
-        Entries::Targets => (0..rows.len()).map(|s| (s, s | (target(stated, s) as usize) << p.sizes.token_log)).collect(),
+        Entries::Targets => (0..rows.len()).map(|s| (s, s | (target(stated, *own, s) as usize) << p.sizes.token_log)).collect(),
         Entries::IdsAnd(entries) => ids().chain(fixed(entries)).collect(),
     };
     let mut sum = ZERO;
@@ -96,7 +104,7 @@ pub(super) fn selection(s: &Setting<'_>, points: &Points, i: usize) -> Result<QM
 }
 
 /// A table's column at `z`; `functions` are the claimed values of the segment's registered functions.
-pub(super) fn table_column(c: TableColumn, z: &[QM31], functions: &[QM31]) -> Result<QM31, VerifyError> {
+pub(super) fn table_column(c: &TableColumn, z: &[QM31], functions: &[QM31]) -> Result<QM31, VerifyError> {
     let Some((&top, below)) = z.split_last() else {
         return Err(VerifyError::Point { point: "a row's point", needed: 1, found: 0 });
     };
@@ -109,7 +117,7 @@ pub(super) fn table_column(c: TableColumn, z: &[QM31], functions: &[QM31]) -> Re
                 .fold(ONE, |w, &b| w * (ONE - b)),
         )
     };
-    Ok(match c {
+    Ok(match *c {
         TableColumn::Identity(offset) => identity_mle(z) + offset,
         TableColumn::R1Value(e) => {
             let low = identity_mle(part("a row's point", z, 0, e.into())?);
@@ -126,5 +134,12 @@ pub(super) fn table_column(c: TableColumn, z: &[QM31], functions: &[QM31]) -> Re
         TableColumn::TopBit => top,
         TableColumn::HalfFunction(i) => (ONE - top) * function(i)?,
         TableColumn::Function(i) => function(i)?,
+        TableColumn::Fields(offset, ref fields) => {
+            let mut sum = ZERO + offset;
+            for &(from, bits, scale) in fields {
+                sum += identity_mle(part("a row's point", z, from, bits)?) * scale;
+            }
+            sum
+        }
     })
 }

@@ -118,13 +118,13 @@ impl<'a> Sums<'a> {
             let mut weight = den * select;
             match &leaf.kind {
                 LeafKind::Lookup { masked, inputs } => {
-                    let numerator = match (masked, mask) {
-                        (false, _) => ONE,
-                        (true, Some((log, value))) if log == leaf.log => value,
-                        (true, _) => public::mask(p, lo)?,
+                    let numerator = match (*masked, mask) {
+                        (None, _) => ONE,
+                        (Some(source), Some((known, value))) if known == (source, leaf.log) => value,
+                        (Some(source), _) => self.public(source, lo)?,
                     };
-                    if *masked {
-                        mask = Some((leaf.log, numerator));
+                    if let Some(source) = *masked {
+                        mask = Some(((source, leaf.log), numerator));
                     }
                     self.claim -= num * select * numerator;
                     for e in inputs {
@@ -133,7 +133,7 @@ impl<'a> Sums<'a> {
                     }
                 }
                 LeafKind::Table { multiplicity, columns } => {
-                    for &c in columns {
+                    for c in columns {
                         weight *= alpha;
                         self.claim += weight * public::table_column(c, lo, &self.proof.tables)?;
                     }
@@ -209,6 +209,12 @@ impl<'a> Sums<'a> {
                 [Source::Col(id)] => {
                     let (value, log) = self.column(*id)?;
                     self.expected += w * value * self.at_rho(log)?;
+                }
+                [Source::Sum(i)] => {
+                    let Some(&sum) = self.proof.product.accumulators.get(*i as usize) else {
+                        return dangling("a sum", *i as usize);
+                    };
+                    self.claim -= w * sum;
                 }
                 [public] => self.claim -= w * self.public(*public, &self.points.rho)?,
                 factors => {

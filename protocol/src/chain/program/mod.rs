@@ -102,6 +102,17 @@ pub struct Values {
     pub log: usize,
     /// The numbers, reduced.
     pub values: Vec<M31>,
+    /// Whether the program's felts hold only their hash.
+    pub apart: bool,
+}
+
+/// Which of a statement's rows are those of the token axis. Only language models have more than one block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowBlock {
+    /// Its first row.
+    pub first: usize,
+    /// The target of rows beyond the real ones.
+    pub filling: u32,
 }
 
 /// A public column.
@@ -115,6 +126,8 @@ pub enum Public {
         log_channels: usize,
         /// The numbers, reduced.
         values: Vec<M31>,
+        /// Whether the program's felts hold only their hash.
+        apart: bool,
     },
     /// `[c < threshold_t]` with `threshold_t = min(max(target_t - block 2^log_channels, 0), 2^log_channels)`.
     Below {
@@ -122,6 +135,15 @@ pub enum Public {
         log_channels: usize,
         /// Which block of channels.
         block: usize,
+        /// Whose targets.
+        rows: RowBlock,
+    },
+    /// `[first_i <= j < end_i]` over (query i, head, key j).
+    Keys {
+        /// log2 of the heads between queries and keys.
+        heads_log: usize,
+        /// `[first, end)` of every row of the token axis.
+        visible: Vec<(u32, u32)>,
     },
 }
 
@@ -132,6 +154,8 @@ pub struct Selected {
     pub vars: usize,
     /// The entries.
     pub entries: Entries,
+    /// Whose ids or targets.
+    pub rows: RowBlock,
 }
 
 /// Entries of a selection.
@@ -141,7 +165,7 @@ pub enum Entries {
     Fixed(Vec<(u32, u32)>),
     /// `(t, id of row t)` of every real row.
     Ids,
-    /// `(s, s + target_s 2^token_log)` of every row, target 0 beyond the real ones.
+    /// `(s, s + target_s 2^token_log)` of every row, the filling beyond the real ones.
     Targets,
     /// Those of [`Self::Ids`] and these.
     IdsAnd(Vec<(u32, u32)>),
@@ -174,7 +198,7 @@ pub struct Product {
 pub struct Term {
     /// Coefficient, reduced.
     pub coef: M31,
-    /// At most three.
+    /// At most three. A [`Source::Sum`] is the accumulator of one product.
     pub factors: Vec<Source>,
 }
 
@@ -194,8 +218,8 @@ pub struct Leaf {
 pub enum LeafKind {
     /// A lookup.
     Lookup {
-        /// Whether its numerator is the mask.
-        masked: bool,
+        /// Its numerator, the mask or a public column, if that is not 1.
+        masked: Option<Source>,
         /// One expression per entry.
         inputs: Vec<Vec<Term>>,
     },
@@ -209,7 +233,7 @@ pub enum LeafKind {
 }
 
 /// A column of a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TableColumn {
     /// `index + offset`.
     Identity(M31),
@@ -227,6 +251,8 @@ pub enum TableColumn {
     HalfFunction(usize),
     /// A registered function; by index of its claim.
     Function(usize),
+    /// An offset, and numbers in bits of the index: lowest bit, number of bits, scale.
+    Fields(M31, Vec<(usize, usize, M31)>),
 }
 
 /// `sum coef * Eval + constant * sum_b eq(b, hi) = sum coef * Value`.
@@ -252,10 +278,18 @@ impl Program {
     /// The program of felts that [`Self::write`] gave.
     ///
     /// # Errors
-    /// [`ReadError`] for any others; never panics, and memory stays proportional to what is given.
+    /// [`ReadError`] for any others, and for those of a program with lists apart; never panics, and memory stays proportional to what is given.
     pub fn read(felts: &[Felt]) -> Result<Self, ReadError> {
+        Self::read_with(felts, &[])
+    }
+
+    /// As [`Self::read`], given the lists that are apart, in order.
+    ///
+    /// # Errors
+    /// [`ReadError`], also for other lists than those whose hashes the felts hold.
+    pub fn read_with(felts: &[Felt], lists: &[Vec<Felt>]) -> Result<Self, ReadError> {
         let mut r = Felts::new(felts);
-        let program = read::program(&mut r)?;
+        let program = read::program(&mut r, lists)?;
         r.finish()?;
         // One encoding: coefficients in order of use, each once, numbers reduced, lists sorted.
         match program.write() {

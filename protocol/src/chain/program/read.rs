@@ -2,13 +2,15 @@
 //! second spelling is refused there.
 
 use super::{
-    Entries, Group, Leaf, LeafKind, Product, Program, Public, Relation, Selected, Sizes, TableClaim, TableColumn, Term, Values,
+    Entries, Group, Leaf, LeafKind, Product, Program, Public, Relation, RowBlock, Selected, Sizes, TableClaim, TableColumn, Term,
+    Values,
 };
-use crate::chain::ReadError;
 use crate::chain::felts::{Felts, WORDS};
-use crate::chain::words::{COEFFICIENTS, INDEX, WordReader};
-use crate::circuit::expr::MAX_DEGREE;
+use crate::chain::words::{APART, COEFFICIENTS, INDEX, WordReader};
+use crate::chain::{Felt, ReadError};
+use crate::circuit::expr::{MAX_DEGREE, Source};
 use crate::circuit::segment::{Eval, Factor, Value};
+use crate::field::M31;
 
 /// Lists that the header announces.
 struct Counts {
@@ -24,7 +26,7 @@ struct Counts {
     leaves: usize,
 }
 
-pub(super) fn program(f: &mut Felts<'_>) -> Result<Program, ReadError> {
+pub(super) fn program(f: &mut Felts<'_>, lists: &[Vec<Felt>]) -> Result<Program, ReadError> {
     let count = |f: &mut Felts<'_>| f.number().map(|n| usize::try_from(n).unwrap_or(usize::MAX));
     let (word_felts, coefficients, data) = (count(f)?, count(f)?, count(f)?);
     let per_felt = WORDS.per();
@@ -50,17 +52,32 @@ pub(super) fn program(f: &mut Felts<'_>) -> Result<Program, ReadError> {
     p.constraints = r.many(counts.constraints, |r| Ok((r.log()?, expression(r)?)))?;
     p.relations = r.many(counts.relations, relation)?;
     r.finish(per_felt)?;
+    let mut lists = lists.iter();
     for (log, n) in params {
-        p.params.push(Values { log, values: f.symbols(n)? });
+        let (values, apart) = list(f, n, &mut lists)?;
+        p.params.push(Values { log, values, apart });
     }
     for (mut public, n) in publics {
-        if let Public::Table { values, .. } = &mut public {
-            *values = f.symbols(n)?;
+        if let Public::Table { values, apart, .. } = &mut public {
+            (*values, *apart) = list(f, n, &mut lists)?;
         }
         p.publics.push(public);
     }
+    if lists.next().is_some() {
+        return Err(ReadError::Program { at: 0, what: "more lists than are apart" });
+    }
     fitting(&p)?;
     if f.position() - first == data { Ok(p) } else { Err(ReadError::Program { at: 0, what: "other data than announced" }) }
+}
+
+/// The values that a count announces, and whether they are apart. Their hash is compared when the program is written again.
+fn list(f: &mut Felts<'_>, count: usize, lists: &mut std::slice::Iter<'_, Vec<Felt>>) -> Result<(Vec<M31>, bool), ReadError> {
+    let Some(n) = count.checked_sub(APART as usize) else { return Ok((f.symbols(count)?, false)) };
+    f.one()?;
+    let mut own = Felts::new(lists.next().ok_or(ReadError::Program { at: 0, what: "a list that is apart is missing" })?);
+    let values = own.symbols(n)?;
+    own.finish()?;
+    Ok((values, true))
 }
 
 /// Registered numbers have points to lie at, and claimed functions tiles.
@@ -72,7 +89,7 @@ fn fitting(p: &Program) -> Result<(), ReadError> {
     }
     let too_many = |public: &Public| match public {
         Public::Table { log_channels, values, .. } => values.len() > points(p.sizes.token_log + log_channels),
-        Public::Below { .. } => false,
+        Public::Below { .. } | Public::Keys { .. } => false,
     };
     if p.publics.iter().any(too_many) {
         return refuse("a public column of more values than points");
@@ -126,9 +143,17 @@ fn header(r: &mut WordReader<'_>) -> Result<(Sizes, Counts), ReadError> {
 fn mask(r: &mut WordReader<'_>, token_log: usize) -> Result<Option<Vec<(u32, u32)>>, ReadError> {
     match r.word()? {
         0 => Ok(None),
-        1 => Ok(Some(r.many(1 << token_log, |r| Ok((r.word()? as u32, r.word()? as u32)))?)),
+        1 => Ok(Some(r.many(1 << token_log, keys)?)),
         _ => Err(r.refuse("an unknown kind of mask")),
     }
+}
+
+fn keys(r: &mut WordReader<'_>) -> Result<(u32, u32), ReadError> {
+    Ok((r.word()? as u32, r.word()? as u32))
+}
+
+fn rows(r: &mut WordReader<'_>, named: bool) -> Result<RowBlock, ReadError> {
+    Ok(if named { RowBlock { first: r.long()?, filling: r.long()? as u32 } } else { RowBlock::default() })
 }
 
 /// The column and the number of its values.
@@ -136,9 +161,10 @@ fn public(r: &mut WordReader<'_>) -> Result<(Public, usize), ReadError> {
     match r.word()? {
         0 => {
             let (skip, log_channels) = (r.log()?, r.log()?);
-            Ok((Public::Table { skip, log_channels, values: Vec::new() }, r.long()?))
+            Ok((Public::Table { skip, log_channels, values: Vec::new(), apart: false }, r.long()?))
         }
-        1 => Ok((Public::Below { log_channels: r.log()?, block: r.word()? }, 0)),
+        kind @ (1 | 3) => Ok((Public::Below { log_channels: r.log()?, block: r.word()?, rows: rows(r, kind == 3)? }, 0)),
+        2 => Ok((Public::Keys { heads_log: r.log()?, visible: r.list(keys)? }, 0)),
         _ => Err(r.refuse("an unknown kind of public column")),
     }
 }
@@ -146,14 +172,16 @@ fn public(r: &mut WordReader<'_>) -> Result<(Public, usize), ReadError> {
 fn selection(r: &mut WordReader<'_>) -> Result<Selected, ReadError> {
     let vars = r.log()?;
     let fixed = |r: &mut WordReader<'_>| r.list(|r| Ok((r.word()? as u32, r.long()? as u32)));
-    let entries = match r.word()? {
+    let kind = r.word()?;
+    let rows = rows(r, kind > 3)?;
+    let entries = match kind {
         0 => Entries::Fixed(fixed(r)?),
-        1 => Entries::Ids,
-        2 => Entries::Targets,
+        1 | 5 => Entries::Ids,
+        2 | 6 => Entries::Targets,
         3 => Entries::IdsAnd(fixed(r)?),
         _ => return Err(r.refuse("an unknown kind of selection")),
     };
-    Ok(Selected { vars, entries })
+    Ok(Selected { vars, entries, rows })
 }
 
 fn product(r: &mut WordReader<'_>) -> Result<Product, ReadError> {
@@ -175,7 +203,8 @@ fn leaf(r: &mut WordReader<'_>) -> Result<Leaf, ReadError> {
     let kind = r.word()?;
     let (log, tag) = (r.log()?, r.long()? as u32);
     let kind = match kind {
-        0 | 2 => LeafKind::Lookup { masked: kind == 2, inputs: r.list(expression)? },
+        0 | 2 => LeafKind::Lookup { masked: (kind == 2).then_some(Source::Mask), inputs: r.list(expression)? },
+        3 => LeafKind::Lookup { masked: Some(Source::Public(r.column()?)), inputs: r.list(expression)? },
         1 => LeafKind::Table { multiplicity: r.column()?, columns: r.list(table_column)? },
         _ => return Err(r.refuse("an unknown kind of leaf")),
     };
@@ -193,6 +222,10 @@ fn table_column(r: &mut WordReader<'_>) -> Result<TableColumn, ReadError> {
         5 => TableColumn::TopBit,
         6 => TableColumn::HalfFunction(r.word()?),
         7 => TableColumn::Function(r.word()?),
+        8 => {
+            let (offset, words) = (r.coefficient()?, r.word()?);
+            TableColumn::Fields(offset, r.many(words / 3, |r| Ok((r.log()?, r.log()?, r.coefficient()?)))?)
+        }
         _ => return Err(r.refuse("an unknown column of a table")),
     })
 }

@@ -1,11 +1,12 @@
 //! A program's felts. It refuses what the words have no room for.
 
-use super::{Entries, Leaf, LeafKind, Product, Program, Public, Relation, Selected, TableColumn, Term};
+use super::{Entries, Leaf, LeafKind, Product, Program, Public, Relation, RowBlock, Selected, TableColumn, Term};
 use crate::chain::ProgramError;
 use crate::chain::felts::{SYMBOLS, WORDS};
-use crate::chain::words::{COEFFICIENTS, COLUMNS, INDEX, WordWriter};
+use crate::chain::lists::lists;
+use crate::chain::words::{APART, COEFFICIENTS, COLUMNS, INDEX, WordWriter};
+use crate::circuit::expr::Source;
 use crate::circuit::segment::{Factor, Value};
-use crate::field::M31;
 use starknet_types_core::felt::Felt;
 
 type Written = Result<(), ProgramError>;
@@ -96,30 +97,55 @@ fn public_data(w: &mut WordWriter, p: &Program) -> Written {
         return Err(ProgramError::Limit { what: "rows of the mask", found, bound: 1 << p.sizes.token_log });
     }
     w.word("mask", p.mask.is_some().into())?;
-    for &(first, end) in p.mask.iter().flatten() {
-        w.word("keys", first.into())?;
-        w.word("keys", end.into())?;
-    }
+    keys(w, p.mask.as_deref().unwrap_or_default())?;
     for v in &p.params {
         w.log("variables of a parameter", v.log)?;
-        w.long("values of a parameter", v.values.len() as u64)?;
+        count(w, v.values.len(), v.apart)?;
     }
     for public in &p.publics {
         match public {
-            Public::Table { skip, log_channels, values } => {
+            Public::Table { skip, log_channels, values, apart } => {
                 w.word("kind", 0)?;
                 w.log("variables of a public column", *skip)?;
                 w.log("variables of a public column", *log_channels)?;
-                w.long("values of a public column", values.len() as u64)?;
+                count(w, values.len(), *apart)?;
             }
-            Public::Below { log_channels, block } => {
-                w.word("kind", 1)?;
+            Public::Below { log_channels, block, rows } => {
+                w.word("kind", if *rows == RowBlock::default() { 1 } else { 3 })?;
                 w.log("variables of a public column", *log_channels)?;
                 w.word("blocks of a public column", *block as u64)?;
+                row_block(w, *rows)?;
+            }
+            Public::Keys { heads_log, visible } => {
+                w.word("kind", 2)?;
+                w.log("variables of a public column", *heads_log)?;
+                w.word("rows of a mask", visible.len() as u64)?;
+                keys(w, visible)?;
             }
         }
     }
     p.selections.iter().try_for_each(|s| selection(w, s))
+}
+
+fn keys(w: &mut WordWriter, visible: &[(u32, u32)]) -> Written {
+    visible.iter().flat_map(|&(first, end)| [first, end]).try_for_each(|key| w.word("keys", key.into()))
+}
+
+fn count(w: &mut WordWriter, values: usize, apart: bool) -> Written {
+    let (what, found) = ("values of a parameter or public column", values as u64);
+    if found >= APART {
+        return Err(ProgramError::Limit { what, found, bound: APART - 1 });
+    }
+    w.long(what, if apart { found + APART } else { found })
+}
+
+/// No words for the first block, filled with zeros: the kind before them says so.
+fn row_block(w: &mut WordWriter, rows: RowBlock) -> Written {
+    if rows == RowBlock::default() {
+        return Ok(());
+    }
+    w.long("rows", rows.first as u64)?;
+    w.long("tokens", rows.filling.into())
 }
 
 fn selection(w: &mut WordWriter, s: &Selected) -> Written {
@@ -130,7 +156,8 @@ fn selection(w: &mut WordWriter, s: &Selected) -> Written {
         Entries::Targets => (2, None),
         Entries::IdsAnd(fixed) => (3, Some(fixed)),
     };
-    w.word("kind", kind)?;
+    w.word("kind", if s.rows == RowBlock::default() { kind } else { kind + 4 })?;
+    row_block(w, s.rows)?;
     if let Some(fixed) = fixed {
         w.word("entries of a selection", fixed.len() as u64)?;
         for &(t, k) in fixed {
@@ -166,25 +193,27 @@ fn product(w: &mut WordWriter, p: &Product) -> Written {
 
 fn leaf(w: &mut WordWriter, l: &Leaf) -> Written {
     let (kind, entries) = match &l.kind {
-        LeafKind::Lookup { masked: false, inputs } => (0, inputs.len()),
+        LeafKind::Lookup { masked: None, inputs } => (0, inputs.len()),
         LeafKind::Table { columns, .. } => (1, columns.len()),
-        LeafKind::Lookup { masked: true, inputs } => (2, inputs.len()),
+        LeafKind::Lookup { masked: Some(Source::Mask), inputs } => (2, inputs.len()),
+        LeafKind::Lookup { masked: Some(Source::Public(_)), inputs } => (3, inputs.len()),
+        LeafKind::Lookup { .. } => return Err(ProgramError::Limit { what: "numerators that are no masks", found: 1, bound: 0 }),
     };
     w.word("kind", kind)?;
     w.log("variables of a leaf", l.log)?;
     w.long("tags", l.tag.into())?;
-    if let LeafKind::Table { multiplicity, .. } = &l.kind {
-        w.below("columns", (*multiplicity).into(), COLUMNS)?;
+    if let LeafKind::Table { multiplicity: id, .. } | LeafKind::Lookup { masked: Some(Source::Public(id)), .. } = &l.kind {
+        w.below("columns", (*id).into(), COLUMNS)?;
     }
     w.word("entries of a tuple", entries as u64)?;
     match &l.kind {
         LeafKind::Lookup { inputs, .. } => inputs.iter().try_for_each(|e| expression(w, e)),
-        LeafKind::Table { columns, .. } => columns.iter().try_for_each(|c| table_column(w, *c)),
+        LeafKind::Table { columns, .. } => columns.iter().try_for_each(|c| table_column(w, c)),
     }
 }
 
-fn table_column(w: &mut WordWriter, c: TableColumn) -> Written {
-    let (kind, argument) = match c {
+fn table_column(w: &mut WordWriter, c: &TableColumn) -> Written {
+    let (kind, argument) = match *c {
         TableColumn::Identity(offset) => (0, Some(w.pooled(offset)?)),
         TableColumn::R1Value(e) => (1, Some(e.into())),
         TableColumn::R1Saturated(e) => (2, Some(e.into())),
@@ -193,9 +222,19 @@ fn table_column(w: &mut WordWriter, c: TableColumn) -> Written {
         TableColumn::TopBit => (5, None),
         TableColumn::HalfFunction(i) => (6, Some(i as u64)),
         TableColumn::Function(i) => (7, Some(i as u64)),
+        TableColumn::Fields(offset, _) => (8, Some(w.pooled(offset)?)),
     };
     w.word("kind", kind)?;
-    argument.map_or(Ok(()), |v| w.word("functions", v))
+    argument.map_or(Ok(()), |v| w.word("functions", v))?;
+    if let TableColumn::Fields(_, fields) = c {
+        w.word("words of fields", 3 * fields.len() as u64)?;
+        for &(from, bits, scale) in fields {
+            w.log("bits of a field", from)?;
+            w.log("bits of a field", bits)?;
+            w.coefficient(scale)?;
+        }
+    }
+    Ok(())
 }
 
 fn expression(w: &mut WordWriter, terms: &[Term]) -> Written {
@@ -236,16 +275,7 @@ fn relation(w: &mut WordWriter, r: &Relation) -> Written {
     Ok(())
 }
 
-/// Values of parameters, then of public tables; each list starts a felt.
+/// Values of parameters, then of public tables; each list starts a felt, and one that is apart is its hash.
 fn data(p: &Program) -> Vec<Felt> {
-    let tables = p.publics.iter().filter_map(|public| match public {
-        Public::Table { values, .. } => Some(values),
-        Public::Below { .. } => None,
-    });
-    let mut out = Vec::new();
-    for values in p.params.iter().map(|v| &v.values).chain(tables) {
-        let numbers: Vec<u64> = values.iter().map(|v: &M31| v.0.into()).collect();
-        SYMBOLS.put(&numbers, &mut out);
-    }
-    out
+    lists(p).flat_map(|list| if list.apart { vec![Program::hash(&list.felts())] } else { list.felts() }).collect()
 }

@@ -4,7 +4,7 @@
 //! The rows of this segment are the checked ones, in blocks of their own; the normalised stream arrives on its axis and is selected from it.
 
 use super::super::builder::Builder;
-use super::super::descriptor::Bias;
+use super::super::descriptor::{Bias, LanguageModel};
 use super::super::expr::Expr;
 use super::super::input::{Checked, TokenBlocks};
 use super::super::sampling::{LogitNoise, NOISE_TOP, Noise};
@@ -88,6 +88,14 @@ pub fn best_from(drawn: bool) -> i64 {
     if drawn { NOISE_TOP } else { 0 }
 }
 
+/// The token of rows beyond the last checked one. They have a normalised stream of zeros, so it is the smallest index of the largest bias. Which of
+/// hidden biases that is, nobody may learn, so these rows get none.
+#[must_use]
+pub fn filling(model: &LanguageModel) -> u32 {
+    let biases = model.head.bias.iter().take(model.vocab as usize).zip(0u32..);
+    biases.fold((i32::MIN, 0), |most, (&bias, j)| if bias > most.0 { (bias, j) } else { most }).1
+}
+
 /// `best - logit_j - noise_j - [j < token]` lies in `[0, 2^30)` for every j, and is 0 for the token itself.
 fn largest(
     b: &mut Builder,
@@ -106,17 +114,8 @@ fn largest(
     noise.resize(1 << rows, None);
     let noise = Arc::new(noise);
     let best = Expr::weighted([(low, 1), (high, 1 << 16)]) + Expr::constant(best_from(drawn));
-    // Rows beyond the last checked one have a normalised stream of zeros: their token is the smallest index of the largest bias. Which of
-    // hidden biases that is, nobody may learn, so these rows get none.
-    let filling = model
-        .head
-        .bias
-        .iter()
-        .take(model.vocab as usize)
-        .zip(0u32..)
-        .fold((i32::MIN, 0), |most, (&bias, j)| if bias > most.0 { (bias, j) } else { most });
     let mut targets: Vec<u32> = mine.iter().map(|c| c.target).collect();
-    targets.resize(1 << rows, filling.1);
+    targets.resize(1 << rows, filling(model));
     let hidden = text.and_then(|text| text.target(b, model, (s, &targets), logits));
     let mut gaps = [Vec::new(), Vec::new()];
     for i in 0..logits.count {

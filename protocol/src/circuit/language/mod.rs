@@ -18,7 +18,7 @@ mod turn;
 mod tests;
 
 pub use attention::{EXP_LOG, MASS_LOG, OVER_LOG, score_top, visible};
-pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_from, logit_top};
+pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_from, filling, logit_top};
 pub use reader::TOP as READER_TOP;
 pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
 pub use stream::{high_top, low_top};

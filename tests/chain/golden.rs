@@ -1,0 +1,54 @@
+//! What contracts were told by earlier releases is what they are told now: keys stand in registries, and journals hold sessions by their calldata.
+
+use crate::programs::{cut, described};
+use crate::toys::{CUTS, toys};
+use obelysk_model::toy;
+use obelysk_protocol::chain::{Felt, Program, Shape, programs};
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_starknet::session::Step;
+use obelysk_starknet::submit::Submission;
+use std::path::Path;
+
+const INT8: [&str; 4] = [
+    "0x745b446f650995c722e67de7509a7fbcaf1c689498cdbe9a0816a6c82c99a7e",
+    "0x408a0a647ca0a1f42b597c1379587a605316118e1589f8b53b55bcf4f59fb32",
+    "0x41c02ebb75786a7f3423ea22282aead3aa3d4eb7e479d4bd1ed6391f6da8b5d",
+    "0x1d4e036009fb0930cad62425bbb6a64d67d65df229518e594893a1a00ad686c",
+];
+const LANGUAGE: [&str; 4] = [""; 4];
+
+/// Registration and proof of an int8 decoder among the golden files.
+pub fn int8() -> (Registered, Vec<u8>) {
+    let read = |file| std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/b880065").join(file)).unwrap();
+    (Registered::read(&read("home/models/contract/registered.obr")).unwrap(), read("proofs/contract-2.obk"))
+}
+
+/// Key, claim, and a hash of all transactions with and without room for a carrier.
+fn told((model, proof): &(Registered, Vec<u8>)) -> [String; 4] {
+    let s = Submission::new(model, proof, Felt::ONE, Felt::TWO, Felt::THREE).unwrap();
+    let step = |step: &Step| {
+        let calls = step.calls.iter().flat_map(|call| [call.selector, Program::hash(&call.data)]);
+        Program::hash(&calls.collect::<Vec<_>>())
+    };
+    let all = |steps: &[Step]| Program::hash(&steps.iter().map(step).collect::<Vec<_>>());
+    [s.model.key(), s.model.claim(), all(&s.steps), all(&s.fullest)].map(|felt| format!("{felt:#x}"))
+}
+
+#[test]
+fn a_proof_of_an_int8_decoder_has_the_transactions_that_it_had() {
+    assert_eq!(told(&int8()), INT8);
+}
+
+#[test]
+fn a_proof_of_a_language_model_has_the_transactions_that_it_had() {
+    assert_eq!(told(&crate::language::golden()), LANGUAGE);
+}
+
+#[test]
+fn encoders_and_int8_decoders_have_the_programs_that_they_had() {
+    let decoders = toys().into_iter().zip(CUTS.into_iter().cycle()).map(|(toy, cuts)| (toy::decoder(&toy), cut(cuts)));
+    let all = decoders.chain([(toy::model(5), Shape::Text(5))]);
+    let all = all.flat_map(|(model, shape)| programs(&described(model.descriptor), &shape).unwrap());
+    let hashes: Vec<Felt> = all.map(|program| Program::hash(&program.write().unwrap())).collect();
+    assert_eq!(format!("{:#x}", Program::hash(&hashes)), "0x68db3116f718f873d3209b8fe81a2e053cb3ca7ec477c2914728881bea4303d");
+}
