@@ -10,12 +10,12 @@ use crate::{Account, ChainError, Felt, declare};
 use std::path::Path;
 
 /// Address of [`VERIFIER`], wherever it is deployed.
-pub const VERIFIER_ADDRESS: &str = "0x35622cfb63f5c58434509583504786a33407bafa058934de49704c923bfb77d";
+pub const VERIFIER_ADDRESS: &str = "0x3c57fa209a1cea9ed42fd1ed41d785f949edbde41f07d863509d5b818d23506";
 /// Where earlier releases published theirs, which verifies models of encoding 1.
 pub const FORMER_ADDRESS: &str = "0x35622cfb63f5c58434509583504786a33407bafa058934de49704c923bfb77d";
 /// The verifier of proofs.
 pub const VERIFIER: Contract =
-    Contract::new("verifier", "obelysk", "0x34b5018a302c6a246974de600a8ef2300c079ddc22bd13d2f614b5cd22f33bb", 5_106_000_000);
+    Contract::new("verifier", "obelysk", "0x15a7ed2f9fec26111de4b31fd5dc81f7342a0338a8af7cb5652c47c19b81c48", 5_280_000_000);
 /// What `chain record` calls.
 pub const RECORDS: Contract =
     Contract::new("records", "records", "0x1a924ed454dc3d010a707d50317b812ed85a0fea53b02c932b9db295102d5b", 29_000_000);

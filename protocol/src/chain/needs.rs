@@ -1,6 +1,7 @@
 //! What the calls of a session take, before there is a proof: felts counted, L2 gas estimated by rates that were measured on a node.
 //!
-//! No verdict rests on it. An estimate decides which calls share a transaction, and a node is asked before one is sent.
+//! No verdict rests on it. An estimate decides which calls share a transaction, and a node is asked before one is sent. Journals
+//! hold sessions by their transactions, so a rate that changes may cut one otherwise than it was begun: `tests/chain/golden.rs` holds them.
 
 use super::Shape;
 use super::calldata::ClaimsShape;
@@ -11,22 +12,22 @@ use crate::verifier::opening::row_vars;
 use crate::verifier::registered::Registered;
 
 /// Estimated gas up to which calls share a transaction, which may take 1.11 G: the rest is for the estimate's error.
-pub const SHARED_GAS: u64 = 1_000_000_000;
+pub const SHARED_GAS: u64 = 900_000_000;
 /// Felts of a descriptor before its sequences and segments.
 const DESCRIPTOR_FELTS: usize = 17;
 /// L2 gas for a felt of a call that opens trees.
 pub const TREE_FELT_GAS: u64 = 25_000;
 /// For one of `join`, and one that is only hashed.
-const JOIN_FELT_GAS: u64 = 145_000;
+const JOIN_FELT_GAS: u64 = 90_000;
 const HASHED_FELT_GAS: u64 = 10_000;
 /// For a felt of a segment's claims, a term of its expressions, a tile of a registered oracle, and a coordinate of a selected entry.
-const CLAIM_FELT_GAS: u64 = 150_000;
-const TERM_GAS: u64 = 40_000;
-const TILE_GAS: u64 = 35_000;
-const COORDINATE_GAS: u64 = 15_000;
+const CLAIM_FELT_GAS: u64 = 215_000;
+const TERM_GAS: u64 = 30_000;
+const TILE_GAS: u64 = 26_000;
+const COORDINATE_GAS: u64 = 20_000;
 /// For a felt of a list at one point, and for what a point takes whatever the list.
-const LIST_FELT_GAS: u64 = 40_000;
-const POINT_GAS: u64 = 1_500_000;
+const LIST_FELT_GAS: u64 = 42_000;
+const POINT_GAS: u64 = 1_000_000;
 
 /// Felts of a statement.
 #[must_use]
@@ -75,7 +76,7 @@ pub fn segment_gas(p: &Program, h: usize) -> u64 {
         SYMBOLS.felts(list.values.len()) * points
     });
     let counts = [data_felts(p, h), terms, tiles, coordinates.sum(), held.sum()];
-    let rates = [CLAIM_FELT_GAS, TERM_GAS, TILE_GAS, COORDINATE_GAS, LIST_FELT_GAS];
+    let rates = [CLAIM_FELT_GAS, TERM_GAS, TILE_GAS, COORDINATE_GAS, LIST_FELT_GAS + HASHED_FELT_GAS];
     counts.into_iter().zip(rates).map(|(count, rate)| count as u64 * rate).sum()
 }
 
