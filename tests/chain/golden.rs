@@ -15,7 +15,12 @@ const INT8: [&str; 4] = [
     "0x41c02ebb75786a7f3423ea22282aead3aa3d4eb7e479d4bd1ed6391f6da8b5d",
     "0x1d4e036009fb0930cad62425bbb6a64d67d65df229518e594893a1a00ad686c",
 ];
-const LANGUAGE: [&str; 4] = [""; 4];
+const LANGUAGE: [&str; 4] = [
+    "0x4c65b4babcca190c4e98d953b00bc3f1c3000c02b61c1413956c39d7e9abf89",
+    "0x634b4a102fbfa509795fa0656e925f54b55ba51c408173e80cc49797613a793",
+    "0x2bc5da32c808dba37db088227dc665db7d4399a10a50270f26f62a507111019",
+    "0x68595226797a33b272b3a3852211242e9ceb54718df682133250ed2995ff404",
+];
 
 /// Registration and proof of an int8 decoder among the golden files.
 pub fn int8() -> (Registered, Vec<u8>) {

@@ -5,7 +5,7 @@ use crate::programs::{SECURITY, cut, described};
 use crate::proofs::{Ready, whole};
 use crate::wide_toys::{CUTS, input, toys};
 use obelysk_model::IntegerModel;
-use obelysk_model::toy::{LanguageToy, language};
+use obelysk_model::toy::{self, DecoderToy, LanguageToy, language};
 use obelysk_protocol::chain::calls::{MAX_CARRIED, takes_second_encoding, whole_call};
 use obelysk_protocol::chain::lists::{evaluations, lists};
 use obelysk_protocol::chain::program::{Entries, Public};
@@ -119,6 +119,14 @@ fn every_block_reads_its_own_ids_and_targets() {
     assert_eq!(below.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
 }
 
+/// Ids that count up begin prompt and completion alike, if the prompt is as long as the vocabulary.
+#[test]
+fn a_head_of_one_row_reads_its_target() {
+    let model = described(language(&LanguageToy { vocab: 4, layers: 1, ..LanguageToy::default() }).descriptor);
+    let head = programs(&model, &cut(&[(4, 1)])).unwrap().pop().unwrap();
+    assert_eq!(head.selections.last().map(|s| &s.entries), Some(&Entries::Targets));
+}
+
 #[test]
 fn a_head_above_one_call_has_its_lists_apart_and_no_others_are_its_own() {
     let toy = LanguageToy { vocab: 50_257, biases: true, layers: 1, ..LanguageToy::default() };
@@ -165,4 +173,24 @@ fn a_contract_of_the_earlier_class_is_refused_for_what_it_cannot_verify() {
     assert!(wide.is_known_to(&today, Felt::ONE).is_ok() && narrow.is_known_to(&earlier, Felt::ONE).is_ok());
     let refused = wide.is_known_to(&earlier, Felt::ONE).unwrap_err().to_string();
     assert!(refused.contains("earlier class") && refused.contains("chain publish"), "{refused}");
+}
+
+/// Biases are read at rho and the multipliers of an int8 head at r. Both proofs are left in folders that `OBELYSK_CHAIN_PROOF` can name.
+#[test]
+#[ignore = "a minute of hashing"]
+fn heads_above_one_call_are_proved_for_a_contract() {
+    let wide = laid_out(&LanguageToy { vocab: 40_000, biases: true, layers: 1, ..LanguageToy::default() }, (14, 2));
+    let mut narrow = toy::decoder(&DecoderToy { vocab: 40_000, head_dim: 16, layers: 1, ..DecoderToy::default() });
+    let d = toy::decoder_mut(&mut narrow);
+    (d.row_log, d.tile_k_log, d.tile_n_log) = (14, 3, 3);
+    for (name, model) in [("head-int16", wide), ("head-int8", narrow)] {
+        let (input, security) = (input(&model, CUTS[1], 0), SecurityParams::standard(model.descriptor.blowup_log()));
+        let (model, proof) = Ready::<Poseidon252>::new(model, security).proved(&input, Mode::Aggregated);
+        is_foreseen(&model, &proof);
+        assert!(evaluations(&whole(&model, &proof).programs).len() >= 10, "{name}");
+        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+        std::fs::create_dir_all(&folder).unwrap();
+        std::fs::write(folder.join("registered.obr"), model.write()).unwrap();
+        std::fs::write(folder.join("proof.obk"), proof.write()).unwrap();
+    }
 }

@@ -135,7 +135,7 @@ pub struct PayArgs {
 /// Arguments of `cost`.
 #[derive(Args, Clone, Debug)]
 pub struct CostArgs {
-    /// Registered name or folder of a model with int8 weights, of any suite.
+    /// Registered name or folder of a model whose weights are not hidden, of any suite.
     #[arg(long)]
     pub model: Option<String>,
     /// Tokens of the prompt, or of an encoder's text.

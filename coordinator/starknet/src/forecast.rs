@@ -99,12 +99,13 @@ impl Forecast {
         let held = statement + 4;
         let mut own = Self { most, weighed: takes_second_encoding(model, programs), ..Self::default() };
         own.plain("open", 2 + statement);
-        for evaluation in evaluations(programs) {
-            own.parts.programs += evaluation.felts();
-            own.add(evaluation.label(), evaluation.felts(), evaluation.gas());
-        }
+        let evaluations = evaluations(programs);
         let (mut trees, mut functions, mut reduced) = (Vec::<Tree>::new(), None, 0);
         for (index, p) in programs.iter().enumerate() {
+            for evaluation in evaluations.iter().filter(|e| e.segment() == index) {
+                own.parts.programs += evaluation.felts();
+                own.add(evaluation.label(), evaluation.felts(), evaluation.gas());
+            }
             let (weights, tables, values) = p.oracle_rows(h);
             let (program, claims) = (p.write().map_err(input)?.len(), needs::data_felts(p, h));
             own.parts.programs += program;

@@ -6,8 +6,10 @@
 use crate::ChainError;
 use crate::abi::{Abi, Decoded};
 use crate::chain::Chain;
+use crate::fee::MAX_L2_GAS;
 use crate::release::{FORMER_ADDRESS, VERIFIER_ADDRESS};
 use crate::session::Step;
+use crate::terminal::note;
 use crate::transaction::Call;
 use obelysk_protocol::chain::calls::{
     self, ContractCall, MAX_CARRIED, MAX_TRANSACTION, SessionCalls, session_calls_within, shape_of,
@@ -173,6 +175,11 @@ impl Submission {
             Ok((calls, steps))
         };
         let (calls, fullest) = cut(MAX_TRANSACTION)?;
+        // A node rehearses only the beginning of a long session: it would say this after much is paid.
+        if let Some((call, gas)) = calls.calls.iter().zip(&calls.gas).find(|(_, gas)| **gas > MAX_L2_GAS) {
+            let found = format!("the call `{}` takes about {gas} L2 gas, a transaction may take {MAX_L2_GAS}", call.label);
+            return Err(not_ready(format!("{found}: prove fewer tokens at once")));
+        }
         let steps = cut(MAX_CARRIED).map_or_else(|_| fullest.clone(), |(_, steps)| steps);
         Ok(Self { session: calls.name(opener, salt), model: named, steps, fullest, opener })
     }
@@ -202,14 +209,19 @@ impl Submission {
     }
 }
 
-/// The contract that is meant by an address: where a network has only the verifier of earlier releases, that stands for this release's.
+/// The contract that is meant by an address. The verifier of earlier releases stands for this release's where a network has only that, and for a
+/// session that was `begun` there.
 ///
 /// # Errors
 /// No answer.
-pub async fn meant(chain: &Chain, contract: Felt) -> Result<Felt, ChainError> {
+pub async fn meant(chain: &Chain, contract: Felt, begun: impl FnOnce(Felt) -> bool) -> Result<Felt, ChainError> {
     let [own, former] = [VERIFIER_ADDRESS, FORMER_ADDRESS].map(Felt::from_hex_unchecked);
-    let missing = contract == own && chain.class_hash_at(own).await?.is_none();
-    Ok(if missing && chain.class_hash_at(former).await?.is_some() { former } else { contract })
+    let wanted = contract == own && (begun(former) || chain.class_hash_at(own).await?.is_none());
+    if !wanted || chain.class_hash_at(former).await?.is_none() {
+        return Ok(contract);
+    }
+    note(&format!("using the verifier of an earlier release, at {former:#x}"));
+    Ok(former)
 }
 
 /// Checks that the contract at an address has all that is called.

@@ -123,10 +123,16 @@ pub struct Evaluation {
 }
 
 impl Evaluation {
+    /// The first segment that reads it: the call comes just before that one's.
+    #[must_use]
+    pub fn segment(&self) -> usize {
+        self.places.first().map_or(0, |place| place.segment)
+    }
+
     /// Name for people.
     #[must_use]
     pub fn label(&self) -> String {
-        format!("a list of segment {}", self.places.first().map_or(0, |place| place.segment))
+        format!("a list of segment {}", self.segment())
     }
 
     /// Felts of the call: list and points behind their lengths, and the number of variables.
@@ -154,7 +160,9 @@ pub fn evaluations(programs: &[Program]) -> Vec<Evaluation> {
             for at_r in [false, true].into_iter().filter(|&at_r| read.contains(&(list.source, at_r))) {
                 let place = Place { segment, at_r, coordinates: coordinates.clone() };
                 let open = last.get(&(felts.clone(), variables)).and_then(|&at: &usize| out.get_mut(at));
-                if let Some(e) = open.filter(|e| e.places.len() < MOST_POINTS && e.gas() < SHARED_GAS / 2) {
+                if let Some(e) =
+                    open.filter(|e| e.places.len() < MOST_POINTS && e.gas() + needs::list_gas(e.list.len()) <= SHARED_GAS)
+                {
                     e.places.push(place);
                 } else {
                     last.insert((felts.clone(), variables), out.len());

@@ -7,12 +7,13 @@ use super::Shape;
 use super::calldata::ClaimsShape;
 use super::felts::{HALVES, SYMBOLS};
 use super::lists::{lists, readings};
-use super::program::{Entries, LeafKind, Program};
+use super::program::{Entries, LeafKind, Program, Public};
 use crate::verifier::opening::row_vars;
 use crate::verifier::registered::Registered;
 
-/// Estimated gas up to which calls share a transaction, which may take 1.11 G: the rest is for the estimate's error.
-pub const SHARED_GAS: u64 = 900_000_000;
+/// Estimated gas up to which calls share a transaction, which may take 1.11 G. The rest is for the estimate's error, and for accounts that are
+/// charged by steps: they pay up to 1.54 times as much.
+pub const SHARED_GAS: u64 = 680_000_000;
 /// Felts of a descriptor before its sequences and segments.
 const DESCRIPTOR_FELTS: usize = 17;
 /// L2 gas for a felt of a call that opens trees.
@@ -70,12 +71,14 @@ pub fn segment_gas(p: &Program, h: usize) -> u64 {
         Entries::Ids | Entries::Targets => s.vars * rows,
         Entries::IdsAnd(fixed) => s.vars * (rows + fixed.len()),
     });
+    // A row of a mask or of thresholds takes about as much as two coordinates.
+    let masks = 2 * rows * p.publics.iter().filter(|public| !matches!(public, Public::Table { .. })).count();
     let read = readings(p);
     let held = lists(p).filter(|list| !list.apart).map(|list| {
         let points = read.range((list.source, false)..=(list.source, true)).count();
         SYMBOLS.felts(list.values.len()) * points
     });
-    let counts = [data_felts(p, h), terms, tiles, coordinates.sum(), held.sum()];
+    let counts = [data_felts(p, h), terms, tiles, coordinates.sum::<usize>() + masks, held.sum()];
     let rates = [CLAIM_FELT_GAS, TERM_GAS, TILE_GAS, COORDINATE_GAS, LIST_FELT_GAS + HASHED_FELT_GAS];
     counts.into_iter().zip(rates).map(|(count, rate)| count as u64 * rate).sum()
 }

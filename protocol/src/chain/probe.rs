@@ -62,6 +62,9 @@ pub fn programs(model: &Registered, shape: &Shape) -> Result<Vec<Program>, Progr
     let step = |by: u64| move |i: u64| ((i + by) % u64::from(vocab)) as u32;
     // Two inputs that differ in every place.
     let inputs = [1, 2].map(|by| shape.input(step(by)));
+    // And one that has the first one's prompts with the second one's completions.
+    let mut mixed = inputs[0].clone();
+    completions(&mixed).into_iter().for_each(|place| mixed.ids[place] = inputs[1].ids[place]);
     check_input(d, &inputs[0]).map_err(|e| ProgramError::Shape(e.to_string()))?;
     expressible(model, &inputs[0])?;
     let (tables, filling) = (exp_tables(), d.language().map_or(0, filling));
@@ -70,7 +73,7 @@ pub fn programs(model: &Registered, shape: &Shape) -> Result<Vec<Program>, Progr
     let mut out = Vec::new();
     for segment in 0..segment_count(d) {
         let mut probes = Vec::new();
-        for input in &inputs {
+        for input in inputs.iter().chain((segment + 1 == segment_count(d)).then_some(&mixed)) {
             probes.push((input.clone(), build(input, segment)?));
         }
         for input in thresholds(&probes[0], d).into_iter().chain(places(&probes[0].1, shape, vocab)) {

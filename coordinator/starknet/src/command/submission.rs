@@ -23,7 +23,7 @@ pub async fn register(args: &SubmitArgs, (model, proof): About<'_>, home: &Path)
     let named = ChainModel::new(model, proof)?;
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
-    let args = &SubmitArgs { contract: meant(&chain, args.contract).await?, ..args.clone() };
+    let args = &SubmitArgs { contract: meant(&chain, args.contract, |_| false).await?, ..args.clone() };
     named.preflight(&chain, args.contract).await?;
     let (what, facts) = (format!("model {:#x}", named.key()), json!({ "key": named.key(), "contract": args.contract }));
     if named.is_registered(&chain, args.contract).await? {
@@ -99,7 +99,8 @@ async fn submitted(args: &SubmitArgs, (model, proof): About<'_>, home: &Path) ->
     let account = args.account()?;
     let submission = Submission::new(model, proof, args.contract, account.address(), args.salt)?;
     let chain = args.pay.node.connect().await?;
-    let args = &SubmitArgs { contract: meant(&chain, args.contract).await?, ..args.clone() };
+    let begun = |contract| journal(home, "submit", [chain.id(), contract, account.address(), submission.session]).exists();
+    let args = &SubmitArgs { contract: meant(&chain, args.contract, begun).await?, ..args.clone() };
     let submission = submission.at(args.contract);
     let abi = submission.model.preflight(&chain, args.contract).await?;
     let registered = submission.model.is_registered(&chain, args.contract).await?;

@@ -143,10 +143,10 @@ pub fn session_calls_within(
     list(&statement, &mut open);
     let mut calls = vec![ContractCall { entry: "open", label: "open the session".to_owned(), calldata: open }];
     let evaluations = evaluations(&s.programs);
-    calls.extend(evaluations.iter().map(|e| evaluate(e, s)));
     let each = s.joined.is_none();
     let mut previous = Felt::ZERO;
     for (index, segment) in s.segments.iter().enumerate() {
+        calls.extend(evaluations.iter().filter(|e| e.segment() == index).map(|e| evaluate(e, s)));
         let mut calldata = frame.begin();
         calldata.extend([Felt::from(index as u64), previous]);
         list(&s.programs[index].write()?, &mut calldata);
