@@ -68,5 +68,5 @@ fn models_with_16_bit_weights_are_registered_for_a_contract() {
     language(&LanguageToy { layers: 1, ..LanguageToy::default() }).save(&place.path("wide"), None).expect("saved");
     place.run(&["model", "register", "wide", "--name", "wide", "--suite", "poseidon252"]).expect(0);
     let cost = place.run(&["chain", "cost", "--model", "wide", "--json"]).expect(0).json();
-    assert_eq!(cost["submit"]["fits"], true, "{cost}");
+    assert!(cost["submit"]["transactions"].as_u64() > Some(1), "{cost}");
 }
