@@ -6,7 +6,7 @@ use crate::chain::{Chain, Landed};
 use crate::origin::{self, Role};
 use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
-use crate::submit::{ChainModel, EVENT, Submission, preflight};
+use crate::submit::{ChainModel, EVENT, Submission, meant};
 use crate::{Account, ChainError, Felt};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
@@ -20,8 +20,8 @@ pub fn key((model, proof): About<'_>) -> Result<Report, ChainError> {
 }
 
 /// The interface of a contract whose word counts.
-async fn verifier(chain: &Chain, contract: Felt, account: &Account) -> Result<Abi, ChainError> {
-    let abi = preflight(chain, contract).await?;
+async fn verifier(chain: &Chain, model: &ChainModel, contract: Felt, account: &Account) -> Result<Abi, ChainError> {
+    let abi = model.preflight(chain, contract).await?;
     origin::check(chain, contract, Role::Verifier, Some(account.address())).await.map(|()| abi)
 }
 
@@ -30,7 +30,8 @@ pub async fn register(args: &SubmitArgs, (model, proof): About<'_>, home: &Path)
     let named = ChainModel::new(model, proof)?;
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
-    verifier(&chain, args.contract, &account).await?;
+    let args = &SubmitArgs { contract: meant(&chain, args.contract, |_| false).await?, ..args.clone() };
+    verifier(&chain, &named, args.contract, &account).await?;
     let (what, facts) = (format!("model {:#x}", named.key()), json!({ "key": named.key(), "contract": args.contract }));
     if named.is_registered(&chain, args.contract).await? {
         return Ok(done(&chain, &what, "registered", facts, None));
@@ -79,7 +80,7 @@ async fn entered_and_delivered(
     home: &Path,
 ) -> Result<Report, ChainError> {
     let chain = args.pay.node.connect().await?;
-    let abi = verifier(&chain, args.contract, account).await?;
+    let abi = verifier(&chain, &submission.model, args.contract, account).await?;
     let (mut args, named) = (args.clone(), &submission.model);
     // Whoever registered it, it is not done again; what it cost this account counts, as far as is known here.
     let paid = if named.is_registered(&chain, args.contract).await? {
@@ -105,7 +106,10 @@ async fn submitted(args: &SubmitArgs, (model, proof): About<'_>, home: &Path) ->
     let account = args.account()?;
     let submission = Submission::new(model, proof, args.contract, account.address(), args.salt)?;
     let chain = args.pay.node.connect().await?;
-    let abi = verifier(&chain, args.contract, &account).await?;
+    let begun = |contract| journal(home, "submit", [chain.id(), contract, account.address(), submission.session]).exists();
+    let args = &SubmitArgs { contract: meant(&chain, args.contract, begun).await?, ..args.clone() };
+    let submission = submission.at(args.contract);
+    let abi = verifier(&chain, &submission.model, args.contract, &account).await?;
     let registered = submission.model.is_registered(&chain, args.contract).await?;
     match (registered, args.register, args.pay.fee.dry_run) {
         (false, false, _) => return Err(ChainError::NotRegistered(submission.model.key())),
