@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 /// What is said of an account whose class is older than Sierra 1.7.
-pub(super) const BY_STEPS: &str = "its class is charged by Cairo steps: proofs cost a third more than from an account of `chain account create --class obelysk`";
+pub(super) const BY_STEPS: &str = "its class is charged by Cairo steps: proofs cost a third to a half more than from an account of `chain account create --class obelysk`";
 
 /// Accounts of one's own.
 #[derive(Subcommand, Clone, Debug)]
