@@ -95,7 +95,7 @@ async fn imported(desk: &Desk, account: serde_json::Value) {
     let refused = desk.run(&import("b"), false).await;
     assert!(matches!(refused, Err(ChainError::Signer { .. })) && !ours.exists(), "{refused:?}");
     let report = desk.run(&import("a"), false).await.expect("imports");
-    assert!(report.json["address"] == account["address"] && report.text.contains("a third more"), "{}", report.text);
+    assert!(report.json["address"] == account["address"] && report.text.contains("a third to a half more"), "{}", report.text);
     assert!(matches!(desk.run(&import("a"), false).await, Err(ChainError::Write { .. })));
     let deploy = format!("deploy {:#x} 0x1 --tip 7 --price-margin 5 --account {}", deployment().class, ours.display());
     assert_eq!(desk.run(&deploy, false).await.expect("signs").json["sent"], true);
