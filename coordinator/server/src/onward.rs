@@ -165,6 +165,7 @@ impl Sender {
     async fn look(&mut self, shared: &Arc<Shared>, term: u64) {
         let mut known = Deliveries::read(&shared.ledger);
         if known.to != self.to.name() {
+            self.give_up_waiting(shared, &mut known);
             (known.to, known.since_unix_s) = (self.to.name(), self.since_unix_s);
             known.models.clear();
             return write(shared, term, &known).await;
@@ -196,6 +197,17 @@ impl Sender {
         let ledger = shared.ledger.lock().ended_jobs().map(|(job, _)| job).collect::<BTreeSet<_>>();
         known.ended.retain(|job, _| ledger.contains(job));
         write(shared, term, &known).await;
+    }
+
+    /// Says of the proofs that waited for another destination that they will not be sent.
+    fn give_up_waiting(&self, shared: &Shared, known: &mut Deliveries) {
+        let waits = |(job, ended): &(JobId, &EndedJob)| known.awaits(*job, ended) && ended.ended_unix_s < self.since_unix_s;
+        let left: Vec<_> = shared.ledger.lock().ended_jobs().filter(waits).map(|(job, ended)| (job, ended.clone())).collect();
+        let text = clip(format!("it waited for {}, which was replaced: use `obelysk submit`", known.to), MAX_TEXT_BYTES);
+        for (job, ended) in left {
+            shared.observer.told(job, &ended, event(false), &text);
+            known.ended.insert(job, (false, text.clone()));
+        }
     }
 
     /// Sending may take hours, in which proofs of other models begin to wait.

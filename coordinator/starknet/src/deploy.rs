@@ -21,6 +21,11 @@ pub struct Deployment {
     pub arguments: Vec<Felt>,
 }
 
+/// Where an account's deployment at an address is journaled.
+pub(crate) fn journal_of(chain: &Chain, address: Felt, account: &Account, home: &Path) -> PathBuf {
+    home.join("chain").join(format!("deploy-{:#x}-{address:#x}-{:#x}.journal", chain.id(), account.address()))
+}
+
 impl Deployment {
     /// Where it will be.
     pub fn address(&self) -> Felt {
@@ -29,7 +34,7 @@ impl Deployment {
 
     /// Where an account's journal of it lies below `home`.
     pub(crate) fn journal(&self, chain: &Chain, account: &Account, home: &Path) -> PathBuf {
-        home.join("chain").join(format!("deploy-{:#x}-{:#x}-{:#x}.journal", chain.id(), self.address(), account.address()))
+        journal_of(chain, self.address(), account, home)
     }
 
     /// Felts of its transaction.

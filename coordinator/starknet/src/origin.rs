@@ -5,13 +5,14 @@
 //! verdicts themselves.
 
 use crate::chain::{Chain, optional};
-use crate::deploy::DEPLOYER;
+use crate::deploy::{self, DEPLOYER};
 use crate::events::Emitted;
 use crate::release::{RECORDS, VERIFIER};
 use crate::rpc::code;
 use crate::transaction::contract_address;
-use crate::{ChainError, Felt};
+use crate::{Account, ChainError, Felt};
 use serde_json::json;
+use std::path::Path;
 
 /// Classes of earlier releases, whose instances go on serving.
 const EARLIER_VERIFIERS: [Felt; 1] =
@@ -54,6 +55,18 @@ impl Role {
 /// # Errors
 /// `NoContract`, `Origin`, no answer.
 pub async fn check(chain: &Chain, address: Felt, role: Role, own: Option<Felt>) -> Result<(), ChainError> {
+    judge(chain, address, role, own, false).await
+}
+
+/// As [`check`] for an account with its home folder, whose journal of a deployment counts where the node has forgotten it.
+///
+/// # Errors
+/// As [`check`].
+pub async fn check_for(chain: &Chain, address: Felt, role: Role, (own, home): (&Account, &Path)) -> Result<(), ChainError> {
+    judge(chain, address, role, Some(own.address()), deploy::journal_of(chain, address, own, home).exists()).await
+}
+
+async fn judge(chain: &Chain, address: Felt, role: Role, own: Option<Felt>, journaled: bool) -> Result<(), ChainError> {
     let class = chain.class_hash_at(address).await?.ok_or(ChainError::NoContract { address })?;
     let known = Role::of(class) == Some(role);
     if known && (0..FEW_SALTS).any(|salt| contract_address(salt.into(), class, &[]) == address) {
@@ -62,6 +75,7 @@ pub async fn check(chain: &Chain, address: Felt, role: Role, own: Option<Felt>) 
     let reason = match beginning(chain, address).await? {
         Some((first, _)) if first != class => format!("it began as class {first:#x}, which may have stored and said anything"),
         Some((_, by)) if known || Some(by) == own => return Ok(()),
+        None if journaled => return Ok(()),
         None if known => {
             "the node knows of no deployment of it by a universal deployer, though one that keeps former states may".to_owned()
         }
@@ -78,7 +92,7 @@ async fn beginning(chain: &Chain, address: Felt) -> Result<Option<(Felt, Felt)>,
         for _ in 0..MAX_PAGES {
             let page = match chain.events(deployer, blocks, token.as_deref()).await {
                 // Too many blocks for this node, or such as it has forgotten.
-                Err(ChainError::Rpc { .. }) => break,
+                Err(ChainError::Rpc { .. }) if blocks.0 < blocks.1 => break,
                 page => page?,
             };
             for event in page.events.iter().filter(|event| event.keys == [name]) {

@@ -166,3 +166,21 @@ async fn a_proof_that_waits_is_not_pushed_out_by_later_jobs() {
     handle.shutdown().await;
     assert_eq!(open.sent()[0], expected_proof(&spec(2, 600), 64));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proof_that_waited_for_another_destination_is_told_as_not_sent() {
+    let folder = tempfile::tempdir().expect("folder");
+    let silent = Letterbox::new("letterbox", MODEL, 0, 0);
+    let handle = start(folder.path(), &silent).await;
+    prove(&handle, spec(2, 520)).await.0.expect("proved");
+    silent.holds(1).await;
+    handle.shutdown().await;
+    // Ends of jobs are known to the second.
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    let later = Letterbox::new("another", MODEL, 9, 0);
+    let handle = start(folder.path(), &later).await;
+    let told = events(folder.path(), "unverified").await;
+    handle.shutdown().await;
+    assert!(told.iter().any(|(event, text)| event == "unverified" && text.contains("waited for letterbox")), "{told:?}");
+    assert!(later.sent().is_empty());
+}

@@ -60,7 +60,9 @@ fn count_table(c: &Circuit, known: Known<'_>, table: usize) -> Result<Vec<M31>, 
     let counted = |counts: Result<Vec<u32>, WitnessError>, lookup: &&Lookup| {
         counts.and_then(|mut counts| count_lookup(c, known, lookup, &rows, &mut counts).map(|()| counts))
     };
-    let counts = lookups.par_iter().fold(|| Ok(zero()), counted).reduce(|a, b| add(a?, b?)).unwrap_or_else(|| Ok(zero()))?;
+    // Every piece has a table of its own until all have ended.
+    let pieces = lookups.par_iter().with_min_len(lookups.len() / (4 * rayon::current_num_threads()));
+    let counts = pieces.fold(|| Ok(zero()), counted).reduce(|a, b| add(a?, b?)).unwrap_or_else(|| Ok(zero()))?;
     Ok(counts.into_iter().map(|n| signed(i64::from(n))).collect())
 }
 

@@ -60,7 +60,7 @@ pub async fn record(args: &RecordArgs, home: &Path) -> Result<Report, ChainError
     let chain = args.pay.node.connect().await?;
     let abi = chain.abi_at(args.contract).await?;
     abi.require(ENTRY, &[INPUT])?;
-    origin::check(&chain, args.contract, Role::Records, Some(account.address())).await?;
+    origin::check_for(&chain, args.contract, Role::Records, (&account, home)).await?;
     let calls = vec![Call::new(args.contract, ENTRY, halves.to_vec())?];
     let steps = [Step { label: "recording the file".to_owned(), calls }];
     let journal = journal(home, "record", [chain.id(), args.contract, account.address(), digest(&halves)]);

@@ -20,9 +20,9 @@ pub fn key((model, proof): About<'_>) -> Result<Report, ChainError> {
 }
 
 /// The interface of a contract whose word counts.
-async fn verifier(chain: &Chain, model: &ChainModel, contract: Felt, account: &Account) -> Result<Abi, ChainError> {
+async fn verifier(chain: &Chain, model: &ChainModel, contract: Felt, own: (&Account, &Path)) -> Result<Abi, ChainError> {
     let abi = model.preflight(chain, contract).await?;
-    origin::check(chain, contract, Role::Verifier, Some(account.address())).await.map(|()| abi)
+    origin::check_for(chain, contract, Role::Verifier, own).await.map(|()| abi)
 }
 
 /// Registers the proof's model, unless it is.
@@ -31,7 +31,7 @@ pub async fn register(args: &SubmitArgs, (model, proof): About<'_>, home: &Path)
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
     let args = &SubmitArgs { contract: meant(&chain, args.contract, |_| false).await?, ..args.clone() };
-    verifier(&chain, &named, args.contract, &account).await?;
+    verifier(&chain, &named, args.contract, (&account, home)).await?;
     let (what, facts) = (format!("model {:#x}", named.key()), json!({ "key": named.key(), "contract": args.contract }));
     if named.is_registered(&chain, args.contract).await? {
         return Ok(done(&chain, &what, "registered", facts, None));
@@ -80,7 +80,7 @@ async fn entered_and_delivered(
     home: &Path,
 ) -> Result<Report, ChainError> {
     let chain = args.pay.node.connect().await?;
-    let abi = verifier(&chain, &submission.model, args.contract, account).await?;
+    let abi = verifier(&chain, &submission.model, args.contract, (account, home)).await?;
     let (mut args, named) = (args.clone(), &submission.model);
     // Whoever registered it, it is not done again; what it cost this account counts, as far as is known here.
     let paid = if named.is_registered(&chain, args.contract).await? {
@@ -109,7 +109,7 @@ async fn submitted(args: &SubmitArgs, (model, proof): About<'_>, home: &Path) ->
     let begun = |contract| journal(home, "submit", [chain.id(), contract, account.address(), submission.session]).exists();
     let args = &SubmitArgs { contract: meant(&chain, args.contract, begun).await?, ..args.clone() };
     let submission = submission.at(args.contract);
-    let abi = verifier(&chain, &submission.model, args.contract, &account).await?;
+    let abi = verifier(&chain, &submission.model, args.contract, (&account, home)).await?;
     let registered = submission.model.is_registered(&chain, args.contract).await?;
     match (registered, args.register, args.pay.fee.dry_run) {
         (false, false, _) => return Err(ChainError::NotRegistered(submission.model.key())),

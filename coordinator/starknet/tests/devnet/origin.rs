@@ -7,7 +7,7 @@ use obelysk_starknet::class::Artifact;
 use obelysk_starknet::command::{SubmitArgs, submit};
 use obelysk_starknet::deploy::{self, Deployment};
 use obelysk_starknet::devnet::Devnet;
-use obelysk_starknet::origin::{Role, check};
+use obelysk_starknet::origin::{Role, check, check_for};
 use obelysk_starknet::release::{CONTRACTS, RECORDS, VERIFIER};
 use obelysk_starknet::session::{Step, run};
 use obelysk_starknet::transaction::Call;
@@ -94,7 +94,17 @@ async fn records_are_known_by_their_beginning_whether_the_node_keeps_former_stat
         refused(&check(chain, actor, Role::Records, Some(other)).await, "of no release");
         check(chain, actor, Role::Records, Some(deployer)).await.expect("whoever compiled it knows it");
         refused(&check(chain, salted, Role::Verifier, None).await, "of no release");
+        // No deployer tells of the node's own accounts, as of contracts whose block a node has dropped.
+        let (own, home) = (desk.node.account(0).await.expect("an account"), desk.folder.path());
+        refused(&check_for(chain, deployer, Role::Records, (&own, home)).await, "not known to have deployed it");
+        std::fs::create_dir_all(home.join("chain")).expect("a folder");
+        for address in [deployer, actor] {
+            std::fs::write(home.join(format!("chain/deploy-{:#x}-{address:#x}-{other:#x}.journal", chain.id())), "")
+                .expect("writes");
+        }
+        check_for(chain, deployer, Role::Records, (&own, home)).await.expect("its own journal is believed");
         turn(&desk, actor, RECORDS.class, &[]).await;
+        refused(&check_for(chain, actor, Role::Records, (&own, home)).await, "began as class");
         refused(&check(chain, actor, Role::Records, Some(deployer)).await, "began as class");
         for (contract, role) in [(salted, json!("records")), (unique, json!("records")), (actor, json!(null))] {
             let status = desk.run(&format!("status --contract {contract:#x}"), false).await.expect("answers");

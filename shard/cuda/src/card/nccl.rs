@@ -52,7 +52,7 @@ pub fn version() -> Result<(u32, u32), DeviceError> {
     Ok((major, minor))
 }
 
-/// Gives cards a way to each other, if what each sends to the next one arrives. Fewer than two need none.
+/// Gives cards a way to each other, if what each sends to each other one arrives. Fewer than two need none.
 ///
 /// # Errors
 /// [`DeviceError::Link`], or what a card fails with; the cards then have no such way, and work without it.
@@ -62,8 +62,10 @@ pub fn link(cards: &mut [Card]) -> Result<(), DeviceError> {
     }
     let communicators = Communicators::open(&cards.iter().map(|card| card.context.ordinal()).collect::<Vec<_>>())?;
     let ranks = Ranks { communicators, stages: cards.iter().map(Stage::new).collect::<Result<_, _>>().map_err(stopped)? };
-    for (rank, card) in cards.iter().enumerate() {
-        let next = (rank + 1) % cards.len();
+    let count = cards.len();
+    let pairs = (0..count).flat_map(|rank| (0..count).map(move |next| (rank, next)));
+    for (rank, next) in pairs.filter(|(rank, next)| rank != next) {
+        let card = &cards[rank];
         let (sent, mut back) = ((0..TRIAL_BYTES).map(|i| ((i + rank) % 251) as u8).collect::<Vec<_>>(), vec![0; TRIAL_BYTES]);
         let (from, to) = (card.allocate(TRIAL_BYTES)?, cards[next].allocate(TRIAL_BYTES)?);
         card.upload(&from, 0, &sent)?;
