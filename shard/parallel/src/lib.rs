@@ -1,6 +1,6 @@
 //! Rayon's parallel iterators under their own names, with one scheduler for all of them.
 //!
-//! Rayon compiles its recursion, jobs and joins anew for every loop, which takes longer than compiling most kernels. Here a
+//! Rayon compiles its recursion, jobs and joins anew for every loop, some kilobytes of machine code each time. Here a
 //! loop brings only its body: `pieces` hands it to rayon behind a trait object. Threads and pools are rayon's. Results are
 //! put together in the order of the items, however the loop was cut.
 
