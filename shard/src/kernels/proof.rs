@@ -78,6 +78,10 @@ pub trait ProofKernels: Send + Sync + 'static {
 
     /// Takes a column.
     fn column(&self, values: &[M31]) -> Self::Base;
+    /// A column's elements, in which p may stand for 0, if they can be read where they are.
+    fn in_memory<'a>(&self, _column: &'a Self::Base) -> Option<&'a [M31]> {
+        None
+    }
     /// Takes an extension vector.
     fn vector(&self, values: &[QM31]) -> Self::Ext;
     /// Number of elements.

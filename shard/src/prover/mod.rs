@@ -10,6 +10,7 @@ pub mod opening;
 pub mod product;
 pub mod said;
 pub mod segment;
+mod selected;
 
 #[cfg(test)]
 pub(crate) mod tests;

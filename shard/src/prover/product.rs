@@ -1,6 +1,7 @@
 //! Twin of the verifier's `product`: all matrix products and sums of a segment in one sumcheck.
 
 use super::said::Said;
+use super::selected::Selected;
 use crate::kernels::proof::{Evals, ProofKernels, Sum, Weights};
 use obelysk_protocol::circuit::segment::{Circuit, Factor, Product, log2_ceil};
 use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector, signed_ext};
@@ -11,13 +12,15 @@ use obelysk_protocol::verifier::product::{ProductProof, absorb_accumulators, abs
 use obelysk_protocol::verifier::sumcheck;
 
 /// Vectors of all factors, by product.
-struct Vectors<E> {
+struct Vectors<'a, E> {
     claims: Vec<E>,
     weights: Vec<E>,
     /// Weights folded within their output tiles; empty unless tiles are large.
     tiles: Vec<E>,
     public: Vec<E>,
     terms: Vec<Vec<Slot>>,
+    /// Products whose vectors leave out what is not selected, each with its place in `public`.
+    selected: Vec<(Selected<'a>, usize)>,
 }
 
 #[derive(Clone, Copy)]
@@ -94,6 +97,9 @@ pub fn prove_said<'a, S: HashSuite, K: ProofKernels + 'a>(
         fold_all(k, c, &mut v, j, r);
         done.iter_mut().for_each(|d| *d *= ONE - r);
         points.kappa.push(r);
+        for (selected, at) in v.selected.iter().filter(|(selected, _)| selected.low == j + 1) {
+            [v.public[*at], v.claims[selected.claim]] = selected.rest(k, columns, &points.kappa)?;
+        }
         rounds.push(poly);
     }
     let firsts = k.round_sums(&v.claims.iter().chain(&v.weights).map(Sum::First).collect::<Vec<_>>());
@@ -109,7 +115,7 @@ pub fn prove_said<'a, S: HashSuite, K: ProofKernels + 'a>(
 }
 
 /// Every product's polynomial of round j, which follows challenge `r`; of one whose variables run out there, its value and zeros.
-fn advance<K: ProofKernels>(k: &K, c: &Circuit, v: &Vectors<K::Ext>, (j, r): (usize, Option<QM31>), evals: &mut [Evals]) {
+fn advance<K: ProofKernels>(k: &K, c: &Circuit, v: &Vectors<'_, K::Ext>, (j, r): (usize, Option<QM31>), evals: &mut [Evals]) {
     let mut sums = Vec::new();
     for (m, (p, e)) in c.products.iter().zip(&*evals).enumerate() {
         if j < p.vars {
@@ -128,7 +134,7 @@ fn advance<K: ProofKernels>(k: &K, c: &Circuit, v: &Vectors<K::Ext>, (j, r): (us
     }
 }
 
-fn vector<E>(v: &Vectors<E>, s: Slot) -> &E {
+fn vector<'a, E>(v: &'a Vectors<'_, E>, s: Slot) -> &'a E {
     match s {
         Slot::Claim(i) => &v.claims[i],
         Slot::Weight(i) => &v.weights[i],
@@ -136,24 +142,37 @@ fn vector<E>(v: &Vectors<E>, s: Slot) -> &E {
     }
 }
 
-fn factors<E>(v: &Vectors<E>, m: usize) -> Vec<&E> {
+fn factors<'a, E>(v: &'a Vectors<'_, E>, m: usize) -> Vec<&'a E> {
     v.terms[m].iter().map(|&s| vector(v, s)).collect()
 }
 
 /// Vectors of every product. A claim vector has as many variables as the product that reads it.
-fn vectors<K: ProofKernels>(
+fn vectors<'a, K: ProofKernels>(
     k: &K,
-    c: &Circuit,
+    c: &'a Circuit,
     points: &Points,
-    columns: &[K::Base],
+    columns: &'a [K::Base],
     matrices: &Weights<'_, K>,
-) -> Result<Vectors<K::Ext>, VerifyError> {
+) -> Result<Vectors<'a, K::Ext>, VerifyError> {
+    let sparse: Vec<_> = c.products.iter().map(|p| Selected::of(k, (c, p), points, columns)).collect::<Result<_, _>>()?;
+    let mut apart: Vec<usize> = sparse.iter().flatten().map(|selected| selected.claim).collect();
+    apart.sort_unstable();
     let reader = |i: usize| c.products.iter().find(|p| p.factors.iter().any(|f| matches!(f, Factor::Claim(x) if *x == i)));
-    let claims: Vec<_> = c.claims.iter().enumerate().map(|(i, e)| (e, reader(i).map_or(0, |p| p.vars))).collect();
-    let claims = k.claim_vectors(&claims, columns, points)?;
+    let whole = c.claims.iter().enumerate().filter(|(i, _)| !apart.contains(i));
+    let whole: Vec<_> = whole.map(|(i, e)| (e, reader(i).map_or(0, |p| p.vars))).collect();
+    let mut claims = k.claim_vectors(&whole, columns, points)?;
+    apart.into_iter().for_each(|i| claims.insert(i, k.vector(&[ZERO])));
     let (weights, tiles) = fold_weights(k, c, points, matrices)?;
-    let (mut public, mut terms) = (Vec::new(), Vec::with_capacity(c.products.len()));
-    for p in &c.products {
+    let (mut public, mut terms, mut selected) = (Vec::new(), Vec::with_capacity(c.products.len()), Vec::new());
+    for (p, sparse) in c.products.iter().zip(sparse) {
+        if let Some(sparse) = sparse {
+            let [selection, values] = sparse.first(k);
+            claims[sparse.claim] = values;
+            terms.push(vec![Slot::Public(public.len()), Slot::Claim(sparse.claim)]);
+            selected.push((sparse, public.len()));
+            public.push(selection);
+            continue;
+        }
         let mut slots = Vec::with_capacity(p.factors.len());
         for f in &p.factors {
             slots.push(match f {
@@ -167,7 +186,7 @@ fn vectors<K: ProofKernels>(
         }
         terms.push(slots);
     }
-    Ok(Vectors { claims, weights, tiles, public, terms })
+    Ok(Vectors { claims, weights, tiles, public, terms, selected })
 }
 
 /// Vectors over the inputs of all matrices, and within output tiles.
@@ -236,7 +255,7 @@ fn public_vector<K: ProofKernels>(k: &K, c: &Circuit, points: &Points, p: &Produ
 }
 
 /// Folds every vector that still has variable j.
-fn fold_all<K: ProofKernels>(k: &K, c: &Circuit, v: &mut Vectors<K::Ext>, j: usize, r: QM31) {
+fn fold_all<K: ProofKernels>(k: &K, c: &Circuit, v: &mut Vectors<'_, K::Ext>, j: usize, r: QM31) {
     for e in v.claims.iter_mut().chain(&mut v.weights).chain(&mut v.public) {
         if k.len(e) > 1 {
             *e = k.fold(e, r);

@@ -97,6 +97,10 @@ impl ProofKernels for Simd {
         Column::new(values)
     }
 
+    fn in_memory<'a>(&self, column: &'a Column) -> Option<&'a [M31]> {
+        Some(column.values())
+    }
+
     fn vector(&self, values: &[QM31]) -> SimdExt {
         SimdExt::from_host(values)
     }

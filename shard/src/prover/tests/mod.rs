@@ -7,6 +7,7 @@ mod masked;
 mod registered;
 mod round_trip;
 mod rounds;
+mod selected;
 mod view;
 
 use crate::kernels::{CodeShape, CommitKernels, Masks};
