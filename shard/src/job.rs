@@ -28,6 +28,7 @@ use obelysk_model::infer::{self, EmbedTrace, InferError, LayerTrace};
 use obelysk_model::recent::Recent;
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::StoreError;
+use obelysk_model::validate::WORDS_BYTES;
 use obelysk_model::{SegmentWeights, WeightSource};
 use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, LanguageModel};
 use obelysk_protocol::circuit::functions::claimed;
@@ -302,9 +303,6 @@ fn speak(
 fn narrow(hidden: &[i32]) -> Result<Vec<i16>, JobError> {
     hidden.iter().map(|&v| i16::try_from(v).map_err(|_| JobError::HiddenValue(v))).collect()
 }
-
-/// Encoded values that are kept until an opening asks for some of them; beyond, they are never in memory together.
-pub(crate) const WORDS_BYTES: usize = 64 << 20;
 
 /// Computes a segment's values and commits to them.
 ///

@@ -6,7 +6,7 @@
 mod needs;
 mod outline;
 
-pub use needs::{DEFAULT_RATE, Needs, SegmentNeeds};
+pub use needs::{DEFAULT_RATE, LOGUP_BYTES, Needs, SegmentNeeds, WORDS_BYTES};
 
 use crate::IntegerModel;
 use crate::chat::{ChatTemplate, Message};

@@ -7,6 +7,7 @@ use crate::job::{
 };
 use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
+use obelysk_model::validate::WORDS_BYTES;
 use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::{M31, QM31};
@@ -165,7 +166,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             // Nobody listens after the last one.
             let hand = |hidden: &[i32], state| drop(next.send((hidden.to_vec(), state)));
             let (k, model) = (own.receiving.as_ref().unwrap_or(self.backend), self.model);
-            let commitment = Commitment::New { words_bytes: k.own_memory().unwrap_or(job::WORDS_BYTES) };
+            let commitment = Commitment::New { words_bytes: k.own_memory().unwrap_or(WORDS_BYTES) };
             let made = || job::commit_as(k, model, input, (own.segment, &own.received), commitment, hand);
             let committed = self.phases.time("commit", made)?;
             self.largest = self.largest.max(committed.least_bytes());
@@ -322,7 +323,7 @@ impl<B: Backend> Own<B> {
         if let Some(kept) = self.kept.take() {
             return kept.wake(k);
         }
-        let commitment = self.tree.take().map_or(Commitment::New { words_bytes: job::WORDS_BYTES }, Commitment::Made);
+        let commitment = self.tree.take().map_or(Commitment::New { words_bytes: WORDS_BYTES }, Commitment::Made);
         let k = self.receiving.as_ref().unwrap_or(k);
         phases.time(AGAIN, || job::commit_as(k, model, input, (self.segment, &self.received), commitment, |_, _| ()))
     }

@@ -4,8 +4,8 @@
 //! the LogUp tree (`docs/soundness.md`), and N weights of w bytes:
 //!
 //! ```text
-//! memory    = 4 c 2^h + 4 c 2^(h+b) + 64 2^(h+b) + 48 2^t + w N
-//!             values    codewords     hash tree    LogUp    weights
+//! memory    = 8 c 2^h + min(4 c 2^(h+b), 64 MiB) + 64 2^(h+b) + min(32 2^t, 2.5 GiB) + w N
+//!             values    codewords                  hash tree    LogUp                  weights
 //! disk      = w N   +  32 2^(h+b)
 //!             weights  hash tree without its leaves
 //! core-s    = N x tokens / rate
@@ -25,8 +25,12 @@ pub const DEFAULT_RATE: f64 = 4.7e8;
 const VALUE_BYTES: u64 = 4;
 /// Two digests per position: the leaf and, summed over all levels, one above it. Files have the second.
 const TREE_BYTES: u64 = 64;
-/// Per leaf of a LogUp tree: its denominator, and numerators and denominators of all levels above, in QM31.
-const LEAF_BYTES: u64 = 48;
+/// Per leaf of a LogUp tree: numerators and denominators of all levels above, in QM31.
+const LEAF_BYTES: u64 = 32;
+/// The most that a processor keeps of a LogUp tree: it computes larger levels in tiles whenever it reads them.
+pub const LOGUP_BYTES: usize = 5 << 29;
+/// Encoded values that are kept until an opening asks for some of them; beyond, they are never in memory together.
+pub const WORDS_BYTES: usize = 64 << 20;
 
 /// Estimate for one kind of segment.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -129,13 +133,15 @@ const fn bytes_of_a_weight(d: &Descriptor) -> u64 {
 
 fn segment(d: &Descriptor, c: &Circuit, name: &str, count: u64) -> SegmentNeeds {
     let (h, word) = (usize::from(d.row_log()), 1u64 << (d.row_log() + d.blowup_log()));
-    let encoded = |rows: u64| rows.saturating_mul(VALUE_BYTES).saturating_add(TREE_BYTES).saturating_mul(word);
     let rows = value_rows(c, h) as u64;
     let weights: u64 = c.matrices.iter().map(|m| m.inputs as u64 * m.outputs as u64).sum();
     let weight_bytes = weights * bytes_of_a_weight(d);
     let leaves = 1u64 << c.tree_log();
     let values = rows << h;
-    let memory = [values * VALUE_BYTES, encoded(rows), leaves * LEAF_BYTES, weight_bytes];
+    let words = rows.saturating_mul(VALUE_BYTES * word).min(WORDS_BYTES as u64);
+    let logup = leaves.saturating_mul(LEAF_BYTES).min(LOGUP_BYTES as u64);
+    // Values count twice: what they are made of, or what sumchecks make of them, takes about as much.
+    let memory = [2 * values * VALUE_BYTES, words, TREE_BYTES * word, logup, weight_bytes];
     SegmentNeeds {
         name: name.to_owned(),
         count,

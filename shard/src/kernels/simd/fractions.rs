@@ -6,6 +6,7 @@
 use super::SimdExt;
 use super::leaves::Leaves;
 use crate::packed::{N_LANES, Packed, PackedM31, PackedQM31, Registers, Unit, seen, seen_mut, vectorised};
+use obelysk_model::validate::LOGUP_BYTES;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
 use std::ops::Range;
@@ -13,8 +14,8 @@ use std::sync::Arc;
 
 /// Packs that one task makes.
 const TASK: usize = 256;
-/// Packs of the largest layer that is stored, 1.25 GiB. Those above it, or its sumcheck, take as much again.
-pub(super) const STORED: usize = 5 << 19;
+/// Packs of the largest layer that is stored, as numerators and denominators. Those above it, or its sumcheck, take as much again.
+pub(super) const STORED: usize = LOGUP_BYTES / 2 / (2 * size_of::<PackedQM31>());
 
 /// Numerators and denominators of a layer.
 pub(super) enum Nodes {
