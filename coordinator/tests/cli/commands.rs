@@ -219,3 +219,20 @@ fn a_cluster_says_little_beside_its_data() {
     assert!((1..=1_000_000).contains(&number("control_bytes_per_segment")), "{row}");
     assert!(number("bulk_bytes_per_segment") > number("control_bytes_per_segment"), "{row}");
 }
+
+#[test]
+fn a_peer_is_measured_on_the_same_work() {
+    let place = Place::empty();
+    let layer = ["bench", "layer", "--shape", "128,4,2,32,320", "--tokens", "2,8", "--weights", "int16", "--json"];
+    let beside = |peer: &str| place.run(&[&layer[..], &["--runs", "1", "--peer", peer]].concat());
+    let shown = beside(env!("CARGO_BIN_EXE_obelysk")).expect(0).json();
+    let rows = shown["rows"].as_array().expect("a list");
+    assert!(rows.iter().map(|row| row["tokens"].as_u64()).eq([Some(2), Some(8)]) && shown["peer_weights"] == "int16", "{shown}");
+    // Proofs of one build are equal only if the work is.
+    assert!(rows.iter().all(|row| row["own"]["proof_bytes"] == row["peer"]["proof_bytes"]), "{shown}");
+    assert_ne!(rows[0]["own"]["proof_bytes"], rows[1]["own"]["proof_bytes"]);
+    for (peer, cause) in [("./absent", "cannot start ./absent"), ("false", "`false bench layer` failed")] {
+        let refused = beside(peer).expect(2);
+        assert!(refused.stderr.contains(cause), "{}", refused.stderr);
+    }
+}

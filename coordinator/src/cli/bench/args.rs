@@ -3,6 +3,7 @@
 use crate::cli::args::{KeepWords, Weights, parse_tokens};
 use crate::cli::exit::EXIT_CODES;
 use clap::{Args, Subcommand};
+use std::path::PathBuf;
 
 /// Arguments of `bench`.
 #[derive(Debug, Args)]
@@ -156,4 +157,10 @@ pub struct LayerArgs {
     /// Numbers of such cards that every segment is split over, separated by commas [default: 1].
     #[arg(long, value_name = "CARDS", value_delimiter = ',', requires = "device", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub split: Vec<u32>,
+    /// Another build of obelysk, such as an earlier release: both prove the same in turn, and their processor times are compared.
+    #[arg(long, value_name = "PROGRAM", conflicts_with = "device")]
+    pub peer: Option<PathBuf>,
+    /// Runs of each; medians count [default: 3].
+    #[arg(long, requires = "peer", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub runs: Option<u32>,
 }

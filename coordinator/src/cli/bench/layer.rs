@@ -70,6 +70,9 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     if args.device.is_some() {
         return super::shim::layers(out, home, args, &shape);
     }
+    if let Some(peer) = &args.peer {
+        return super::peer::run(out, home, args, peer);
+    }
     let ceilings = measured(out)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let begin = Instant::now();

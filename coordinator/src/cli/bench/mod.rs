@@ -10,6 +10,7 @@ mod cluster;
 mod fit;
 mod generate;
 mod layer;
+mod peer;
 mod shim;
 mod spans;
 mod transfer;
