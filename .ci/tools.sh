@@ -118,6 +118,13 @@ chain_tools() {
     if [[ -n ${OBELYSK_CAIRO:-} ]]; then export REQUIRE_CAIRO=1; else echo "no Cairo compilers"; fi
 }
 
+# Building it would take longer than most of a run.
+cargo_deny() {
+    [[ ! -x $ci/deny/bin/cargo-deny ]] || return 0
+    command -v micromamba >/dev/null || return 1
+    micromamba create --quiet --yes --root-prefix "$ci/mamba" --prefix "$ci/deny" --channel conda-forge cargo-deny
+}
+
 # Tests open encrypted files with Debian's own program, and the other way round.
 age_program() {
     if ! command -v age >/dev/null && [[ $EUID == 0 ]] && command -v apt-get >/dev/null; then
