@@ -141,8 +141,7 @@ fn estimates_are_of_the_size_that_was_measured() {
     assert!((needs.parameters as f64 / (6.0 * 12.0 * 384.0 * 384.0 + 31_036.0 * 384.0) - 1.0).abs() < 0.05);
 }
 
-/// The files of `openai-community/gpt2`, registered, and the peak memory of processes that prove all of its segments. Half of their tokens
-/// were a completion, where the estimate has all of them, which is the most work for the head.
+/// The files of `openai-community/gpt2`, registered.
 #[test]
 fn gpt2_needs_what_it_was_found_to_need() {
     let gpt2 = preset::named("gpt2").unwrap();
@@ -155,10 +154,22 @@ fn gpt2_needs_what_it_was_found_to_need() {
         assert_eq!((s.name.as_str(), s.count, s.codeword_bytes + 32), (name, count, encoded));
         assert!((weights - 128..weights).contains(&s.weight_bytes), "{name}: {} bytes", s.weight_bytes);
     }
-    for (needs, peak) in [(&short, 2.95), (&long, 7.27)] {
-        let memory = needs.memory_bytes as f64 / GIB;
-        assert!((peak / 8.0..1.5 * peak).contains(&memory), "{} tokens: {memory} GiB", needs.tokens);
+    for needs in [short, long] {
         assert_eq!((needs.largest.as_str(), needs.weight_bits), ("head", 16));
+    }
+}
+
+/// Peak GB of processes that proved SmolLM2 with one layer: a prompt of so many tokens with a small vocabulary, and so long a completion with the
+/// whole one. They also held the other two segments.
+#[test]
+fn long_texts_need_what_they_were_found_to_need() {
+    let smollm2 = preset::named("smollm2").unwrap();
+    let layers = [(1024, 1.86), (2048, 3.29), (4096, 6.0)].map(|found| ("layer", found));
+    let heads = [(256, 1.57), (1024, 3.48), (4096, 7.68)].map(|found| ("head", found));
+    for (name, (tokens, peak)) in layers.into_iter().chain(heads) {
+        let needs = super::preset(&smollm2, Question { tokens, ..QUESTION }).needs.unwrap();
+        let memory = needs.segments.iter().find(|s| s.name == name).unwrap().memory_bytes as f64 / 1e9;
+        assert!((0.75 * peak..1.5 * peak).contains(&memory), "{name}, {tokens} tokens: {memory} GB");
     }
 }
 
