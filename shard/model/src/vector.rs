@@ -26,6 +26,33 @@ pub fn run<R>(work: impl FnOnce() -> R) -> R {
     work()
 }
 
+/// The knowledge that this processor has AVX-512, for loops that are laid out for its registers.
+#[derive(Clone, Copy, Debug)]
+pub struct Avx512(());
+
+impl Avx512 {
+    /// Where it has.
+    #[must_use]
+    pub fn found() -> Option<Self> {
+        #[cfg(target_arch = "x86_64")]
+        if is_x86_feature_detected!("avx512f") {
+            return Some(Self(()));
+        }
+        None
+    }
+
+    /// As [`run`], compiled for these instructions.
+    #[inline(always)]
+    pub fn run<R>(self, work: impl FnOnce() -> R) -> R {
+        #[cfg_attr(target_arch = "x86_64", target_feature(enable = "avx512f"))]
+        unsafe fn enabled<R>(work: impl FnOnce() -> R) -> R {
+            work()
+        }
+        // SAFETY: there is a `self` only where the processor has the instructions.
+        unsafe { enabled(work) }
+    }
+}
+
 /// `wide!(work)`: a plain loop, for the compiler to write with wide registers. What it calls has to be inlined.
 #[macro_export]
 macro_rules! wide {

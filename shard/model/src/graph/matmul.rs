@@ -1,20 +1,23 @@
 //! Products of f32 weights with a matrix of `channels x tokens`, blocked for registers and cache, on all threads.
 //!
-//! Partial sums over [`BLOCK`] inputs stay in registers; the order of summation depends on shapes only, never on threads.
+//! Partial sums over [`BLOCK`] inputs stay in registers; the order of summation depends on shapes only, never on threads or registers.
 
+use crate::vector::Avx512;
 use obelysk_parallel::prelude::*;
 
-/// Tokens of one register tile: a vector of AVX2. With twice as many the compiler keeps sums in memory.
-const TILE: usize = 8;
-/// Weight rows of one register tile: with [`TILE`] four sums at once, which hide how long an addition takes.
+/// Tokens of one register tile: a vector of AVX2, and one of AVX-512. With more than a vector the compiler keeps sums in memory.
+const NARROW: usize = 8;
+const WIDE: usize = 16;
+/// Weight rows of one register tile: four sums at once, which hide how long an addition takes.
 const ROWS: usize = 4;
-/// Inputs of one pass: a panel of 8 KiB stays in the first cache.
+/// Inputs of one pass: a panel of 8 or 16 KiB stays in the first cache.
 const BLOCK: usize = 256;
 /// Weight rows of one task: enough work to be worth handing out, few enough that every thread gets some.
 const TASK: usize = 32;
 
-/// A matrix `inputs x tokens`, rearranged in panels of [`TILE`] tokens.
+/// A matrix `inputs x tokens`, rearranged in panels of a tile's tokens.
 pub(super) struct Packed {
+    wide: Option<Avx512>,
     inputs: usize,
     tokens: usize,
     panels: Vec<f32>,
@@ -23,16 +26,20 @@ pub(super) struct Packed {
 impl Packed {
     /// From `inputs x tokens`, token fastest.
     pub(super) fn new(x: &[f32], tokens: usize) -> Self {
-        let inputs = x.len() / tokens;
-        let mut panels = vec![0f32; tokens.div_ceil(TILE) * TILE * inputs];
-        panels.par_chunks_exact_mut(inputs * TILE).enumerate().for_each(|(tile, panel)| {
-            let from = tile * TILE;
-            let n = TILE.min(tokens - from);
-            for (out, row) in panel.chunks_exact_mut(TILE).zip(x.chunks_exact(tokens)) {
+        Self::on(Avx512::found().filter(|_| tokens > NARROW), x, tokens)
+    }
+
+    fn on(wide: Option<Avx512>, x: &[f32], tokens: usize) -> Self {
+        let (inputs, lanes) = (x.len() / tokens, if wide.is_some() { WIDE } else { NARROW });
+        let mut panels = vec![0f32; tokens.div_ceil(lanes) * lanes * inputs];
+        panels.par_chunks_exact_mut(inputs * lanes).enumerate().for_each(|(tile, panel)| {
+            let from = tile * lanes;
+            let n = lanes.min(tokens - from);
+            for (out, row) in panel.chunks_exact_mut(lanes).zip(x.chunks_exact(tokens)) {
                 out[..n].copy_from_slice(&row[from..from + n]);
             }
         });
-        Self { inputs, tokens, panels }
+        Self { wide, inputs, tokens, panels }
     }
 
     /// `weight x + bias`, `outputs x tokens`; `weight` is `outputs x inputs`.
@@ -40,7 +47,13 @@ impl Packed {
         let outputs = weight.len() / self.inputs;
         let mut out = vec![0f32; outputs * self.tokens];
         let tasks = out.par_chunks_mut(TASK * self.tokens).zip(weight.par_chunks(TASK * self.inputs));
-        tasks.for_each(|(out, weight)| crate::wide!(self.task(weight, out)));
+        tasks.for_each(|(out, weight)| match self.wide {
+            Some(registers) => registers.run(
+                #[inline(always)]
+                || self.task::<WIDE>(weight, out),
+            ),
+            None => crate::wide!(self.task::<NARROW>(weight, out)),
+        });
         if let Some(bias) = bias {
             for (row, b) in out.chunks_exact_mut(self.tokens).zip(bias) {
                 row.iter_mut().for_each(|v| *v += b);
@@ -50,7 +63,7 @@ impl Packed {
     }
 
     #[inline(always)]
-    fn task(&self, weight: &[f32], out: &mut [f32]) {
+    fn task<const TILE: usize>(&self, weight: &[f32], out: &mut [f32]) {
         for from in (0..self.inputs).step_by(BLOCK) {
             let to = self.inputs.min(from + BLOCK);
             for (tile, panel) in self.panels.chunks_exact(self.inputs * TILE).enumerate() {
@@ -59,11 +72,11 @@ impl Packed {
                 for (weight, out) in groups {
                     let row = |r: usize| &weight[r * self.inputs + from..r * self.inputs + to];
                     if weight.len() == ROWS * self.inputs {
-                        self.add(tile, &dots::<ROWS>(std::array::from_fn(row), panel), out);
+                        self.add(tile, &dots::<ROWS, TILE>(std::array::from_fn(row), panel), out);
                         continue;
                     }
                     for (r, out) in out.chunks_mut(self.tokens).enumerate() {
-                        self.add(tile, &dots::<1>([row(r)], panel), out);
+                        self.add(tile, &dots::<1, TILE>([row(r)], panel), out);
                     }
                 }
             }
@@ -71,7 +84,7 @@ impl Packed {
     }
 
     #[inline(always)]
-    fn add(&self, tile: usize, sums: &[[f32; TILE]], out: &mut [f32]) {
+    fn add<const TILE: usize>(&self, tile: usize, sums: &[[f32; TILE]], out: &mut [f32]) {
         let from = tile * TILE;
         for (sums, row) in sums.iter().zip(out.chunks_exact_mut(self.tokens)) {
             let to = self.tokens.min(from + TILE);
@@ -82,7 +95,7 @@ impl Packed {
 
 /// Products of `R` rows with each token of a panel.
 #[inline(always)]
-fn dots<const R: usize>(rows: [&[f32]; R], panel: &[f32]) -> [[f32; TILE]; R] {
+fn dots<const R: usize, const TILE: usize>(rows: [&[f32]; R], panel: &[f32]) -> [[f32; TILE]; R] {
     let mut sums = [[0f32; TILE]; R];
     let rows = rows.map(|row| &row[..panel.len() / TILE]);
     for (k, x) in panel.chunks_exact(TILE).enumerate() {
@@ -108,6 +121,10 @@ mod tests {
         for (outputs, inputs, tokens) in [(1, 1, 1), (7, 300, 9), (33, 257, 8), (70, 24, 17), (4, 512, 1)] {
             let (w, x, b) = (random(outputs * inputs), random(inputs * tokens), random(outputs));
             let fast = Packed::new(&x, tokens).product(&w, Some(&b));
+            // Calibration rests on these bits, and with it a model's id.
+            for registers in [None, Avx512::found()] {
+                assert_eq!(Packed::on(registers, &x, tokens).product(&w, Some(&b)), fast);
+            }
             for n in 0..outputs {
                 for t in 0..tokens {
                     let exact: f64 = (0..inputs).map(|k| f64::from(w[n * inputs + k]) * f64::from(x[k * tokens + t])).sum();
