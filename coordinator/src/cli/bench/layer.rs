@@ -71,7 +71,7 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
         return super::shim::layers(out, home, args, &shape);
     }
     if let Some(peer) = &args.peer {
-        return super::peer::run(out, home, args, peer);
+        return super::peer::run(out, home, args, &shape, peer);
     }
     let ceilings = measured(out)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -9,6 +9,7 @@ use super::super::output::Out;
 use super::args::LayerArgs;
 use crate::cli::args::Weights;
 use clap::ValueEnum;
+use obelysk_model::shaped::Shape;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -57,7 +58,7 @@ struct Row {
 }
 
 /// Runs `bench layer --peer`.
-pub fn run(out: &Out, home: &Home, args: &LayerArgs, peer: &Path) -> Result<(), Failure> {
+pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape, peer: &Path) -> Result<(), Failure> {
     // Releases without that option have int8 weights only.
     let chooses = String::from_utf8_lossy(&finished(bench_layer(peer).arg("--help"))?.stdout).contains("--weights");
     let peer_weights = if chooses { args.weights } else { Weights::Int8 };
@@ -68,7 +69,7 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, peer: &Path) -> Result<(), 
     let bar = out.bar(runs as usize, "pairs of runs");
     let mut pairs = Vec::new();
     for _ in 0..runs {
-        pairs.push([costs(&own, home, args, true)?, costs(peer, home, args, chooses)?]);
+        pairs.push([costs(&own, home, (args, shape), true)?, costs(peer, home, (args, shape), chooses)?]);
         bar.inc(1);
     }
     bar.finish_and_clear();
@@ -87,9 +88,11 @@ fn work(args: &LayerArgs) -> impl Iterator<Item = (u32, usize)> {
 }
 
 /// One run of `program`: the cost of each proof of [`work`].
-fn costs(program: &Path, home: &Home, args: &LayerArgs, chooses_weights: bool) -> Result<Vec<Cost>, Failure> {
+fn costs(program: &Path, home: &Home, (args, shape): (&LayerArgs, &Shape), chooses_weights: bool) -> Result<Vec<Cost>, Failure> {
     let mut command = bench_layer(program);
-    command.arg("--json").arg("--home").arg(home.root()).arg(format!("--shape={}", args.shape));
+    command.arg("--json").arg("--home").arg(home.root());
+    // In numbers, as releases know different presets.
+    command.args(["--shape", &listed(&[shape.width, shape.heads, shape.kv_heads, shape.head_dim, shape.ffn])]);
     command.args(["--vocab", &args.vocab.to_string(), "--codewords", &name(&args.codewords)]);
     command.args(["--layers", &listed(&args.layers), "--tokens", &listed(&args.tokens)]);
     if chooses_weights {
