@@ -3,6 +3,8 @@
 
 #[cfg(target_arch = "x86_64")]
 mod bits;
+#[cfg(target_arch = "x86_64")]
+mod floats;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod madd;
 
@@ -26,31 +28,47 @@ pub fn run<R>(work: impl FnOnce() -> R) -> R {
     work()
 }
 
-/// The knowledge that this processor has AVX-512, for loops that are laid out for its registers.
-#[derive(Clone, Copy, Debug)]
-pub struct Avx512(());
-
-impl Avx512 {
-    /// Where it has.
-    #[must_use]
-    pub fn found() -> Option<Self> {
-        #[cfg(target_arch = "x86_64")]
-        if is_x86_feature_detected!("avx512f") {
-            return Some(Self(()));
-        }
-        None
+/// Floats of the widest vector that [`float_dots`] has instructions for: 16 or 8.
+#[must_use]
+pub fn float_lanes() -> usize {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx512f") {
+        return 16;
     }
+    8
+}
 
-    /// As [`run`], compiled for these instructions.
-    #[inline(always)]
-    pub fn run<R>(self, work: impl FnOnce() -> R) -> R {
-        #[cfg_attr(target_arch = "x86_64", target_feature(enable = "avx512f"))]
-        unsafe fn enabled<R>(work: impl FnOnce() -> R) -> R {
-            work()
+/// Products of `R` rows with each of the `LANES` tokens of a panel, token fastest; every sum in the order of its inputs.
+///
+/// # Panics
+/// If a row is shorter than the panel.
+#[inline(always)]
+#[must_use]
+pub fn float_dots<const R: usize, const LANES: usize>(rows: [&[f32]; R], panel: &[f32]) -> [[f32; LANES]; R] {
+    let mut sums = [[0f32; LANES]; R];
+    #[cfg(target_arch = "x86_64")]
+    {
+        if LANES == 16 && is_x86_feature_detected!("avx512f") {
+            // SAFETY: the processor has the instructions.
+            sums.as_flattened_mut().copy_from_slice(unsafe { floats::avx512(rows, panel.as_chunks().0) }.as_flattened());
+            return sums;
         }
-        // SAFETY: there is a `self` only where the processor has the instructions.
-        unsafe { enabled(work) }
+        if LANES == 8 && is_x86_feature_detected!("avx2") {
+            // SAFETY: as above.
+            sums.as_flattened_mut().copy_from_slice(unsafe { floats::avx2(rows, panel.as_chunks().0) }.as_flattened());
+            return sums;
+        }
     }
+    let rows = rows.map(|row| &row[..panel.len() / LANES]);
+    for (k, x) in panel.chunks_exact(LANES).enumerate() {
+        for (sums, row) in sums.iter_mut().zip(rows) {
+            let w = row[k];
+            for (s, x) in sums.iter_mut().zip(x) {
+                *s += w * x;
+            }
+        }
+    }
+    sums
 }
 
 /// `wide!(work)`: a plain loop, for the compiler to write with wide registers. What it calls has to be inlined.

@@ -2,10 +2,10 @@
 //!
 //! Partial sums over [`BLOCK`] inputs stay in registers; the order of summation depends on shapes only, never on threads or registers.
 
-use crate::vector::Avx512;
+use crate::vector::{float_dots, float_lanes};
 use obelysk_parallel::prelude::*;
 
-/// Tokens of one register tile: a vector of AVX2, and one of AVX-512. With more than a vector the compiler keeps sums in memory.
+/// Tokens of one register tile: a vector of AVX2, and one of AVX-512.
 const NARROW: usize = 8;
 const WIDE: usize = 16;
 /// Weight rows of one register tile: four sums at once, which hide how long an addition takes.
@@ -17,7 +17,7 @@ const TASK: usize = 32;
 
 /// A matrix `inputs x tokens`, rearranged in panels of a tile's tokens.
 pub(super) struct Packed {
-    wide: Option<Avx512>,
+    lanes: usize,
     inputs: usize,
     tokens: usize,
     panels: Vec<f32>,
@@ -26,11 +26,11 @@ pub(super) struct Packed {
 impl Packed {
     /// From `inputs x tokens`, token fastest.
     pub(super) fn new(x: &[f32], tokens: usize) -> Self {
-        Self::on(Avx512::found().filter(|_| tokens > NARROW), x, tokens)
+        Self::of(if tokens > NARROW { float_lanes() } else { NARROW }, x, tokens)
     }
 
-    fn on(wide: Option<Avx512>, x: &[f32], tokens: usize) -> Self {
-        let (inputs, lanes) = (x.len() / tokens, if wide.is_some() { WIDE } else { NARROW });
+    fn of(lanes: usize, x: &[f32], tokens: usize) -> Self {
+        let inputs = x.len() / tokens;
         let mut panels = vec![0f32; tokens.div_ceil(lanes) * lanes * inputs];
         panels.par_chunks_exact_mut(inputs * lanes).enumerate().for_each(|(tile, panel)| {
             let from = tile * lanes;
@@ -39,7 +39,7 @@ impl Packed {
                 out[..n].copy_from_slice(&row[from..from + n]);
             }
         });
-        Self { wide, inputs, tokens, panels }
+        Self { lanes, inputs, tokens, panels }
     }
 
     /// `weight x + bias`, `outputs x tokens`; `weight` is `outputs x inputs`.
@@ -47,12 +47,9 @@ impl Packed {
         let outputs = weight.len() / self.inputs;
         let mut out = vec![0f32; outputs * self.tokens];
         let tasks = out.par_chunks_mut(TASK * self.tokens).zip(weight.par_chunks(TASK * self.inputs));
-        tasks.for_each(|(out, weight)| match self.wide {
-            Some(registers) => registers.run(
-                #[inline(always)]
-                || self.task::<WIDE>(weight, out),
-            ),
-            None => crate::wide!(self.task::<NARROW>(weight, out)),
+        tasks.for_each(|(out, weight)| match self.lanes {
+            WIDE => crate::wide!(self.task::<WIDE>(weight, out)),
+            _ => crate::wide!(self.task::<NARROW>(weight, out)),
         });
         if let Some(bias) = bias {
             for (row, b) in out.chunks_exact_mut(self.tokens).zip(bias) {
@@ -72,11 +69,11 @@ impl Packed {
                 for (weight, out) in groups {
                     let row = |r: usize| &weight[r * self.inputs + from..r * self.inputs + to];
                     if weight.len() == ROWS * self.inputs {
-                        self.add(tile, &dots::<ROWS, TILE>(std::array::from_fn(row), panel), out);
+                        self.add(tile, &float_dots::<ROWS, TILE>(std::array::from_fn(row), panel), out);
                         continue;
                     }
                     for (r, out) in out.chunks_mut(self.tokens).enumerate() {
-                        self.add(tile, &dots::<1, TILE>([row(r)], panel), out);
+                        self.add(tile, &float_dots::<1, TILE>([row(r)], panel), out);
                     }
                 }
             }
@@ -93,22 +90,6 @@ impl Packed {
     }
 }
 
-/// Products of `R` rows with each token of a panel.
-#[inline(always)]
-fn dots<const R: usize, const TILE: usize>(rows: [&[f32]; R], panel: &[f32]) -> [[f32; TILE]; R] {
-    let mut sums = [[0f32; TILE]; R];
-    let rows = rows.map(|row| &row[..panel.len() / TILE]);
-    for (k, x) in panel.chunks_exact(TILE).enumerate() {
-        for (sums, row) in sums.iter_mut().zip(rows) {
-            let w = row[k];
-            for (s, x) in sums.iter_mut().zip(x) {
-                *s += w * x;
-            }
-        }
-    }
-    sums
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -122,9 +103,12 @@ mod tests {
             let (w, x, b) = (random(outputs * inputs), random(inputs * tokens), random(outputs));
             let fast = Packed::new(&x, tokens).product(&w, Some(&b));
             // Calibration rests on these bits, and with it a model's id.
-            for registers in [None, Avx512::found()] {
-                assert_eq!(Packed::on(registers, &x, tokens).product(&w, Some(&b)), fast);
-            }
+            let packed = |lanes| Packed::of(lanes, &x, tokens);
+            assert!([NARROW, WIDE].iter().all(|&lanes| packed(lanes).product(&w, Some(&b)) == fast));
+            // No instructions are written for 4 lanes.
+            let mut plain = vec![0f32; outputs * tokens];
+            packed(4).task::<4>(&w, &mut plain);
+            assert_eq!(packed(NARROW).product(&w, None), plain);
             for n in 0..outputs {
                 for t in 0..tokens {
                     let exact: f64 = (0..inputs).map(|k| f64::from(w[n * inputs + k]) * f64::from(x[k * tokens + t])).sum();

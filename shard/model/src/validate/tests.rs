@@ -117,7 +117,7 @@ fn integer_models_are_checked_and_estimated_as_they_are() {
 
 #[test]
 fn estimates_are_of_the_size_that_was_measured() {
-    // all-MiniLM-L6-v2 at 512 tokens: 3.29 GiB at the peak, of which up to 1 GiB are values of other segments, 22 core-seconds
+    // all-MiniLM-L6-v2 at 512 tokens: 1.83 GiB at the peak, with values of other segments, 17 core-seconds
     // (docs/performance.md).
     let config = EncoderConfig {
         architecture: "BertModel".into(),
