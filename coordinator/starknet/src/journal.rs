@@ -134,6 +134,13 @@ pub struct Journal {
     records: Vec<Record>,
 }
 
+/// Closing alone leaves the lock with a child that another thread is just starting, which has a copy of every open file until it runs.
+impl Drop for Journal {
+    fn drop(&mut self) {
+        let _ = self.file.unlock();
+    }
+}
+
 impl Journal {
     /// Opens a journal, or begins one.
     ///
