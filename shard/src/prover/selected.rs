@@ -1,4 +1,4 @@
-//! Products of a selection with whole columns, such as the head's sum over every row and logit, in memory that does not grow with the columns.
+//! Products of a selection with whole columns, such as the head's sum over every row and logit, without a vector as long as the columns.
 //!
 //! A *slab* is a run of elements that differ in their low variables only. The selection is zero in all slabs but a few, so the rounds of these variables
 //! have the same polynomials over those few alone, laid side by side. After them both factors are made over all slabs, one element for each.
