@@ -1,6 +1,12 @@
-//! What this machine has: memory in all and free, as far as this process may use it.
+//! The memory that this process may use: the least of the machine's RAM, its cgroups' limits and its resource limits.
+
+mod budget;
+mod cgroup;
+
+pub use budget::{MemoryBudget, share_among_processes};
 
 use std::fs::read_to_string;
+use std::path::Path;
 
 /// Bytes of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -11,30 +17,59 @@ pub struct Memory {
     pub free: u64,
 }
 
-/// This machine's memory, or what the container this process runs in may use of it.
+/// A limit on memory, and how much of it is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Limit {
+    bytes: u64,
+    used: u64,
+}
+
+/// The memory that this process may use: the machine's, within the limits of all enclosing cgroups (v1 and v2), `RLIMIT_AS` and
+/// `RLIMIT_DATA`.
 #[must_use]
 pub fn memory() -> Memory {
+    process_limits().into_iter().fold(shared_memory(), within)
+}
+
+/// The memory that this process shares with the others on its machine or in its container.
+fn shared_memory() -> Memory {
     let machine = read_to_string("/proc/meminfo").ok().and_then(|text| from_meminfo(&text)).unwrap_or_default();
-    let number = |name: &str| read_to_string(format!("/sys/fs/cgroup/{name}")).ok().and_then(|text| text.trim().parse().ok());
-    match (number("memory.max"), number("memory.current")) {
-        (Some(limit), used) => within(machine, limit, used.unwrap_or(0)),
-        _ => machine,
-    }
+    cgroup::limits(Path::new("/")).into_iter().fold(machine, within)
+}
+
+/// The limits that apply to this process alone.
+fn process_limits() -> Vec<Limit> {
+    let read = |path| read_to_string(path).unwrap_or_default();
+    from_rlimits(&read("/proc/self/limits"), &read("/proc/self/status"))
+}
+
+/// The soft `RLIMIT_AS` and `RLIMIT_DATA`, where they are not "unlimited".
+fn from_rlimits(limits: &str, status: &str) -> Vec<Limit> {
+    let limit = |name: &str, usage: &str| {
+        let line = limits.lines().find_map(|line| line.strip_prefix(name))?;
+        let bytes = line.split_ascii_whitespace().next()?.parse().ok()?;
+        Some(Limit { bytes, used: kib_field(status, usage).unwrap_or(0) })
+    };
+    [limit("Max address space", "VmSize"), limit("Max data size", "VmData")].into_iter().flatten().collect()
+}
+
+/// The bytes of a line such as `MemTotal: 2048 kB`.
+fn kib_field(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
 fn from_meminfo(text: &str) -> Option<Memory> {
-    let field = |name: &str| -> Option<u64> {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
-    };
-    let total = field("MemTotal")?;
-    Some(Memory { total, free: field("MemAvailable").unwrap_or(0).min(total) })
+    let total = kib_field(text, "MemTotal")?;
+    Some(Memory { total, free: kib_field(text, "MemAvailable").unwrap_or(0).min(total) })
 }
 
-fn within(machine: Memory, limit: u64, used: u64) -> Memory {
-    let total = if machine.total == 0 { limit } else { machine.total.min(limit) };
-    let left = limit.saturating_sub(used);
-    Memory { total, free: if machine.total == 0 { left } else { machine.free.min(left) }.min(total) }
+fn within(memory: Memory, limit: Limit) -> Memory {
+    let left = limit.bytes.saturating_sub(limit.used);
+    if memory.total == 0 {
+        return Memory { total: limit.bytes, free: left };
+    }
+    Memory { total: memory.total.min(limit.bytes), free: memory.free.min(left) }
 }
 
 #[cfg(test)]
@@ -45,10 +80,21 @@ mod tests {
     fn the_smaller_of_machine_and_container_counts() {
         let machine = from_meminfo("MemTotal:       2048 kB\nMemFree: 1 kB\nMemAvailable:   1024 kB\n").expect("read");
         assert_eq!(machine, Memory { total: 2 << 20, free: 1 << 20 });
-        assert_eq!(within(machine, 1 << 20, 1 << 19), Memory { total: 1 << 20, free: 1 << 19 });
-        assert_eq!(within(machine, 1 << 40, 0), machine);
+        assert_eq!(within(machine, Limit { bytes: 1 << 20, used: 1 << 19 }), Memory { total: 1 << 20, free: 1 << 19 });
+        assert_eq!(within(machine, Limit { bytes: 1 << 40, used: 0 }), machine);
         assert_eq!(from_meminfo("MemTotal: lots\n"), None);
         let here = memory();
         assert!(here.free <= here.total, "{here:?}");
+    }
+
+    #[test]
+    fn soft_resource_limits_count() {
+        let limits = "Limit              Soft Limit  Hard Limit  Units\n\
+                      Max data size      3000        unlimited   bytes\n\
+                      Max stack size     100         unlimited   bytes\n\
+                      Max address space  9000        10000       bytes\n";
+        let status = "VmSize:\t 4 kB\nVmData:\t 1 kB\n";
+        assert_eq!(from_rlimits(limits, status), [Limit { bytes: 9000, used: 4096 }, Limit { bytes: 3000, used: 1024 }]);
+        assert_eq!(from_rlimits("Max data size  unlimited  unlimited  bytes\n", status), []);
     }
 }
