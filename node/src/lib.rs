@@ -29,6 +29,8 @@ pub use obelysk_net::engine::{
 };
 pub use obelysk_net::error::NodeError;
 pub use obelysk_net::identity::{IdentityStore, Token};
+#[doc(hidden)]
+pub use obelysk_net::service;
 pub use obelysk_net::{CoordinatorAddress, address, engine, error, identity, models, scrape, trace, traffic, transport, usage};
 pub use prover_engine::ProverEngine;
 pub use suites::SuiteEngine;

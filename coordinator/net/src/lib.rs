@@ -11,6 +11,8 @@ pub mod identity;
 pub mod metrics;
 pub mod models;
 pub mod scrape;
+#[doc(hidden)]
+pub mod service;
 pub mod trace;
 pub mod traffic;
 pub mod transport;

@@ -7,6 +7,7 @@
 mod admin;
 mod brain;
 mod bulk;
+mod catalog;
 mod certificate;
 mod client;
 mod clock;
@@ -24,6 +25,7 @@ mod progress;
 mod questions;
 pub mod replica;
 mod room;
+mod services;
 mod session;
 mod store;
 mod stuck;

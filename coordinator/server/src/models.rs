@@ -12,6 +12,7 @@ use obelysk_net::engine::Checker;
 use obelysk_net::identity::Id;
 use obelysk_net::models::REGISTERED_FILE;
 use obelysk_net::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest};
+use obelysk_net::service::catalog::{MAX_NAME_BYTES, is_valid_name};
 use obelysk_protocol::wire::{BlobRef, MAX_PAGE, Message, ModelEntry};
 
 /// Models published at once: a cluster serves a few.
@@ -19,6 +20,9 @@ const MAX_PUBLISHED: usize = 256;
 
 /// Models and the blobs of their lists.
 type Lists = BTreeMap<[u8; 32], BlobRef>;
+
+/// The names of models that have one.
+type Names = BTreeMap<[u8; 32], String>;
 
 /// A model and the number of a segment.
 type Segment = ([u8; 32], u32);
@@ -100,6 +104,10 @@ pub(super) enum PublishError {
     Manifest(String),
     #[error("{name} of the model was not put before; push the model again")]
     Missing { name: String },
+    #[error("model {0} is not published; push it with `obelysk model push`")]
+    NotPublished(Id<32>),
+    #[error("a model's name has up to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`")]
+    Name,
     #[error(transparent)]
     Blobs(#[from] BlobError),
     #[error(transparent)]
@@ -108,9 +116,12 @@ pub(super) enum PublishError {
     Stopped,
 }
 
-/// A line for each model: its id, digest and length of its list.
-fn encode(lists: &Lists) -> Vec<u8> {
-    let line = |(model, list): (&[u8; 32], &BlobRef)| format!("{} {} {}\n", Id(*model), Id(list.digest), list.length);
+/// A line for each model: its id, digest and length of its list, and its name if it has one. Earlier releases ignore the name.
+fn encode(lists: &Lists, names: &Names) -> Vec<u8> {
+    let line = |(model, list): (&[u8; 32], &BlobRef)| {
+        let name = names.get(model).map(|name| format!(" {name}")).unwrap_or_default();
+        format!("{} {} {}{name}\n", Id(*model), Id(list.digest), list.length)
+    };
     lists.iter().map(line).collect::<String>().into_bytes()
 }
 
@@ -120,6 +131,16 @@ fn decode(bytes: &[u8]) -> Lists {
         let mut words = line.split(' ');
         let (model, digest): (Id<32>, Id<32>) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
         Some((model.0, BlobRef { digest: digest.0, length: words.next()?.parse().ok()? }))
+    };
+    std::str::from_utf8(bytes).unwrap_or_default().lines().filter_map(entry).take(MAX_PUBLISHED).collect()
+}
+
+/// The names in what [`encode`] wrote.
+fn decode_names(bytes: &[u8]) -> Names {
+    let entry = |line: &str| {
+        let mut words = line.split(' ');
+        let model: Id<32> = words.next()?.parse().ok()?;
+        Some((model.0, words.nth(2).filter(|name| is_valid_name(name))?.to_owned()))
     };
     std::str::from_utf8(bytes).unwrap_or_default().lines().filter_map(entry).take(MAX_PUBLISHED).collect()
 }
@@ -171,6 +192,41 @@ impl Published {
         let manifest = Arc::new(ModelManifest::decode(&text).map_err(PublishError::Manifest)?);
         self.read().insert(list, manifest.clone());
         Ok(manifest)
+    }
+
+    /// The list of a published model's files.
+    pub(super) async fn manifest_of(&self, model: [u8; 32]) -> Result<Arc<ModelManifest>, PublishError> {
+        let list = lists(&self.ledger).get(&model).copied();
+        self.manifest(list.ok_or(PublishError::NotPublished(Id(model)))?).await
+    }
+
+    /// The names of published models.
+    pub(super) fn names(&self) -> Names {
+        self.ledger.lock().document(Document::Models).map(|bytes| decode_names(&bytes)).unwrap_or_default()
+    }
+
+    /// The published model with this name or hexadecimal id, or else all names.
+    pub(super) fn find(&self, name: &str) -> Result<[u8; 32], Vec<String>> {
+        let names = self.names();
+        let by_name = names.iter().find(|(_, known)| *known == name).map(|(model, _)| *model);
+        let by_id = name.parse::<Id<32>>().ok().map(|id| id.0).filter(|model| lists(&self.ledger).contains_key(model));
+        by_id.or(by_name).ok_or_else(|| names.into_values().collect())
+    }
+
+    /// Names a published model. Another model that had the name loses it.
+    pub(super) async fn set_name(&self, model: [u8; 32], name: &str) -> Result<(), PublishError> {
+        let _alone = self.orders.lock().await;
+        let lists = lists(&self.ledger);
+        if !lists.contains_key(&model) {
+            return Err(PublishError::NotPublished(Id(model)));
+        }
+        if !is_valid_name(name) {
+            return Err(PublishError::Name);
+        }
+        let mut names = self.names();
+        names.retain(|_, known| known != name);
+        names.insert(model, name.to_owned());
+        self.write(&lists, &names).await
     }
 
     /// The models whose lists can be read now.
@@ -270,7 +326,7 @@ impl Published {
             }
         }
         lists.insert(model, list);
-        self.write(&lists).await?;
+        self.write(&lists, &self.names()).await?;
         Ok(manifest.bytes())
     }
 
@@ -281,11 +337,11 @@ impl Published {
         if lists.remove(&model).is_none() {
             return Ok(false);
         }
-        self.write(&lists).await.map(|()| true)
+        self.write(&lists, &self.names()).await.map(|()| true)
     }
 
-    async fn write(&self, lists: &Lists) -> Result<(), PublishError> {
-        let (storage, bytes) = (self.storage.clone(), encode(lists));
+    async fn write(&self, lists: &Lists, names: &Names) -> Result<(), PublishError> {
+        let (storage, bytes) = (self.storage.clone(), encode(lists, names));
         let written = tokio::task::spawn_blocking(move || storage.write(Document::Models, &bytes)).await;
         Ok(written.map_err(|_| PublishError::Stopped)??)
     }
@@ -303,9 +359,11 @@ mod tests {
     #[test]
     fn lists_of_models_read_as_they_were_written() {
         let lists: Lists = (0..5_u8).map(|i| ([i; 32], BlobRef { digest: [i ^ 7; 32], length: 1 << i })).collect();
-        assert_eq!(decode(&encode(&lists)), lists);
+        let names = Names::from([([1; 32], "llama3-70b".to_owned())]);
+        assert_eq!(decode(&encode(&lists, &names)), lists);
+        assert_eq!(decode_names(&encode(&lists, &names)), names);
         assert_eq!(decode(b""), Lists::new());
-        let odd = [&b"nonsense\n"[..], &encode(&lists), b"00 11 x\n"].concat();
+        let odd = [&b"nonsense\n"[..], &encode(&lists, &names), b"00 11 x\n"].concat();
         assert_eq!(decode(&odd), lists);
         let many: Lists = (0..300_u16)
             .map(|i| {
@@ -314,7 +372,7 @@ mod tests {
                 (id, BlobRef { digest: id, length: 1 })
             })
             .collect();
-        assert_eq!(decode(&encode(&many)).len(), MAX_PUBLISHED);
+        assert_eq!(decode(&encode(&many, &names)).len(), MAX_PUBLISHED);
     }
 
     /// A node may deliver any bytes under its lease: those of a published model outlive the job for which it did.
@@ -330,7 +388,7 @@ mod tests {
         for (_, bytes) in [&file, &list] {
             blobs.put(bytes.clone()).await.expect("put");
         }
-        let published = encode(&Lists::from([([1; 32], list.0)]));
+        let published = encode(&Lists::from([([1; 32], list.0)]), &Names::new());
         let storage = facts.storage();
         let write = move || storage.write(Document::Models, &published);
         tokio::task::spawn_blocking(write).await.expect("no panic").expect("written");

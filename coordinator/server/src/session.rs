@@ -7,11 +7,12 @@ use obelysk_coordinator_core::{Input, JobId, NodeId, Work};
 use obelysk_coordinator_identity::{AdmissionError, Member};
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId, unix_now};
+use obelysk_net::service::{self, Opening, read_opening};
 use obelysk_net::transport::quinn::crypto::rustls::HandshakeData;
 use obelysk_net::transport::quinn::{Connection, Incoming, RecvStream, SendStream};
 use obelysk_net::transport::rustls::pki_types::CertificateDer;
 use obelysk_net::transport::{
-    CLOSE_DONE, CLOSE_PROTOCOL, lost, open_for_client, open_up, public_key, read_message, read_message_within, write_message,
+    CLOSE_DONE, CLOSE_PROTOCOL, lost, open_for_client, open_up, public_key, read_message, write_message,
 };
 use obelysk_protocol::wire::{
     ALPN_JOIN, Coordinators, Goodbye, Hello, MAX_TEXT_BYTES, Message, Models, NodeHello, Refused, Welcome, WireError, WorkKind,
@@ -22,6 +23,7 @@ use super::brain::{Command, Join, Outbox};
 use super::bulk;
 use super::guard::Arrival;
 use super::models::Given;
+use super::services::{self, Caller, NodeCaller};
 use super::store::Store;
 use super::{Shared, admin, client, clip, council, door, trial};
 
@@ -96,8 +98,9 @@ async fn greet(shared: &Arc<Shared>, connection: &Connection, session: u64, arri
         () = arrival.pushed_out() => return Err(TransportError::Lost("too many unknown connections; try again".to_owned())),
     };
     let message = match message {
-        Ok(Some(message)) => message,
-        Ok(None) => return Err(TransportError::Truncated("before a hello")),
+        Ok(Some(Opening::Message(message))) => message,
+        Ok(Some(Opening::Service(name))) => return client_service(shared, connection, &name, (send, recv), arrival).await,
+        Ok(_) => return Err(TransportError::Truncated("before a hello")),
         Err(TransportError::Wire(error @ WireError::Version { .. })) => {
             refuse(&mut send, false, &error.to_string()).await?;
             return Err(error.into());
@@ -164,6 +167,32 @@ async fn greet(shared: &Arc<Shared>, connection: &Connection, session: u64, arri
     }
 }
 
+/// Serves a connection that a client or an administrator opened for one service.
+async fn client_service(
+    shared: &Arc<Shared>,
+    connection: &Connection,
+    name: &str,
+    (mut send, recv): (SendStream, RecvStream),
+    arrival: Arrival,
+) -> Result<(), TransportError> {
+    let who = peer(shared, connection)?;
+    let busy = || ("as many clients are connected as this coordinator serves; try later".to_owned(), true);
+    let allowed = may_submit(shared, &who).map_err(|error| (error.to_string(), false));
+    let _permit = match allowed.and_then(|()| shared.clients.clone().try_acquire_owned().map_err(|_| busy())) {
+        Ok(permit) => permit,
+        Err((reason, retry)) => {
+            // The client may be gone already, and then nobody needs the reason.
+            let _ = service::refuse(&mut send, &reason, retry).await;
+            return Ok(());
+        }
+    };
+    arrival.known();
+    open_for_client(connection);
+    let caller = if matches!(who, Peer::Admin(_)) { Caller::Admin } else { Caller::Client };
+    services::serve(shared, name, caller, send, recv).await;
+    Ok(())
+}
+
 /// Whether a peer is a member that is given work.
 fn membership(shared: &Shared, who: &Peer) -> Result<(), String> {
     let Peer::Node(key) = who else { return Err(AdmissionError::NoCertificate.to_string()) };
@@ -190,11 +219,11 @@ const MAX_WHO_LEADS: usize = 4;
 async fn first_words(
     shared: &Shared,
     connection: &Connection,
-) -> Result<(SendStream, RecvStream, Result<Option<Message>, TransportError>), TransportError> {
+) -> Result<(SendStream, RecvStream, Result<Option<Opening>, TransportError>), TransportError> {
     for _ in 0..MAX_WHO_LEADS {
         let (mut send, mut recv) = connection.accept_bi().await.map_err(|e| lost(&e))?;
-        let message = read_message_within(&mut recv, MAX_FIRST_BYTES).await;
-        if !matches!(message, Ok(Some(Message::CoordinatorsGet(_)))) {
+        let message = read_opening(&mut recv, MAX_FIRST_BYTES).await;
+        if !matches!(message, Ok(Some(Opening::Message(Message::CoordinatorsGet(_))))) {
             return Ok((send, recv, message));
         }
         let known = match shared.elsewhere().await {
@@ -262,7 +291,8 @@ async fn node(
     tracing::info!(%node, id = %member.id, name, remote = %connection.remote_address(), "joined");
     let (lease_ms, max_blob_bytes) = (shared.config.lease_ms, shared.config.max_blob_bytes);
     let given = Given::default();
-    let bulk = tokio::spawn(serve_bulk(shared.clone(), connection.clone(), (node, member.id), given.clone()));
+    let caller = NodeCaller { node, key: member.id, name, given: given.clone() };
+    let bulk = tokio::spawn(serve_bulk(shared.clone(), connection.clone(), caller));
     let (mut changes, others) = (shared.changes(), shared.clone());
     let mut writer = tokio::spawn(async move {
         write_message(&mut send, &Message::Welcome(Welcome { node: node.0, lease_ms, max_blob_bytes })).await?;
@@ -370,12 +400,12 @@ async fn read_node(
 }
 
 /// Answers bulk streams until the connection ends. QUIC bounds how many are open at once.
-async fn serve_bulk(shared: Arc<Shared>, connection: Connection, (node, key): (NodeId, NodeKeyId), given: Given) {
+async fn serve_bulk(shared: Arc<Shared>, connection: Connection, caller: NodeCaller) {
     while let Ok((send, recv)) = connection.accept_bi().await {
-        let (shared, given) = (shared.clone(), given.clone());
+        let (shared, caller) = (shared.clone(), caller.clone());
         tokio::spawn(async move {
-            if let Err(error) = transfer(&shared, (node, key), &given, (send, recv)).await {
-                tracing::warn!(%node, %error, "transfer failed");
+            if let Err(error) = transfer(&shared, &caller, (send, recv)).await {
+                tracing::warn!(node = %caller.node, %error, "transfer failed");
             }
         });
     }
@@ -383,12 +413,20 @@ async fn serve_bulk(shared: Arc<Shared>, connection: Connection, (node, key): (N
 
 async fn transfer(
     shared: &Arc<Shared>,
-    (node, key): (NodeId, NodeKeyId),
-    given: &Given,
+    caller: &NodeCaller,
     (mut send, mut recv): (SendStream, RecvStream),
 ) -> Result<(), TransportError> {
-    let first = tokio::time::timeout(HANDSHAKE, read_message(&mut recv)).await;
-    match first.unwrap_or(Err(TransportError::Timeout(HANDSHAKE.as_secs())))? {
+    let &NodeCaller { node, key, ref given, .. } = caller;
+    let first = tokio::time::timeout(HANDSHAKE, read_opening(&mut recv, u32::MAX)).await;
+    let message = match first.unwrap_or(Err(TransportError::Timeout(HANDSHAKE.as_secs())))? {
+        Some(Opening::Message(message)) => Some(message),
+        Some(Opening::Service(name)) => {
+            services::serve(shared, &name, Caller::Node(caller.clone()), send, recv).await;
+            return Ok(());
+        }
+        _ => None,
+    };
+    match message {
         Some(Message::BlobFetch(fetch)) => bulk::fetched(shared, &fetch, given, &mut send).await,
         Some(Message::BlobOffer(offer)) => bulk::offered(shared, node, offer, (send, recv)).await,
         Some(Message::ModelsAfter(page)) => {

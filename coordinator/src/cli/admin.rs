@@ -3,13 +3,14 @@
 use super::args::{AdminArgs, TokenArgs, TokenCommand};
 use super::cluster::runtime;
 use super::exit::{Code, Coded as _, Failure};
-use super::home::Home;
+use super::home::{Home, name_of};
 use super::output::Out;
 use obelysk_node::error::TransportError;
 use obelysk_node::identity::{
     Credential, Id, MAX_CREDENTIAL_BYTES, TokenSeed, ask_within, coordinators, new_admin, new_client, read_private, unix_now,
 };
 use obelysk_node::models::ModelManifest;
+use obelysk_node::service::{Dialer, ServiceError, catalog};
 use obelysk_node::transport::quinn::{Connection, Endpoint};
 use obelysk_node::transport::{CLOSE_DONE, InMemory, connect, offer};
 use obelysk_node::{CoordinatorAddress, ModelFolder};
@@ -127,6 +128,11 @@ impl Desk {
     /// Whose orders these are.
     pub const fn credential(&self) -> &Credential {
         &self.credential
+    }
+
+    /// Opens services as this administrator, each on a connection of its own.
+    pub fn dialer(&self) -> Result<Dialer, Failure> {
+        Ok(Dialer::new(self.credential.places()?, Some(self.credential.client())))
     }
 
     /// Sends one order or question and waits for its answer.
@@ -398,6 +404,14 @@ pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> R
             out.note("this model was published before; its files are now as they are here");
         }
         desk.done(out, Message::ModelPublish(ModelPublish { model: model.id, manifest: list.blob })).await?;
+        // A model given as a folder may have any name there; clients then find it by its id.
+        let name = name_of(model);
+        if catalog::is_valid_name(&name) {
+            match catalog::set_name(&mut desk.dialer()?, model.id, &name).await {
+                Err(error @ ServiceError::Unsupported(_)) => out.note(&format!("clients cannot fetch `{name}` by name: {error}")),
+                named => named.code(Code::Cluster)?,
+            }
+        }
         desk.close();
         Ok(())
     })

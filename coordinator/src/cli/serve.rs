@@ -17,7 +17,7 @@ use obelysk_coordinator::{
 };
 use obelysk_node::engine::Engine;
 use obelysk_node::identity::{unix_now, write_private};
-use obelysk_node::{SuiteEngine, calibration};
+use obelysk_node::{ModelFolder, SuiteEngine, calibration};
 use obelysk_protocol::wire::{Message, PeerAdd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub fn join(out: &Out, home: &Home, args: CoordinatorJoinArgs) -> Result<(), Fai
     let CoordinatorJoinArgs { admin, serve: args } = args;
     let (config, state) = configured(home, &args)?;
     // Before anybody waits for this coordinator.
-    drop(home.open_all(&args.model)?);
+    drop(local_models(home, &args.model)?);
     let _files = FileStorage::open(&state)?;
     let place = config.place()?.ok_or_else(|| needs_peer_listen(&state))?;
     runtime()?.block_on(async {
@@ -79,6 +79,11 @@ pub fn join(out: &Out, home: &Home, args: CoordinatorJoinArgs) -> Result<(), Fai
         };
         self::serve(out, home, (config, state, args.model), Part::among_others(replica)).await
     })
+}
+
+/// The models on this machine. A coordinator may start without any: it learns those that are published later.
+fn local_models(home: &Home, names: &[String]) -> Result<Vec<ModelFolder>, Failure> {
+    if names.is_empty() && home.names().is_empty() { Ok(Vec::new()) } else { home.open_all(names) }
 }
 
 /// Asks the leader to take this machine in.
@@ -193,7 +198,7 @@ async fn serve(
     (config, state, names): (CoordinatorConfig, PathBuf, Vec<String>),
     Part { facts, replica }: Part,
 ) -> Result<(), Failure> {
-    let models = home.open_all(&names)?;
+    let models = local_models(home, &names)?;
     if let Some(replica) = &replica {
         let known = replica.authority_known();
         tokio::select! {

@@ -5,6 +5,7 @@
 mod cache;
 mod device;
 mod inputs;
+mod services;
 mod session;
 mod trial;
 
@@ -340,6 +341,7 @@ struct Agent {
     busy: Instant,
     /// Since when there is none.
     parted: Instant,
+    activity: services::Activity,
 }
 
 impl Agent {
@@ -381,6 +383,7 @@ impl Agent {
             trials: 0,
             busy: Instant::now(),
             parted: Instant::now(),
+            activity: services::Activity::new(),
         })
     }
 

@@ -199,6 +199,7 @@ impl Session<'_> {
             self.say_drain().await?;
         }
         self.fetch_models();
+        let _services = super::services::start(self.agent, &self.connection);
         let renewal = tokio::time::sleep(self.until_renewal());
         tokio::pin!(renewal);
         loop {
@@ -271,6 +272,10 @@ impl Session<'_> {
             self.give_back(true).await?;
             return Ok(true);
         }
+        // A service had work since the timer was set.
+        if self.due().is_some_and(|due| due > Instant::now()) {
+            return Ok(false);
+        }
         self.agent.leaving = Some(Leaving { reason: ExitReason::Idle, deadline: None });
         self.say_drain().await?;
         Ok(false)
@@ -286,7 +291,7 @@ impl Session<'_> {
             Some(leaving) => leaving.deadline,
             None => {
                 let most = Duration::from_secs(self.agent.config.exit_when_idle_s);
-                (!most.is_zero() && self.idle()).then(|| self.agent.busy + most)
+                (!most.is_zero() && self.idle()).then(|| self.agent.busy.max(self.agent.activity.latest()) + most)
             }
         }
     }

@@ -1,0 +1,114 @@
+//! The catalog service: names of published models, and the small files that a client needs of one. One request per stream.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Dialer, ServiceError, receive, send};
+use crate::error::TransportError;
+use crate::identity::Id;
+use crate::models::REGISTERED_FILE;
+
+/// The service's name.
+pub const SERVICE: &str = "catalog/1";
+/// Longest name of a model.
+pub const MAX_NAME_BYTES: usize = 64;
+/// Largest file that a client gets: published tokenizers reach 40 MiB.
+pub const MAX_FILE_BYTES: u64 = 256 << 20;
+/// The files that clients may fetch. Weights and keys are for nodes only, and so is anything else that was in a pushed folder.
+pub const CLIENT_FILES: [&str; 9] = [
+    REGISTERED_FILE,
+    "manifest.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "chat_template.jinja",
+    "generation_config.json",
+    "config.json",
+    "sentence.json",
+    "fidelity.json",
+];
+
+/// A request to the catalog.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Request {
+    /// Asks for the id of the published model with this name or hexadecimal id.
+    Find(String),
+    /// Asks for those of a model's files that are in [`CLIENT_FILES`].
+    Files(Id<32>),
+    /// Names a published model, taking the name from any other. For administrators.
+    SetName(Id<32>, String),
+}
+
+/// A frame of the catalog's response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Response {
+    /// The model's id.
+    Found(Id<32>),
+    /// There is no such model; these are the names that exist.
+    NotFound(Vec<String>),
+    /// The name of a file, whose bytes are the payload.
+    File(String),
+    /// The request is complete.
+    Done,
+    /// The request failed, with cause and remedy.
+    Failed(String),
+}
+
+/// Whether a text can name a model: it is also used as a folder's name.
+#[must_use]
+pub fn is_valid_name(name: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    !name.is_empty() && name.len() <= MAX_NAME_BYTES && !name.starts_with('.') && name.bytes().all(allowed)
+}
+
+/// Sends a request and collects the frames of its response.
+async fn call(dialer: &mut Dialer, request: &Request) -> Result<Vec<(Response, Vec<u8>)>, ServiceError> {
+    let mut stream = dialer.open(SERVICE).await?;
+    send(&mut stream.send, request, &[]).await?;
+    let mut frames = Vec::new();
+    let outcome = loop {
+        match receive(&mut stream.recv, MAX_FILE_BYTES).await? {
+            Some((Response::Done, _)) => break Ok(frames),
+            Some((Response::Failed(reason), _)) => break Err(ServiceError::refused(reason)),
+            Some(_) if frames.len() == CLIENT_FILES.len() => break Err(ServiceError::Invalid("too many files".to_owned())),
+            Some(frame) => frames.push(frame),
+            None => break Err(TransportError::Truncated("before the catalog's response").into()),
+        }
+    };
+    stream.close().await;
+    outcome
+}
+
+/// The id of the published model with this name or hexadecimal id, or else the names that exist.
+///
+/// # Errors
+/// [`ServiceError`].
+pub async fn find(dialer: &mut Dialer, name: &str) -> Result<Result<[u8; 32], Vec<String>>, ServiceError> {
+    match call(dialer, &Request::Find(name.to_owned())).await?.pop() {
+        Some((Response::Found(model), _)) => Ok(Ok(model.0)),
+        Some((Response::NotFound(names), _)) => Ok(Err(names.into_iter().filter(|name| is_valid_name(name)).collect())),
+        _ => Err(ServiceError::Invalid("a model's id was expected".to_owned())),
+    }
+}
+
+/// The names and bytes of a model's files. The caller must check them against the model's id.
+///
+/// # Errors
+/// [`ServiceError`], also for a file that is not in [`CLIENT_FILES`].
+pub async fn files(dialer: &mut Dialer, model: [u8; 32]) -> Result<Vec<(String, Vec<u8>)>, ServiceError> {
+    let file = |frame| match frame {
+        (Response::File(name), bytes) if CLIENT_FILES.contains(&name.as_str()) => Ok((name, bytes)),
+        _ => Err(ServiceError::Invalid("a file of a model was expected".to_owned())),
+    };
+    call(dialer, &Request::Files(Id(model))).await?.into_iter().map(file).collect()
+}
+
+/// Names a published model.
+///
+/// # Errors
+/// [`ServiceError`].
+pub async fn set_name(dialer: &mut Dialer, model: [u8; 32], name: &str) -> Result<(), ServiceError> {
+    call(dialer, &Request::SetName(Id(model), name.to_owned())).await.map(drop)
+}

@@ -1,0 +1,107 @@
+//! Opens a service at whichever coordinator leads, for clients and administrators.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use obelysk_protocol::wire::MAX_ADDRESSES;
+use quinn::{Connection, Endpoint, RecvStream, SendStream};
+
+use super::{ServiceError, open};
+use crate::address::CoordinatorAddress;
+use crate::error::TransportError;
+use crate::identity::coordinators;
+use crate::transport::{CLOSE_DONE, ClientIdentity, connect, ended};
+
+/// Rounds over all coordinators while they elect a leader, which takes one to two seconds.
+const MAX_ROUNDS: u32 = 8;
+const ELECTION_PAUSE: Duration = Duration::from_millis(500);
+/// How long a closed connection gets to tell the coordinator.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A cluster's addresses, and the identity to show there.
+#[derive(Clone)]
+pub struct Dialer {
+    addresses: Vec<CoordinatorAddress>,
+    identity: Option<Arc<ClientIdentity>>,
+}
+
+/// A service stream on a connection of its own.
+#[non_exhaustive]
+pub struct LeaderStream {
+    /// Frames to the coordinator.
+    pub send: SendStream,
+    /// Frames from the coordinator.
+    pub recv: RecvStream,
+    connection: Connection,
+    endpoint: Endpoint,
+}
+
+impl LeaderStream {
+    /// Closes the connection, so that the coordinator need not wait for it to time out.
+    pub async fn close(self) {
+        self.connection.close(CLOSE_DONE, b"done");
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
+    }
+}
+
+impl Dialer {
+    /// Tries these addresses in order. Without an identity, only a coordinator that is open to everybody serves.
+    #[must_use]
+    pub fn new(addresses: impl IntoIterator<Item = CoordinatorAddress>, identity: Option<ClientIdentity>) -> Self {
+        let mut dialer = Self { addresses: Vec::new(), identity: identity.map(Arc::new) };
+        addresses.into_iter().for_each(|address| dialer.add(address));
+        dialer
+    }
+
+    fn add(&mut self, address: CoordinatorAddress) {
+        if !self.addresses.contains(&address) && self.addresses.len() < 2 * MAX_ADDRESSES {
+            self.addresses.push(address);
+        }
+    }
+
+    /// Opens a service at the leader, and remembers the other coordinators that it hears of.
+    ///
+    /// # Errors
+    /// The leader's refusal; if no leader is found, the error of the first address.
+    pub async fn open(&mut self, service: &str) -> Result<LeaderStream, ServiceError> {
+        let mut first_error = None;
+        for _ in 0..MAX_ROUNDS {
+            let mut electing = false;
+            let mut next = 0;
+            while let Some(address) = self.addresses.get(next).cloned() {
+                match self.connect_to_leader(&address).await {
+                    Ok((endpoint, connection)) => {
+                        self.addresses.swap(0, next);
+                        let (send, recv) = open(&connection, service).await?;
+                        return Ok(LeaderStream { send, recv, connection, endpoint });
+                    }
+                    Err(error) => {
+                        electing |= matches!(error, TransportError::Elsewhere { .. });
+                        first_error.get_or_insert(error);
+                    }
+                }
+                next += 1;
+            }
+            if !electing {
+                break;
+            }
+            tokio::time::sleep(ELECTION_PAUSE).await;
+        }
+        Err(first_error.unwrap_or_else(|| TransportError::Lost("no coordinator is named".to_owned())).into())
+    }
+
+    async fn connect_to_leader(&mut self, address: &CoordinatorAddress) -> Result<(Endpoint, Connection), TransportError> {
+        let (endpoint, connection) = connect(address, self.identity.as_deref()).await?;
+        let known = coordinators(&connection).await.map_err(|error| ended(&connection, error))?;
+        // A single coordinator is where it was found, whatever it calls itself.
+        if known.all.len() > 1 {
+            let others = known.all.iter().filter_map(|other| CoordinatorAddress::at(other, address.fingerprint).ok());
+            others.for_each(|other| self.add(other));
+        }
+        if known.leads {
+            Ok((endpoint, connection))
+        } else {
+            Err(TransportError::Elsewhere { leader: known.leader, all: known.all })
+        }
+    }
+}

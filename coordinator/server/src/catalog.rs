@@ -1,0 +1,68 @@
+//! The coordinator's side of the catalog service: finds published models by name, and hands clients their small files.
+
+use std::time::Duration;
+
+use obelysk_coordinator_identity::AdmissionError;
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::Id;
+use obelysk_net::service::catalog::{CLIENT_FILES, MAX_FILE_BYTES, Request, Response};
+use obelysk_net::service::{self, ServiceError};
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
+
+use super::Shared;
+use super::models::PublishError;
+
+/// Time for one request and its response: a tokenizer of 40 MiB over a slow line.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Answers one request.
+pub(super) async fn serve(
+    shared: &Shared,
+    is_admin: bool,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Result<(), ServiceError> {
+    let exchange = async {
+        service::accept(send).await?;
+        let Some((request, _)) = service::receive(recv, 0).await? else { return Ok(()) };
+        let last = match respond(shared, is_admin, request, send).await? {
+            Ok(()) => Response::Done,
+            Err(reason) => Response::Failed(reason),
+        };
+        service::send(send, &last, &[]).await
+    };
+    tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| TransportError::Timeout(TIMEOUT.as_secs()))?
+}
+
+/// Sends all frames of a response but the last. The inner error is for the client.
+async fn respond(
+    shared: &Shared,
+    is_admin: bool,
+    request: Request,
+    send: &mut SendStream,
+) -> Result<Result<(), String>, ServiceError> {
+    match request {
+        Request::Find(name) => {
+            let found = shared.models.find(&name).map_or_else(Response::NotFound, |model| Response::Found(Id(model)));
+            service::send(send, &found, &[]).await.map(Ok)
+        }
+        Request::Files(model) => {
+            let manifest = match shared.models.manifest_of(model.0).await {
+                Ok(manifest) => manifest,
+                Err(error) => return Ok(Err(error.to_string())),
+            };
+            let files = manifest.files.iter().filter(|file| CLIENT_FILES.contains(&file.name.as_str()));
+            for file in files.filter(|file| file.blob.length <= MAX_FILE_BYTES) {
+                match shared.blobs.get(file.blob).await {
+                    Ok(bytes) => service::send(send, &Response::File(file.name.clone()), &bytes).await?,
+                    Err(error) => return Ok(Err(PublishError::from(error).to_string())),
+                }
+            }
+            Ok(Ok(()))
+        }
+        Request::SetName(model, name) if is_admin => {
+            Ok(shared.models.set_name(model.0, &name).await.map_err(|error| error.to_string()))
+        }
+        _ => Ok(Err(AdmissionError::NotAdmin.to_string())),
+    }
+}

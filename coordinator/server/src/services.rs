@@ -1,0 +1,58 @@
+//! Dispatches service streams (see [`obelysk_net::service`]) to their handlers, according to who opened them.
+
+use std::sync::Arc;
+
+use obelysk_coordinator_core::NodeId;
+use obelysk_net::identity::NodeKeyId;
+use obelysk_net::service::{self, ServiceError, catalog};
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
+
+use super::Shared;
+use super::models::Given;
+
+/// A node that has joined, as its service streams see it.
+#[derive(Debug, Clone)]
+pub(super) struct NodeCaller {
+    pub(super) node: NodeId,
+    pub(super) key: NodeKeyId,
+    pub(super) name: String,
+    /// The segments and blobs that this connection may fetch.
+    pub(super) given: Given,
+}
+
+/// Who opened a service stream. All of them are authenticated, or the coordinator is open to all clients.
+#[derive(Debug, Clone)]
+pub(super) enum Caller {
+    Node(NodeCaller),
+    Client,
+    Admin,
+}
+
+/// Serves one stream to its end. Errors affect only that stream, so they are logged and not returned.
+pub(super) async fn serve(shared: &Arc<Shared>, name: &str, caller: Caller, mut send: SendStream, mut recv: RecvStream) {
+    if let Err(error) = dispatch(shared, name, caller, &mut send, &mut recv).await {
+        tracing::debug!(service = name, %error, "a service stream ended");
+    }
+    let _ = send.finish();
+}
+
+async fn dispatch(
+    shared: &Arc<Shared>,
+    name: &str,
+    caller: Caller,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Result<(), ServiceError> {
+    if let Err(reason) = shared.lead().await {
+        return service::refuse(send, &reason, true).await;
+    }
+    match (name, caller) {
+        (catalog::SERVICE, Caller::Client) => super::catalog::serve(shared, false, send, recv).await,
+        (catalog::SERVICE, Caller::Admin) => super::catalog::serve(shared, true, send, recv).await,
+        (_, Caller::Node(node)) => {
+            tracing::debug!(node = node.name, service = name, "a node asked for an unknown service");
+            service::refuse_unknown(send).await
+        }
+        _ => service::refuse_unknown(send).await,
+    }
+}

@@ -1,0 +1,34 @@
+//! Starts the node's service streams (see [`obelysk_net::service`]), which last as long as one connection.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use quinn::Connection;
+use tokio::task::JoinSet;
+
+use super::Agent;
+
+/// When a service last did work, so that a node that exits when idle stays while it is needed.
+#[derive(Debug, Clone)]
+pub(crate) struct Activity(Arc<Mutex<Instant>>);
+
+impl Activity {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Mutex::new(Instant::now())))
+    }
+
+    /// Records that there is work now.
+    pub(crate) fn touch(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    pub(super) fn latest(&self) -> Instant {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Starts every service that this node takes part in. Dropping the result stops them.
+pub(super) fn start(agent: &Agent, _connection: &Connection) -> JoinSet<()> {
+    agent.activity.touch();
+    JoinSet::new()
+}
