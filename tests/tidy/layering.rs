@@ -24,6 +24,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-pool",
         "obelysk",
         "obelysk-tests",
+        "obelysk-compat",
     ],
     &[
         "obelysk-protocol",
@@ -39,6 +40,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-node",
         "obelysk-coordinator-checker",
         "obelysk",
+        "obelysk-compat",
     ],
 ];
 /// All that the protocol may be built from.

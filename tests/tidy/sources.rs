@@ -26,8 +26,9 @@ fn files_open_with_what_they_are() {
 
 #[test]
 fn files_stay_short() {
-    let lengths: Vec<(String, usize)> =
-        files("", ".rs").into_iter().map(|f| (read(&f).lines().count(), f)).map(|(n, f)| (f, n)).collect();
+    // A frozen release is generated, with one file for each crate.
+    let written = files("", ".rs").into_iter().filter(|file| !file.starts_with("tests/compat/releases/"));
+    let lengths: Vec<(String, usize)> = written.map(|f| (read(&f).lines().count(), f)).map(|(n, f)| (f, n)).collect();
     for (file, lines) in lengths.iter().filter(|(_, lines)| *lines > WANTED_LINES) {
         println!("{file}: {lines} lines, wanted {WANTED_LINES}");
     }
