@@ -1,4 +1,4 @@
-# A machine with eight graphics cards, rented by dstack (https://dstack.ai): a node for each card. The coordinator must be reachable from there by UDP.
+# A machine with eight graphics cards, rented by dstack (https://dstack.ai): a node for each card. The coordinator must be reachable from there by UDP or TCP.
 #   export OBELYSK_TOKEN=$(obelysk token create --uses 8 --ttl 12h --json | jq -r .token)
 #   dstack apply -f deploy/dstack/cards.dstack.yml
 # Models come from the coordinator, segment by segment, as there is work on them: run `obelysk model push NAME` there once.

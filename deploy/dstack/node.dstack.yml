@@ -1,4 +1,4 @@
-# A node on a machine rented by dstack (https://dstack.ai). The coordinator must be reachable from there by UDP.
+# A node on a machine rented by dstack (https://dstack.ai). The coordinator must be reachable from there by UDP or TCP.
 #   export OBELYSK_TOKEN=$(obelysk token create --ttl 12h --json | jq -r .token)
 #   dstack apply -f deploy/dstack/node.dstack.yml
 # Models come from the coordinator, segment by segment, as there is work on them: run `obelysk model push NAME` there once.

@@ -1,5 +1,5 @@
 # A machine with eight graphics cards, rented by SkyPilot (https://docs.skypilot.co): a node for each card. The coordinator must be reachable from there
-# by UDP.
+# by UDP or TCP.
 #   sky launch --use-spot -c obelysk-cards --secret OBELYSK_TOKEN=$(obelysk token create --uses 8 --json | jq -r .token) deploy/skypilot/cards.yaml
 # Other cards: `accelerators`, and a token with as many uses. Models come from the coordinator, segment by segment, as there is work on them:
 # run `obelysk model push NAME` there once.

@@ -1,4 +1,4 @@
-# A node on a machine rented by SkyPilot (https://docs.skypilot.co). The coordinator must be reachable from there by UDP.
+# A node on a machine rented by SkyPilot (https://docs.skypilot.co). The coordinator must be reachable from there by UDP or TCP.
 #   sky launch --use-spot -c obelysk-node --secret OBELYSK_TOKEN=$(obelysk token create --json | jq -r .token) deploy/skypilot/node.yaml
 # More of them: `num_nodes`, and a token with as many uses. Models come from the coordinator, segment by segment, as there is work on them:
 # run `obelysk model push NAME` there once.

@@ -11,7 +11,7 @@ use crate::transport::Fingerprint;
 pub struct CoordinatorAddress {
     /// Host name or IP address; an IPv6 address stands in brackets.
     pub host: String,
-    /// UDP port.
+    /// Port, for UDP and for TCP.
     pub port: u16,
     /// SHA-256 of the public key of the cluster's authority.
     pub fingerprint: Fingerprint,

@@ -60,7 +60,7 @@ pub enum TransportError {
         cause: String,
     },
     /// Connecting failed or the connection broke.
-    #[error("connection lost: {0}; check that the coordinator runs and that UDP reaches it")]
+    #[error("connection lost: {0}; check that the coordinator runs and that UDP or TCP reaches its port")]
     Lost(String),
     /// The stream ended inside a frame or before an expected one.
     #[error("stream ended {0}; the peer went away: reconnect")]
@@ -120,10 +120,12 @@ pub enum TransportError {
     #[error("no longer wanted")]
     Unwanted,
     /// The peer was silent too long.
-    #[error("no answer within {0} s; check that UDP (not TCP) reaches the peer, and its load")]
+    #[error("no answer within {0} s; check that UDP or TCP reaches the peer's port (between coordinators: UDP), and its load")]
     Timeout(u64),
     /// A local socket or TLS set-up failed.
-    #[error("cannot set up the endpoint: {0}; check the address, that the port is free, and that UDP is allowed here")]
+    #[error(
+        "cannot set up the endpoint: {0}; check the address, that the port is free, and that this process may open such a socket"
+    )]
     Setup(String),
 }
 

@@ -107,7 +107,7 @@ async fn carry_out(shared: &Arc<Shared>, by: NodeKeyId, order: Message) -> Resul
                 token: made.id.0,
                 cluster: shared.admissions.cluster().0,
                 expires_unix_s: made.expires_unix_s,
-                addresses: shared.places(),
+                addresses: shared.dial_addresses(),
             }))
         }
         Message::TokensAfter(page) => {

@@ -22,7 +22,7 @@ use crate::replica::Place;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CoordinatorConfig {
-    /// UDP address to listen on.
+    /// Address to listen on, for UDP and TCP.
     pub listen: SocketAddr,
     /// Host name or address to print for nodes; empty means the listening address.
     pub advertise: String,

@@ -93,6 +93,6 @@ pub(super) fn answer(shared: &Shared, node: [u8; 32], certificate: Vec<u8>) -> E
         certificate,
         authority: shared.admissions.authority().certificate().to_vec(),
         life_s: shared.admissions.life_s(),
-        addresses: shared.places(),
+        addresses: shared.dial_addresses(),
     }
 }

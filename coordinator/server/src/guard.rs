@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use obelysk_net::transport::TcpPeer;
 use tokio::sync::Notify;
 
 /// Half-open peers: each may make us hold one stream of 64 KiB and the state of a handshake, together some 30 MB.
@@ -45,6 +46,7 @@ pub(super) struct Arrival {
     number: u64,
     from: IpAddr,
     pushed_out: Arc<Notify>,
+    tcp: Option<TcpPeer>,
 }
 
 fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
@@ -80,7 +82,7 @@ impl Guard {
         table.next += 1;
         let (number, pushed_out) = (table.next, Arc::new(Notify::new()));
         table.half_open.insert(number, pushed_out.clone());
-        Some(Arrival { table: self.0.clone(), number, from, pushed_out })
+        Some(Arrival { table: self.0.clone(), number, from, pushed_out, tcp: None })
     }
 }
 
@@ -109,6 +111,12 @@ impl Bucket {
 }
 
 impl Arrival {
+    /// Names the TCP stream that the peer came over, which is exempt from eviction once the peer is known.
+    pub(super) fn over(mut self, tcp: Option<TcpPeer>) -> Self {
+        self.tcp = tcp;
+        self
+    }
+
     /// Completes when this peer must make room for a newer one.
     pub(super) async fn pushed_out(&self) {
         self.pushed_out.notified().await;
@@ -116,6 +124,9 @@ impl Arrival {
 
     /// The peer is known: it holds no place here any more and has cost its address nothing.
     pub(super) fn known(self) {
+        if let Some(tcp) = &self.tcp {
+            tcp.mark_authenticated();
+        }
         let mut table = lock(&self.table);
         if let Some(bucket) = table.buckets.get_mut(&self.from) {
             bucket.left = (bucket.left + 1.0).min(BURST);

@@ -16,6 +16,7 @@ mod council;
 mod door;
 pub mod evidence;
 mod facts;
+mod fallback;
 mod guard;
 mod lead;
 mod models;
@@ -44,11 +45,9 @@ use obelysk_coordinator_identity::Admissions;
 use obelysk_coordinator_identity::LedgerStorage;
 use obelysk_coordinator_raft::RaftConsensus;
 use obelysk_net::engine::{Checker, Engine};
-use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id as ModelId, NodeKeyId, Token};
 use obelysk_net::scrape;
-use obelysk_net::transport::quinn::Endpoint;
-use obelysk_net::transport::{CLOSE_DONE, Parts, ServerTls, listen};
+use obelysk_net::transport::{Accepted, CLOSE_DONE, Listener, Parts, ServerTls, Transport};
 use obelysk_protocol::wire::BlobRef;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
@@ -105,6 +104,8 @@ pub(crate) struct Shared {
     admissions: Arc<Admissions>,
     /// This coordinator as nodes may dial it, `host:port`.
     addresses: Vec<String>,
+    /// Its fallback port in the same form, if it has one.
+    fallback: std::sync::OnceLock<String>,
     /// This coordinator among several.
     members: Option<Arc<RaftConsensus>>,
     role: watch::Receiver<Role>,
@@ -166,8 +167,8 @@ impl Coordinator {
         let certificates = Arc::new(certificate::OwnCertificate::new(admissions.clone())?);
         let own = certificates.clone();
         let tls = ServerTls { certificates, authority: admissions.authority().certificate().clone() };
-        let endpoint = listen(config.listen, &tls, config.idle_timeout_ms)?;
-        let local = endpoint.local_addr().map_err(|e| TransportError::Setup(e.to_string()))?;
+        let endpoint = Listener::bind(config.listen, &tls, config.idle_timeout_ms, Transport::process_default()).await?;
+        let local = endpoint.local_addr();
         let (count, nodes) = watch::channel(0);
         let (gate_end, gate) = watch::channel(Gate::Closed("the coordinator is starting".to_owned()));
         let (stop, stopped) = watch::channel(false);
@@ -198,6 +199,7 @@ impl Coordinator {
             storage,
             admissions,
             addresses: vec![place],
+            fallback: std::sync::OnceLock::new(),
             members,
             role: role.clone(),
             evictions: broadcast::channel(MAX_EVICTIONS).0,
@@ -243,11 +245,11 @@ async fn collect(shared: std::sync::Weak<Shared>) {
     }
 }
 
-async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
+async fn accept(shared: Arc<Shared>, endpoint: Listener) {
     let (guard, mut session) = (Guard::default(), 0);
-    while let Some(incoming) = endpoint.accept().await {
+    while let Some(Accepted { incoming, tcp, .. }) = endpoint.accept().await {
         let remote = incoming.remote_address();
-        if guard.is_crowded() && incoming.may_retry() {
+        if tcp.is_none() && guard.is_crowded() && incoming.may_retry() {
             // Costs no state; whoever answers is where it says it is.
             let _ = incoming.retry();
             continue;
@@ -258,7 +260,12 @@ async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
             continue;
         };
         session += 1;
-        tokio::spawn(session::serve(shared.clone(), incoming, session, arrival));
+        let serve = session::serve(shared.clone(), incoming, session, arrival.over(tcp.clone()));
+        tokio::spawn(async move {
+            serve.await;
+            // Only now may the TCP stream be closed.
+            drop(tcp);
+        });
     }
 }
 
@@ -346,7 +353,7 @@ impl Shared {
 /// A running coordinator. Dropping it does not stop it: call [`Handle::shutdown`].
 pub struct Handle {
     shared: Arc<Shared>,
-    endpoint: Endpoint,
+    endpoint: Listener,
     local: SocketAddr,
     address: String,
     nodes: watch::Receiver<usize>,
@@ -385,7 +392,8 @@ impl Handle {
     /// # Errors
     /// [`CoordinatorError::Admission`].
     pub fn invite(&self, ttl: Duration, uses: u32) -> Result<Token, CoordinatorError> {
-        Ok(self.shared.admissions.invite(ttl.as_secs(), uses, self.shared.addresses.clone())?)
+        let addresses = fallback::with_fallback(self.shared.addresses.clone(), self.fallback_address());
+        Ok(self.shared.admissions.invite(ttl.as_secs(), uses, addresses)?)
     }
 
     /// The socket this coordinator is bound to.

@@ -33,6 +33,9 @@ pub struct Cli {
     /// Where models and downloads are kept [default: $OBELYSK_HOME, else the platform's data folder].
     #[arg(long, global = true, value_name = "DIR")]
     pub home: Option<PathBuf>,
+    /// How a coordinator is reached, or listens: `udp`, `tcp`, or `auto` for UDP with a fallback to TCP [default: $OBELYSK_TRANSPORT, else auto].
+    #[arg(long, global = true)]
+    pub transport: Option<obelysk_node::transport::Transport>,
     /// What to do.
     #[command(subcommand)]
     pub command: Command,

@@ -138,9 +138,12 @@ pub struct ServeArgs {
     /// Settings file, as configs/coordinator.toml.
     #[arg(long)]
     pub config: Option<PathBuf>,
-    /// UDP address to listen on.
+    /// Address to listen on, for UDP and TCP.
     #[arg(long)]
     pub listen: Option<std::net::SocketAddr>,
+    /// A second address to listen on, such as 0.0.0.0:443, for machines that cannot reach the first. New tokens name both.
+    #[arg(long, value_name = "ADDRESS")]
+    pub fallback_listen: Option<std::net::SocketAddr>,
     /// Host name or address written into tokens and printed for clients.
     #[arg(long)]
     pub advertise: Option<String>,

@@ -50,6 +50,7 @@ mod stores;
 mod texts;
 mod token_ids;
 mod top;
+mod transport;
 mod validate;
 mod verify;
 
@@ -86,6 +87,7 @@ pub fn main() -> ExitCode {
 }
 
 fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
+    transport::select(cli.transport)?;
     command(out, &Home::find(cli.home)?, cli.command)
 }
 
@@ -147,7 +149,8 @@ fn say(out: &Out, failure: &Failure) {
 }
 
 fn log_to_stderr(default: &str, format: LogFormat) {
-    let filter = EnvFilter::try_from_env(LOG).unwrap_or_else(|_| EnvFilter::new(format!("{default},quinn=error,rustls=error")));
+    let default = format!("{default},quinn=error,rustls=error,{}=info", obelysk_node::transport::FALLBACK_LOG_TARGET);
+    let filter = EnvFilter::try_from_env(LOG).unwrap_or_else(|_| EnvFilter::new(default));
     let ansi = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(ansi);
     let lines = match format {

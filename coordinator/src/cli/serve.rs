@@ -54,7 +54,7 @@ pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
                 Part::among_others(Replica::open(&state, &place, &blobs)?)
             }
         };
-        serve(out, home, (config, state, args.model), part).await
+        serve(out, home, config, state, &args, part).await
     })
 }
 
@@ -77,7 +77,7 @@ pub fn join(out: &Out, home: &Home, args: CoordinatorJoinArgs) -> Result<(), Fai
             Some(Err(error)) if !matches!(error, ReplicaError::NotJoined(_)) => return Err(error.into()),
             _ => added(out, home, (&admin, &state, &blobs), &place).await?,
         };
-        self::serve(out, home, (config, state, args.model), Part::among_others(replica)).await
+        self::serve(out, home, config, state, &args, Part::among_others(replica)).await
     })
 }
 
@@ -195,10 +195,12 @@ fn configured(home: &Home, args: &ServeArgs) -> Result<(CoordinatorConfig, PathB
 async fn serve(
     out: &Out,
     home: &Home,
-    (config, state, names): (CoordinatorConfig, PathBuf, Vec<String>),
+    config: CoordinatorConfig,
+    state: PathBuf,
+    args: &ServeArgs,
     Part { facts, replica }: Part,
 ) -> Result<(), Failure> {
-    let models = local_models(home, &names)?;
+    let models = local_models(home, &args.model)?;
     if let Some(replica) = &replica {
         let known = replica.authority_known();
         tokio::select! {
@@ -228,7 +230,11 @@ async fn serve(
     // Where the weights are, this process settles disputes between nodes itself.
     let weights: Vec<_> = models.into_iter().filter(|m| m.path.join("descriptor.bin").is_file()).collect();
     let referee: Option<Arc<dyn Engine>> = (!weights.is_empty()).then(|| SuiteEngine::on_processors(weights).into_shared());
+    super::transport::raise_open_file_limit();
     let handle = Coordinator::start_with(config, admissions.clone(), checker, referee, facts).await.code(Code::Cluster)?;
+    if let Some(address) = args.fallback_listen {
+        handle.listen_fallback(address).await.code(Code::Cluster)?;
+    }
     if let Some(submitter) = submitter {
         out.field("proofs go to", submitter.name());
         handle.send_on(Arc::new(submitter));
@@ -247,8 +253,12 @@ async fn serve(
     let id = replica.as_ref().map(|replica| format!("{:016x}", replica.raft().me().id()));
     out.json(&serde_json::json!({
         "address": handle.address(), "cluster": admissions.cluster(), "admin": file, "metrics": metrics, "coordinator": id,
+        "tcp": handle.tcp_addresses(), "fallback": handle.fallback_address(),
     }));
     out.field("address", handle.address());
+    if let Some(fallback) = handle.fallback_address() {
+        out.field("fallback", format_args!("{fallback}#{}", admissions.pin()));
+    }
     if let Some(id) = &id {
         out.field("coordinator", format_args!("{id}, one of several: obelysk coordinator members"));
     }
@@ -349,6 +359,7 @@ fn reachable(handle: &Handle) -> Vec<String> {
     };
     let mut all = vec![here];
     all.extend(handle.addresses().iter().filter(|a| **a != local.to_string()).cloned());
+    all.extend(handle.fallback_address().map(str::to_owned).filter(|fallback| !all.contains(fallback)));
     all
 }
 

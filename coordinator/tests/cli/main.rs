@@ -30,4 +30,5 @@ mod sentence;
 mod several;
 mod stores;
 mod toy;
+mod transport;
 mod verdicts;

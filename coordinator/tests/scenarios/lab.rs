@@ -79,6 +79,22 @@ impl Lab {
         assert!(ip(&["-n", &namespace, "route", verb, "blackhole", &target]), "the route changes");
     }
 
+    /// From now on, UDP that a machine sends to others vanishes without an error: it is routed to a gateway that does not exist.
+    pub fn drop_udp(&self, machine: Machine) {
+        let namespace = self.namespace(machine);
+        let gateway = Self::address(Machine(254));
+        let dropped = ip(&["-n", &namespace, "neighbour", "add", &gateway, "lladdr", "02:00:00:00:00:fe", "dev", "cable"])
+            && ip(&["-n", &namespace, "route", "add", "default", "via", &gateway, "table", "7"])
+            && ip(&["-n", &namespace, "rule", "add", "ipproto", "udp", "table", "7"]);
+        assert!(dropped, "the routes change");
+    }
+
+    /// From now on, a machine gets an error when it sends to others what matches a selector of `ip rule`, such as `ipproto udp`.
+    pub fn refuse(&self, machine: Machine, selector: &[&str]) {
+        let namespace = self.namespace(machine);
+        assert!(ip(&[&["-n", namespace.as_str(), "rule", "add"], selector, &["prohibit"]].concat()), "the rule is added");
+    }
+
     /// What a machine sends gets through at this rate from now on, for example `2mbit`.
     pub fn slow_down(&self, machine: Machine, rate: &str) {
         let args = ["qdisc", "replace", "dev", "cable", "root", "tbf", "rate", rate, "burst", "32kb", "latency", "200ms"];

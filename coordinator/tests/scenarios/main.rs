@@ -12,6 +12,7 @@ mod disk_full;
 mod flapping;
 mod fleet;
 mod lab;
+mod no_udp;
 mod node_killed;
 mod node_slow;
 mod node_stopped;

@@ -27,6 +27,7 @@ spec:
               obelysk/client: "true"
       ports:
         - {protocol: UDP, port: 7450}
+        - {protocol: TCP, port: 7450}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -44,6 +45,7 @@ spec:
               app.kubernetes.io/name: obelysk-coordinator
       ports:
         - {protocol: UDP, port: 7450}
+        - {protocol: TCP, port: 7450}
     # Where blobs lie in a bucket, let nodes reach its server here, or weights go through the coordinator.
 ---
 apiVersion: networking.k8s.io/v1

@@ -22,7 +22,7 @@ pub use join::{ask, ask_within, confirm, coordinators, enrol, examine, merged, n
 pub use key::NodeKey;
 pub use statement::JoinStatement;
 pub use store::{Identity, IdentityStore};
-pub use survey::{LEAST_MTU, Survey, survey};
+pub use survey::{LEAST_MTU, Survey, survey, survey_using};
 pub use token::{MAX_TOKEN_BYTES, Token, TokenError, TokenSeed};
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use obelysk_protocol::wire::{ALPN_JOIN, Message, Probe, Probed};
 use super::{ask, unix_now};
 use crate::address::CoordinatorAddress;
 use crate::error::TransportError;
-use crate::transport::{CLOSE_DONE, connect_alpn};
+use crate::transport::{CLOSE_DONE, Transport, connect_using};
 
 /// Packets that QUIC always needs; anything smaller does not connect at all.
 pub const LEAST_MTU: u16 = 1200;
@@ -35,7 +35,15 @@ pub struct Survey {
 /// # Errors
 /// [`TransportError`] as for any connection.
 pub async fn survey(address: &CoordinatorAddress) -> Result<Survey, TransportError> {
-    let (endpoint, connection) = connect_alpn(address, None, &[ALPN_JOIN]).await?;
+    survey_using(address, Transport::process_default()).await
+}
+
+/// As [`survey`], over the given transport.
+///
+/// # Errors
+/// As [`survey`].
+pub async fn survey_using(address: &CoordinatorAddress, transport: Transport) -> Result<Survey, TransportError> {
+    let (endpoint, connection) = connect_using(address, None, &[ALPN_JOIN], transport).await?;
     let answer = ask(&connection, &Message::Probe(Probe { unix_s: unix_now() })).await;
     if answer.is_ok() {
         let (started, mut grew, mut largest) = (tokio::time::Instant::now(), tokio::time::Instant::now(), 0);

@@ -1,21 +1,30 @@
-//! QUIC endpoints, pinned keys, framed streams, bulk transfers. Shared by node, coordinator and client; takes no decisions.
+//! QUIC endpoints over UDP or TCP, pinned keys, framed streams, bulk transfers. Shared by node, coordinator and client; takes no decisions.
 
 mod bulk;
+mod choice;
+mod dial;
 mod frames;
 mod link;
+mod listener;
 mod parts;
 mod peer;
 mod resume;
+mod tcp;
+#[cfg(test)]
+mod tests;
 mod tls;
 mod web;
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use bulk::{answer_blob, fetch, receive_blob, send_chunks, store};
+pub use choice::Transport;
+pub use dial::FALLBACK_LOG_TARGET;
 pub use frames::{read_message, read_message_within, write_message};
 pub use link::Windows;
+pub use listener::{Accepted, Listener};
 pub use parts::{Parts, Whole, WholeFile, room};
 pub use peer::{connect_peer, listen_peers};
 pub use quinn;
@@ -23,12 +32,14 @@ pub use resume::{
     BlobSource, InFile, InMemory, Later, Watch, accept_offer, answer_fetch, fetch_part, fetch_watched, offer, outline_of_file,
 };
 pub use rustls;
+pub use tcp::TcpPeer;
 pub(crate) use tls::is_valid_at;
 pub use tls::{ClientIdentity, Fingerprint, SERVER_NAME, ServerTls, public_key};
 pub use web::Web;
 
 use crate::address::CoordinatorAddress;
 use crate::error::{OUT_OF_TIME, TransportError};
+use dial::AddressDialer;
 use quinn::{ConnectionError, Endpoint, IdleTimeout, TransportConfig, VarInt};
 use tokio::task::JoinSet;
 
@@ -68,17 +79,27 @@ const ALERTS_CERTIFICATE: [(u8, &str); 7] = [
     (51, "its signature is wrong"),
 ];
 
-/// Opens the coordinator's endpoint.
+/// Opens a coordinator's endpoint on UDP only. A [`Listener`] also accepts TCP.
 ///
 /// # Errors
 /// [`TransportError::Setup`]: the certificates cannot be used or the address cannot be bound.
 pub fn listen(address: SocketAddr, tls: &ServerTls, idle_timeout_ms: u32) -> Result<Endpoint, TransportError> {
+    link::endpoint(address, Some(udp_server_config(tls, idle_timeout_ms)?))
+}
+
+fn udp_server_config(tls: &ServerTls, idle_timeout_ms: u32) -> Result<quinn::ServerConfig, TransportError> {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server_config(tls, tls::Audience::Anyone)?));
-    let mut transport = transport_config(idle_timeout_ms);
+    let mut transport = server_transport(idle_timeout_ms);
     link::enlarge(&mut transport);
-    transport.max_concurrent_bidi_streams(VarInt::from_u32(1)).receive_window(VarInt::from_u32(UNKNOWN_WINDOW));
     config.transport_config(Arc::new(transport));
-    link::endpoint(address, Some(config))
+    Ok(config)
+}
+
+/// The limits of a peer that has not authenticated yet.
+fn server_transport(idle_timeout_ms: u32) -> TransportConfig {
+    let mut transport = transport_config(idle_timeout_ms);
+    transport.max_concurrent_bidi_streams(VarInt::from_u32(1)).receive_window(VarInt::from_u32(UNKNOWN_WINDOW));
+    transport
 }
 
 /// Gives a member the streams it works with, and windows for the line it is on; before, it has one stream of 64 KiB. What is above the
@@ -95,7 +116,8 @@ pub fn open_for_client(connection: &quinn::Connection) {
 }
 
 /// Connects to a coordinator and checks that the pinned authority answers for it, showing a member's certificate or none. The endpoint
-/// must be kept as long as the connection.
+/// must be kept as long as the connection. The transport is [`Transport::process_default`]; over TCP, the endpoint serves only this
+/// one connection.
 ///
 /// A server that refuses the certificate says so only after this has succeeded: see [`ended`].
 ///
@@ -117,7 +139,25 @@ pub async fn connect_alpn(
     identity: Option<&ClientIdentity>,
     alpn: &[&[u8]],
 ) -> Result<(Endpoint, quinn::Connection), TransportError> {
-    connect_any(&resolve(address).await?, address.fingerprint, identity, alpn).await
+    connect_using(address, identity, alpn, Transport::process_default()).await
+}
+
+/// As [`connect_alpn`], with a transport for this connection alone.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn connect_using(
+    address: &CoordinatorAddress,
+    identity: Option<&ClientIdentity>,
+    alpn: &[&[u8]],
+    transport: Transport,
+) -> Result<(Endpoint, quinn::Connection), TransportError> {
+    let places = resolve(address).await?;
+    connect_first(
+        places.iter().map(|remote| AddressDialer::new(*remote, address.fingerprint, identity, alpn)).collect(),
+        transport,
+    )
+    .await
 }
 
 /// As [`connect_alpn`], to the first of a host's addresses at which somebody answers: of a name with several, one may lead where nobody
@@ -131,20 +171,22 @@ pub async fn connect_any(
     identity: Option<&ClientIdentity>,
     alpn: &[&[u8]],
 ) -> Result<(Endpoint, quinn::Connection), TransportError> {
+    connect_first(
+        places.iter().map(|remote| AddressDialer::new(*remote, pin, identity, alpn)).collect(),
+        Transport::process_default(),
+    )
+    .await
+}
+
+async fn connect_first(
+    dialers: Vec<AddressDialer>,
+    transport: Transport,
+) -> Result<(Endpoint, quinn::Connection), TransportError> {
     let mut tries = JoinSet::new();
-    for (start, remote) in (0..).map(|i| HEAD_START * i).zip(places.iter().copied()) {
-        let crypto = tls::client_config(pin, alpn, identity)?;
-        let mut transport = transport_config(IDLE_TIMEOUT_MS);
-        if !alpn.contains(&obelysk_protocol::wire::ALPN_JOIN) {
-            link::enlarge(&mut transport);
-        }
+    for (start, dialer) in (0..).map(|i| HEAD_START * i).zip(dialers) {
         tries.spawn(async move {
             tokio::time::sleep(start).await;
-            let local: SocketAddr =
-                if remote.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { (Ipv6Addr::UNSPECIFIED.octets(), 0).into() };
-            let endpoint = link::endpoint(local, None)?;
-            let connection = dial_with(&endpoint, remote, crypto, transport).await?;
-            Ok((endpoint, connection))
+            dialer.connect(transport).await
         });
     }
     let says = |error: &TransportError| match error {
@@ -189,9 +231,21 @@ async fn dial_with(
     (crypto, verdict): (quinn::crypto::rustls::QuicClientConfig, tls::Verdict),
     transport: TransportConfig,
 ) -> Result<quinn::Connection, TransportError> {
+    finish_handshake(start_handshake(endpoint, remote, crypto, transport)?, &verdict).await
+}
+
+fn start_handshake(
+    endpoint: &Endpoint,
+    remote: SocketAddr,
+    crypto: quinn::crypto::rustls::QuicClientConfig,
+    transport: TransportConfig,
+) -> Result<quinn::Connecting, TransportError> {
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
-    let connecting = endpoint.connect_with(config, remote, tls::SERVER_NAME).map_err(|e| TransportError::Setup(e.to_string()))?;
+    endpoint.connect_with(config, remote, tls::SERVER_NAME).map_err(|e| TransportError::Setup(e.to_string()))
+}
+
+async fn finish_handshake(connecting: quinn::Connecting, verdict: &tls::Verdict) -> Result<quinn::Connection, TransportError> {
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Err(_) => Err(TransportError::Timeout(CONNECT_TIMEOUT.as_secs())),
         Ok(Ok(connection)) => {

@@ -1,11 +1,11 @@
-//! The way to each coordinator: who answers, the largest packet, the clock, the release.
+//! The way to each coordinator: who answers over UDP and over TCP, the largest packet, the clock, the release.
 
 use super::{Check, Outcome};
 use obelysk_coordinator::identity::MAX_SKEW_S;
 use obelysk_node::CoordinatorAddress;
 use obelysk_node::error::{NodeError, TransportError};
-use obelysk_node::identity::{ClusterId, Credential, Id, LEAST_MTU, Survey, Token, confirm, examine, survey, unix_now};
-use obelysk_node::transport::Fingerprint;
+use obelysk_node::identity::{ClusterId, Credential, Id, LEAST_MTU, Survey, Token, confirm, examine, survey_using, unix_now};
+use obelysk_node::transport::{Fingerprint, Transport};
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
@@ -14,21 +14,64 @@ pub async fn all(places: &[CoordinatorAddress], cluster: Option<ClusterId>) -> V
     let (mut checks, mut silent, mut reached) = (Vec::new(), Vec::new(), false);
     for place in places {
         let name = format!("{}:{}", place.host, place.port);
-        match survey(place).await {
-            Ok(found) => {
+        let (udp, tcp) = tokio::join!(survey_using(place, Transport::Udp), survey_using(place, Transport::Tcp));
+        let transports =
+            [transport(Transport::Udp, &name, &udp, tcp.is_ok()), transport(Transport::Tcp, &name, &tcp, udp.is_ok())];
+        match as_joining(udp, tcp) {
+            Ok((over, found)) => {
                 reached = true;
-                checks.push(Check::passed(format!("reach {name}"), "answers, under the pinned authority"));
+                checks.push(Check::passed(format!("reach {name}"), format!("answers over {over}, under the pinned authority")));
+                checks.extend(transports);
                 checks.push(packets(&name, &found));
                 checks.extend(agreement(&found, cluster));
             }
-            Err(error) => silent.push(unreachable(&name, &error)),
+            Err(error) => {
+                silent.push(unreachable(&name, &error));
+                silent.extend(transports);
+            }
         }
     }
     if reached {
-        silent.iter_mut().for_each(|check| check.outcome = Outcome::Warned);
+        silent.iter_mut().filter(|check| check.outcome == Outcome::Failed).for_each(|check| check.outcome = Outcome::Warned);
     }
     checks.extend(silent);
     checks
+}
+
+type Surveyed = Result<Survey, TransportError>;
+
+/// The result that `node join` would have with this process's `--transport`, and the transport's name.
+fn as_joining(udp: Surveyed, tcp: Surveyed) -> Result<(&'static str, Survey), TransportError> {
+    let udp = udp.map(|found| ("UDP", found));
+    let tcp = tcp.map(|found| ("TCP", found));
+    match (Transport::process_default(), udp) {
+        (Transport::Tcp, _) => tcp,
+        (Transport::Auto, Err(TransportError::Timeout(_) | TransportError::Setup(_))) => tcp.map_err(|error| match error {
+            TransportError::Timeout(_) | TransportError::Lost(_) => TransportError::Lost("no answer over UDP or TCP".to_owned()),
+            other => other,
+        }),
+        (_, udp) => udp,
+    }
+}
+
+/// What one transport did. Its failure is a warning: `reach` says whether the node can join.
+fn transport(transport: Transport, name: &str, result: &Surveyed, other_works: bool) -> Check {
+    let name = format!("{transport} {name}");
+    let detail = match result {
+        Ok(found) => return Check::passed(name, format_args!("answers, round trip {:.1} ms", found.rtt.as_secs_f64() * 1e3)),
+        Err(TransportError::Timeout(seconds)) => format!("no answer within {seconds} s"),
+        Err(TransportError::Lost(cause) | TransportError::Setup(cause)) => cause.clone(),
+        Err(other) => other.to_string(),
+    };
+    let remedy = match (transport, other_works) {
+        (Transport::Udp, true) => "TCP works instead; allow outgoing UDP if you can, as it copes better with packet loss",
+        (Transport::Udp, false) => "allow UDP to this port",
+        (_, true) => "UDP works; machines without UDP need TCP to this port, and a coordinator whose release accepts it",
+        (_, false) => {
+            "allow TCP to this port, or start the coordinator with `--fallback-listen 0.0.0.0:443` and make a new token"
+        }
+    };
+    Check::warned(name, detail, remedy)
 }
 
 /// Whether whoever leads would let this machine in by the token.
@@ -79,7 +122,7 @@ async fn leader(
 fn unreachable(name: &str, error: &TransportError) -> Check {
     let remedy = match error {
         TransportError::Timeout(_) | TransportError::Lost(_) => {
-            "check that the coordinator runs, and that UDP (not TCP) to this port passes every firewall, security group and NAT between"
+            "check that the coordinator runs, and that UDP or TCP to this port passes every firewall, security group and NAT between"
         }
         TransportError::Resolve { .. } => "check the name, or make a token with `--address` and an IP address",
         TransportError::WrongKey { .. } => {
@@ -87,7 +130,7 @@ fn unreachable(name: &str, error: &TransportError) -> Check {
         }
         TransportError::NoCommonVersion => "install the coordinator's release on this machine",
         TransportError::Clock { .. } => "set this machine's clock, for example by NTP",
-        TransportError::Setup(_) => "let this process open UDP sockets: some containers and sandboxes have TCP only",
+        TransportError::Setup(_) => "let this process open UDP sockets, or use `--transport auto`",
         _ => "see the coordinator's log",
     };
     Check::failed(format!("reach {name}"), error, remedy)

@@ -20,3 +20,24 @@ spec:
       protocol: UDP
       port: 7450
       targetPort: quic
+---
+# For machines without UDP. A balancer of its own, because not every cloud serves both protocols from one. It must pass TCP through, not terminate TLS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: obelysk-coordinator-external-tcp
+  annotations:
+    service.beta.kubernetes.io/aws-load-balancer-type: external
+    service.beta.kubernetes.io/aws-load-balancer-nlb-target-type: instance
+    service.beta.kubernetes.io/aws-load-balancer-scheme: internet-facing
+spec:
+  type: LoadBalancer
+  externalTrafficPolicy: Local
+  selector:
+    app.kubernetes.io/name: obelysk-coordinator
+  ports:
+    - name: quic-tcp
+      protocol: TCP
+      port: 443
+      # By number: `kubectl apply` merges ports of a container that differ only in protocol, so the TCP one is not declared there.
+      targetPort: 7450

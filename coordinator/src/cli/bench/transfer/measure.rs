@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use obelysk_coordinator::netem::{Faults, TcpRelay, UdpRelay};
 use obelysk_node::CoordinatorAddress;
 use obelysk_node::transport::quinn::Connection;
-use obelysk_node::transport::{InMemory, Parts, connect, fetch_part, offer};
+use obelysk_node::transport::{InMemory, Parts, Transport, connect, fetch_part, offer};
 use obelysk_protocol::wire::BlobRef;
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -47,6 +47,9 @@ pub(super) async fn measure(args: &TransferArgs) -> Result<(), Failure> {
         let relays =
             if direct { None } else { Some((UdpRelay::start(server, faults)?, TcpRelay::start(place.tcp, faults).await?)) };
         let (quic, tcp) = relays.as_ref().map_or((server, place.tcp), |(line, copies)| (line.address(), copies.address()));
+        let tunnel_needs_relay = !direct && Transport::process_default() == Transport::Tcp;
+        let tunnel = if tunnel_needs_relay { Some(TcpRelay::start(server, faults).await?) } else { None };
+        let quic = tunnel.as_ref().map_or(quic, TcpRelay::address);
         let there = CoordinatorAddress { host: quic.ip().to_string(), port: quic.port(), ..address.clone() };
         for direction in [Direction::Fetch, Direction::Offer] {
             rows.push(one(&there, tcp, &source, direction, (args.runs, delay_ms, rate_mbit)).await?);

@@ -2,7 +2,7 @@
 //!
 //! Two processes, each in a network namespace of its own with a cable between them where this user may make those, otherwise both on the
 //! loopback interface. The second part goes through lines that delay each way: packets of QUIC through a relay of packets, the copy through a
-//! relay of streams, both in the process that measures.
+//! relay of streams, both in the process that measures. With `--transport tcp`, blobs go over TCP, through a relay of streams too.
 
 mod measure;
 mod serve;
@@ -12,6 +12,7 @@ use super::super::exit::{Code, Coded as _, Failure};
 use super::super::output::Out;
 use super::args::{TransferArgs, TransferSide};
 use anyhow::anyhow;
+use obelysk_node::transport::Transport;
 use serde::{Deserialize, Serialize};
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
@@ -70,7 +71,7 @@ pub fn run(out: &Out, args: &TransferArgs) -> Result<(), Failure> {
     let rows = client.line();
     spinner.finish_and_clear();
     let rows: Vec<Row> = serde_json::from_str(&rows?).code(Code::Internal)?;
-    out.heading(&format!("{} MiB, {stage}, medians of {}", args.mib, args.runs));
+    out.heading(&format!("{} MiB, {stage}, blobs over {}, medians of {}", args.mib, measured_transport(), args.runs));
     out.line("  each way   line        direction  TCP Gbit/s  blobs Gbit/s  fraction  first  packet");
     for r in &rows {
         let line = if r.rate_mbit == 0 { "unlimited".to_owned() } else { format!("{} Mbit/s", r.rate_mbit) };
@@ -87,10 +88,16 @@ pub fn run(out: &Out, args: &TransferArgs) -> Result<(), Failure> {
     }
     let least = rows.iter().map(|r| r.fraction).fold(f64::INFINITY, f64::min);
     out.field("least", format_args!("{:.0}% of the copy", least * 100.0));
-    out.json(
-        &serde_json::json!({ "mib": args.mib, "runs": args.runs, "namespaces": cable.is_some(), "rows": rows, "least": least }),
-    );
+    out.json(&serde_json::json!({
+        "mib": args.mib, "runs": args.runs, "namespaces": cable.is_some(), "rows": rows, "least": least,
+        "transport": measured_transport().to_string(),
+    }));
     Ok(())
+}
+
+/// UDP unless TCP was asked for: a measurement must not fall back.
+fn measured_transport() -> Transport {
+    if Transport::process_default() == Transport::Tcp { Transport::Tcp } else { Transport::Udp }
 }
 
 /// How their names begin; the number of the process follows.
@@ -164,6 +171,7 @@ impl Side {
         };
         let [mib, runs, delay, rate] = [args.mib, args.runs, args.delay_ms, args.rate_mbit].map(|n| n.to_string());
         let same = ["bench", "transfer", "--mib", &mib, "--runs", &runs, "--delay-ms", &delay, "--rate-mbit", &rate];
+        command.args(["--transport", &measured_transport().to_string()]);
         command.args(same).args(how).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.spawn().map(Self).map_err(|e| anyhow!("cannot start a process: {e}")).code(Code::Cluster)
     }

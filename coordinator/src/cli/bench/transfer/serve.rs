@@ -6,10 +6,11 @@ use crate::cli::bench::args::TransferArgs;
 use anyhow::anyhow;
 use obelysk_coordinator::Admissions;
 use obelysk_node::identity::unix_now;
-use obelysk_node::transport::quinn::{Connection, Incoming, RecvStream, SendStream};
+use obelysk_node::transport::quinn::{Connection, RecvStream, SendStream};
 use obelysk_node::transport::rustls::sign::SingleCertAndKey;
 use obelysk_node::transport::{
-    Fingerprint, InMemory, Parts, ServerTls, accept_offer, answer_fetch, listen, open_up, read_message, write_message,
+    Accepted, Fingerprint, InMemory, Listener, Parts, ServerTls, Transport, accept_offer, answer_fetch, open_up, read_message,
+    write_message,
 };
 use obelysk_protocol::wire::{BlobRef, BlobStored, Message};
 use std::io::Write as _;
@@ -35,15 +36,15 @@ pub(super) async fn serve(args: &TransferArgs) -> Result<(), Failure> {
     let (certificate, key) = authority.certify_server(unix_now())?;
     let certified = ServerTls::certified(vec![certificate, authority.certificate().clone()], &key)?;
     let tls = ServerTls { certificates: Arc::new(SingleCertAndKey::from(certified)), authority: authority.certificate().clone() };
-    let endpoint = listen(host, &tls, IDLE_MS).code(Code::Cluster)?;
+    let endpoint = Listener::bind(host, &tls, IDLE_MS, Transport::process_default()).await.code(Code::Cluster)?;
     let copies = TcpListener::bind(host).await?;
     let pin = Fingerprint::of_certificate(authority.certificate())?;
-    let place = Place { address: format!("{}#{pin}", endpoint.local_addr()?), tcp: copies.local_addr()? };
+    let place = Place { address: format!("{}#{pin}", endpoint.local_addr()), tcp: copies.local_addr()? };
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&place).code(Code::Internal)?)?;
     let copied = source.bytes.clone();
     let blobs = async {
-        while let Some(incoming) = endpoint.accept().await {
-            tokio::spawn(connection(incoming, source.clone()));
+        while let Some(accepted) = endpoint.accept().await {
+            tokio::spawn(connection(accepted, source.clone()));
         }
     };
     let plain = async {
@@ -58,8 +59,8 @@ pub(super) async fn serve(args: &TransferArgs) -> Result<(), Failure> {
     }
 }
 
-async fn connection(incoming: Incoming, source: InMemory) -> Result<(), Failure> {
-    let connection: Connection = incoming.accept()?.await?;
+async fn connection(accepted: Accepted, source: InMemory) -> Result<(), Failure> {
+    let connection: Connection = accepted.incoming.accept()?.await?;
     let _windows = open_up(&connection);
     let parts = Arc::new(Parts::in_memory());
     while let Ok(streams) = connection.accept_bi().await {

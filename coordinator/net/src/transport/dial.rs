@@ -1,0 +1,228 @@
+//! Connects to one address of a coordinator: over UDP if that works, otherwise over TCP to the same port.
+//!
+//! UDP gets a head start. When the TCP port answers, the coordinator is known to be up, and UDP is tried once more just ahead of the
+//! handshake over TCP. So a lost packet, or a coordinator that was still starting, does not put a connection on TCP.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quinn::{Connection, Endpoint};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::tcp::{self, Tunnel};
+use super::{
+    CONNECT_TIMEOUT, ClientIdentity, Fingerprint, IDLE_TIMEOUT_MS, Transport, dial_with, finish_handshake, link, start_handshake,
+    tls, transport_config,
+};
+use crate::error::TransportError;
+
+/// How long UDP is tried alone: enough for a handshake around the world.
+const UDP_HEAD_START: Duration = Duration::from_secs(1);
+/// The least lead of the second UDP attempt. On a long path it is the time that opening the TCP stream took.
+const MIN_SECOND_HEAD_START: Duration = Duration::from_millis(100);
+/// Pause before a TCP port that refused is tried again, within [`CONNECT_TIMEOUT`]: its coordinator may be restarting.
+const TCP_RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Clusters for which a process remembers that it needed TCP.
+const MAX_REMEMBERED_CLUSTERS: usize = 64;
+
+/// The log target of the one line that announces a fallback to TCP. Programs that hide warnings should still show it.
+pub const FALLBACK_LOG_TARGET: &str = "obelysk_net::fallback";
+
+type Connected = (Endpoint, Connection);
+type BindUdp = fn(SocketAddr) -> Result<Endpoint, TransportError>;
+
+/// The pins of the clusters that were last reached over TCP.
+fn clusters_on_tcp() -> MutexGuard<'static, BTreeSet<[u8; 32]>> {
+    static CLUSTERS: Mutex<BTreeSet<[u8; 32]>> = Mutex::new(BTreeSet::new());
+    CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// How long UDP is tried alone on the next connection to this cluster.
+pub(super) fn udp_head_start(pin: Fingerprint) -> Duration {
+    if clusters_on_tcp().contains(&pin.bytes()) { Duration::ZERO } else { UDP_HEAD_START }
+}
+
+/// Everything needed to connect to one address.
+pub(super) struct AddressDialer {
+    remote: SocketAddr,
+    pin: Fingerprint,
+    identity: Option<ClientIdentity>,
+    alpn: Vec<Vec<u8>>,
+    /// A field so that tests can stand in for a machine that has no UDP sockets.
+    pub bind_udp: BindUdp,
+}
+
+/// How the TCP side of a race ended.
+enum Fallback {
+    Tcp(Connected),
+    /// The second UDP attempt succeeded.
+    Udp(Connected),
+}
+
+/// Whether a UDP error leaves open that TCP works. Any other error is the coordinator's answer, and would be the same over TCP.
+const fn is_unreachable(error: &TransportError) -> bool {
+    matches!(error, TransportError::Timeout(_) | TransportError::Setup(_))
+}
+
+/// The cause of an error without its remedy, which is given once for both transports.
+fn cause(error: &TransportError) -> String {
+    match error {
+        TransportError::Timeout(seconds) => format!("no answer within {seconds} s"),
+        TransportError::Setup(cause) | TransportError::Lost(cause) => cause.clone(),
+        other => other.to_string(),
+    }
+}
+
+impl AddressDialer {
+    pub(super) fn new(remote: SocketAddr, pin: Fingerprint, identity: Option<&ClientIdentity>, alpn: &[&[u8]]) -> Self {
+        Self {
+            remote,
+            pin,
+            identity: identity.map(|own| ClientIdentity { certificate: own.certificate.clone(), key: own.key.clone() }),
+            alpn: alpn.iter().map(|name| name.to_vec()).collect(),
+            bind_udp: |local| link::endpoint(local, None),
+        }
+    }
+
+    /// Connects within [`CONNECT_TIMEOUT`].
+    pub(super) async fn connect(&self, transport: Transport) -> Result<Connected, TransportError> {
+        // An unusable key is neither transport's fault, and no retry helps.
+        self.crypto()?;
+        match transport {
+            Transport::Auto => self.race().await,
+            Transport::Udp => self.over_udp().await,
+            Transport::Tcp => {
+                let connect = async { self.over_tcp(Tunnel::connect(self.remote).await.map_err(|e| tcp_error(&e))?).await };
+                let result = tokio::time::timeout(CONNECT_TIMEOUT, connect).await.unwrap_or_else(|_| Err(timed_out()));
+                result.map_err(|error| match error {
+                    TransportError::Lost(cause) => TransportError::Lost(format!("TCP to {}: {cause}", self.remote)),
+                    other => other,
+                })
+            }
+        }
+    }
+
+    async fn race(&self) -> Result<Connected, TransportError> {
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let mut udp = std::pin::pin!(self.over_udp());
+        let mut tcp = std::pin::pin!(self.fall_back(deadline));
+        let mut head_start = std::pin::pin!(sleep(udp_head_start(self.pin)));
+        let mut udp_error = None;
+        let mut tcp_error = None;
+        let mut tcp_started = false;
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut udp, if udp_error.is_none() => match result {
+                    Ok(connected) => return Ok(self.udp_won(connected)),
+                    Err(error) if is_unreachable(&error) => {
+                        udp_error = Some(error);
+                        tcp_started = true;
+                    }
+                    Err(error) => return Err(error),
+                },
+                () = &mut head_start, if !tcp_started => tcp_started = true,
+                result = &mut tcp, if tcp_started && tcp_error.is_none() => match result {
+                    Ok(Fallback::Tcp(connected)) => return Ok(self.tcp_won(connected, udp_error.as_ref())),
+                    Ok(Fallback::Udp(connected)) => return Ok(self.udp_won(connected)),
+                    Err(error) => tcp_error = Some(error),
+                },
+            }
+            if let (Some(udp), Some(tcp)) = (&udp_error, &tcp_error) {
+                if tcp.is_permanent() && !is_unreachable(tcp) {
+                    return Err(tcp.clone());
+                }
+                let text = format!("cannot reach {} over UDP ({}) or TCP ({})", self.remote, cause(udp), cause(tcp));
+                return Err(TransportError::Lost(text));
+            }
+        }
+    }
+
+    async fn fall_back(&self, deadline: Instant) -> Result<Fallback, TransportError> {
+        let attempt = async {
+            let (tunnel, took) = self.open_tunnel(deadline).await?;
+            let tcp = async {
+                sleep(took.max(MIN_SECOND_HEAD_START)).await;
+                self.over_tcp(tunnel).await
+            };
+            tokio::select! {
+                biased;
+                Ok(connected) = self.over_udp() => Ok(Fallback::Udp(connected)),
+                result = tcp => result.map(Fallback::Tcp),
+            }
+        };
+        timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(timed_out()))
+    }
+
+    /// Opens the TCP stream, and says how long the successful attempt took.
+    async fn open_tunnel(&self, deadline: Instant) -> Result<(Tunnel, Duration), TransportError> {
+        loop {
+            let started = Instant::now();
+            match Tunnel::connect(self.remote).await {
+                Ok(tunnel) => return Ok((tunnel, started.elapsed())),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && started + 2 * TCP_RETRY_PAUSE < deadline => {
+                    sleep(TCP_RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(tcp_error(&error)),
+            }
+        }
+    }
+
+    fn udp_won(&self, connected: Connected) -> Connected {
+        if clusters_on_tcp().remove(&self.pin.bytes()) {
+            tracing::info!(target: FALLBACK_LOG_TARGET, coordinator = %self.remote, "UDP works again");
+        }
+        connected
+    }
+
+    fn tcp_won(&self, connected: Connected, udp_error: Option<&TransportError>) -> Connected {
+        let mut clusters = clusters_on_tcp();
+        if clusters.insert(self.pin.bytes()) {
+            let udp = udp_error.map_or_else(|| "no answer".to_owned(), cause);
+            tracing::warn!(target: FALLBACK_LOG_TARGET, coordinator = %self.remote, udp, "UDP does not get through; using TCP");
+        }
+        if clusters.len() > MAX_REMEMBERED_CLUSTERS {
+            clusters.pop_first();
+        }
+        connected
+    }
+
+    fn crypto(&self) -> Result<(quinn::crypto::rustls::QuicClientConfig, tls::Verdict), TransportError> {
+        let alpn: Vec<&[u8]> = self.alpn.iter().map(Vec::as_slice).collect();
+        tls::client_config(self.pin, &alpn, self.identity.as_ref())
+    }
+
+    async fn over_udp(&self) -> Result<Connected, TransportError> {
+        let mut transport = transport_config(IDLE_TIMEOUT_MS);
+        if !self.alpn.iter().any(|name| name == obelysk_protocol::wire::ALPN_JOIN) {
+            link::enlarge(&mut transport);
+        }
+        let local = if self.remote.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
+        let endpoint = (self.bind_udp)(local)?;
+        let connection = dial_with(&endpoint, self.remote, self.crypto()?, transport).await?;
+        Ok((endpoint, connection))
+    }
+
+    async fn over_tcp(&self, tunnel: Tunnel) -> Result<Connected, TransportError> {
+        let mut transport = transport_config(IDLE_TIMEOUT_MS);
+        tcp::tune(&mut transport);
+        // The kernel may have rewritten the address that was dialled, such as 0.0.0.0; quinn drops packets from any other.
+        let remote = tunnel.peer_addr().map_err(|e| tcp_error(&e))?;
+        let (endpoint, pump) = tunnel.into_endpoint(None).map_err(|e| tcp_error(&e))?;
+        let (crypto, verdict) = self.crypto()?;
+        let connecting = start_handshake(&endpoint, remote, crypto, transport)?;
+        tokio::spawn(tcp::drive_client(endpoint.clone(), pump));
+        Ok((endpoint, finish_handshake(connecting, &verdict).await?))
+    }
+}
+
+fn tcp_error(error: &io::Error) -> TransportError {
+    TransportError::Lost(error.to_string())
+}
+
+const fn timed_out() -> TransportError {
+    TransportError::Timeout(CONNECT_TIMEOUT.as_secs())
+}
