@@ -11,6 +11,7 @@ mod cards;
 mod chain;
 mod chat;
 mod commands;
+mod compat;
 mod determinism;
 mod endpoint;
 mod faults;

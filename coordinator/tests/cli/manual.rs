@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 const SHELLS: [&str; 5] = ["bash", "elvish", "fish", "powershell", "zsh"];
 
 /// Every command that `--help` shows, with its help; the program itself has no name here.
-fn commands(place: &Place) -> BTreeMap<String, String> {
+pub fn commands(place: &Place) -> BTreeMap<String, String> {
     let (mut found, mut left) = (BTreeMap::new(), vec![String::new()]);
     while let Some(name) = left.pop() {
         let args: Vec<&str> = name.split_whitespace().chain(["--help"]).collect();

@@ -93,7 +93,9 @@ impl Place {
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_obelysk"));
+        // Snapshots and golden files are written by a released program.
+        let program = std::env::var_os("OBELYSK_TEST_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_obelysk").into());
+        let mut command = Command::new(program);
         command.current_dir(self.0.path()).arg("--home").arg(self.path("home")).args(args).stdin(Stdio::null());
         command
     }

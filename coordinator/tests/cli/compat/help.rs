@@ -1,0 +1,73 @@
+//! Commands, flags, positional arguments and named values, as `--help` lists them.
+
+use super::session::Surface;
+use crate::toy::Place;
+
+const SNAPSHOT: &str = "commands.txt";
+const REQUIRES: &str = " requires ";
+
+/// Adds what a usage line demands. Alternatives, such as `<--text <TEXT>|--ids <IDS>>`, are left out.
+fn add_requirements(surface: &mut Surface, command: &str, help: &str) {
+    let usage = help.lines().find(|line| line.starts_with("Usage: ")).expect("a usage line");
+    for flag in usage.split(' ').filter(|word| word.starts_with("--")) {
+        surface.add(format!("{command}{REQUIRES}{flag}"));
+    }
+}
+
+/// Adds the arguments and options of one command.
+fn add_arguments(surface: &mut Surface, command: &str, help: &str) {
+    let mut current = String::new();
+    let mut positionals = 0;
+    for line in help.lines().filter(|line| line.starts_with("  ")) {
+        let entry = line.trim_start();
+        // Descriptions are indented further than what they describe.
+        let is_heading = line.len() - entry.len() <= 6;
+        if is_heading && entry.starts_with('-') {
+            let declaration = entry.split("  ").next().unwrap_or_default();
+            let value = match (declaration.contains('<'), declaration.contains('[')) {
+                (false, _) => "",
+                (true, false) => " VALUE",
+                (true, true) => " [VALUE]",
+            };
+            for flag in declaration.split([' ', ',', '[', '=']).filter(|word| word.starts_with('-')) {
+                current = format!("{command} {flag}");
+                surface.add(format!("{current}{value}"));
+            }
+        } else if is_heading && entry.starts_with(['<', '[']) {
+            positionals += 1;
+            current = format!("{command} ARGUMENT{positionals}");
+            surface.add(current.clone());
+            if entry.starts_with('<') {
+                surface.add(format!("{command}{REQUIRES}ARGUMENT{positionals}"));
+            }
+        } else if let Some(value) = entry.strip_prefix("- ") {
+            surface.add(format!("{current} = {}", value.split(':').next().unwrap_or_default()));
+        }
+        let values = entry.split_once("[possible values: ").and_then(|(_, rest)| rest.split_once(']'));
+        for value in values.into_iter().flat_map(|(values, _)| values.split(", ")) {
+            surface.add(format!("{current} = {value}"));
+        }
+    }
+}
+
+#[test]
+fn commands_and_flags_of_every_release_are_offered() {
+    let mut today = Surface::default();
+    for (name, help) in crate::manual::commands(&Place::empty()) {
+        let command = format!("obelysk {name}").trim().to_owned();
+        add_requirements(&mut today, &command, &help);
+        add_arguments(&mut today, &command, &help);
+        today.add(command);
+    }
+    let lines = today.text();
+    // Requirements run the other way: they may be dropped, but a released command gets no new one.
+    for file in super::snapshots(SNAPSHOT, &today) {
+        let snapshot = std::fs::read_to_string(&file).expect("a snapshot");
+        let had = |line: &str| snapshot.lines().any(|own| own == line);
+        let gone = snapshot.lines().filter(|line| !line.contains(REQUIRES) && !today.offers(line));
+        let demanded =
+            lines.lines().filter(|line| line.split_once(REQUIRES).is_some_and(|(command, _)| had(command) && !had(line)));
+        let broken: Vec<_> = gone.chain(demanded).collect();
+        assert!(broken.is_empty(), "gone or newly required since {}:\n{}", file.display(), broken.join("\n"));
+    }
+}

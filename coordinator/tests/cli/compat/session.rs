@@ -1,0 +1,224 @@
+//! Runs commands and HTTP requests, and records the shape of their results as the lines of a snapshot.
+
+use crate::nodes::Running;
+use crate::toy::{Place, Ran};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Longer than any step takes on a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Whether these are null or a number depends on timing, so only their presence is recorded.
+const PROGRESS_KEYS: [&str; 2] = ["percent", "left_s"];
+/// Protects the wallets and encrypted files of these tests.
+const PASSWORD: &str = "correct horse";
+
+/// What a program offers, one fact a line.
+#[derive(Default)]
+pub struct Surface(BTreeSet<String>);
+
+impl Surface {
+    pub fn add(&mut self, line: String) {
+        self.0.insert(line);
+    }
+
+    /// Adds the path and type of everything in a JSON value.
+    pub fn add_json(&mut self, path: &str, value: &Value) {
+        let kind = match value {
+            Value::Null => "null",
+            Value::Bool(_) => "boolean",
+            Value::Number(_) => "number",
+            Value::String(_) => "string",
+            Value::Array(items) => {
+                items.iter().for_each(|item| self.add_json(&format!("{path}[]"), item));
+                "array"
+            }
+            Value::Object(entries) => {
+                for (key, entry) in entries {
+                    let entry = if PROGRESS_KEYS.contains(&key.as_str()) { &Value::Null } else { entry };
+                    self.add_json(&format!("{path}.{key}"), entry);
+                }
+                "object"
+            }
+        };
+        self.add(format!("{path} is {kind}"));
+    }
+
+    /// Whether a snapshot's line is still true. A key that was null may have any type now.
+    pub fn offers(&self, line: &str) -> bool {
+        match line.strip_suffix(" is null") {
+            Some(path) => self.0.iter().any(|own| own.rsplit_once(" is ").is_some_and(|(own, _)| own == path)),
+            None => self.0.contains(line),
+        }
+    }
+
+    pub fn text(&self) -> String {
+        self.0.iter().map(|line| format!("{line}\n")).collect()
+    }
+}
+
+/// A home folder, and what the commands that ran in it have offered so far.
+pub struct Session {
+    pub place: Place,
+    pub surface: Surface,
+}
+
+impl Session {
+    pub fn empty() -> Self {
+        Self { place: Place::empty(), surface: Surface::default() }
+    }
+
+    /// With a small encoder registered as `toy`.
+    pub fn with_encoder() -> Self {
+        let session = Self::empty();
+        copy(&super::repository("tests/golden/b880065/home/models/encoder"), &session.place.path("home/models/toy"));
+        session
+    }
+
+    /// Adds a small decoder with a tokenizer and a chat template, registered as `tiny`.
+    pub fn and_decoder(self) -> Self {
+        copy(&super::repository("tests/golden/74861ab/home/models/drawn"), &self.place.path("home/models/tiny"));
+        self
+    }
+
+    fn command(&self, line: &str) -> std::process::Command {
+        let mut command = self.place.command(&["--json"]);
+        command.args(line.split(' ')).env("OBELYSK_WALLET_PASSWORD", PASSWORD);
+        command
+    }
+
+    /// Runs a command with `--json`. Spaces separate its arguments.
+    pub fn run(&self, line: &str) -> Ran {
+        self.command(line).output().expect("runs").into()
+    }
+
+    /// The result of a command that must succeed.
+    #[track_caller]
+    pub fn json(&self, line: &str) -> Value {
+        self.run(line).expect(0).json()
+    }
+
+    /// Runs `command arguments`, records its exit code and every value that it prints under `command`, and returns the last value.
+    #[track_caller]
+    pub fn record_exit(&mut self, code: i32, command: &str, arguments: &str) -> Value {
+        let stdout = self.run(format!("{command} {arguments}").trim()).expect(code).stdout;
+        let values = serde_json::Deserializer::from_str(&stdout).into_iter::<Value>().map(|value| value.expect("JSON"));
+        let path = if code == 0 { format!("{command}: $") } else { format!("{command} (exit {code}): $") };
+        values.inspect(|value| self.surface.add_json(&path, value)).last().expect("a result")
+    }
+
+    /// The same for a command that must succeed.
+    #[track_caller]
+    pub fn record(&mut self, command: &str, arguments: &str) -> Value {
+        self.record_exit(0, command, arguments)
+    }
+
+    /// Starts a server, and returns it with the first value that it prints.
+    #[track_caller]
+    pub fn start(&self, line: &str) -> (Running, Value) {
+        let log = |name: &str| File::create(self.place.path(name)).expect("a file");
+        let name: String = line.chars().take_while(char::is_ascii_alphabetic).collect();
+        let stdout = format!("{name}.stdout");
+        let stderr = format!("{name}.stderr");
+        let mut server = Running::new(self.command(line).stdout(log(&stdout)).stderr(log(&stderr)).spawn().expect("starts"));
+        let ready = wait(line, || {
+            let printed = String::from_utf8(self.place.read(&stdout)).expect("text");
+            assert!(server.lives(), "{line}: {printed}{}", String::from_utf8_lossy(&self.place.read(&stderr)));
+            printed.split_once('\n').map(|(first, _)| serde_json::from_str(first).expect("JSON"))
+        });
+        (server, ready)
+    }
+
+    /// Repeats a command until it succeeds with a result that meets the condition.
+    #[track_caller]
+    pub fn wait_for(&self, line: &str, condition: impl Fn(&Value) -> bool) {
+        wait(line, || {
+            let ran = self.run(line);
+            (ran.code == Some(0) && condition(&ran.json())).then_some(())
+        });
+    }
+
+    /// Sends a GET, or a POST if there is a body. Records status, media type, our own headers and JSON under `route`; returns the body.
+    #[track_caller]
+    pub fn request(&mut self, route: &str, request: &Request) -> String {
+        let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).timeout_global(Some(TIMEOUT));
+        let agent = config.build().new_agent();
+        let authorization = format!("Bearer {}", request.key);
+        let response = match &request.body {
+            Some(body) => {
+                let post = agent.post(&request.url).header("authorization", authorization);
+                post.content_type("application/json").send(body.to_string())
+            }
+            None => agent.get(&request.url).header("authorization", authorization).call(),
+        };
+        let mut response = response.expect("a response");
+        let body = String::from_utf8_lossy(&response.body_mut().read_to_vec().expect("a body")).into_owned();
+        assert_eq!(response.status(), request.status, "{route}: {body}");
+        let media_type = response.body().mime_type().unwrap_or("nothing");
+        self.surface.add(format!("{route} answers {} with {media_type}", request.status));
+        for header in response.headers().keys().filter(|header| header.as_str().starts_with("x-")) {
+            self.surface.add(format!("{route} sets {header}"));
+        }
+        let values: Vec<&str> = match media_type {
+            "application/json" => vec![&body],
+            "text/event-stream" => {
+                body.lines().filter_map(|line| line.strip_prefix("data: ")).filter(|d| *d != "[DONE]").collect()
+            }
+            _ => Vec::new(),
+        };
+        for value in values {
+            self.surface.add_json(&format!("{route}: $"), &serde_json::from_str(value).expect("JSON"));
+        }
+        body
+    }
+}
+
+/// An HTTP request, and the status that it must get.
+#[derive(Clone)]
+pub struct Request {
+    pub url: String,
+    pub key: String,
+    pub body: Option<Value>,
+    pub status: u16,
+}
+
+impl Request {
+    pub fn get(url: String, key: &str) -> Self {
+        Self { url, key: key.to_owned(), body: None, status: 200 }
+    }
+}
+
+/// Polls until `attempt` gives a value.
+#[track_caller]
+pub fn wait<T>(subject: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let started = Instant::now();
+    loop {
+        if let Some(value) = attempt() {
+            return value;
+        }
+        assert!(started.elapsed() < TIMEOUT, "timed out: {subject}");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+#[track_caller]
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_else(|| panic!("{value} is no string"))
+}
+
+/// Copies a file or folder so that only its owner can read it: git keeps no modes, and the program refuses exposed keys.
+pub fn copy(from: &Path, to: &Path) {
+    if from.is_dir() {
+        for entry in fs::read_dir(from).expect("a folder").map(|entry| entry.expect("an entry")) {
+            copy(&entry.path(), &to.join(entry.file_name()));
+        }
+    } else {
+        fs::DirBuilder::new().mode(0o700).recursive(true).create(to.parent().expect("a folder")).expect("created");
+        fs::copy(from, to).expect("copied");
+        fs::set_permissions(to, fs::Permissions::from_mode(0o600)).expect("set");
+    }
+}
