@@ -25,3 +25,10 @@ fn keep_memory_between_phases() {
     // versions of mimalloc that the crate builds, and no other thread exists yet.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, PURGE_MILLISECONDS) }
 }
+
+/// Gives freed memory back to the kernel now, without waiting for [`PURGE_MILLISECONDS`].
+#[expect(unsafe_code, reason = "the allocator's collection has no safe interface")]
+fn release_freed_memory() {
+    // SAFETY: any thread may call this at any time; it touches only memory that is free.
+    unsafe { libmimalloc_sys::mi_collect(true) }
+}

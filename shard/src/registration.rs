@@ -3,16 +3,17 @@
 //! Layout (`docs/soundness.md`, "Tiles"): tiles of 2^a inputs by 2^b outputs, input fastest, tiles of a matrix ordered by
 //! output tile then input tile, matrices in segment order, `2^(h-a-b)` tiles to a row, zero tiles at the end of the last row.
 
+use crate::kernels::simd::Simd;
 use crate::kernels::{CodeShape, CommitKernels};
 use crate::prover::commitment::{ByteRows, Oracle as _, RegisteredOracle, RegisteredWords, RegistrationError};
 use obelysk_model::check::{CheckError, Checker, check_alone};
 use obelysk_model::store::StoreError;
 use obelysk_model::weights::segment_shapes;
-use obelysk_model::{Matrix, WeightSource};
+use obelysk_model::{Matrix, SegmentWeights, WeightSource};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::functions::FunctionLayout;
 use obelysk_protocol::circuit::{self, BuildError, Circuit, PublicInput, Sequence, exp_tables, segment_count};
-use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::opening::OpeningParams;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
@@ -220,6 +221,72 @@ pub fn register_with<S: HashSuite, B: CommitKernels>(
     Ok(Registered { descriptor: d.clone(), roots, tables, security, manifest, epoch: None })
 }
 
+/// Commits a model's segments one by one, in any order and on any machine, before its descriptor is complete. The result is that of
+/// [`register_with`] at the standard security parameters, but the caller must have run the registration check on each segment.
+#[derive(Clone, Debug)]
+pub struct Committer {
+    suite: u8,
+    dir: PathBuf,
+    codewords: Codewords,
+}
+
+impl Committer {
+    /// Commits on the CPU under the hash suite with this id, and writes the files into `dir`.
+    #[must_use]
+    pub fn new(suite: u8, dir: &Path, codewords: Codewords) -> Self {
+        Self { suite, dir: dir.to_owned(), codewords }
+    }
+
+    /// Writes the file of a segment's committed weights, and returns its root. Of `layout` only tiles, rows and rate are read. The weights are
+    /// freed before they are encoded.
+    ///
+    /// # Errors
+    /// [`RegisterError::Weights`] for matrices that are not whole tiles; a file that cannot be written.
+    pub fn commit_weights(&self, layout: &Descriptor, segment: usize, weights: SegmentWeights) -> Result<Digest, RegisterError> {
+        let tiled = |m: &Matrix| {
+            let whole = m.inputs.is_multiple_of(1 << layout.tile_k_log()) && m.outputs.is_multiple_of(1 << layout.tile_n_log());
+            let cells = m.inputs.checked_mul(m.outputs);
+            whole && m.digits().count() == layout.weight_digits() && m.digits().all(|digits| Some(digits.len()) == cells)
+        };
+        if weights.matrices.is_empty() || !weights.matrices.iter().all(tiled) {
+            return Err(RegisterError::Weights { segment });
+        }
+        let stack = weight_stack(layout, &weights.matrices);
+        drop(weights);
+        self.encode(layout, stack, segment)
+    }
+
+    /// The registration of a model whose segments have these roots. It checks that the descriptor is provable, and commits the functions where
+    /// the suite opens them.
+    ///
+    /// # Errors
+    /// [`RegisterError`].
+    pub fn finish(&self, descriptor: Descriptor, roots: &[Digest], manifest: Digest) -> Result<Registered, RegisterError> {
+        let segments = segment_count(&descriptor);
+        if roots.len() != segments {
+            return Err(CheckError::Length { at: "roots".into(), found: roots.len(), expected: segments }.into());
+        }
+        Checker::new(&descriptor)?;
+        check_provable(&descriptor)?;
+        let opens_tables = if self.suite == Poseidon252::ID { Poseidon252::OPENS_TABLES } else { Blake2s::OPENS_TABLES };
+        let mut tables = None;
+        if opens_tables {
+            let stack = FunctionLayout::of_model(&descriptor, &exp_tables())?.stack().into();
+            tables = Some(self.encode(&descriptor, stack, segments)?);
+        }
+        let security = SecurityParams::standard(descriptor.blowup_log());
+        Ok(Registered { descriptor, roots: roots.iter().copied().map(Some).collect(), tables, security, manifest, epoch: None })
+    }
+
+    fn encode(&self, d: &Descriptor, stack: ByteRows, segment: usize) -> Result<Digest, RegisterError> {
+        let path = oracle_path(&self.dir, segment);
+        match self.suite {
+            Poseidon252::ID => encode::<Poseidon252, _>(&Simd::default(), d, stack, (&path, self.codewords), segment),
+            _ => encode::<Blake2s, _>(&Simd::default(), d, stack, (&path, self.codewords), segment),
+        }
+    }
+}
+
 /// Encodes a segment's rows into its file; gives their root.
 fn encode<S: HashSuite, B: CommitKernels>(
     backend: &B,
@@ -300,7 +367,12 @@ pub(crate) fn whole_or_absent(
 /// Bytes of the file that [`commit_segment`] makes; 0 for a segment without weights.
 #[must_use]
 pub fn committed_bytes(d: &Descriptor, codewords: Codewords, segment: usize) -> u64 {
-    let weights: usize = segment_shapes(d, segment).iter().map(|(_, k, n)| k * n).sum();
+    committed_bytes_of(d, codewords, segment_shapes(d, segment).iter().map(|(_, k, n)| k * n).sum())
+}
+
+/// The same for a segment of so many weights. Of `d` only rows and rate are read.
+#[must_use]
+pub fn committed_bytes_of(d: &Descriptor, codewords: Codewords, weights: usize) -> u64 {
     let code = code_shape(d);
     let rows = weights.div_ceil(1 << code.h);
     let keep = codewords.keeps((rows * 4) << code.log_n());

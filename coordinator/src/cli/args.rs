@@ -286,6 +286,9 @@ pub enum ModelCommand {
         /// Precision of a decoder's weights [default: int16 where the architecture allows it].
         #[arg(long, value_enum)]
         weights: Option<Weights>,
+        /// Accept an integer model that is far from the original; its report says how far.
+        #[arg(long)]
+        accept_low_fidelity: bool,
         /// Changes nothing: a model gets its name when it is registered.
         #[arg(long, hide = true)]
         name: Option<String>,
@@ -331,6 +334,9 @@ pub enum ModelCommand {
         /// Keep the weights to yourself: neither proofs nor the registration tell them. For language models with 16-bit weights.
         #[arg(long, conflicts_with_all = ["suite", "weights", "codewords"])]
         hidden: bool,
+        /// Accept an integer model that is far from the original; its report says how far.
+        #[arg(long)]
+        accept_low_fidelity: bool,
     },
     /// Register hidden weights anew, when their proofs are used up: under another id, with a file that shows that they are the same.
     #[command(after_help = EXIT_CODES)]

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 /// How names of folders begin in which models are built.
 const STAGING: &str = ".new-";
-/// Locked there by whoever builds.
+/// How names of folders begin in which interrupted registrations keep their finished layers.
+pub const UNFINISHED: &str = ".unfinished-";
+/// Locked in a staging folder by whoever builds.
 const LOCK: &str = "lock";
 /// There: the model that another took the place of.
 const OLD: &str = "old";
@@ -63,6 +65,20 @@ impl Home {
             return Err(Failure::input(text));
         }
         Ok(self.models().join(name))
+    }
+
+    /// Folder in which the registration of `name` saves its progress.
+    pub fn unfinished(&self, name: &str) -> PathBuf {
+        self.models().join(format!("{UNFINISHED}{name}"))
+    }
+
+    /// Names of registrations that are running or were interrupted, in order.
+    pub fn unfinished_names(&self) -> Vec<String> {
+        let entries = std::fs::read_dir(self.models()).into_iter().flatten().flatten();
+        let mut names: Vec<String> =
+            entries.filter_map(|e| Some(e.file_name().to_str()?.strip_prefix(UNFINISHED)?.to_owned())).collect();
+        names.sort();
+        names
     }
 
     /// Names of registered models in order.

@@ -21,7 +21,7 @@ const GENERATION_FILE: &str = "generation_config.json";
 /// The model's own settings, which name its end tokens too.
 const CONFIG_FILE: &str = "config.json";
 /// What generation reads beside weights and tokenizer: chat template, special tokens, end tokens.
-pub const KEPT_FILES: [&str; 4] = [chat::FILES[0], chat::FILES[1], GENERATION_FILE, CONFIG_FILE];
+pub const KEPT_FILES: [&str; 4] = obelysk_model::manifest::KEPT_FILES;
 /// Largest file read: published tokenizers reach 40 MiB.
 const MAX_BYTES: u64 = 256 << 20;
 /// What puts any of these files right.
@@ -220,13 +220,12 @@ impl ListedFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::manifest::Manifest;
 
     /// A folder with these files and a manifest of them.
     fn folder(files: &[(&str, &str)]) -> (tempfile::TempDir, ListedFiles) {
         let folder = tempfile::tempdir().unwrap();
         files.iter().for_each(|(name, text)| std::fs::write(folder.path().join(name), text).unwrap());
-        let manifest = Manifest::integer(folder.path()).unwrap().bytes().unwrap();
+        let manifest = crate::cli::manifest::integer(folder.path()).unwrap();
         std::fs::write(folder.path().join(MANIFEST_FILE), &manifest).unwrap();
         let files = ListedFiles::at(folder.path(), blake3::hash(&manifest).into());
         (folder, files)

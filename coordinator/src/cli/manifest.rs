@@ -1,50 +1,17 @@
-//! What a model was made from, and which files speak for it. The manifest's digest is part of the registration, hence of the model id; it holds
-//! no time, machine or path, so that the same input gives the same id everywhere.
+//! The manifest in a model's folder: which of the folder's files it lists, and what it says when it is read again. `obelysk_model::manifest` has
+//! the format.
 
 use super::exit::Failure;
-use super::listed::{KEPT_FILES, SENTENCE_FILE, TOKENIZER_FILE};
+use super::listed::SENTENCE_FILE;
+use obelysk_model::manifest::{self, FORMAT, FileEntry, Texts, is_kept, is_listed};
 use obelysk_model::quantise::QuantiseOptions;
-use obelysk_model::{calibrate, fidelity};
-use serde::{Deserialize, Serialize};
-use std::io::Read as _;
+use serde::Deserialize;
 use std::path::Path;
 
 /// Name of the manifest in a model's folder.
 pub const MANIFEST_FILE: &str = "manifest.json";
 /// Name of the fidelity report in a model's folder.
 pub const FIDELITY_FILE: &str = "fidelity.json";
-/// Format of manifests that list every file which speaks for the model. Those of format 1 list no chat template and no end tokens.
-const FORMAT: u32 = 2;
-
-/// A file by name and content.
-#[derive(Debug, Serialize, Deserialize)]
-struct FileEntry {
-    name: String,
-    bytes: u64,
-    blake3: String,
-}
-
-/// How a float model was quantised.
-#[derive(Debug, Serialize)]
-struct Quantisation {
-    row_log: u8,
-    blowup_log: u8,
-    headroom: f64,
-    residual_shift: u8,
-    residual_fraction: i32,
-    embed_limbs: u8,
-    calibration: String,
-    test_sentences: String,
-}
-
-/// What is hashed into the registration.
-#[derive(Debug, Serialize)]
-pub struct Manifest {
-    format: u32,
-    files: Vec<FileEntry>,
-    quantisation: Option<Quantisation>,
-    fidelity: Option<String>,
-}
 
 /// A manifest as it is read again: what it says of files.
 #[derive(Debug, Deserialize)]
@@ -66,7 +33,7 @@ impl Listing {
         let both = self.files.iter().filter(|listed| source.join(&listed.name).is_file());
         let mut weights = false;
         for listed in both {
-            if entry(source, listed.name.clone())?.blake3 != listed.blake3 {
+            if entry(source, &listed.name)?.blake3 != listed.blake3 {
                 return Ok(false);
             }
             weights |= listed.name.ends_with(".safetensors") || listed.name == "descriptor.bin";
@@ -80,87 +47,36 @@ impl Listing {
     }
 }
 
-/// What a model is calibrated and measured on.
-#[derive(Debug)]
-pub struct Texts {
-    /// Calibration text.
-    pub calibration: String,
-    /// Test text, disjoint from it.
-    pub test: String,
+/// The manifest of a float model and what was kept of it in `dest`, the texts it was quantised with and the report on that.
+pub fn quantised(
+    source: &Path,
+    dest: &Path,
+    options: &QuantiseOptions,
+    texts: &Texts,
+    report: &[u8],
+) -> Result<Vec<u8>, Failure> {
+    let listed = [files(source, is_listed)?, files(dest, |name| name == SENTENCE_FILE)?].concat();
+    Ok(manifest::quantised(listed, options, texts, report))
 }
 
-impl Texts {
-    /// The built-in sentences.
-    pub fn builtin() -> Self {
-        let join = |sentences: Vec<&str>| sentences.join("\n");
-        Self { calibration: join(calibrate::builtin_sentences().collect()), test: join(fidelity::builtin_sentences().collect()) }
-    }
-
-    /// `calibration.txt` and `eval.txt` beside a decoder, else built-in texts.
-    pub fn beside(folder: &Path) -> Result<Self, Failure> {
-        let builtin = Self::builtin();
-        let read = |name: &str, default: String| {
-            let path = folder.join(name);
-            if !path.is_file() {
-                return Ok(default);
-            }
-            std::fs::read_to_string(&path).map_err(|e| Failure::input(format!("cannot read {}: {e}", path.display())))
-        };
-        Ok(Self { calibration: read("calibration.txt", builtin.calibration)?, test: read("eval.txt", fidelity::builtin_text())? })
-    }
+/// The manifest of hidden weights. It lists only files that tell nothing of them, as guesses at all others could be confirmed by it.
+pub fn hidden(source: &Path) -> Result<Vec<u8>, Failure> {
+    Ok(manifest::of_files(files(source, is_kept)?))
 }
 
-impl Manifest {
-    /// Of a float model and what was kept of it in `dest`, the texts it was quantised with and the report on that.
-    pub fn quantised(
-        (source, dest): (&Path, &Path),
-        options: &QuantiseOptions,
-        texts: &Texts,
-        report: &[u8],
-    ) -> Result<Self, Failure> {
-        let text = |text: &str| blake3::hash(text.as_bytes()).to_hex().to_string();
-        let quantisation = Quantisation {
-            row_log: options.row_log,
-            blowup_log: options.blowup_log,
-            headroom: options.headroom,
-            residual_shift: options.residual_shift,
-            residual_fraction: options.residual_fraction,
-            embed_limbs: options.embed_limbs,
-            calibration: text(&texts.calibration),
-            test_sentences: text(&texts.test),
-        };
-        let named = ["modules.json", "1_Pooling/config.json"];
-        let mut listed = files(source, |name| named.contains(&name) || name.ends_with(".safetensors") || speaks(name))?;
-        listed.extend(files(dest, |name| name == SENTENCE_FILE)?);
-        listed.sort_by(|a, b| a.name.cmp(&b.name));
-        let fidelity = Some(blake3::hash(report).to_hex().to_string());
-        Ok(Self { format: FORMAT, files: listed, quantisation: Some(quantisation), fidelity })
-    }
-
-    /// Of a float model whose weights are hidden: of files that tell nothing of them, as guesses at all others could be confirmed by it.
-    pub fn hidden(source: &Path) -> Result<Self, Failure> {
-        Ok(Self { format: FORMAT, files: files(source, speaks)?, quantisation: None, fidelity: None })
-    }
-
-    /// Of an integer model whose origin is not known.
-    pub fn integer(folder: &Path) -> Result<Self, Failure> {
-        let weights = |name: &str| name == "descriptor.bin" || name.starts_with("segment-");
-        let files = files(folder, |name| weights(name) || [FIDELITY_FILE, SENTENCE_FILE].contains(&name) || speaks(name))?;
-        Ok(Self { format: FORMAT, files, quantisation: None, fidelity: None })
-    }
-
-    /// The file's bytes.
-    pub fn bytes(&self) -> Result<Vec<u8>, Failure> {
-        Ok(serde_json::to_vec_pretty(self)?)
-    }
-}
-
-/// Whether a file says what the model's tokens mean, and is kept beside the registration.
-fn speaks(name: &str) -> bool {
-    name == TOKENIZER_FILE || KEPT_FILES.contains(&name)
+/// The manifest of an integer model whose origin is not known.
+pub fn integer(folder: &Path) -> Result<Vec<u8>, Failure> {
+    let weights = |name: &str| name == "descriptor.bin" || name.starts_with("segment-");
+    let listed = |name: &str| weights(name) || [FIDELITY_FILE, SENTENCE_FILE].contains(&name) || is_kept(name);
+    Ok(manifest::of_files(files(folder, listed)?))
 }
 
 fn files(folder: &Path, wanted: impl Fn(&str) -> bool) -> Result<Vec<FileEntry>, Failure> {
+    names(folder, wanted).iter().map(|name| entry(folder, name)).collect()
+}
+
+/// The names of a model's files that are wanted, in order.
+pub fn names(folder: &Path, wanted: impl Fn(&str) -> bool) -> Vec<String> {
     let mut names = Vec::new();
     for inner in ["", "1_Pooling"] {
         let entries = std::fs::read_dir(folder.join(inner)).into_iter().flatten().flatten();
@@ -169,20 +85,10 @@ fn files(folder: &Path, wanted: impl Fn(&str) -> bool) -> Result<Vec<FileEntry>,
     }
     names.retain(|name| wanted(name));
     names.sort();
-    names.into_iter().map(|name| entry(folder, name)).collect()
+    names
 }
 
-fn entry(folder: &Path, name: String) -> Result<FileEntry, Failure> {
-    let path = folder.join(&name);
-    let wrong = |e: std::io::Error| Failure::input(format!("cannot read {}: {e}", path.display()));
-    let mut file = std::fs::File::open(&path).map_err(wrong)?;
-    let (mut hasher, mut bytes, mut buffer) = (blake3::Hasher::new(), 0u64, vec![0u8; 1 << 20]);
-    loop {
-        let n = file.read(&mut buffer).map_err(wrong)?;
-        if n == 0 {
-            return Ok(FileEntry { name, bytes, blake3: hasher.finalize().to_hex().to_string() });
-        }
-        hasher.update(&buffer[..n]);
-        bytes += n as u64;
-    }
+/// Hashes one of them.
+pub fn entry(folder: &Path, name: &str) -> Result<FileEntry, Failure> {
+    FileEntry::read(folder, name).map_err(|e| Failure::input(format!("cannot read {}: {e}", folder.join(name).display())))
 }

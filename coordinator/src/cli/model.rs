@@ -1,11 +1,11 @@
 //! `obelysk model fetch | validate | quantise | register | show`.
 
-use super::args::{ModelCommand, SourceArgs, Weights};
+use super::args::{ModelCommand, SourceArgs};
 use super::exit::{Code, Failure};
-use super::home::{Home, name_of, read_bounded};
+use super::home::{Home, UNFINISHED, name_of, read_bounded};
 use super::listed::ListedFiles;
 use super::output::{Out, hex, size};
-use super::register::Registration;
+use super::register::{QuantiseRequest, Quantiser, Registration};
 use super::verify::MAX_PROOF_BYTES;
 use super::{admin, register, validate};
 use obelysk_node::ModelFolder;
@@ -25,19 +25,19 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
     match command {
         ModelCommand::Fetch { from, out: dest } => fetch(out, home, &from, dest.as_deref()),
         ModelCommand::Validate { from, tokens, rate } => validate::run(out, home, &from, tokens, rate),
-        ModelCommand::Quantise { source, out: dest, weights, name } => {
+        ModelCommand::Quantise { source, out: dest, weights, accept_low_fidelity, name } => {
             if name.is_some() {
                 out.note("--name changes nothing: a model gets its name when it is registered");
             }
-            quantise(out, home, &source, weights, &dest)
+            quantise(out, home, &source, QuantiseRequest { weights, accept_low_fidelity, ..QuantiseRequest::default() }, &dest)
         }
         ModelCommand::Push { model, admin } => admin::push(out, home, &home.open(&model)?, &admin),
         ModelCommand::Withdraw { id, admin } => admin::withdraw(out, home, &id, &admin),
-        ModelCommand::Register { source, name, replace, codewords, suite, weights, hidden } => {
+        ModelCommand::Register { source, name, replace, codewords, suite, weights, hidden, accept_low_fidelity } => {
             let own = || register::shipped(&source).map(|preset| preset.name);
             let name = name.or_else(own).ok_or_else(|| Failure::input("give the model a name with --name"))?;
             let folder = register::local_folder(out, home, &source)?;
-            let how = Registration { suite, codewords: codewords.into(), weights, hidden };
+            let how = Registration { suite, codewords: codewords.into(), weights, hidden, accept_low_fidelity };
             let model = register::register_with(out, home, &folder, (&name, replace), how)?;
             registered(out, &name, &model);
             Ok(())
@@ -70,7 +70,7 @@ fn fetch(out: &Out, home: &Home, from: &SourceArgs, dest: Option<&Path>) -> Resu
     Ok(())
 }
 
-fn quantise(out: &Out, home: &Home, text: &str, weights: Option<Weights>, dest: &Path) -> Result<(), Failure> {
+fn quantise(out: &Out, home: &Home, text: &str, request: QuantiseRequest, dest: &Path) -> Result<(), Failure> {
     if dest.exists() {
         return Err(Failure::input(format!("{} exists already; remove it or choose another folder", dest.display())));
     }
@@ -79,11 +79,14 @@ fn quantise(out: &Out, home: &Home, text: &str, weights: Option<Weights>, dest: 
     std::fs::create_dir_all(parent)?;
     let staging = tempfile::Builder::new().prefix(".quantise-").tempdir_in(parent)?;
     let fresh = staging.path().join("model");
-    let report = register::quantise_into(out, &source, (None, weights, false), &fresh)?;
-    std::fs::rename(&fresh, dest)?;
+    let progress = parent.join(format!("{UNFINISHED}{}", dest.file_name().unwrap_or_default().display()));
+    let mut quantiser = Quantiser::new(out, &source, progress);
+    let made = quantiser.quantise(request, &fresh).and_then(|made| Ok(std::fs::rename(&fresh, dest).map(|()| made)?));
+    quantiser.finish(made.is_ok());
+    let report = made?.report;
     out.json(&json!({ "folder": dest, "fidelity": report }));
     out.field("folder", dest.display());
-    fidelity_lines(out, &serde_json::to_value(&report)?);
+    fidelity_lines(out, &report);
     Ok(())
 }
 
@@ -144,6 +147,11 @@ fn list(out: &Out, home: &Home) -> Result<(), Failure> {
     }
     for (model, name) in &models {
         out.line(format_args!("{name:<24} {}", hex(&model.id)));
+    }
+    for name in home.unfinished_names() {
+        let folder = home.unfinished(&name);
+        let saved = size(register::folder_bytes(&folder));
+        out.note(&format!("`{name}` is not finished: `model register` resumes from the {saved} in {}", folder.display()));
     }
     Ok(())
 }

@@ -275,7 +275,6 @@ fn admitted(d: &Descriptor, (asked, ids): (Value, Vec<u32>), max_tokens: usize, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::manifest::Manifest;
     use obelysk_model::tiny::{self, BOS, Family, Options};
     use tempfile::TempDir;
 
@@ -287,7 +286,7 @@ mod tests {
 
     /// The files of a folder as they are now.
     fn listed(folder: &TempDir) -> ListedFiles {
-        let manifest = Manifest::integer(folder.path()).unwrap().bytes().unwrap();
+        let manifest = crate::cli::manifest::integer(folder.path()).unwrap();
         std::fs::write(folder.path().join("manifest.json"), &manifest).unwrap();
         ListedFiles::at(folder.path(), blake3::hash(&manifest).into())
     }

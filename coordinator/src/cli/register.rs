@@ -1,40 +1,36 @@
 //! From a source to a registered model: fetch, quantise, commit, each step on its own and with its progress.
 
+mod progress;
+mod quantising;
+mod streaming;
+
+pub use progress::folder_bytes;
+pub use quantising::{QuantiseRequest, Quantiser};
+
 use super::args::{SourceArgs, Suite, Weights};
 use super::exit::{Code, Failure};
 use super::home::{Home, write_whole};
 use super::listed::{KEPT_FILES, ListedFiles, TOKENIZER_FILE};
-use super::manifest::{FIDELITY_FILE, MANIFEST_FILE, Manifest, Texts};
+use super::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use super::output::{Out, size};
 use super::pocket::{self, POCKET};
-use obelysk_model::calibrate::{self, calibrate};
 use obelysk_model::fetch::space;
 use obelysk_model::fetch::{FetchError, Hub, Progress, Record, Source, fetch};
-use obelysk_model::fidelity;
-use obelysk_model::graph::Graph;
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::{Config, Imported, import};
 use obelysk_model::preset::{self, Preset};
-use obelysk_model::quantise::{QuantiseError, QuantiseOptions, quantise, quantise_decoder, quantise_language};
+use obelysk_model::quantise::QuantiseError;
 use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
 use obelysk_node::model_folder::{ModelFolder, REGISTERED_FILE};
 use obelysk_node::{NodeSuite, hidden, whole};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::registration::{self, Codewords};
+use obelysk_shard::registration::{self, Codewords, Committer};
 use obelysk_starknet::forecast::CHAIN_RATE;
-use serde_json::Value;
+use quantising::{Quantised, Refused};
 use std::path::{Path, PathBuf};
 
 /// Bytes of disk from which it is said beforehand how many it will be.
 const WORTH_SAYING: u64 = 64 << 20;
-/// Tokens of a piece of calibration or test text.
-const PIECE_TOKENS: usize = 256;
-/// Pieces a decoder is calibrated on: 4,096 tokens.
-const CALIBRATION_PIECES: usize = 16;
-/// Pieces a decoder is measured on: 11,264 tokens.
-const TEST_PIECES: usize = 44;
 
 /// A source and, if it was given by its name, the preset.
 pub fn source(from: &SourceArgs) -> Result<(Source, Option<Preset>), Failure> {
@@ -94,11 +90,33 @@ pub struct Registration {
     pub weights: Option<Weights>,
     /// Whether nobody else shall learn the weights.
     pub hidden: bool,
+    /// Whether a model that fails the fidelity gate is registered.
+    pub accept_low_fidelity: bool,
+}
+
+/// How weights are committed.
+#[derive(Clone, Copy, Debug)]
+pub struct Commitment {
+    /// Id of the hash suite.
+    suite: u8,
+    codewords: Codewords,
+}
+
+impl Commitment {
+    /// Differs whenever the files of committed weights may.
+    fn label(self) -> String {
+        let kept_bytes = match self.codewords {
+            Codewords::UpTo(bytes) => bytes,
+            Codewords::Kept => u64::MAX,
+            Codewords::Recomputed => 0,
+        };
+        format!("suite {}, codewords up to {kept_bytes}", self.suite)
+    }
 }
 
 impl Default for Registration {
     fn default() -> Self {
-        Self { suite: Suite::Blake2s, codewords: Codewords::default(), weights: None, hidden: false }
+        Self { suite: Suite::Blake2s, codewords: Codewords::default(), weights: None, hidden: false, accept_low_fidelity: false }
     }
 }
 
@@ -133,110 +151,6 @@ pub fn local_folder(out: &Out, home: &Home, text: &str) -> Result<PathBuf, Failu
     Ok(dest)
 }
 
-/// Quantises the float model in `source` into `dest`: integer model, tokenizer, fidelity report, manifest; its rate is `2^-rate` or the
-/// default, and a decoder's weights are as wanted or as its architecture allows. Returns the report, which is not kept of hidden weights.
-pub fn quantise_into(
-    out: &Out,
-    source: &Path,
-    (rate, weights, hidden): (Option<u8>, Option<Weights>, bool),
-    dest: &Path,
-) -> Result<Value, Failure> {
-    // Its name is the default: everybody who registers the same weights gets the same id, whatever they call the model.
-    let mut options = QuantiseOptions::default();
-    options.blowup_log = rate.unwrap_or(options.blowup_log);
-    options.hidden_weights = hidden;
-    let spinner = out.spinner("reading weights");
-    let imported = import(source);
-    spinner.finish_and_clear();
-    let imported = imported?;
-    let (model, report, texts) = match imported.config {
-        Config::Encoder(_) if hidden => {
-            return Err(Failure::input(
-                "this model is an encoder, and only weights of language models can be hidden: leave --hidden away",
-            ));
-        }
-        Config::Encoder(_) => encoder(out, &imported, &options)?,
-        Config::Decoder(_) => decoder(out, source, &imported, (&options, weights))?,
-    };
-    let report = steady(report);
-    model.save(dest, Some(&imported.tokenizer))?;
-    for kept in KEPT_FILES {
-        if source.join(kept).is_file() {
-            std::fs::copy(source.join(kept), dest.join(kept))?;
-        }
-    }
-    if hidden {
-        std::fs::write(dest.join(MANIFEST_FILE), Manifest::hidden(source)?.bytes()?)?;
-        return Ok(report);
-    }
-    let text = serde_json::to_vec_pretty(&report)?;
-    std::fs::write(dest.join(FIDELITY_FILE), &text)?;
-    std::fs::write(dest.join(MANIFEST_FILE), Manifest::quantised((source, dest), &options, &texts, &text)?.bytes()?)?;
-    Ok(report)
-}
-
-/// The report with eight digits of each measured number: processors differ in the last, and its digest is in the model's id.
-fn steady(report: Value) -> Value {
-    match report {
-        Value::Number(number) if number.is_f64() => {
-            let short = number.as_f64().and_then(|value| format!("{value:.7e}").parse().ok());
-            short.and_then(serde_json::Number::from_f64).map_or(Value::Number(number), Value::Number)
-        }
-        Value::Array(list) => list.into_iter().map(steady).collect(),
-        Value::Object(fields) => fields.into_iter().map(|(name, value)| (name, steady(value))).collect(),
-        other => other,
-    }
-}
-
-type Made = (IntegerModel, Value, Texts);
-
-fn encoder(out: &Out, imported: &Imported, options: &QuantiseOptions) -> Result<Made, Failure> {
-    let graph = Graph::build(imported)?;
-    let bar = out.bar(calibrate::builtin_sentences().count(), "calibrating");
-    let sentences = calibrate::builtin_sentences().inspect(|_| bar.inc(1));
-    let ranges = calibrate(&graph, &imported.tokenizer, imported.config.positions(), sentences);
-    bar.finish_and_clear();
-    let spinner = out.spinner("rounding weights");
-    let quantised = quantise(&graph, &ranges?, options);
-    spinner.finish_and_clear();
-    let model = quantised?.model;
-    let bar = out.bar(fidelity::builtin_sentences().count(), "measuring fidelity");
-    let sentences = fidelity::builtin_sentences().inspect(|_| bar.inc(1));
-    let report = fidelity::measure(&graph, &imported.tokenizer, &model, sentences);
-    bar.finish_and_clear();
-    Ok((model, serde_json::to_value(report?)?, Texts::builtin()))
-}
-
-/// Calibrates and measures on texts beside the model if it has them, else on the built-in sentences.
-fn decoder(
-    out: &Out,
-    source: &Path,
-    imported: &Imported,
-    (options, weights): (&QuantiseOptions, Option<Weights>),
-) -> Result<Made, Failure> {
-    let graph = DecoderGraph::build(imported)?;
-    let texts = Texts::beside(source)?;
-    let window = PIECE_TOKENS.min(graph.config.positions);
-    let pieces = |text: &str, most: usize| imported.tokenizer.pieces(text, window, most);
-    let bar = out.bar(graph.config.layers, "calibrating and rounding weights");
-    let progress = |done: usize, _: usize| bar.set_position(done as u64);
-    let calibration = pieces(&texts.calibration, CALIBRATION_PIECES)?;
-    let mut quantised = match weights {
-        Some(Weights::Int8) => quantise_decoder(&graph, &calibration, options, &progress),
-        _ => quantise_language(&graph, &calibration, options, &progress),
-    };
-    if let (None, Err(QuantiseError::Step { .. })) = (weights, &quantised) {
-        quantised = quantise_decoder(&graph, &calibration, options, &progress);
-    }
-    bar.finish_and_clear();
-    let quantised = quantised?;
-    let fraction = quantised.scales.iter().find(|s| s.name == "head").map_or(0, |s| s.fraction);
-    let spinner = out.spinner("measuring fidelity");
-    let report = fidelity::measure_decoder(&graph, &quantised.model, fraction, &pieces(&texts.test, TEST_PIECES)?);
-    spinner.finish_and_clear();
-    Ok((quantised.model, serde_json::to_value(report?)?, texts))
-}
-
 /// Registers what lies in `source`, a float or an integer model, under `name`.
 pub fn register(out: &Out, home: &Home, source: &Path, name: &str, replace: bool) -> Result<ModelFolder, Failure> {
     register_with(out, home, source, (name, replace), Registration::default())
@@ -248,7 +162,7 @@ pub fn register_with(
     home: &Home,
     source: &Path,
     (name, replace): (&str, bool),
-    Registration { suite, codewords, weights, hidden }: Registration,
+    Registration { suite, codewords, weights, hidden, accept_low_fidelity }: Registration,
 ) -> Result<ModelFolder, Failure> {
     home.model(name)?;
     let chain = suite == Suite::Poseidon252;
@@ -262,35 +176,55 @@ pub fn register_with(
         };
         return Err(Failure::input(text));
     }
-    let weights = weights.or(hidden.then_some(Weights::Int16));
-    home.install(name, replace, |dest| {
+    let commitment = Commitment { suite: if chain { Poseidon252::ID } else { NodeSuite::ID }, codewords };
+    let request = QuantiseRequest {
+        rate: None,
+        weights: weights.or(hidden.then_some(Weights::Int16)),
+        hidden,
+        accept_low_fidelity,
+        // Hidden weights are committed with a secret, when all segments are there.
+        commitment: (!hidden).then_some(commitment),
+    };
+    let mut quantiser = Quantiser::new(out, source, home.unfinished(name));
+    let installed = home.install(name, replace, |dest| {
         if integer {
             copy_integer(source, dest, (chain && !wide).then_some(CHAIN_RATE))?;
-        } else if chain {
-            quantise_for_contract(out, source, weights, dest)?;
-        } else {
-            let report = quantise_into(out, source, (None, weights, hidden), dest)?;
-            if hidden {
-                super::model::fidelity_lines(out, &report);
-            }
+            return commit(out, commitment, hidden, dest);
         }
-        let model = StoredModel::open(dest, 0)?;
-        let suite = if chain { Poseidon252::ID } else { NodeSuite::ID };
-        commit(out, &model, (suite, hidden), (dest, codewords))
-    })
+        let made =
+            if chain { quantise_for_contract(out, &mut quantiser, request, dest)? } else { quantiser.quantise(request, dest)? };
+        if hidden {
+            super::model::fidelity_lines(out, &made.report);
+        }
+        let Some((descriptor, roots)) = made.committed else { return commit(out, commitment, hidden, dest) };
+        crate::release_freed_memory();
+        let spinner = out.spinner("checking circuits");
+        let manifest = digest(&dest.join(MANIFEST_FILE))?;
+        let registered = Committer::new(commitment.suite, dest, codewords).finish(descriptor, &roots, manifest);
+        spinner.finish_and_clear();
+        // Last: a folder with this file is complete.
+        Ok(std::fs::write(dest.join(REGISTERED_FILE), registered?.write())?)
+    });
+    quantiser.finish(installed.is_ok());
+    installed
 }
 
 /// Unless they are wanted otherwise, weights are int8 where the model has such a form: its proofs are the shorter ones. 16-bit weights keep their usual
 /// rate, as [`CHAIN_RATE`] would take four times the hashing to save a tenth of the transactions.
-fn quantise_for_contract(out: &Out, source: &Path, weights: Option<Weights>, dest: &Path) -> Result<Value, Failure> {
-    let wide = || quantise_into(out, source, (None, Some(Weights::Int16), false), dest);
-    if weights == Some(Weights::Int16) {
-        return wide();
+fn quantise_for_contract(
+    out: &Out,
+    quantiser: &mut Quantiser<'_>,
+    request: QuantiseRequest,
+    dest: &Path,
+) -> Result<Quantised, Failure> {
+    if request.weights == Some(Weights::Int16) {
+        return quantiser.quantise(request, dest);
     }
-    match quantise_into(out, source, (Some(CHAIN_RATE), Some(Weights::Int8), false), dest) {
-        Err(narrow) if weights.is_none() && narrow.error.is::<QuantiseError>() => {
+    match quantiser.quantise(QuantiseRequest { rate: Some(CHAIN_RATE), weights: Some(Weights::Int8), ..request }, dest) {
+        Err(narrow) if request.weights.is_none() && (narrow.error.is::<QuantiseError>() || narrow.error.is::<Refused>()) => {
             out.note("this model has no form with int8 weights: trying 16 bits");
-            wide().map_err(|failure| if failure.error.is::<QuantiseError>() { narrow } else { failure })
+            let wide = quantiser.quantise(QuantiseRequest { weights: Some(Weights::Int16), ..request }, dest);
+            wide.map_err(|failure| if failure.error.is::<QuantiseError>() { narrow } else { failure })
         }
         made => made,
     }
@@ -348,8 +282,8 @@ fn copy_integer(source: &Path, dest: &Path, rate: Option<u8>) -> Result<(), Fail
     }
     if !dest.join(MANIFEST_FILE).is_file() {
         let hidden = StoredModel::open(dest, 0)?.descriptor().language().is_some_and(|d| d.hidden_weights);
-        let manifest = if hidden { Manifest::hidden(dest)? } else { Manifest::integer(dest)? };
-        std::fs::write(dest.join(MANIFEST_FILE), manifest.bytes()?)?;
+        let manifest = if hidden { manifest::hidden(dest)? } else { manifest::integer(dest)? };
+        std::fs::write(dest.join(MANIFEST_FILE), manifest)?;
     }
     Ok(())
 }
@@ -358,23 +292,26 @@ fn digest(file: &Path) -> Result<Digest, Failure> {
     Ok(blake3::hash(&std::fs::read(file)?).into())
 }
 
-fn commit(
-    out: &Out,
-    model: &StoredModel,
-    (suite, hidden): (u8, bool),
-    (dest, codewords): (&Path, Codewords),
-) -> Result<(), Failure> {
-    let manifest = digest(&dest.join(MANIFEST_FILE))?;
-    let security = SecurityParams::standard(model.descriptor().blowup_log());
-    let needed = (0..model.segments()).map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment)).sum();
-    let free = space::free(dest)?;
+/// Refuses to begin if `needed` more bytes do not fit on the disk of `folder`.
+fn check_disk(out: &Out, folder: &Path, what: &str, needed: u64) -> Result<(), Failure> {
+    let free = space::free(folder)?;
     if needed > WORTH_SAYING {
-        out.note(&format!("encoded weights take {} of disk, {} are free", size(needed), size(free)));
+        out.note(&format!("{what} take {} of disk, {} are free", size(needed), size(free)));
     }
     if needed > free {
         let remedy = "free some, pass --home on another disk, or --codewords recomputed";
         return Err(Failure::input(format!("{} of disk are needed and {} are free: {remedy}", size(needed), size(free))));
     }
+    Ok(())
+}
+
+/// Checks and commits the integer model in `dest`, one segment at a time.
+fn commit(out: &Out, Commitment { suite, codewords }: Commitment, hidden: bool, dest: &Path) -> Result<(), Failure> {
+    let model = &StoredModel::open(dest, 0)?;
+    let manifest = digest(&dest.join(MANIFEST_FILE))?;
+    let security = SecurityParams::standard(model.descriptor().blowup_log());
+    let needed = (0..model.segments()).map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment)).sum();
+    check_disk(out, dest, "encoded weights", needed)?;
     if suite == Poseidon252::ID {
         out.note(&format!(
             "{} segments are hashed with Poseidon, which takes a core ten seconds or more for each",
@@ -392,21 +329,4 @@ fn commit(
     // Last: a folder with this file is complete.
     std::fs::write(dest.join(REGISTERED_FILE), registered?.write())?;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    /// Both were measured on one model, with and without fused multiplications in the C library's exponential.
-    #[test]
-    fn a_report_is_the_same_on_processors_that_differ_in_the_last_digit() {
-        let report =
-            |divergence: f64| json!({ "divergence": divergence, "tokens": 11220, "layers": [{ "mean": 0.99, "worst": -1.0 }] });
-        let [with, without] = [0.0001547888097046836, 0.00015478880970468375].map(|value| steady(report(value)));
-        assert_eq!(with, without);
-        assert_eq!(with, report(0.00015478881));
-        assert_eq!(steady(json!(1234.567890123)), json!(1234.5679));
-    }
 }

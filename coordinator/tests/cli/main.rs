@@ -25,6 +25,7 @@ mod nodes;
 mod observe;
 mod onchain;
 mod pool;
+mod registering;
 mod run;
 mod secrets;
 mod sentence;

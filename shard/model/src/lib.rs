@@ -2,7 +2,7 @@
 //!
 //! `import` reads weights and tokenizer, `graph` is the float model, `calibrate` and `quantise` turn it into a descriptor
 //! with int8 weights, `check` is what registration relies on, `infer` defines the integer function, `fidelity` says how far
-//! it is from the float model. No network beyond `fetch`, no proof.
+//! it is from the float model, and `steps` does all of that one segment at a time. No network beyond `fetch`, no proof.
 #![deny(unsafe_code)]
 
 pub mod biases;
@@ -16,12 +16,14 @@ pub mod fidelity;
 pub mod graph;
 pub mod import;
 pub mod infer;
+pub mod manifest;
 pub mod packed;
 pub mod preset;
 pub mod quantise;
 pub mod recent;
 pub mod shaped;
 pub mod source;
+pub mod steps;
 pub mod store;
 pub mod tables;
 pub mod tiny;

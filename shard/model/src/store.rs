@@ -12,6 +12,8 @@ use crate::source::WeightSource;
 use crate::weights::{IntegerModel, Matrix, SegmentWeights, Weights};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::{DecodeError, decode, encode};
+use std::fs::File;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 
@@ -23,6 +25,8 @@ pub(crate) const DIGEST: usize = 32;
 const MAX_NAME: usize = 64;
 /// Most matrices of a segment.
 const MAX_MATRICES: u16 = 64;
+/// Bytes of a matrix that are written at a time, so that a segment is never in memory twice.
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Why a folder is not an integer model.
 #[derive(Debug, Error)]
@@ -99,8 +103,69 @@ impl IntegerModel {
 /// Segments that cannot be had, files that cannot be written.
 pub fn save(model: &dyn WeightSource, folder: &Path) -> Result<(), StoreError> {
     std::fs::create_dir_all(folder).map_err(|source| StoreError::File { path: folder.into(), source })?;
-    write(&descriptor_path(folder), &encode(model.descriptor()))?;
-    (0..model.segments()).try_for_each(|i| write(&segment_path(folder, i), &encode_segment(&*model.segment(i)?)))
+    write_descriptor(folder, model.descriptor())?;
+    (0..model.segments()).try_for_each(|i| {
+        let (path, segment) = (segment_path(folder, i), model.segment(i)?);
+        let written = File::create(&path).and_then(|mut file| stream_segment(&segment, &mut file));
+        written.map(drop).map_err(|source| StoreError::File { path, source })
+    })
+}
+
+/// Writes a model's descriptor into `folder`.
+///
+/// # Errors
+/// A file that cannot be written.
+pub fn write_descriptor(folder: &Path, descriptor: &Descriptor) -> Result<(), StoreError> {
+    write(&descriptor_path(folder), &encode(descriptor))
+}
+
+/// Writes the file of segment `index` into `folder` and flushes it to disk; after a crash it is whole or absent. Returns the digest that
+/// the file ends with.
+///
+/// # Errors
+/// A file that cannot be written.
+pub fn write_segment(folder: &Path, index: usize, segment: &SegmentWeights) -> Result<[u8; DIGEST], StoreError> {
+    let path = segment_path(folder, index);
+    let unfinished = path.with_extension("new");
+    let written = File::create(&unfinished).and_then(|mut file| {
+        let digest = stream_segment(segment, &mut file)?;
+        file.sync_all()?;
+        std::fs::rename(&unfinished, &path)?;
+        Ok(digest)
+    });
+    written.map_err(|source| {
+        // The disk may be full. The error that matters is the first one.
+        let _ = std::fs::remove_file(&unfinished);
+        StoreError::File { path, source }
+    })
+}
+
+/// Reads the weights of segment `index` from `folder`. It verifies the file's digest, but no registration fact.
+///
+/// # Errors
+/// A file that cannot be read or is damaged.
+pub fn load_segment(folder: &Path, index: usize) -> Result<SegmentWeights, StoreError> {
+    Ok(read_segment(folder, index)?.0)
+}
+
+/// The digest that the file of segment `index` ends with, after verifying it. The weights are not held in memory.
+///
+/// # Errors
+/// A file that cannot be read or is damaged.
+pub fn verified_digest(folder: &Path, index: usize) -> Result<[u8; DIGEST], StoreError> {
+    let path = segment_path(folder, index);
+    let mut stored = [0; DIGEST];
+    let mut hasher = blake3::Hasher::new();
+    let read = File::open(&path).and_then(|mut file| {
+        let body = file.metadata()?.len().saturating_sub(DIGEST as u64);
+        hasher.update_reader((&mut file).take(body))?;
+        file.read_exact(&mut stored)
+    });
+    match read {
+        Err(source) => Err(StoreError::File { path, source }),
+        Ok(()) if hasher.finalize() == stored => Ok(stored),
+        Ok(()) => Err(StoreError::Segment { path, reason: "the BLAKE3 digest does not match" }),
+    }
 }
 
 /// Copies a stored model's descriptor and segments as they are, and what is kept of an encoder's settings; whoever opens the copy
@@ -179,20 +244,37 @@ fn read(path: &Path) -> Result<Vec<u8>, StoreError> {
 #[must_use]
 pub fn encode_segment(segment: &SegmentWeights) -> Vec<u8> {
     let mut out = Vec::with_capacity(segment.matrices.iter().map(|m| m.data.len() + m.high.len() + 64).sum::<usize>() + 64);
-    out.extend_from_slice(&MAGIC);
-    let wide = segment.matrices.iter().any(|m| !m.high.is_empty());
-    out.extend_from_slice(&VERSIONS[usize::from(wide)].to_le_bytes());
-    out.extend_from_slice(&(segment.matrices.len() as u16).to_le_bytes());
-    for m in &segment.matrices {
-        out.push(m.name.len() as u8);
-        out.extend_from_slice(m.name.as_bytes());
-        out.extend_from_slice(&(m.inputs as u32).to_le_bytes());
-        out.extend_from_slice(&(m.outputs as u32).to_le_bytes());
-        out.extend(m.data.iter().chain(&m.high).map(|q| q.cast_unsigned()));
-    }
-    let digest = blake3::hash(&out);
-    out.extend_from_slice(digest.as_bytes());
+    // Writing to a vector cannot fail.
+    let _ = stream_segment(segment, &mut out);
     out
+}
+
+/// Writes the canonical bytes of a segment, and returns the digest that they end with.
+fn stream_segment(segment: &SegmentWeights, out: &mut dyn Write) -> std::io::Result<[u8; DIGEST]> {
+    let mut hasher = blake3::Hasher::new();
+    let mut put = |bytes: &[u8]| {
+        hasher.update(bytes);
+        out.write_all(bytes)
+    };
+    let wide = segment.matrices.iter().any(|m| !m.high.is_empty());
+    put(&MAGIC)?;
+    put(&VERSIONS[usize::from(wide)].to_le_bytes())?;
+    put(&(segment.matrices.len() as u16).to_le_bytes())?;
+    let mut buffer = Vec::new();
+    for m in &segment.matrices {
+        put(&[m.name.len() as u8])?;
+        put(m.name.as_bytes())?;
+        put(&(m.inputs as u32).to_le_bytes())?;
+        put(&(m.outputs as u32).to_le_bytes())?;
+        for chunk in m.digits().flat_map(|digits| digits.chunks(CHUNK_BYTES)) {
+            buffer.clear();
+            buffer.extend(chunk.iter().map(|q| q.cast_unsigned()));
+            put(&buffer)?;
+        }
+    }
+    let digest = *hasher.finalize().as_bytes();
+    out.write_all(&digest)?;
+    Ok(digest)
 }
 
 /// Reads exactly one segment; total on any bytes.

@@ -13,8 +13,9 @@ use crate::chat::{ChatTemplate, Message};
 use crate::fetch::{self, Record};
 use crate::graph::Graph;
 use crate::graph::decoder::DecoderGraph;
-use crate::import::{Config, Imported, import};
+use crate::import::{Config, DecoderConfig, Imported, import};
 use crate::preset::Preset;
+use crate::steps::{layer_weights, table_weights};
 use obelysk_protocol::circuit::BuildError;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use serde::Serialize;
@@ -145,6 +146,18 @@ pub fn preset(preset: &Preset, question: Question) -> Validation {
     let mut v = Validation { checks: Vec::new(), needs: None };
     v.outlined(&Config::Decoder(outline::of_preset(preset)), question);
     v
+}
+
+/// The settings of a preset that decide sizes; the others are those that most published models have.
+#[must_use]
+pub fn preset_config(preset: &Preset) -> DecoderConfig {
+    outline::of_preset(preset)
+}
+
+/// The weights of a decoder's integer form, without padding. Embedding and head count apart, even where they are tied.
+#[must_use]
+pub fn weight_count(config: &DecoderConfig) -> u64 {
+    (config.layers as u64).saturating_mul(layer_weights(config)).saturating_add(2 * table_weights(config))
 }
 
 /// An int8 decoder, as contracts verify, with a preset's dimensions, one layer and plausible parameters: its circuits have the sizes of the

@@ -53,6 +53,11 @@ pub fn float_dots<const R: usize, const LANES: usize>(rows: [&[f32]; R], panel: 
             sums.as_flattened_mut().copy_from_slice(unsafe { floats::avx512(rows, panel.as_chunks().0) }.as_flattened());
             return sums;
         }
+        if LANES == 16 && is_x86_feature_detected!("avx2") {
+            // SAFETY: as above.
+            sums.as_flattened_mut().copy_from_slice(unsafe { floats::avx2_pair(rows, panel.as_chunks().0) }.as_flattened());
+            return sums;
+        }
         if LANES == 8 && is_x86_feature_detected!("avx2") {
             // SAFETY: as above.
             sums.as_flattened_mut().copy_from_slice(unsafe { floats::avx2(rows, panel.as_chunks().0) }.as_flattened());
@@ -66,6 +71,35 @@ pub fn float_dots<const R: usize, const LANES: usize>(rows: [&[f32]; R], panel: 
             for (s, x) in sums.iter_mut().zip(x) {
                 *s += w * x;
             }
+        }
+    }
+    sums
+}
+
+/// For each of 8 lanes, the sum of `lanes[j] * factors[j]`: four interleaved partial sums, added in order, and then the remainder.
+#[inline(always)]
+pub(crate) fn lane_dots(lanes: &[[f64; 8]], factors: &[f64]) -> [f64; 8] {
+    let (lanes, last_lanes) = lanes.as_chunks::<4>();
+    let (factors, last_factors) = factors.as_chunks::<4>();
+    let sums = partial_lane_dots(lanes, factors);
+    let mut rest = [0f64; 8];
+    for (values, factor) in last_lanes.iter().zip(last_factors) {
+        rest.iter_mut().zip(values).for_each(|(rest, value)| *rest += value * factor);
+    }
+    std::array::from_fn(|lane| sums[0][lane] + sums[1][lane] + sums[2][lane] + sums[3][lane] + rest[lane])
+}
+
+#[inline(always)]
+fn partial_lane_dots(lanes: &[[[f64; 8]; 4]], factors: &[[f64; 4]]) -> [[f64; 8]; 4] {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        // SAFETY: the processor has the instructions.
+        return unsafe { floats::partial_lane_dots(lanes, factors) };
+    }
+    let mut sums = [[0f64; 8]; 4];
+    for (lanes, factors) in lanes.iter().zip(factors) {
+        for ((sums, values), factor) in sums.iter_mut().zip(lanes).zip(factors) {
+            sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value * factor);
         }
     }
     sums
@@ -180,6 +214,21 @@ mod tests {
         let wanted = columns.map(|column| dot(found[0].as_flattened(), column.as_flattened()));
         let dots = packed_dots::<BITS, BYTES, 2>(&bytes, columns.map(|column| &column[..]));
         assert!(dots.is_none_or(|dots| dots == wanted));
+    }
+
+    /// A CPU with AVX-512 runs this kernel nowhere else.
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    fn two_avx2_vectors_give_the_sums_of_a_plain_loop() {
+        if !is_x86_feature_detected!("avx2") {
+            return;
+        }
+        let value = |i: usize| (i.wrapping_mul(2_654_435_761) % 20_011) as f32 / 977.0 - 10.0;
+        let row: Vec<f32> = (0..100).map(value).collect();
+        let panel: Vec<[f32; 16]> = (0..100).map(|k| std::array::from_fn(|lane| value(100 + 16 * k + lane))).collect();
+        let plain = std::array::from_fn(|lane| row.iter().zip(&panel).fold(0f32, |sum, (w, x)| sum + w * x[lane]));
+        // SAFETY: the processor has the instructions.
+        assert_eq!(unsafe { floats::avx2_pair([&row], &panel) }, [plain]);
     }
 
     #[test]

@@ -27,6 +27,12 @@ pub mod slot {
 /// Largest weight of two digits, `127 (1 + 256)`: every one from its negative on has one pair of digits in `[-128, 127]`.
 pub const WIDE_TOP: i32 = 127 * 257;
 
+/// The low and the high digit of a 16-bit weight.
+#[inline(always)]
+pub(crate) fn digits(weight: i16) -> [i8; 2] {
+    [weight as i8, ((i32::from(weight) + 128) >> 8) as i8]
+}
+
 /// A matrix of int8 weights, or of weights `low + 256 high` of two such digits; row-major `[N][K]` with k fastest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Matrix {
@@ -46,8 +52,8 @@ impl Matrix {
     /// A matrix of weights of up to [`WIDE_TOP`], which the caller keeps to.
     #[must_use]
     pub fn wide(name: &str, inputs: usize, outputs: usize, weights: &[i16]) -> Self {
-        let low = |&w: &i16| w as i8;
-        let high = |&w: &i16| ((i32::from(w) + 128) >> 8) as i8;
+        let low = |&w: &i16| digits(w)[0];
+        let high = |&w: &i16| digits(w)[1];
         let (data, high) = (weights.iter().map(low).collect(), weights.iter().map(high).collect());
         Self { name: name.to_owned(), inputs, outputs, data, high }
     }

@@ -30,6 +30,9 @@ pub enum BenchCommand {
     /// Prove layers of a model's shape with random weights, read from disk segment by segment.
     #[command(after_help = EXIT_CODES)]
     Layer(LayerArgs),
+    /// Register a bf16 checkpoint of some shape with random weights, and measure the time and memory that takes.
+    #[command(after_help = EXIT_CODES)]
+    Register(super::register::RegisterBenchArgs),
     /// Prove the same in this process and on nodes: equal bytes, and what the cluster costs beside.
     #[command(after_help = EXIT_CODES)]
     Cluster(ClusterBenchArgs),

@@ -11,6 +11,7 @@ mod fit;
 mod generate;
 mod layer;
 mod peer;
+mod register;
 mod shim;
 mod spans;
 mod transfer;
@@ -76,6 +77,7 @@ struct Row {
 pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     match &args.command {
         Some(BenchCommand::Layer(args)) => return layer::run(out, home, args),
+        Some(BenchCommand::Register(args)) => return register::run(out, home, args),
         Some(BenchCommand::Cluster(args)) => return cluster::run(out, home, args),
         Some(BenchCommand::Generate(args)) => return generate::run(out, home, args),
         Some(BenchCommand::Brain(args)) => return brain::run(out, args),

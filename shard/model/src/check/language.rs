@@ -14,7 +14,7 @@ use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_
 use obelysk_protocol::circuit::language::{READER_TOP, StreamBits, dimensions, high_top, logit_top, low_top, score_top};
 
 /// Facts that need no weights.
-pub(super) fn start(d: &LanguageModel) -> Checked {
+pub(crate) fn start(d: &LanguageModel) -> Checked {
     if d.name.len() > MAX_NAME || d.layers.len() > MAX_LAYERS || d.ffn as usize > MAX_CHANNELS || d.vocab as usize > MAX_VOCAB {
         let text = format!(
             "a name longer than {MAX_NAME} bytes, or more than {MAX_LAYERS} layers, {MAX_CHANNELS} channels or {MAX_VOCAB} tokens"
@@ -31,26 +31,31 @@ pub(super) fn start(d: &LanguageModel) -> Checked {
 
 /// Facts of segment `index`.
 pub(super) fn segment(d: &LanguageModel, index: usize, w: &SegmentWeights) -> Checked {
+    segment_named(d, index, index, w)
+}
+
+/// Facts of segment `index` of `d`, which errors call segment `number`: `d` may describe a single layer of a larger model.
+pub(crate) fn segment_named(d: &LanguageModel, index: usize, number: usize, w: &SegmentWeights) -> Checked {
     let shapes = language_segment_shapes(d, index);
-    length(&format!("segment {index} matrices"), w.matrices.len(), shapes.len())?;
+    length(&format!("segment {number} matrices"), w.matrices.len(), shapes.len())?;
     for (m, (name, k, n)) in w.matrices.iter().zip(shapes) {
-        super::wide(&format!("segment {index} {name}"), m, &name, (k, n))?;
+        super::wide(&format!("segment {number} {name}"), m, &name, (k, n))?;
     }
     let hidden = Biases::of(w);
     for bias in d.hidden_biases_of(index) {
         let blocks = d.blocks_of(bias);
         let real = if bias == Bias::Head { d.vocab as usize } else { blocks.count << blocks.log };
         if let Some(channel) = hidden.hidden(bias).iter().skip(real).position(|&value| value != 0) {
-            return Err(CheckError::Padding { at: format!("segment {index} {}", bias.name()), row: 0, channel: real + channel });
+            return Err(CheckError::Padding { at: format!("segment {number} {}", bias.name()), row: 0, channel: real + channel });
         }
     }
-    match index.checked_sub(1).map(|l| (l, d.layers.get(l))) {
+    match index.checked_sub(1).map(|l| d.layers.get(l)) {
         None => {
             padding("embedding", &w.matrices[0], (d.vocab as usize, d.width as usize))?;
             w.matrices.get(1).map_or(Ok(()), |m| padding("positions", m, (d.positions as usize, d.width as usize)))
         }
-        Some((l, Some(layer))) => of_layer(d, layer, (biases::without(d, &w.matrices), &hidden), &format!("layer {l}")),
-        Some((_, None)) => {
+        Some(Some(layer)) => of_layer(d, layer, (biases::without(d, &w.matrices), &hidden), &format!("layer {}", number - 1)),
+        Some(None) => {
             let m = &w.matrices[0];
             padding("head", m, (d.width as usize, d.vocab as usize))?;
             reader("head", m, hidden.or(Bias::Head, &d.head.bias), logit_top(d.hidden_weights)).map(|_| ())

@@ -37,14 +37,16 @@ pub struct DecoderFidelity {
 
 /// Sums over texts.
 #[derive(Default)]
-pub(super) struct Tally {
-    tokens: usize,
-    agreed: usize,
-    float_loss: f64,
-    integer_loss: f64,
-    divergence: f64,
-    logits: Vec<f64>,
-    layers: Vec<Vec<f64>>,
+pub(crate) struct Tally {
+    pub tokens: usize,
+    pub agreed: usize,
+    pub float_loss: f64,
+    pub integer_loss: f64,
+    pub divergence: f64,
+    /// Cosine of the logits, by text.
+    pub logits: Vec<f64>,
+    /// Cosine of the stream, by layer and text.
+    pub layers: Vec<Vec<f64>>,
     saturated: BTreeMap<String, (u64, u64)>,
 }
 
@@ -81,17 +83,16 @@ pub fn measure_decoder(
     sequences: &[Vec<u32>],
 ) -> Result<DecoderFidelity, FidelityError> {
     let mut tally = Tally::default();
-    for ids in sequences.iter().filter(|ids| ids.len() > 1) {
-        match model.descriptor {
-            Descriptor::Language(_) => tally.language(graph, model, logit_fraction, ids)?,
-            _ => tally.decoder(graph, model, logit_fraction, ids)?,
-        }
+    let texts: Vec<&Vec<u32>> = sequences.iter().filter(|ids| ids.len() > 1).collect();
+    match model.descriptor {
+        Descriptor::Language(_) => tally.language(graph, model, logit_fraction, &texts)?,
+        _ => texts.iter().try_for_each(|ids| tally.decoder(graph, model, logit_fraction, ids))?,
     }
     tally.report()
 }
 
 impl Tally {
-    fn report(self) -> Result<DecoderFidelity, FidelityError> {
+    pub fn report(self) -> Result<DecoderFidelity, FidelityError> {
         if self.tokens == 0 {
             return Err(FidelityError::Empty);
         }
@@ -135,14 +136,17 @@ impl Tally {
             self.position(&Position::new(row, &integer, ids[t + 1]));
             cosines.push(cosine(row.iter().copied().zip(integer.iter().map(|&v| v as f32))));
         }
-        let streams = outs.iter().zip(trace.layers.iter().map(|layer| &layer.ffn.x[..]));
-        self.text(cosines, streams, (trace.t_pad, tokens));
+        self.text(&cosines);
+        self.layers.resize(outs.len(), Vec::new());
+        for ((float, layer), cosines) in outs.iter().zip(&trace.layers).zip(&mut self.layers) {
+            cosines.push(stream_cosine(float, &layer.ffn.x, trace.t_pad, tokens));
+        }
         self.saturation(model, &trace, tokens);
         Ok(())
     }
 
     /// Adds a position.
-    pub fn position(&mut self, position: &Position) {
+    pub(super) fn position(&mut self, position: &Position) {
         self.tokens += 1;
         self.agreed += usize::from(position.agrees);
         self.float_loss += position.float_loss;
@@ -150,19 +154,9 @@ impl Tally {
         self.divergence += position.divergence;
     }
 
-    /// Cosines of a text's logits, by position, and of its streams behind each layer: floats, and integers in rows of `padded` tokens.
-    pub fn text<'t>(
-        &mut self,
-        logits: Vec<f64>,
-        streams: impl ExactSizeIterator<Item = (&'t Vec<f32>, &'t [i32])>,
-        (padded, tokens): (usize, usize),
-    ) {
+    /// Adds the cosines of a text's logits, by position.
+    pub(super) fn text(&mut self, logits: &[f64]) {
         self.logits.push(logits.iter().sum::<f64>() / logits.len().max(1) as f64);
-        self.layers.resize(streams.len(), Vec::new());
-        for ((float, integer), cosines) in streams.zip(&mut self.layers) {
-            let rows = integer.chunks_exact(padded).flat_map(|row| &row[..tokens]);
-            cosines.push(cosine(rows.map(|&x| x as f32).zip(float.iter().copied())));
-        }
     }
 
     fn saturation(&mut self, model: &IntegerModel, trace: &DecoderTrace, tokens: usize) {
@@ -194,6 +188,12 @@ impl Tally {
             *all += 1;
         }
     }
+}
+
+/// Cosine of a float stream of `tokens` tokens and an integer one in rows of `padded` tokens.
+pub(super) fn stream_cosine(float: &[f32], integer: &[i32], padded: usize, tokens: usize) -> f64 {
+    let rows = integer.chunks_exact(padded).flat_map(|row| &row[..tokens]);
+    cosine(rows.map(|&x| x as f32).zip(float.iter().copied()))
 }
 
 /// Smallest index of the maximum, as the proof defines it.

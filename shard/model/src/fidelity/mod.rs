@@ -1,9 +1,11 @@
 //! How far the integer model is from the float model, measured on text that calibration has not seen.
 
-mod decoder;
-mod language;
+pub(crate) mod decoder;
+mod gate;
+pub(crate) mod language;
 
 pub use decoder::{DecoderFidelity, measure_decoder};
+pub use gate::LowFidelity;
 
 use crate::graph::{FloatError, Graph, Op, Values, evaluate};
 
@@ -13,6 +15,7 @@ use crate::tables::NORM_UNIT;
 use crate::weights::IntegerModel;
 use obelysk_protocol::circuit::descriptor::{Encoder, MAX_INT8_TOKENS};
 use serde::Serialize;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use thiserror::Error;
 
@@ -83,6 +86,25 @@ pub fn builtin_sentences() -> impl Iterator<Item = &'static str> {
 #[must_use]
 pub fn builtin_text() -> String {
     [SENTENCES, DIALOGUES, PROGRAMS].join("\n")
+}
+
+/// A report as it is stored, with eight digits of each measured number: CPUs may differ in the last, and its digest is in the model's id.
+#[must_use]
+pub fn stored_report(report: &impl Serialize) -> Value {
+    // Reports have strings as their only keys, so they always convert.
+    rounded(serde_json::to_value(report).unwrap_or_default())
+}
+
+fn rounded(report: Value) -> Value {
+    match report {
+        Value::Number(number) if number.is_f64() => {
+            let short = number.as_f64().and_then(|value| format!("{value:.7e}").parse().ok());
+            short.and_then(serde_json::Number::from_f64).map_or(Value::Number(number), Value::Number)
+        }
+        Value::Array(list) => list.into_iter().map(rounded).collect(),
+        Value::Object(fields) => fields.into_iter().map(|(name, value)| (name, rounded(value))).collect(),
+        other => other,
+    }
 }
 
 /// Measures on `sentences`, of each as many tokens as the model and a proof can hold.
@@ -189,5 +211,22 @@ fn summary(cosines: &[f64]) -> Cosine {
     Cosine {
         mean: cosines.iter().sum::<f64>() / cosines.len().max(1) as f64,
         worst: cosines.iter().copied().fold(f64::INFINITY, f64::min),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Both were measured on one model, with and without fused multiplications in the C library's exponential.
+    #[test]
+    fn a_report_is_the_same_on_processors_that_differ_in_the_last_digit() {
+        let report =
+            |divergence: f64| json!({ "divergence": divergence, "tokens": 11220, "layers": [{ "mean": 0.99, "worst": -1.0 }] });
+        let [with, without] = [0.0001547888097046836, 0.00015478880970468375].map(|value| stored_report(&report(value)));
+        assert_eq!(with, without);
+        assert_eq!(with, report(0.00015478881));
+        assert_eq!(stored_report(&1234.567890123), json!(1234.5679));
     }
 }

@@ -6,7 +6,7 @@
 
 mod layout;
 
-use crate::import::{Config, DecoderConfig, ImportError, Imported, TensorStore};
+use crate::import::{ByteRange, Config, DecoderConfig, ImportError, Imported, TensorStore};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -107,6 +107,14 @@ impl DecoderGraph {
         Ok(graph)
     }
 
+    /// As [`Self::from_parts`], without reading embedding and head to compare them: where both are stored, each is read from its own tensor,
+    /// which gives the same values.
+    pub(crate) fn from_headers(config: &DecoderConfig, tensors: &TensorStore) -> Result<Self, ImportError> {
+        let ends = layout::ends(config);
+        let both = tensors.contains(&ends.embed.name) && tensors.contains(&ends.head.name);
+        Self::from_parts(&DecoderConfig { tied: config.tied && !both, ..config.clone() }, tensors)
+    }
+
     /// Reads the weights of layer `i`, `i` below the number of layers, for an integer model.
     ///
     /// # Errors
@@ -203,6 +211,20 @@ impl DecoderGraph {
     /// As [`Self::float_layer`].
     pub fn final_norm_bias(&self) -> Result<Option<Vec<f32>>, ImportError> {
         self.norm_bias.as_ref().map(|bias| self.read(bias)).transpose()
+    }
+
+    /// Where the tensors of a segment are stored: 0 is the embedding, then come the layers and the head.
+    pub(crate) fn ranges(&self, segment: usize) -> Vec<ByteRange> {
+        let parts: Vec<&TensorRef> = match segment.checked_sub(1).map(|l| self.layers.get(l)) {
+            None => std::iter::once(&self.embed).chain(&self.positions).collect(),
+            Some(Some(layer)) => layer.all().collect(),
+            Some(None) => [&self.norm, &self.head].into_iter().chain(&self.norm_bias).collect(),
+        };
+        // A fused tensor holds several parts.
+        let names: BTreeSet<&str> = parts.iter().map(|part| part.name.as_str()).collect();
+        let mut ranges: Vec<ByteRange> = names.into_iter().filter_map(|name| self.tensors.range(name)).collect();
+        ranges.sort_by(|a, b| (&a.file, a.bytes.start).cmp(&(&b.file, b.bytes.start)));
+        ranges
     }
 
     fn read(&self, r: &TensorRef) -> Result<Vec<f32>, ImportError> {

@@ -138,6 +138,19 @@ pub fn layer(
     out
 }
 
+/// What the output projection and the down projection of layer `l` read, `inputs x tokens` each. It skips the down projection itself.
+pub(crate) fn branch_inputs(config: &DecoderConfig, l: usize, weights: &DecoderLayer, x: &[f32], tokens: usize) -> [Vec<f32>; 2] {
+    let mut mix = Vec::new();
+    let mut keep_mix = |stage: Stage, values: &[f32]| {
+        if stage == Stage::Mix {
+            mix = values.to_vec();
+        }
+    };
+    let branch = attend(config, l, weights, x, tokens, &mut keep_mix);
+    let mid: Vec<f32> = x.iter().zip(&branch).map(|(a, b)| a + b).collect();
+    [mix, inner(config, weights, &mid, tokens, &mut |_, _| ())]
+}
+
 /// Last norm, head and cap: logits `[tokens][vocab]` from the residual stream `d x tokens`. The head is read in parts.
 ///
 /// # Errors
@@ -206,7 +219,8 @@ fn attend(
     out
 }
 
-fn feed(config: &DecoderConfig, w: &DecoderLayer, mid: &[f32], tokens: usize, see: &mut dyn FnMut(Stage, &[f32])) -> Vec<f32> {
+/// The input of the down projection.
+fn inner(config: &DecoderConfig, w: &DecoderLayer, mid: &[f32], tokens: usize, see: &mut dyn FnMut(Stage, &[f32])) -> Vec<f32> {
     let normed = norm(config, mid, (&w.ffn_norm, w.ffn_norm_bias.as_deref()), tokens);
     see(Stage::FfnNorm, &normed);
     let packed = Packed::new(&normed, tokens);
@@ -220,7 +234,12 @@ fn feed(config: &DecoderConfig, w: &DecoderLayer, mid: &[f32], tokens: usize, se
         gate.iter_mut().zip(&up).for_each(|(g, u)| *g *= u);
         see(Stage::Product, &gate);
     }
-    let mut out = Packed::new(&gate, tokens).product(&w.down, w.down_bias.as_deref());
+    gate
+}
+
+fn feed(config: &DecoderConfig, w: &DecoderLayer, mid: &[f32], tokens: usize, see: &mut dyn FnMut(Stage, &[f32])) -> Vec<f32> {
+    let inner = inner(config, w, mid, tokens, see);
+    let mut out = Packed::new(&inner, tokens).product(&w.down, w.down_bias.as_deref());
     see(Stage::Down, &out);
     if let Some(gain) = &w.post_ffn_norm {
         out = norm(config, &out, (gain, None), tokens);
@@ -302,7 +321,7 @@ fn mix(config: &DecoderConfig, window: Option<usize>, [q, k, v]: [&[f32]; 3], to
         let g = h / config.group();
         let (q, k, v) = (&q[h * per_head..][..per_head], &k[g * per_head..][..per_head], &v[g * per_head..][..per_head]);
         let mut weights = vec![0f64; tokens];
-        for i in 0..tokens {
+        crate::wide!(for i in 0..tokens {
             let from = window.map_or(0, |w| (i + 1).saturating_sub(w));
             let weights = &mut weights[from..=i];
             scores(config, weights, q[i..].iter().step_by(tokens), k.chunks_exact(tokens).map(|row| &row[from..=i]));
@@ -310,12 +329,13 @@ fn mix(config: &DecoderConfig, window: Option<usize>, [q, k, v]: [&[f32]; 3], to
             for (out, v) in out.chunks_exact_mut(tokens).zip(v.chunks_exact(tokens)) {
                 out[i] = (dot(weights, &v[from..=i]) / total) as f32;
             }
-        }
+        });
     });
     out
 }
 
 /// `exp(score - largest score)` of one query with each key in view; `query` and `keys` run over channels.
+#[inline(always)]
 fn scores<'a>(
     config: &DecoderConfig,
     weights: &mut [f64],
@@ -335,6 +355,7 @@ fn scores<'a>(
 }
 
 /// Four partial sums, so that the loop vectorises without reordering a single one.
+#[inline(always)]
 fn dot(a: &[f64], b: &[f32]) -> f64 {
     let mut sums = [0f64; 4];
     let (a4, b4) = (a.chunks_exact(4), b.chunks_exact(4));

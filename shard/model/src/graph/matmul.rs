@@ -2,10 +2,10 @@
 //!
 //! Partial sums over [`BLOCK`] inputs stay in registers; the order of summation depends on shapes only, never on threads or registers.
 
-use crate::vector::{float_dots, float_lanes};
+use crate::vector::float_dots;
 use obelysk_parallel::prelude::*;
 
-/// Tokens of one register tile: a vector of AVX2, and one of AVX-512.
+/// Tokens of one register tile: a vector of AVX2, and two of those or one of AVX-512.
 const NARROW: usize = 8;
 const WIDE: usize = 16;
 /// Weight rows of one register tile: four sums at once, which hide how long an addition takes.
@@ -26,7 +26,7 @@ pub(super) struct Packed {
 impl Packed {
     /// From `inputs x tokens`, token fastest.
     pub(super) fn new(x: &[f32], tokens: usize) -> Self {
-        Self::of(if tokens > NARROW { float_lanes() } else { NARROW }, x, tokens)
+        Self::of(if tokens > NARROW && cfg!(target_arch = "x86_64") { WIDE } else { NARROW }, x, tokens)
     }
 
     fn of(lanes: usize, x: &[f32], tokens: usize) -> Self {

@@ -3,6 +3,7 @@
 //! What the publisher's own library reads is read, what it ignores is ignored. A setting that would change the computed function
 //! and is not supported is an error that names it, never ignored.
 
+mod byte_source;
 mod config;
 mod decoder;
 mod error;
@@ -16,6 +17,7 @@ mod shards;
 mod tensors;
 mod tokenizer;
 
+pub use byte_source::{ByteRange, ByteSource};
 pub use config::{Config, EncoderConfig, HiddenAct, Pooling};
 pub use decoder::DecoderConfig;
 pub use error::ImportError;

@@ -3,15 +3,13 @@
 //! `model.safetensors` if it is there; else exactly the shards that `model.safetensors.index.json` names, each of which must exist
 //! and hold what the index says; else every `*.safetensors`. Headers are bounded and must account for every byte of the file.
 
+use super::byte_source::WeightFile;
 use super::tensors::json;
 use super::{ImportError, disguise, instead};
 use safetensors::tensor::{Metadata, TensorInfo};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Name of the list of shards.
 const INDEX: &str = "model.safetensors.index.json";
@@ -26,7 +24,7 @@ const START_BYTES: u64 = 64;
 /// Header of one file.
 pub(super) struct Header {
     /// The file.
-    pub file: Arc<Path>,
+    pub file: WeightFile,
     /// Offset of the first tensor byte.
     pub data_start: u64,
     /// Tensors by name, offsets relative to `data_start`.
@@ -83,12 +81,16 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>, ImportError> {
 }
 
 fn header(path: &Path) -> Result<Header, ImportError> {
-    let failed = |source| ImportError::File { path: path.to_owned(), source };
+    let size = path.metadata().map_err(|source| ImportError::File { path: path.to_owned(), source })?.len();
+    read_header(WeightFile::on_disk(path), size)
+}
+
+/// The header of a file of `size` bytes.
+pub(super) fn read_header(file: WeightFile, size: u64) -> Result<Header, ImportError> {
+    let path = file.path();
     let broken = |reason: String| ImportError::Safetensors { path: path.to_owned(), reason };
-    let mut file = File::open(path).map_err(failed)?;
-    let size = file.metadata().map_err(failed)?.len();
-    let mut start = Vec::new();
-    file.by_ref().take(START_BYTES).read_to_end(&mut start).map_err(failed)?;
+    let mut start = vec![0u8; size.min(START_BYTES) as usize];
+    file.read_at(0, &mut start)?;
     let Some(length) = start.first_chunk().copied().map(u64::from_le_bytes) else {
         return Err(broken(format!("{size} bytes are no header")));
     };
@@ -99,7 +101,7 @@ fn header(path: &Path) -> Result<Header, ImportError> {
         return Err(broken(format!("a header of {length} bytes in a file of {size}")));
     }
     let mut text = vec![0u8; length as usize];
-    file.seek(SeekFrom::Start(8)).and_then(|_| file.read_exact(&mut text)).map_err(failed)?;
+    file.read_at(8, &mut text)?;
     // Deserialising checks that the tensors lie end to end and have the bytes their shapes need.
     let metadata: Metadata = serde_json::from_slice(&text).map_err(|e| broken(e.to_string()))?;
     let data_start = 8 + length;
@@ -107,5 +109,5 @@ fn header(path: &Path) -> Result<Header, ImportError> {
         return Err(broken(format!("{} bytes of tensors in a file of {size}", metadata.data_len())));
     }
     let tensors = metadata.tensors().into_iter().map(|(name, info)| (name, info.clone())).collect();
-    Ok(Header { file: path.into(), data_start, tensors })
+    Ok(Header { file, data_start, tensors })
 }

@@ -3,12 +3,11 @@
 //! Only headers are read at first, so a checkpoint may be larger than memory. Refuses truncated files, shards that the index
 //! names and the folder lacks, names that two files claim, number formats that are no floats, and values that are no numbers.
 
+use super::byte_source::{ByteRange, ByteSource, WeightFile};
 use super::shards::{self, Header};
 use super::{ImportError, disguise, names, read_file};
 use safetensors::Dtype;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,19 +31,39 @@ pub struct TensorStore(BTreeMap<String, Entry>);
 #[derive(Clone, Debug)]
 enum Entry {
     Memory(FloatTensor),
-    Stored { file: Arc<Path>, start: u64, dtype: Dtype, shape: Vec<usize> },
+    Stored { file: WeightFile, start: u64, dtype: Dtype, shape: Vec<usize> },
 }
 
 impl TensorStore {
     pub(super) fn read(folder: &Path) -> Result<Self, ImportError> {
+        Self::of(shards::headers(folder)?)
+    }
+
+    /// The tensors of safetensors files that `source` serves; `files` has the name and size of each. Only their headers are read.
+    ///
+    /// # Errors
+    /// A header that cannot be read or does not account for its file; a tensor that two files claim.
+    pub fn from_source(source: Arc<dyn ByteSource>, files: &BTreeMap<String, u64>) -> Result<Self, ImportError> {
+        let header = |(name, &size): (&String, &u64)| shards::read_header(WeightFile::served(name, source.clone()), size);
+        Self::of(files.iter().map(header).collect::<Result<_, _>>()?)
+    }
+
+    /// Where a stored tensor of floats lies.
+    pub(crate) fn range(&self, name: &str) -> Option<ByteRange> {
+        let Entry::Stored { file, start, dtype, shape } = self.0.get(name)? else { return None };
+        let bytes = shape.iter().product::<usize>() * width(name, *dtype).ok()?;
+        Some(ByteRange { file: file.name(), bytes: *start..start + bytes as u64 })
+    }
+
+    fn of(headers: Vec<Header>) -> Result<Self, ImportError> {
         let mut store = BTreeMap::new();
-        for Header { file, data_start, tensors } in shards::headers(folder)? {
+        for Header { file, data_start, tensors } in headers {
             for (name, info) in tensors {
                 let start = data_start + info.data_offsets.0 as u64;
                 let entry = Entry::Stored { file: file.clone(), start, dtype: info.dtype, shape: info.shape };
                 if store.insert(names::known(&name), entry).is_some() {
                     let reason = format!("tensor `{name}` is in another file of the folder too, or there twice");
-                    return Err(ImportError::Safetensors { path: file.to_path_buf(), reason });
+                    return Err(ImportError::Safetensors { path: file.path().to_owned(), reason });
                 }
             }
         }
@@ -146,24 +165,26 @@ fn width(name: &str, dtype: Dtype) -> Result<usize, ImportError> {
 }
 
 /// The values `span` of the tensor whose bytes begin at `start`.
-fn read_span(name: &str, path: &Path, start: u64, dtype: Dtype, span: Range<usize>) -> Result<Vec<f32>, ImportError> {
-    let failed = |source| ImportError::File { path: path.to_owned(), source };
+fn read_span(name: &str, file: &WeightFile, start: u64, dtype: Dtype, span: Range<usize>) -> Result<Vec<f32>, ImportError> {
     let size = width(name, dtype)?;
-    let mut file = File::open(path).map_err(failed)?;
-    file.seek(SeekFrom::Start(start + (span.start * size) as u64)).map_err(failed)?;
     let mut out = Vec::with_capacity(span.len());
     let mut buffer = vec![0u8; CHUNK_BYTES.min(span.len() * size)];
     while out.len() < span.len() {
         let bytes = ((span.len() - out.len()) * size).min(buffer.len());
         let bytes = &mut buffer[..bytes];
-        file.read_exact(bytes).map_err(failed)?;
         let from = out.len();
+        file.read_at(start + ((span.start + from) * size) as u64, bytes)?;
         match dtype {
             Dtype::F16 => out.extend(bytes.chunks_exact(2).map(|b| half::f16::from_le_bytes([b[0], b[1]]).to_f32())),
-            Dtype::BF16 => out.extend(bytes.chunks_exact(2).map(|b| half::bf16::from_le_bytes([b[0], b[1]]).to_f32())),
+            // A bf16 is the upper half of an f32.
+            Dtype::BF16 => {
+                out.extend(bytes.as_chunks().0.iter().map(|&b| f32::from_bits(u32::from(u16::from_le_bytes(b)) << 16)))
+            }
             _ => out.extend(bytes.chunks_exact(4).map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]))),
         }
-        if let Some(i) = out[from..].iter().position(|v: &f32| !v.is_finite()) {
+        // A loop without an early exit vectorises; the position is only searched for if there is one.
+        let finite = out[from..].iter().fold(true, |finite, v: &f32| finite & v.is_finite());
+        if !finite && let Some(i) = out[from..].iter().position(|v: &f32| !v.is_finite()) {
             let index = span.start + from + i;
             return Err(ImportError::NotFinite { name: name.to_owned(), index, value: out[from + i] });
         }

@@ -134,7 +134,8 @@ impl TextTokenizer {
     }
 
     /// All files to be stored beside a quantised model, from which [`Self::read`] makes the same tokenizer.
-    pub(crate) fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
+    #[must_use]
+    pub fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
         let mut files = vec![(FILE, self.bytes.to_vec())];
         if self.settings != SentenceSettings::default() {
             files.push((SETTINGS, serde_json::json!(self.settings).to_string().into_bytes()));

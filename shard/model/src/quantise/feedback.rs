@@ -7,6 +7,9 @@
 /// Share of the mean variance added to the diagonal: calibration sees fewer tokens than there are directions.
 const DAMPING: f64 = 0.03;
 
+/// Rows that [`Feedback::round_rows`] rounds side by side, each in a lane of the vector registers.
+pub(super) const LANES: usize = 8;
+
 /// Feedback coefficients of one layer's inputs.
 pub(super) struct Feedback {
     inputs: usize,
@@ -64,12 +67,28 @@ impl Feedback {
     }
 
     /// Asks for every weight of a row, from the first on, what it becomes when it should be `wanted`, and makes the rest up for it.
-    pub fn pass_on(&self, row: &[f64], mut rounded: impl FnMut(usize, f64) -> f64) {
+    fn pass_on(&self, row: &[f64], mut rounded: impl FnMut(usize, f64) -> f64) {
         let mut lost: Vec<f64> = Vec::with_capacity(self.inputs);
         for (k, (&w, column)) in row.iter().zip(self.columns.chunks_exact(self.inputs.max(1))).enumerate() {
             let wanted = w + crate::wide!(dot(&lost, column));
             lost.push(w - rounded(k, wanted));
         }
+    }
+
+    /// Rounds several rows in place to whole numbers of at most `most`. Each gets the sums of [`Self::pass_on`] in the same order, but
+    /// the coefficients are read once for all of them.
+    pub fn round_rows(&self, rows: &mut [[f64; LANES]], most: f64) {
+        let mut lost = vec![[0f64; LANES]; rows.len()];
+        crate::wide!(
+            for (k, (weights, column)) in rows.iter_mut().zip(self.columns.chunks_exact(self.inputs.max(1))).enumerate() {
+                let made_up = crate::vector::lane_dots(&lost[..k], &column[..k]);
+                for lane in 0..LANES {
+                    let whole = (weights[lane] + made_up[lane]).round_ties_even().clamp(-most, most);
+                    lost[k][lane] = weights[lane] - whole;
+                    weights[lane] = whole;
+                }
+            }
+        );
     }
 }
 
@@ -97,6 +116,23 @@ mod tests {
         let e: Vec<f64> = row.iter().zip(q).map(|(w, &q)| w - f64::from(q) * step).collect();
         let n = e.len();
         (0..n * n).map(|i| e[i / n] * h[i] * e[i % n]).sum()
+    }
+
+    #[test]
+    fn rows_that_are_rounded_together_equal_those_rounded_alone() {
+        let (n, mut rng) = (43, Prng::new(2));
+        let mut real = || f64::from(rng.range(-100_000, 100_000)) / 1000.0;
+        let samples: Vec<Vec<f64>> = (0..20).map(|_| (0..n).map(|_| real()).collect()).collect();
+        let h: Vec<f64> = (0..n * n).map(|i| samples.iter().map(|s| s[i / n] * s[i % n]).sum()).collect();
+        let feedback = Feedback::new(&h, n);
+        let rows: Vec<[f64; LANES]> = (0..n).map(|_| std::array::from_fn(|_| real())).collect();
+        let mut together = rows.clone();
+        feedback.round_rows(&mut together, 127.0);
+        for lane in 0..LANES {
+            let mut alone = vec![0i8; n];
+            feedback.round(&rows.iter().map(|weights| weights[lane]).collect::<Vec<_>>(), 1.0, &mut alone);
+            assert!(together.iter().map(|weights| weights[lane] as i8).eq(alone), "lane {lane}");
+        }
     }
 
     #[test]

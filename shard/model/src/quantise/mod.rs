@@ -180,7 +180,7 @@ pub fn quantise(graph: &Graph, ranges: &Calibration, options: &QuantiseOptions) 
     Ok(Quantised { model: IntegerModel { descriptor, weights }, scales })
 }
 
-fn validate(options: &QuantiseOptions) -> Result<(), QuantiseError> {
+pub(crate) fn validate(options: &QuantiseOptions) -> Result<(), QuantiseError> {
     let refuse = |option, value: String, range| Err(QuantiseError::Option { option, value, range });
     if !(1.0..=16.0).contains(&options.headroom) {
         return refuse("headroom", options.headroom.to_string(), "1 to 16");

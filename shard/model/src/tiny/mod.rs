@@ -4,6 +4,7 @@
 //! in Phi-3, say) are written as asked, for the importer to refuse. The tokenizer knows every byte, so any text can be encoded.
 
 mod gpt2;
+mod seeded;
 mod tokenizer;
 
 use crate::toy::Prng;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+pub use seeded::{seeded_bytes, write_seeded};
 pub use tokenizer::{BOS, EOS, MIN_VOCAB};
 
 /// The decoder families.

@@ -60,6 +60,28 @@ pub(super) fn tokenizer(family: Family, vocab: usize) -> Value {
     })
 }
 
+/// Llama's `tokenizer.json` with exactly `vocab` tokens, among them the first words of `text`. Other words are spelled in bytes.
+pub(super) fn of_words(text: &str, vocab: usize) -> Value {
+    let mut tokenizer = tokenizer(Family::Llama, MIN_VOCAB);
+    let mut vocabulary = tokenizer["model"]["vocab"].as_object().cloned().unwrap_or_default();
+    let words = text.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty()).map(|word| {
+        // The pre-tokenizer keeps a space with the word that follows it.
+        let at = word.as_ptr() as usize - text.as_ptr() as usize;
+        let space = text[..at].ends_with(' ').then_some(b' ');
+        space.into_iter().chain(word.bytes()).map(printable).collect::<String>()
+    });
+    for word in words.chain((0..).map(|i: usize| format!("{}token{i}", printable(b' ')))) {
+        let id = vocabulary.len();
+        if id >= vocab {
+            break;
+        }
+        vocabulary.entry(word).or_insert(json!(id));
+    }
+    tokenizer["model"]["vocab"] = Value::Object(vocabulary);
+    tokenizer["model"]["ignore_merges"] = json!(true);
+    tokenizer
+}
+
 /// The `tokenizer_config.json`.
 pub(super) fn settings(family: Family, positions: usize) -> Value {
     let bos = if begins(family) { "{{ bos_token }}" } else { "" };

@@ -3,20 +3,22 @@
 //! Every lane multiplies, rounds and adds in the order of the inputs, as a plain loop does.
 
 macro_rules! dots {
-    ($name:ident, $feature:literal, $lanes:literal, $vector:ident, $splat:ident, $mul:ident, $add:ident) => {
+    ($name:ident, $feature:literal, $lanes:literal, $vectors:literal, $vector:ident, $splat:ident, $mul:ident, $add:ident) => {
         #[target_feature(enable = $feature)]
         pub(super) fn $name<const R: usize>(rows: [&[f32]; R], panel: &[[f32; $lanes]]) -> [[f32; $lanes]; R] {
             use std::arch::x86_64::{$add, $mul, $splat, $vector};
             use std::mem::{transmute, transmute_copy};
             assert!(rows.iter().all(|row| row.len() >= panel.len()));
-            let mut sums = [$splat(0.0); R];
+            let mut sums = [[$splat(0.0); $vectors]; R];
             for (k, &x) in panel.iter().enumerate() {
-                // SAFETY: a vector is so many floats.
-                let x = unsafe { transmute::<[f32; $lanes], $vector>(x) };
+                // SAFETY: these vectors are so many floats.
+                let x = unsafe { transmute::<[f32; $lanes], [$vector; $vectors]>(x) };
                 for r in 0..R {
                     // SAFETY: no row is shorter than the panel.
-                    let weight = unsafe { *rows[r].get_unchecked(k) };
-                    sums[r] = $add(sums[r], $mul($splat(weight), x));
+                    let weight = $splat(unsafe { *rows[r].get_unchecked(k) });
+                    for v in 0..$vectors {
+                        sums[r][v] = $add(sums[r][v], $mul(weight, x[v]));
+                    }
                 }
             }
             // SAFETY: as above.
@@ -25,5 +27,26 @@ macro_rules! dots {
     };
 }
 
-dots!(avx2, "avx2", 8, __m256, _mm256_set1_ps, _mm256_mul_ps, _mm256_add_ps);
-dots!(avx512, "avx512f", 16, __m512, _mm512_set1_ps, _mm512_mul_ps, _mm512_add_ps);
+dots!(avx2, "avx2", 8, 1, __m256, _mm256_set1_ps, _mm256_mul_ps, _mm256_add_ps);
+dots!(avx2_pair, "avx2", 16, 2, __m256, _mm256_set1_ps, _mm256_mul_ps, _mm256_add_ps);
+dots!(avx512, "avx512f", 16, 1, __m512, _mm512_set1_ps, _mm512_mul_ps, _mm512_add_ps);
+
+/// Four interleaved partial sums of `lanes[j] * factors[j]` for each of 8 lanes.
+#[target_feature(enable = "avx2")]
+pub(super) fn partial_lane_dots(lanes: &[[[f64; 8]; 4]], factors: &[[f64; 4]]) -> [[f64; 8]; 4] {
+    use std::arch::x86_64::{__m256d, _mm256_add_pd, _mm256_mul_pd, _mm256_set1_pd};
+    use std::mem::transmute;
+    let mut sums = [[_mm256_set1_pd(0.0); 2]; 4];
+    for (lanes, factors) in lanes.iter().zip(factors) {
+        for part in 0..4 {
+            // SAFETY: two vectors are eight floats.
+            let values = unsafe { transmute::<[f64; 8], [__m256d; 2]>(lanes[part]) };
+            let factor = _mm256_set1_pd(factors[part]);
+            for half in 0..2 {
+                sums[part][half] = _mm256_add_pd(sums[part][half], _mm256_mul_pd(values[half], factor));
+            }
+        }
+    }
+    // SAFETY: as above.
+    unsafe { transmute::<[[__m256d; 2]; 4], [[f64; 8]; 4]>(sums) }
+}

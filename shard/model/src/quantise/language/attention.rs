@@ -4,7 +4,7 @@ use super::super::QuantiseError;
 use super::Context;
 use super::folded::{Folded, biases, finest};
 use super::reader::{Reader, centre};
-use super::stream::{Branch, Chosen, Inputs, Reach};
+use super::stream::{Branch, Inputs, Reach, Stream, StreamSet};
 use crate::check::language::scores;
 use crate::tables::NORM_L2;
 use crate::weights::Matrix;
@@ -105,8 +105,8 @@ impl Context<'_> {
         scale.min(room / longest)
     }
 
-    /// The best way of the mix into the stream, with the values' matrix and what one unit of theirs is worth.
-    pub fn values(&self) -> Result<(Folded<'_>, f64, Branch<'_>, Chosen), QuantiseError> {
+    /// The values' matrix, the branch that takes their mix into the stream, and the units that values can have.
+    fn values(&self) -> (Folded<'_>, Branch<'_>, Vec<Inputs>) {
         let (d, w) = (self.d, self.w);
         let part = d.order().part_log();
         let v = Reader::new(self.config, &w.v, w.v_bias.as_deref(), (&w.attn_norm, w.attn_norm_bias.as_deref()));
@@ -121,14 +121,20 @@ impl Context<'_> {
         // Registration takes values to have all of their bits, whatever their unit.
         let branch = Branch { name: "o", matrix, bias, reach: Reach::Whole, passed_on: self.o, hidden_weights: d.hidden_weights };
         let inputs = |coarser: i32| Inputs { unit: 32_768.0 / fine * 2f64.powi(coarser), low: (LOW, LOW) };
-        let inputs: Vec<Inputs> = (0..=COARSER_MAX).map(inputs).collect();
-        let chosen = branch.choose(self.stream, &inputs).ok_or_else(|| self.no_scale("o"))?;
-        Ok((v, inputs[chosen.inputs].unit, branch, chosen))
+        (v, branch, (0..=COARSER_MAX).map(inputs).collect())
+    }
+
+    /// The streams that the output projection fits.
+    pub fn attention_fits(&self) -> StreamSet {
+        let (_, branch, inputs) = self.values();
+        branch.fitting(&inputs)
     }
 
     /// Values, and their projection into the stream.
-    pub fn mixed(&self) -> Result<Mixed, QuantiseError> {
-        let (v, unit, branch, chosen) = self.values()?;
+    pub fn mixed(&self, stream: Stream) -> Result<Mixed, QuantiseError> {
+        let (v, branch, inputs) = self.values();
+        let chosen = branch.choose(stream, &inputs).ok_or_else(|| self.no_scale("o"))?;
+        let unit = inputs[chosen.inputs].unit;
         let matrices = [v.round("v", 32_768.0 / unit, v.outputs()), branch.round(&chosen)];
         Ok(Mixed { matrices, o: chosen.spec })
     }

@@ -1,76 +1,98 @@
 //! Both ends of a model: the tables that a token enters the residual stream with, and the head.
 
 use super::super::QuantiseError;
-use super::folded::{biases, finest};
+use super::folded::{biases, finest, zeros};
 use super::reader::{Reader, centre};
 use crate::graph::decoder::DecoderGraph;
-use crate::weights::{Matrix, SegmentWeights};
+use crate::weights::{Matrix, SegmentWeights, digits};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{LanguageHead, LanguageModel, NormSpec};
 use obelysk_protocol::circuit::language::logit_top;
 
-/// `[rows, width]`, and the factor on each entry.
-struct Table {
-    name: &'static str,
-    entries: Vec<f32>,
-    scale: f64,
+/// Rows of a table that are in memory at once.
+const PART_ROWS: usize = 256;
+/// Channels that one task transposes: a cache line of every row.
+const TASK_CHANNELS: usize = 8;
+
+/// A table that a token enters the stream with.
+#[derive(Clone, Copy)]
+enum Table {
+    Embedding,
+    Positions,
 }
 
-/// The embedding, and the positions where they are learned.
-pub(super) struct Tables {
-    width: usize,
-    tables: Vec<Table>,
-    /// Whether norms subtract the mean.
-    centred: bool,
-    largest: f64,
-}
+impl Table {
+    /// The embedding, and the positions where they are learned.
+    fn all(graph: &DecoderGraph) -> impl Iterator<Item = Self> + use<> {
+        std::iter::once(Self::Embedding).chain(graph.positions.is_some().then_some(Self::Positions))
+    }
 
-impl Tables {
-    pub fn read(graph: &DecoderGraph) -> Result<Self, QuantiseError> {
+    /// Reads the table in parts. `visit` gets the index of a part's first row, and its real values `[rows, width]`.
+    fn read(self, graph: &DecoderGraph, mut visit: impl FnMut(usize, &[f64])) -> Result<(), QuantiseError> {
         let c = &graph.config;
-        let mut tables = vec![Table { name: "embed", entries: graph.embedding()?, scale: c.embed_scale }];
-        let positions = graph.position_rows(0..c.positions)?;
-        tables.extend(positions.map(|entries| Table { name: "positions", entries, scale: 1.0 }));
-        let mut out = Self { width: c.width, tables, centred: c.layer_norm, largest: 0.0 };
-        out.largest = out.tables.iter().flat_map(|table| out.rows(table)).flatten().fold(0.0, |most, v| v.abs().max(most));
-        Ok(out)
-    }
-
-    /// Largest entry.
-    pub fn largest(&self) -> f64 {
-        self.largest
-    }
-
-    fn rows<'t>(&self, table: &'t Table) -> impl Iterator<Item = Vec<f64>> + use<'t> {
-        let centred = self.centred;
-        table.entries.chunks_exact(self.width).map(move |row| {
-            let mut row: Vec<f64> = row.iter().map(|&v| f64::from(v) * table.scale).collect();
-            if centred {
-                centre(&mut row);
-            }
-            row
-        })
-    }
-
-    /// The first segment's matrices on a stream with `fraction` fraction bits.
-    pub fn round(&self, d: &LanguageModel, fraction: i32) -> SegmentWeights {
-        let unit = 2f64.powi(fraction);
-        let matrix = |table: &Table| {
-            let inputs = if table.name == "embed" { d.embed_inputs() } else { d.position_inputs() };
-            let mut weights = vec![0i16; inputs * self.width];
-            for (id, row) in self.rows(table).enumerate() {
-                row.iter().enumerate().for_each(|(c, v)| weights[c * inputs + id] = (v * unit).round_ties_even() as i16);
-            }
-            Matrix::wide(table.name, inputs, self.width, &weights)
+        let (rows, scale) = match self {
+            Self::Embedding => (c.vocab, c.embed_scale),
+            Self::Positions => (c.positions, 1.0),
         };
-        SegmentWeights { matrices: self.tables.iter().map(matrix).collect() }
+        for first in (0..rows).step_by(PART_ROWS) {
+            let part = first..rows.min(first + PART_ROWS);
+            let entries = match self {
+                Self::Embedding => graph.embedding_rows(part)?,
+                Self::Positions => graph.position_rows(part)?.unwrap_or_default(),
+            };
+            let mut values: Vec<f64> = entries.iter().map(|&v| f64::from(v) * scale).collect();
+            if c.layer_norm {
+                values.chunks_exact_mut(c.width).for_each(centre);
+            }
+            visit(first, &values);
+        }
+        Ok(())
     }
+}
+
+/// The largest entry of the tables.
+pub(super) fn largest_entry(graph: &DecoderGraph) -> Result<f64, QuantiseError> {
+    let mut largest = 0f64;
+    for table in Table::all(graph) {
+        table.read(graph, |_, values| largest = values.iter().fold(largest, |most, v| v.abs().max(most)))?;
+    }
+    Ok(largest)
+}
+
+/// The first segment's matrices on a stream with `fraction` fraction bits.
+pub(crate) fn embedding(graph: &DecoderGraph, d: &LanguageModel, fraction: i32) -> Result<SegmentWeights, QuantiseError> {
+    let unit = 2f64.powi(fraction);
+    let width = graph.config.width;
+    let mut matrices = Vec::new();
+    for table in Table::all(graph) {
+        let (name, inputs) = match table {
+            Table::Embedding => ("embed", d.embed_inputs()),
+            Table::Positions => ("positions", d.position_inputs()),
+        };
+        let mut matrix = zeros(name, inputs, width);
+        table.read(graph, |first, values| {
+            let task = TASK_CHANNELS * inputs;
+            matrix.data.par_chunks_mut(task).zip(matrix.high.par_chunks_mut(task)).enumerate().for_each(
+                |(index, (low, high))| {
+                    let channels = low.chunks_exact_mut(inputs).zip(high.chunks_exact_mut(inputs)).zip(index * TASK_CHANNELS..);
+                    crate::wide!(for ((low, high), channel) in channels {
+                        for (row, id) in values.chunks_exact(width).zip(first..) {
+                            [low[id], high[id]] = digits((row[channel] * unit).round_ties_even() as i16);
+                        }
+                    });
+                },
+            );
+        })?;
+        matrices.push(matrix);
+    }
+    Ok(SegmentWeights { matrices })
 }
 
 /// Most fraction bits of a logit: with more, the noise of an answer that is drawn at a temperature of 2 has no room above it.
 const FINEST: i32 = 23;
 
 /// The head, and the fraction bits of its logits.
-pub(super) fn head(
+pub(crate) fn head(
     graph: &DecoderGraph,
     d: &LanguageModel,
     norm: &NormSpec,

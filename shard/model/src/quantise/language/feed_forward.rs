@@ -4,7 +4,7 @@ use super::super::QuantiseError;
 use super::Context;
 use super::folded::{Folded, biases, finest, reaches};
 use super::reader::{Reader, centre};
-use super::stream::{Branch, Chosen, Inputs, Reach};
+use super::stream::{Branch, Chosen, Inputs, Reach, Stream, StreamSet};
 use crate::import::HiddenAct;
 use crate::tables::{gelu, gelu_tanh, silu};
 use crate::weights::Matrix;
@@ -72,22 +72,22 @@ struct Way<'a> {
     curve: Curve,
     branch: Branch<'a>,
     inputs: Vec<Inputs>,
-    chosen: Chosen,
 }
 
 /// A block before it is rounded.
-pub(super) struct Block<'a> {
+struct Block<'a> {
     gate: Reader<'a>,
     /// Units of the gate in one.
     fine: f64,
     /// What multiplies the activation, and its units in one.
     up: Option<(Folded<'a>, f64)>,
-    way: Way<'a>,
+    /// With the whole activation, and with one that is cut well beyond what was seen.
+    ways: [Way<'a>; 2],
 }
 
 impl Context<'_> {
-    /// The block in its units, with the best way into the stream.
-    pub fn block(&self) -> Result<Block<'_>, QuantiseError> {
+    /// The block in its units.
+    fn block(&self) -> Block<'_> {
         let (w, norm) = (self.w, (&self.w.ffn_norm[..], self.w.ffn_norm_bias.as_deref()));
         let gate = Reader::new(self.config, &w.gate, w.gate_bias.as_deref(), norm);
         let up = self.config.gated.then(|| Reader::new(self.config, &w.up, None, norm).matrix);
@@ -106,33 +106,33 @@ impl Context<'_> {
         let way = |cut: f64| self.way((unit, &distance), reach.as_ref().map(|(reach, unit)| (&reach[..], *unit)), cut);
         // Where worst cases that no text comes near cost too much precision, the table is cut well beyond what was seen.
         let cut = 2f64.powi(libm::ilogb(ROOM * self.active.max(unit)) + 1);
-        let way = match (way(f64::INFINITY), way(cut)) {
-            (Some(whole), Some(cut)) => Some(if whole.chosen.error > WORTH * cut.chosen.error { cut } else { whole }),
-            (whole, cut) => whole.or(cut),
-        };
-        Ok(Block { gate, fine, up, way: way.ok_or_else(|| self.no_scale("down"))? })
+        Block { ways: [way(f64::INFINITY), way(cut)], gate, fine, up }
     }
 
-    pub fn feed_forward(&self) -> Result<Inner, QuantiseError> {
-        let Block { gate, fine, up, way } = self.block()?;
+    /// The streams that the down projection fits.
+    pub fn feed_forward_fits(&self) -> StreamSet {
+        let [whole, cut] = self.block().ways.map(|way| way.branch.fitting(&way.inputs));
+        StreamSet(whole.0 | cut.0)
+    }
+
+    pub fn feed_forward(&self, stream: Stream) -> Result<Inner, QuantiseError> {
+        let Block { gate, fine, up, ways } = self.block();
+        let best: Option<(Chosen, Way<'_>)> = match ways.map(|way| Some((way.branch.choose(stream, &way.inputs)?, way))) {
+            [Some(whole), Some(cut)] => Some(if whole.0.error > WORTH * cut.0.error { cut } else { whole }),
+            [whole, cut] => whole.or(cut),
+        };
+        let (chosen, way) = best.ok_or_else(|| self.no_scale("down"))?;
         let (table, gated) = match &up {
-            None => (way.inputs[way.chosen.inputs].unit, None),
-            Some(_) => (f64::from(HALF) / fine, Some(*PRODUCT_SHIFTS.start() + way.chosen.inputs as u8)),
+            None => (way.inputs[chosen.inputs].unit, None),
+            Some(_) => (f64::from(HALF) / fine, Some(*PRODUCT_SHIFTS.start() + chosen.inputs as u8)),
         };
         let mut matrices = vec![gate.matrix.round("gate", fine, gate.matrix.outputs())];
         matrices.extend(up.map(|(m, fine)| m.round("up", fine, m.outputs())));
-        matrices.push(way.branch.round(&way.chosen));
-        Ok(Inner {
-            gate_bias: biases(&gate.bias, fine),
-            activation: way.curve.table(table),
-            gated,
-            down: way.chosen.spec,
-            matrices,
-        })
+        matrices.push(way.branch.round(&chosen));
+        Ok(Inner { gate_bias: biases(&gate.bias, fine), activation: way.curve.table(table), gated, down: chosen.spec, matrices })
     }
 
-    /// `None` if no unit fits.
-    fn way(&self, (unit, distance): (f64, &[f64]), up: Option<(&[f64], f64)>, cut: f64) -> Option<Way<'_>> {
+    fn way(&self, (unit, distance): (f64, &[f64]), up: Option<(&[f64], f64)>, cut: f64) -> Way<'_> {
         let (w, curve) = (self.w, Curve::new(self.config.activation, unit, cut));
         let (reach, inputs): (Vec<f64>, Vec<Inputs>) = match up {
             None => {
@@ -163,7 +163,6 @@ impl Context<'_> {
             passed_on: self.down,
             hidden_weights: self.d.hidden_weights,
         };
-        let chosen = branch.choose(self.stream, &inputs)?;
-        Some(Way { curve, branch, inputs, chosen })
+        Way { curve, branch, inputs }
     }
 }

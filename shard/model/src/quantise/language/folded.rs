@@ -5,8 +5,11 @@
 
 use super::passed_on::PassedOn;
 use crate::tables::NORM_L2;
-use crate::weights::{Matrix, WIDE_TOP};
+use crate::weights::{Matrix, WIDE_TOP, digits};
 use obelysk_parallel::prelude::*;
+
+/// Rows that one task rounds: enough to reuse the feedback coefficients from the cache.
+const TASK_ROWS: usize = 32;
 
 /// A matrix before it is rounded.
 pub(super) struct Folded<'a> {
@@ -67,19 +70,49 @@ impl<'a> Folded<'a> {
     }
 
     /// A number for every output.
-    pub fn by_row<T: Send>(&self, of: impl Fn(&mut dyn Iterator<Item = f64>) -> T + Sync) -> Vec<T> {
-        (0..self.outputs()).into_par_iter().map(|n| of(&mut self.row(n))).collect()
+    pub fn by_row<T: Send>(&self, of: impl Fn(&[f64]) -> T + Sync) -> Vec<T> {
+        let of_row = |row: &mut Vec<f64>, n: usize| {
+            row.clear();
+            row.extend(self.row(n));
+            of(row)
+        };
+        (0..self.outputs()).into_par_iter().map_init(Vec::new, of_row).collect()
     }
 
     /// The matrix times `scale`, rounded, padded with zeros to `outputs` rows.
     pub fn round(&self, name: &str, scale: f64, outputs: usize) -> Matrix {
-        let inputs = self.inputs();
-        let mut weights = vec![0i16; inputs * outputs];
-        weights.par_chunks_exact_mut(inputs.max(1)).take(self.outputs()).enumerate().for_each(|(n, out)| {
-            out.iter_mut().zip(self.row(n)).for_each(|(out, w)| *out = (w * scale).round_ties_even() as i16);
-        });
-        Matrix::wide(name, inputs, outputs, &weights)
+        self.matrix(name, outputs, |first, rows| {
+            rows.chunks_exact_mut(self.inputs()).zip(first..).for_each(|(out, n)| self.round_row(n, scale, out));
+        })
     }
+
+    fn round_row(&self, n: usize, scale: f64, out: &mut [i16]) {
+        crate::wide!(for (out, w) in out.iter_mut().zip(self.row(n)) {
+            *out = (w * scale).round_ties_even() as i16;
+        });
+    }
+
+    /// A matrix of `outputs` rows. `fill` gets the index of a task's first row and writes its rows; rows of padding stay zero.
+    fn matrix(&self, name: &str, outputs: usize, fill: impl Fn(usize, &mut [i16]) + Sync) -> Matrix {
+        let inputs = self.inputs();
+        let mut matrix = zeros(name, inputs, outputs);
+        let real = self.outputs().min(outputs) * inputs;
+        let task = TASK_ROWS * inputs.max(1);
+        let tasks = matrix.data[..real].par_chunks_mut(task).zip(matrix.high[..real].par_chunks_mut(task));
+        tasks.enumerate().for_each_init(Vec::new, |weights, (index, (low, high))| {
+            weights.resize(low.len(), 0i16);
+            fill(index * TASK_ROWS, weights);
+            for ((low, high), &weight) in low.iter_mut().zip(high).zip(weights.iter()) {
+                [*low, *high] = digits(weight);
+            }
+        });
+        matrix
+    }
+}
+
+/// A matrix of 16-bit weights that are all zero.
+pub(super) fn zeros(name: &str, inputs: usize, outputs: usize) -> Matrix {
+    Matrix { name: name.to_owned(), inputs, outputs, data: vec![0; inputs * outputs], high: vec![0; inputs * outputs] }
 }
 
 impl Folded<'_> {
@@ -92,24 +125,25 @@ impl Folded<'_> {
         keeps: impl Fn(usize, &[i16]) -> bool + Sync,
     ) -> Matrix {
         let (inputs, most) = (self.inputs(), f64::from(WIDE_TOP) - 1.0);
-        let mut weights = vec![0i16; inputs * self.outputs()];
-        weights.par_chunks_exact_mut(inputs.max(1)).enumerate().for_each(|(n, out)| {
-            let mut stored = vec![0f64; inputs];
-            self.columns.iter().zip(self.row(n)).for_each(|(&k, w)| stored[k] = w * scale);
-            let rounded = passed_on.round(&stored, most);
-            out.iter_mut().zip(&self.columns).for_each(|(out, &k)| *out = rounded[k]);
-            if !keeps(n, out) {
-                out.iter_mut().zip(self.row(n)).for_each(|(out, w)| *out = (w * scale).round_ties_even() as i16);
+        self.matrix(name, self.outputs(), |first, rows| {
+            let weight = |row: usize, k: usize| {
+                (f64::from(self.weight[self.rows[first + row] * inputs + k]) * self.gain[k] - self.common[k]) * scale
+            };
+            let rounded = passed_on.round(rows.len() / inputs, inputs, most, weight);
+            for ((out, rounded), n) in rows.chunks_exact_mut(inputs).zip(rounded.chunks_exact(inputs)).zip(first..) {
+                out.iter_mut().zip(&self.columns).for_each(|(out, &k)| *out = rounded[k]);
+                if !keeps(n, out) {
+                    self.round_row(n, scale, out);
+                }
             }
-        });
-        Matrix::wide(name, inputs, self.outputs(), &weights)
+        })
     }
 }
 
 /// The largest factor for a matrix that reads a norm: with it and its biases no accumulator passes `top`, whatever the norm's output.
 pub(super) fn finest(m: &Folded<'_>, bias: &[f64], top: i64) -> f64 {
     let norms = m.by_row(|row| {
-        let (square, largest) = row.fold((0f64, 0f64), |(square, largest), w| (square + w * w, largest.max(w.abs())));
+        let (square, largest) = row.iter().fold((0f64, 0f64), |(square, largest), w| (square + w * w, largest.max(w.abs())));
         (square.sqrt(), largest)
     });
     // Rounding lengthens a row by at most half a unit a weight, and the bound is taken of whole numbers.
@@ -133,7 +167,7 @@ pub(super) fn biases(bias: &[f64], scale: f64) -> Vec<i32> {
 
 /// Largest magnitude of every output of a rounded reader of a norm, in its own units.
 pub(super) fn reaches(m: &Folded<'_>, bias: &[f64], scale: f64) -> Vec<f64> {
-    let norms = m.by_row(|row| row.fold(0f64, |square, w| square + w * w).sqrt());
+    let norms = m.by_row(|row| row.iter().fold(0f64, |square, w| square + w * w).sqrt());
     let rounding = (m.inputs() as f64).sqrt() / 2.0 + 1.0;
     let bias = bias.iter().copied().chain(std::iter::repeat(0.0));
     norms

@@ -21,20 +21,21 @@ use crate::biases;
 use crate::bounds;
 use crate::check::check;
 use crate::graph::decoder::{DecoderGraph, DecoderLayer};
+use crate::graph::decoder_float::branch_inputs;
 use crate::import::{DecoderConfig, Imported};
 use crate::weights::{IntegerModel, SegmentWeights, Weights};
-use ends::Tables;
 use obelysk_protocol::circuit::descriptor::{Descriptor, IntoStream, LanguageLayer, LanguageModel, NormSpec};
 use passed_on::PassedOn;
-use seen::{Seen, Streams};
-use stream::Stream;
 
+pub(crate) use ends::{embedding, head};
 pub(crate) use layout::{dimensions, lay_out};
+pub(crate) use seen::{EmbeddingScan, LayerScan, SeenLayer, Streams, choose, scan_embedding, scan_layer};
+pub(crate) use stream::{Stream, StreamSet};
 
 /// Tokens of a piece of calibration text.
-const PIECE_TOKENS: usize = 256;
+pub(crate) const PIECE_TOKENS: usize = 256;
 /// Pieces that are read of a calibration text: more hardly change what is chosen.
-const PIECES: usize = 16;
+pub(crate) const PIECES: usize = 16;
 
 /// What [`measure_decoder`](crate::fidelity::measure_decoder) holds an integer model against.
 #[derive(Clone, Debug)]
@@ -65,6 +66,8 @@ pub fn quantise_imported(
 
 /// Quantises a language model; one float run reads the token sequences. The progress counts layers run and layers quantised.
 ///
+/// The whole integer model is held in memory; [`crate::steps`] makes the same one a segment at a time.
+///
 /// # Errors
 /// See [`QuantiseError`].
 pub fn quantise_language(
@@ -75,32 +78,35 @@ pub fn quantise_language(
 ) -> Result<Quantised, QuantiseError> {
     super::validate(options)?;
     supported(&graph.config)?;
-    let seen = seen::run(graph, sequences, progress)?;
-    let tables = Tables::read(graph)?;
-    let stream = admitted(graph, &layout::dimensions(&graph.config, options), &seen, &tables)?;
-    make(graph, (sequences, &seen, &tables), options, stream, progress)
-}
-
-/// The first stream that the branches of all layers fit.
-fn admitted(graph: &DecoderGraph, d: &LanguageModel, seen: &Seen, tables: &Tables) -> Result<Stream, QuantiseError> {
-    let none = PassedOn::none();
-    let mut candidates = Stream::candidates(graph.config.width, seen.stream, tables.largest());
-    let mut stream = candidates.next().ok_or_else(|| QuantiseError::Scale("residual stream".into()))?;
-    // Layers in a row that fit it.
-    let (mut fitting, layers) = (0, seen.layers.len());
-    for (l, seen) in seen.layers.iter().enumerate().cycle() {
-        if fitting == layers {
-            break;
-        }
-        let w = graph.float_layer(l)?;
-        let context = |stream| Context { l, config: &graph.config, d, w: &w, active: seen.active, stream, o: &none, down: &none };
-        fitting += 1;
-        while let Err(refusal) = context(stream).fits() {
-            stream = candidates.next().ok_or(refusal)?;
-            fitting = 1;
-        }
+    let layers = graph.config.layers;
+    let mut d = dimensions(&graph.config, options);
+    let (mut streams, embedding_scan) = scan_embedding(graph, sequences)?;
+    let mut inputs = Vec::new();
+    let mut scans = Vec::new();
+    for l in 0..layers {
+        inputs.push(streams.clone());
+        scans.push(scan_layer(graph, &d, l, &mut streams)?);
+        progress(l + 1, 2 * layers);
     }
-    Ok(stream)
+    let (stream, seen) = choose(graph.config.width, &embedding_scan, scans)?;
+    d.stream_log = stream.bits.0;
+    let mut scales = vec![TensorScale { name: "residual".into(), e: None, k: None, fraction: stream.fraction }];
+    let mut segments = vec![embedding(graph, &d, stream.fraction)?];
+    for (l, (input, seen)) in inputs.into_iter().zip(&seen).enumerate() {
+        let (spec, weights) = layer(graph, &d, l, &input, seen, stream)?;
+        scales.extend(layer_scales(l, &spec, stream));
+        d.layers.push(spec);
+        segments.push(weights);
+        progress(layers + l + 1, 2 * layers);
+    }
+    let (spec, matrix, fraction) = head(graph, &d, &norm_spec(&graph.config, stream.fraction))?;
+    d.head = spec;
+    segments.push(SegmentWeights { matrices: vec![matrix] });
+    scales.push(TensorScale { name: "head".into(), e: None, k: None, fraction });
+    let mut model = IntegerModel { descriptor: Descriptor::Language(d), weights: Weights { segments } };
+    biases::hide(&mut model);
+    check(&model.descriptor, &model.weights)?;
+    Ok(Quantised { model, scales })
 }
 
 /// Whether a decoder can have 16-bit weights, which is also when it is registered with them unless somebody wants others.
@@ -120,39 +126,37 @@ pub(crate) fn supported(c: &DecoderConfig) -> Result<(), QuantiseError> {
     }
 }
 
-/// The whole model on one residual stream.
-fn make(
+/// Quantises layer `l`. `input` is the calibration stream in front of it, and `d` has the model's dimensions.
+pub(crate) fn layer(
     graph: &DecoderGraph,
-    (sequences, seen, tables): (&[Vec<u32>], &Seen, &Tables),
-    options: &QuantiseOptions,
+    d: &LanguageModel,
+    l: usize,
+    input: &Streams,
+    seen: &SeenLayer,
     stream: Stream,
-    progress: &Progress<'_>,
-) -> Result<Quantised, QuantiseError> {
-    let (config, norm) = (&graph.config, norm_spec(&graph.config, stream.fraction));
-    let mut streams = Streams::new(graph, sequences)?;
-    let mut d = layout::dimensions(config, options);
-    d.stream_log = stream.bits.0;
-    let mut scales = vec![TensorScale { name: "residual".into(), e: None, k: None, fraction: stream.fraction }];
-    let mut segments = vec![tables.round(&d, stream.fraction)];
-    for (l, seen) in seen.layers.iter().enumerate() {
-        let w = graph.float_layer(l)?;
-        let (inputs, [attended, fed]) = (streams.pass(config, l, &w), &seen.weights);
-        let (o, down) = (PassedOn::new(&inputs.mix, attended), PassedOn::new(&inputs.inner, fed));
-        drop(inputs);
-        let context = Context { l, config, d: &d, w: &w, active: seen.active, stream, o: &o, down: &down };
-        let (spec, weights) = context.layer(&norm, &mut scales)?;
-        d.layers.push(spec);
-        segments.push(weights);
-        progress(config.layers + l + 1, 2 * config.layers);
-    }
-    let (head, matrix, fraction) = ends::head(graph, &d, &norm)?;
-    d.head = head;
-    segments.push(SegmentWeights { matrices: vec![matrix] });
-    scales.push(TensorScale { name: "head".into(), e: None, k: None, fraction });
-    let mut model = IntegerModel { descriptor: Descriptor::Language(d), weights: Weights { segments } };
-    biases::hide(&mut model);
-    check(&model.descriptor, &model.weights)?;
-    Ok(Quantised { model, scales })
+) -> Result<(LanguageLayer, SegmentWeights), QuantiseError> {
+    let config = &graph.config;
+    let w = graph.float_layer(l)?;
+    let (mix, inner): (Vec<_>, Vec<_>) =
+        input.iter().map(|x| branch_inputs(config, l, &w, x, x.len() / config.width).into()).unzip();
+    let o = PassedOn::new(&mix, &seen.weights[0]);
+    let down = PassedOn::new(&inner, &seen.weights[1]);
+    drop((mix, inner));
+    Context { l, config, d, w: &w, active: seen.active, o: &o, down: &down }.layer(stream)
+}
+
+/// The scales of a layer, for reports.
+fn layer_scales(l: usize, spec: &LanguageLayer, stream: Stream) -> [TensorScale; 3] {
+    let name = |tensor: &str| format!("layer.{l}.{tensor}");
+    let added = |tensor: &str, into: &IntoStream| TensorScale {
+        name: name(tensor),
+        e: Some(into.low),
+        k: Some(into.shift),
+        fraction: stream.fraction,
+    };
+    let fraction = attention::SCORE_FRACTION + i32::from(spec.score_shift);
+    let scores = TensorScale { name: name("scores"), e: None, k: Some(spec.score_shift), fraction };
+    [scores, added("o", &spec.o), added("down", &spec.down)]
 }
 
 /// What the parts of a layer are made from.
@@ -163,26 +167,15 @@ struct Context<'a> {
     w: &'a DecoderLayer,
     /// Largest activation that was seen.
     active: f64,
-    stream: Stream,
     /// How rounding errors of the two projections into the stream are passed on.
     o: &'a PassedOn,
     down: &'a PassedOn,
 }
 
 impl Context<'_> {
-    /// Whether registration admits what the layer adds to the stream.
-    fn fits(&self) -> Result<(), QuantiseError> {
-        self.values()?;
-        self.block().map(|_| ())
-    }
-
-    fn layer(&self, norm: &NormSpec, scales: &mut Vec<TensorScale>) -> Result<(LanguageLayer, SegmentWeights), QuantiseError> {
-        let (scores, mixed, inner) = (self.scores()?, self.mixed()?, self.feed_forward()?);
-        let fraction = attention::SCORE_FRACTION + i32::from(scores.shift);
-        scales.push(TensorScale { name: self.name("scores"), e: None, k: Some(scores.shift), fraction });
-        for (name, into) in [("o", &mixed.o), ("down", &inner.down)] {
-            scales.push(self.added(name, into));
-        }
+    fn layer(&self, stream: Stream) -> Result<(LanguageLayer, SegmentWeights), QuantiseError> {
+        let (scores, mixed, inner) = (self.scores()?, self.mixed(stream)?, self.feed_forward(stream)?);
+        let norm = norm_spec(self.config, stream.fraction);
         let [q_bias, k_bias] = scores.biases;
         let spec = LanguageLayer {
             attn_norm: norm.clone(),
@@ -191,7 +184,7 @@ impl Context<'_> {
             score_shift: scores.shift,
             window: self.config.windows.get(self.l).copied().flatten().map_or(0, |w| w.min(1 << 30) as u32),
             o: mixed.o,
-            ffn_norm: norm.clone(),
+            ffn_norm: norm,
             gate_bias: inner.gate_bias,
             activation: inner.activation,
             gated: inner.gated,
@@ -201,21 +194,13 @@ impl Context<'_> {
         Ok((spec, SegmentWeights { matrices }))
     }
 
-    fn name(&self, tensor: &str) -> String {
-        format!("layer.{}.{tensor}", self.l)
-    }
-
-    fn added(&self, name: &str, into: &IntoStream) -> TensorScale {
-        TensorScale { name: self.name(name), e: Some(into.low), k: Some(into.shift), fraction: self.stream.fraction }
-    }
-
     fn no_scale(&self, tensor: &str) -> QuantiseError {
-        QuantiseError::Scale(self.name(tensor))
+        QuantiseError::Scale(format!("layer.{}.{tensor}", self.l))
     }
 }
 
 /// Integer eps of a norm that reads a stream with `fraction` fraction bits.
-fn norm_spec(c: &DecoderConfig, fraction: i32) -> NormSpec {
+pub(crate) fn norm_spec(c: &DecoderConfig, fraction: i32) -> NormSpec {
     let eps = (c.norm_eps * c.width as f64 * 2f64.powi(2 * fraction)).round() as u64;
     NormSpec { eps: eps.clamp(bounds::NORM_EPS_MIN, bounds::NORM_EPS_MAX) }
 }

@@ -1,7 +1,7 @@
 //! Rounding of matrices into the residual stream, whose weights have the fewest bits: what rounding one of them loses, later ones of its row make up
 //! for, as far as their inputs go together in the calibration text. Inputs are taken in blocks, so that time and memory grow with their number only.
 
-use super::super::feedback::Feedback;
+use super::super::feedback::{Feedback, LANES};
 use obelysk_parallel::prelude::*;
 
 /// Inputs that make up for each other.
@@ -52,17 +52,27 @@ impl PassedOn {
         Self { blocks, energy }
     }
 
-    /// The integers of a row of real weights by stored input, none beyond `most`.
-    pub fn round(&self, row: &[f64], most: f64) -> Vec<i16> {
-        let rounded = |wanted: f64| wanted.round_ties_even().clamp(-most, most);
-        let mut out: Vec<i16> = row.iter().map(|&w| rounded(w) as i16).collect();
+    /// The integers of `rows` rows of `inputs` real weights, none beyond `most`. `weight` gives one by row and stored input.
+    pub fn round(&self, rows: usize, inputs: usize, most: f64, weight: impl Fn(usize, usize) -> f64) -> Vec<i16> {
+        if self.blocks.is_empty() {
+            return (0..rows * inputs)
+                .map(|i| weight(i / inputs, i % inputs).round_ties_even().clamp(-most, most) as i16)
+                .collect();
+        }
+        let mut out = vec![0i16; rows * inputs];
+        let mut group: Vec<[f64; LANES]> = Vec::with_capacity(BLOCK);
+        // Blocks are the outer loop, so that a block's coefficients stay in the cache for all rows.
         for block in &self.blocks {
-            let own: Vec<f64> = block.inputs.iter().map(|&k| row[k]).collect();
-            block.feedback.pass_on(&own, |i, wanted| {
-                let whole = rounded(wanted);
-                out[block.inputs[i]] = whole as i16;
-                whole
-            });
+            for (index, out) in out.chunks_mut(LANES * inputs).enumerate() {
+                // Lanes beyond the last row repeat it.
+                let row = |lane: usize| (index * LANES + lane).min(rows - 1);
+                group.clear();
+                group.extend(block.inputs.iter().map(|&k| std::array::from_fn(|lane| weight(row(lane), k))));
+                block.feedback.round_rows(&mut group, most);
+                for (lane, out) in out.chunks_exact_mut(inputs).enumerate() {
+                    block.inputs.iter().zip(&group).for_each(|(&k, whole)| out[k] = whole[lane] as i16);
+                }
+            }
         }
         out
     }

@@ -1,24 +1,42 @@
 //! Float runs over a few texts, for what no bound can tell: how far the residual stream goes, and which directions the inputs of branches take.
 
 use super::super::QuantiseError;
-use super::super::decoder::Progress;
+use super::passed_on::PassedOn;
+use super::stream::{Stream, StreamSet};
+use super::{Context, ends};
 use crate::graph::FloatError;
-use crate::graph::decoder::{DecoderGraph, DecoderLayer};
+use crate::graph::decoder::DecoderGraph;
 use crate::graph::decoder_float::{Stage, embed, layer};
-use crate::import::DecoderConfig;
+use obelysk_protocol::circuit::descriptor::LanguageModel;
 
-/// What the first run saw.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Seen {
+/// The residual stream of each sequence, `width x tokens`.
+pub(crate) type Streams = Vec<Vec<f32>>;
+
+/// What the float run saw of the embedding.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct EmbeddingScan {
     /// Largest value of the residual stream, its mean subtracted where norms do so.
     pub stream: f64,
-    /// One entry per layer.
-    pub layers: Vec<SeenLayer>,
+    /// Largest entry of the tables.
+    pub entry: f64,
 }
 
-/// What it saw of a layer.
+/// What the float run saw of a layer, and which streams the layer fits.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct SeenLayer {
+pub(crate) struct LayerScan {
+    /// Largest value of the residual stream, its mean subtracted where norms do so.
+    pub stream: f64,
+    /// Largest activation.
+    pub active: f64,
+    /// The square length of every token's stream behind attention, and behind the feed-forward block, by sequence.
+    pub lengths: [Vec<Vec<f64>>; 2],
+    /// The streams that the output projection fits, and the down projection.
+    pub fits: [StreamSet; 2],
+}
+
+/// What a layer is rounded with, once all layers were scanned.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct SeenLayer {
     /// Largest activation.
     pub active: f64,
     /// How much an error counts that the attention adds to a token, and the feed-forward block: by sequence, all adding up to one.
@@ -28,70 +46,69 @@ pub(super) struct SeenLayer {
     pub weights: [Vec<Vec<f64>>; 2],
 }
 
-/// Residual streams of some sequences, `width x tokens`, and their numbers of tokens.
-pub(super) struct Streams(Vec<(Vec<f32>, usize)>);
-
-/// What the projections into the stream read, by sequence, `inputs x tokens`.
-pub(super) struct Inputs {
-    /// Of the output projection.
-    pub mix: Vec<Vec<f32>>,
-    /// Of the down projection.
-    pub inner: Vec<Vec<f32>>,
+/// The streams in front of the first layer.
+pub(crate) fn scan_embedding(graph: &DecoderGraph, sequences: &[Vec<u32>]) -> Result<(Streams, EmbeddingScan), QuantiseError> {
+    if sequences.is_empty() {
+        return Err(FloatError::Empty.into());
+    }
+    let streams: Streams = sequences.iter().map(|ids| embed(graph, ids)).collect::<Result<_, _>>()?;
+    let largest = |x: &Vec<f32>| stream(x, x.len() / graph.config.width, graph.config.layer_norm).0;
+    let scan = EmbeddingScan { stream: streams.iter().map(largest).fold(0.0, f64::max), entry: ends::largest_entry(graph)? };
+    Ok((streams, scan))
 }
 
-impl Streams {
-    /// In front of the first layer.
-    pub fn new(graph: &DecoderGraph, sequences: &[Vec<u32>]) -> Result<Self, QuantiseError> {
-        if sequences.is_empty() {
-            return Err(FloatError::Empty.into());
-        }
-        Ok(Self(sequences.iter().map(|ids| Ok((embed(graph, ids)?, ids.len()))).collect::<Result<_, QuantiseError>>()?))
+/// Passes the streams through layer `l`. `d` has the model's dimensions.
+pub(crate) fn scan_layer(
+    graph: &DecoderGraph,
+    d: &LanguageModel,
+    l: usize,
+    streams: &mut Streams,
+) -> Result<LayerScan, QuantiseError> {
+    let config = &graph.config;
+    let w = graph.float_layer(l)?;
+    let mut scan = LayerScan::default();
+    for x in streams.iter_mut() {
+        *x = layer(config, l, &w, x, x.len() / config.width, &mut |_, stage, values, tokens| match stage {
+            Stage::Gate => scan.active = values.iter().fold(scan.active, |most, v| most.max(f64::from(v.abs()))),
+            Stage::Mid | Stage::Out => {
+                let (largest, lengths) = stream(values, tokens, config.layer_norm);
+                scan.stream = scan.stream.max(largest);
+                scan.lengths[usize::from(stage == Stage::Out)].push(lengths);
+            }
+            _ => {}
+        });
     }
-
-    /// Passes a layer, and returns what its projections read.
-    pub fn pass(&mut self, config: &DecoderConfig, l: usize, weights: &DecoderLayer) -> Inputs {
-        let mut out = Inputs { mix: Vec::new(), inner: Vec::new() };
-        let last = if config.gated { Stage::Product } else { Stage::Gate };
-        for (x, tokens) in &mut self.0 {
-            *x = layer(config, l, weights, x, *tokens, &mut |_, stage, values, _| {
-                if stage == Stage::Mix {
-                    out.mix.push(values.to_vec());
-                } else if stage == last {
-                    out.inner.push(values.to_vec());
-                }
-            });
-        }
-        out
+    if !scan.active.is_finite() || scan.lengths.iter().flatten().flatten().any(|length| !length.is_finite()) {
+        return Err(QuantiseError::Float(format!("the float model overflows in layer {l}; the checkpoint is damaged")));
     }
+    let none = PassedOn::none();
+    let context = Context { l, config, d, w: &w, active: scan.active, o: &none, down: &none };
+    scan.fits = [context.attention_fits(), context.feed_forward_fits()];
+    Ok(scan)
 }
 
-/// Runs every sequence, one layer's weights in memory at a time.
-pub(super) fn run(graph: &DecoderGraph, sequences: &[Vec<u32>], progress: &Progress<'_>) -> Result<Seen, QuantiseError> {
-    let (config, mut out) = (&graph.config, Seen::default());
-    let mut streams = Streams::new(graph, sequences)?;
-    for (x, tokens) in &streams.0 {
-        out.stream = out.stream.max(stream(x, *tokens, config.layer_norm).0);
-    }
-    for l in 0..config.layers {
-        let (weights, mut seen) = (graph.float_layer(l)?, SeenLayer::default());
-        for (x, tokens) in &mut streams.0 {
-            let mut largest = out.stream;
-            let next = layer(config, l, &weights, x, *tokens, &mut |_, stage, values, tokens| match stage {
-                Stage::Gate => seen.active = values.iter().fold(seen.active, |most, v| most.max(f64::from(v.abs()))),
-                Stage::Mid | Stage::Out => {
-                    let (top, lengths) = stream(values, tokens, config.layer_norm);
-                    largest = largest.max(top);
-                    seen.weights[usize::from(stage == Stage::Out)].push(lengths);
-                }
-                _ => {}
-            });
-            (*x, out.stream) = (next, largest);
-        }
-        out.layers.push(seen);
-        progress(l + 1, 2 * config.layers);
-    }
-    weigh(&mut out.layers);
-    Ok(out)
+/// The first stream that the branches of all layers fit, and what each layer is rounded with.
+pub(crate) fn choose(
+    width: usize,
+    embedding: &EmbeddingScan,
+    scans: Vec<LayerScan>,
+) -> Result<(Stream, Vec<SeenLayer>), QuantiseError> {
+    let largest = scans.iter().map(|scan| scan.stream).fold(embedding.stream, f64::max);
+    let misfit = |stream: Stream| {
+        scans.iter().enumerate().find_map(|(l, scan)| {
+            let (name, _) = ["o", "down"].into_iter().zip(scan.fits).find(|(_, fits)| !fits.contains(stream))?;
+            Some(format!("layer.{l}.{name}"))
+        })
+    };
+    let candidates: Vec<Stream> = Stream::candidates(width, largest, embedding.entry).collect();
+    let Some(stream) = candidates.iter().copied().find(|&stream| misfit(stream).is_none()) else {
+        let tensor = candidates.last().and_then(|&coarsest| misfit(coarsest));
+        return Err(QuantiseError::Scale(tensor.unwrap_or_else(|| "residual stream".into())));
+    };
+    let mut layers: Vec<SeenLayer> =
+        scans.into_iter().map(|scan| SeenLayer { active: scan.active, weights: scan.lengths }).collect();
+    weigh(&mut layers);
+    Ok((stream, layers))
 }
 
 /// From the square length of every token's stream to what an error there counts.

@@ -23,14 +23,34 @@ const WHOLE: f64 = 32_768.0;
 
 /// The residual stream's numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stream {
+pub(crate) struct Stream {
     /// F: one unit is worth `2^-F`.
     pub fraction: i32,
     /// R.
     pub bits: StreamBits,
 }
 
+/// A set of streams, one bit for each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StreamSet(pub u128);
+
+impl StreamSet {
+    /// The streams for which `holds` is true.
+    pub fn of(holds: impl Fn(Stream) -> bool) -> Self {
+        Self(Stream::all().enumerate().filter(|&(_, stream)| holds(stream)).map(|(bit, _)| 1 << bit).sum())
+    }
+
+    pub fn contains(self, stream: Stream) -> bool {
+        Stream::all().position(|other| other == stream).is_some_and(|bit| self.0 >> bit & 1 == 1)
+    }
+}
+
 impl Stream {
+    /// All 105 streams: the finest first, of those the narrowest.
+    pub fn all() -> impl Iterator<Item = Self> {
+        FRACTIONS.rev().flat_map(|fraction| BITS.map(move |bits| Self { fraction, bits: StreamBits(bits) }))
+    }
+
     /// Streams that hold `seen` with room, and table entries of up to `entry` in 16 bits: the finest first, of those the narrowest. A wider one admits
     /// larger branches, with fewer bits behind their unit.
     pub fn candidates(width: usize, seen: f64, entry: f64) -> impl Iterator<Item = Self> {
@@ -38,7 +58,7 @@ impl Stream {
             let unit = 2f64.powi(fraction);
             bits.fits(width) && seen * ROOM * unit < 2f64.powi(i32::from(bits.0) - 1) && entry * unit < f64::from(WIDE_TOP)
         };
-        FRACTIONS.rev().flat_map(|fraction| BITS.map(move |bits| Self { fraction, bits: StreamBits(bits) })).filter(holds)
+        Self::all().filter(holds)
     }
 }
 
@@ -95,22 +115,43 @@ struct Row {
     bias: f64,
 }
 
+/// Sums over a branch's weights and inputs, which are the same for every stream.
+struct Sums {
+    rows: Vec<Row>,
+    /// Mean of the rows' square lengths.
+    square: f64,
+    /// Sum of the inputs' real reach.
+    reach: f64,
+}
+
+/// Every way in which inputs of these units can enter a stream; `error` is not filled in.
+fn ways(stream: Stream, inputs: &[Inputs]) -> impl Iterator<Item = Chosen> {
+    inputs.iter().enumerate().flat_map(move |(index, inputs)| {
+        (0..=UNIT_TOP.saturating_sub(stream.bits.0)).flat_map(move |shift| {
+            (inputs.low.0..=inputs.low.1).map(move |low| {
+                let scale = inputs.unit * 2f64.powi(stream.fraction + i32::from(low) + i32::from(shift));
+                Chosen { inputs: index, error: 0.0, spec: IntoStream { low, shift, bias: Vec::new() }, scale }
+            })
+        })
+    })
+}
+
 impl Branch<'_> {
+    /// The streams for which [`Self::choose`] finds a unit.
+    pub fn fitting(&self, inputs: &[Inputs]) -> StreamSet {
+        let sums = self.sums();
+        StreamSet::of(|stream| ways(stream, inputs).any(|way| self.admits(&sums, stream, inputs[way.inputs].unit, &way)))
+    }
+
     /// The best of some units; `None` if registration would admit none.
     pub fn choose(&self, stream: Stream, inputs: &[Inputs]) -> Option<Chosen> {
-        let rows = self.rows();
+        let sums = self.sums();
         let mut best: Option<Chosen> = None;
-        for (index, inputs) in inputs.iter().enumerate() {
-            for shift in 0..=UNIT_TOP.saturating_sub(stream.bits.0) {
-                for low in inputs.low.0..=inputs.low.1 {
-                    let scale = inputs.unit * 2f64.powi(stream.fraction + i32::from(low) + i32::from(shift));
-                    let spec = IntoStream { low, shift, bias: Vec::new() };
-                    let chosen = Chosen { inputs: index, error: self.error(&rows, stream, (inputs.unit, &spec)), spec, scale };
-                    let better = best.as_ref().is_none_or(|best| chosen.error < best.error);
-                    if better && self.admits(&rows, stream, inputs.unit, &chosen) {
-                        best = Some(chosen);
-                    }
-                }
+        for mut way in ways(stream, inputs) {
+            let unit = inputs[way.inputs].unit;
+            way.error = self.error(&sums, stream, unit, &way.spec);
+            if best.as_ref().is_none_or(|best| way.error < best.error) && self.admits(&sums, stream, unit, &way) {
+                best = Some(way);
             }
         }
         best.map(|mut chosen| {
@@ -121,7 +162,7 @@ impl Branch<'_> {
 
     /// The rounded weights: of every row no more than rounding one by one could have made of them, as [`Self::admits`] takes it.
     pub fn round(&self, chosen: &Chosen) -> Matrix {
-        let (rows, half) = (self.rows(), self.matrix.inputs() as f64 / 2.0);
+        let (rows, half) = (self.sums().rows, self.matrix.inputs() as f64 / 2.0);
         let reach = match &self.reach {
             Reach::Whole => vec![WHOLE; self.matrix.inputs()],
             Reach::Each(reach) => reach.clone(),
@@ -140,7 +181,7 @@ impl Branch<'_> {
         })
     }
 
-    fn rows(&self) -> Vec<Row> {
+    fn sums(&self) -> Sums {
         let reach = match &self.reach {
             Reach::Whole => &[][..],
             Reach::Each(reach) => reach,
@@ -148,7 +189,7 @@ impl Branch<'_> {
         let sums = self.matrix.by_row(|row| {
             let (mut up, mut down) = (0f64, 0f64);
             let mut out = Row { one_sided: 0.0, all: 0.0, far: 0.0, largest: 0.0, square: 0.0, bias: 0.0 };
-            for (w, reach) in row.zip(reach.iter().chain(std::iter::repeat(&0.0))) {
+            for (&w, reach) in row.iter().zip(reach.iter().chain(std::iter::repeat(&0.0))) {
                 up += w.max(0.0);
                 down -= w.min(0.0);
                 out.far += w.abs() * reach;
@@ -157,18 +198,20 @@ impl Branch<'_> {
             }
             Row { one_sided: up.max(down), all: up + down, ..out }
         });
-        sums.into_iter().zip(&self.bias).map(|(row, &bias)| Row { bias: bias.abs(), ..row }).collect()
+        let rows: Vec<Row> = sums.into_iter().zip(&self.bias).map(|(row, &bias)| Row { bias: bias.abs(), ..row }).collect();
+        let square = rows.iter().map(|row| row.square).sum::<f64>() / rows.len().max(1) as f64;
+        Sums { rows, square, reach: reach.iter().sum() }
     }
 
     /// Whether registration admits every row; rounding may add half a unit to each weight, and one to an input.
-    fn admits(&self, rows: &[Row], stream: Stream, unit: f64, c: &Chosen) -> bool {
+    fn admits(&self, sums: &Sums, stream: Stream, unit: f64, c: &Chosen) -> bool {
         let (limb, inputs) = (2f64.powi(i32::from(c.spec.low)), self.matrix.inputs() as f64);
         let sum = 2f64.powi(i32::from(c.spec.shift));
         let reach = match &self.reach {
             Reach::Whole => inputs * WHOLE,
-            Reach::Each(reach) => reach.iter().sum::<f64>() / unit,
+            Reach::Each(_) => sums.reach / unit,
         };
-        rows.iter().all(|row| {
+        sums.rows.iter().all(|row| {
             let far = match self.reach {
                 Reach::Whole => row.all * WHOLE,
                 Reach::Each(_) => row.far / unit,
@@ -183,9 +226,8 @@ impl Branch<'_> {
         })
     }
 
-    fn error(&self, rows: &[Row], stream: Stream, (unit, spec): (f64, &IntoStream)) -> f64 {
-        let square = rows.iter().map(|row| row.square).sum::<f64>() / rows.len().max(1) as f64;
-        let inputs = square * (unit * 2f64.powi(stream.fraction)).powi(2);
+    fn error(&self, sums: &Sums, stream: Stream, unit: f64, spec: &IntoStream) -> f64 {
+        let inputs = sums.square * (unit * 2f64.powi(stream.fraction)).powi(2);
         let weights = self.passed_on.energy / (unit * 2f64.powi(i32::from(spec.low) + i32::from(spec.shift))).powi(2);
         // Bits below the sum's unit are rounded once, and those that t drops once more.
         let sum = 2f64.powi(-2 * i32::from(spec.shift)) + if spec.shift == 0 { 0.0 } else { 1.0 };
