@@ -4,12 +4,14 @@
 //! loop brings only its body: `pieces` hands it to rayon behind a trait object. Threads and pools are rayon's. Results are
 //! put together in the order of the items, however the loop was cut.
 
+mod meter;
 mod pieces;
 mod sources;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
+pub use meter::WorkMeter;
 pub use rayon::iter::IndexedParallelIterator as Indexed;
 pub use tasks::Tasks;
 

@@ -1,5 +1,6 @@
 //! Cuts a loop into pieces for rayon's threads. Only `Loop` is compiled for each loop.
 
+use crate::meter;
 use rayon::iter::plumbing::{Producer, ProducerCallback};
 use rayon::prelude::*;
 use std::any::Any;
@@ -54,15 +55,16 @@ where
 #[inline(never)]
 fn schedule(mut whole: Boxed<'_>, len: usize, least: usize) -> Vec<Outcome> {
     let divisible = |len: usize| len / 2 >= least.max(1);
+    let meter = meter::current();
     if !divisible(len) {
-        return whole.run().into_iter().collect();
+        return meter::piece(meter.as_ref(), || whole.run()).into_iter().collect();
     }
     let halves =
         rayon::iter::split((whole, len), |(mut piece, len)| match divisible(len).then(|| piece.split_off(len / 2)).flatten() {
             Some(rest) => ((piece, len / 2), Some((rest, len - len / 2))),
             None => ((piece, len), None),
         });
-    halves.filter_map(|(mut piece, _)| piece.run()).collect()
+    halves.filter_map(|(mut piece, _)| meter::piece(meter.as_ref(), || piece.run())).collect()
 }
 
 struct Start<'a, B, S, E> {

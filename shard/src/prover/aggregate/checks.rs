@@ -61,6 +61,18 @@ pub fn weighted_symbols<S: HashSuite>(
     Ok(sums)
 }
 
+/// As [`share_at`], of a share in the machine's memory, whose word is never held: its four coordinates are encoded as rows of their own, and only
+/// as far as the positions need.
+pub fn share_symbols<B: CommitKernels>(backend: &B, params: &OpeningParams, share: Vec<QM31>, positions: &[usize]) -> Vec<QM31> {
+    let mut rows = Vec::with_capacity(4 * share.len());
+    for coordinate in 0..4 {
+        rows.extend(share.iter().map(|value| value.to_m31_array()[coordinate]));
+    }
+    drop(share);
+    let leaves = backend.symbols_base(&backend.base(rows), code_shape(params), positions);
+    leaves.as_chunks::<4>().0.iter().map(|leaf| QM31::from_m31_array(*leaf)).collect()
+}
+
 /// The word of a share of the combined row at these positions.
 pub fn share_at<B: CommitKernels>(backend: &B, params: &OpeningParams, share: &B::Ext, positions: &[usize]) -> Vec<QM31> {
     let word = backend.encode_ext(share, code_shape(params));

@@ -43,27 +43,53 @@ impl<B: CommitKernels> JointPart<B> {
 
     /// Starts the joint sumcheck, given the weight of each of the segment's oracles.
     pub fn start(self, backend: &B, delta: &[QM31]) -> PartRounds<B> {
-        let kernels = self.residuals.iter().zip(delta).map(|(r, &d)| kernel(backend, r, d)).collect();
-        PartRounds { folded: self.folded, bound: Vec::new(), kernels }
+        PartRounds { state: RoundState::new(backend, &self.residuals, delta), folded: self.folded }
+    }
+
+    /// The residual claims and the folded rows, for a caller that stores the rows itself and drives a [`RoundState`].
+    #[must_use]
+    pub fn into_parts(self) -> (Vec<Residual>, Vec<B::Ext>) {
+        (self.residuals, self.folded)
     }
 }
 
-/// A segment during the joint sumcheck.
-pub struct PartRounds<B: CommitKernels> {
-    folded: Vec<B::Ext>,
+/// What the joint sumcheck changes of a segment. It halves with every challenge, and the folded rows are read only until the first.
+pub struct RoundState<B: CommitKernels> {
     /// The folded rows with the variables so far bound; empty while there are none.
     bound: Vec<B::Ext>,
     kernels: Vec<B::Ext>,
+    challenges: usize,
 }
 
-impl<B: CommitKernels> PartRounds<B> {
-    /// Binds the challenge of the round before, if there was one, and gives this round's share.
-    pub fn round(&mut self, backend: &B, challenge: Option<QM31>) -> RoundPart {
-        if let Some(z) = challenge {
-            self.bind(backend, z);
-        }
+impl<B: CommitKernels> RoundState<B> {
+    /// The state before the first round, given the weight of each of the segment's oracles.
+    pub fn new(backend: &B, residuals: &[Residual], delta: &[QM31]) -> Self {
+        let kernels = residuals.iter().zip(delta).map(|(r, &d)| kernel(backend, r, d)).collect();
+        Self { bound: Vec::new(), kernels, challenges: 0 }
+    }
+
+    /// How many challenges are bound.
+    #[must_use]
+    pub const fn challenges(&self) -> usize {
+        self.challenges
+    }
+
+    /// Memory it holds.
+    pub fn bytes(&self, backend: &B) -> usize {
+        self.bound.iter().chain(&self.kernels).map(|v| size_of::<QM31>() * backend.ext_len(v)).sum()
+    }
+
+    /// Binds the next variable.
+    pub fn bind(&mut self, backend: &B, folded: &[B::Ext], z: QM31) {
+        self.bound = self.current(folded).iter().map(|f| backend.bind(f, z)).collect();
+        self.kernels = self.kernels.iter().map(|k| backend.bind(k, z)).collect();
+        self.challenges += 1;
+    }
+
+    /// The segment's share of the current round.
+    pub fn share(&self, backend: &B, folded: &[B::Ext]) -> RoundPart {
         let mut sum = [ZERO; 3];
-        for of_oracle in backend.product_rounds_full(self.current(), &self.kernels) {
+        for of_oracle in backend.product_rounds_full(self.current(folded), &self.kernels) {
             for (sum, s) in sum.iter_mut().zip(of_oracle) {
                 *sum += s;
             }
@@ -71,20 +97,35 @@ impl<B: CommitKernels> PartRounds<B> {
         sum
     }
 
+    /// The values of the folded rows at the joint point, once all variables are bound.
+    pub fn values(&self, backend: &B) -> Vec<QM31> {
+        self.bound.iter().map(|f| backend.to_host(f)[0]).collect()
+    }
+
+    fn current<'a>(&'a self, folded: &'a [B::Ext]) -> &'a [B::Ext] {
+        if self.challenges == 0 { folded } else { &self.bound }
+    }
+}
+
+/// A segment during the joint sumcheck.
+pub struct PartRounds<B: CommitKernels> {
+    folded: Vec<B::Ext>,
+    state: RoundState<B>,
+}
+
+impl<B: CommitKernels> PartRounds<B> {
+    /// Binds the challenge of the round before, if there was one, and gives this round's share.
+    pub fn round(&mut self, backend: &B, challenge: Option<QM31>) -> RoundPart {
+        if let Some(z) = challenge {
+            self.state.bind(backend, &self.folded, z);
+        }
+        self.state.share(backend, &self.folded)
+    }
+
     /// Binds the last challenge; gives the values of the folded rows at the joint point.
     pub fn finish(mut self, backend: &B, challenge: QM31) -> (Vec<QM31>, FoldedPart<B>) {
-        self.bind(backend, challenge);
-        let values = self.bound.iter().map(|f| backend.to_host(f)[0]).collect();
-        (values, FoldedPart { folded: self.folded })
-    }
-
-    fn current(&self) -> &[B::Ext] {
-        if self.bound.is_empty() { &self.folded } else { &self.bound }
-    }
-
-    fn bind(&mut self, backend: &B, z: QM31) {
-        self.bound = self.current().iter().map(|f| backend.bind(f, z)).collect();
-        self.kernels = self.kernels.iter().map(|k| backend.bind(k, z)).collect();
+        self.state.bind(backend, &self.folded, challenge);
+        (self.state.values(backend), FoldedPart::new(self.folded))
     }
 }
 
@@ -94,6 +135,12 @@ pub struct FoldedPart<B: CommitKernels> {
 }
 
 impl<B: CommitKernels> FoldedPart<B> {
+    /// From the folded rows of [`JointPart::into_parts`].
+    #[must_use]
+    pub const fn new(folded: Vec<B::Ext>) -> Self {
+        Self { folded }
+    }
+
     /// The segment's share of the combined row, `2^h` elements, given the weight of each of its oracles.
     pub fn fold(self, backend: &B, theta: &[QM31]) -> B::Ext {
         let terms: Vec<(&B::Ext, QM31)> = self.folded.iter().zip(theta.iter().copied()).collect();
