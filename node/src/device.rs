@@ -6,7 +6,7 @@
 
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::model_folder::ModelFolder;
-use crate::prover_engine::ProverEngine;
+use crate::prover_engine::{CacheLimits, ProverEngine};
 use crate::{NodeBackend, calibration};
 use obelysk_cuda::card::{Card, probe};
 use obelysk_cuda::{CudaBackend, Device, DeviceError, answers, attempt, compared};
@@ -91,10 +91,16 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// An engine for these models, on a device if there is one; `gpu_only` fails items instead of doing them on the processors.
     #[must_use]
     pub fn new(device: Option<D>, gpu_only: bool, folders: Vec<ModelFolder>, weight_bytes: usize) -> Self {
-        let host = ProverEngine::new(NodeBackend::default(), folders.clone()).with_weight_bytes(weight_bytes);
+        Self::within(device, gpu_only, folders, CacheLimits::default().with_weight_bytes(weight_bytes))
+    }
+
+    /// As [`Self::new`], with limits for all caches in the machine's memory. Caches on a device are sized from the device's memory.
+    #[must_use]
+    pub fn within(device: Option<D>, gpu_only: bool, folders: Vec<ModelFolder>, limits: CacheLimits) -> Self {
+        let host = ProverEngine::new(NodeBackend::default(), folders.clone()).with_limits(limits.clone());
         let Some(device) = device else { return Self::Cpu(Box::new(host)) };
         let own = device.facts().budget;
-        let card = ProverEngine::new(CudaBackend::new(device), folders).with_weight_bytes(weight_bytes).with_own_memory(own);
+        let card = ProverEngine::new(CudaBackend::new(device), folders).with_limits(limits).with_own_memory(own);
         let (failures, lost) = (Arc::default(), Arc::default());
         Self::Card(Box::new(CardEngine { card, host, failures, lost, gpu_only }))
     }

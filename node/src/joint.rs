@@ -1,59 +1,80 @@
-//! One segment's part in the opening of all, kept between steps. Whoever has none (another node did the steps so far) makes one and
-//! replays what was drawn: the parts come out the same, and so does the digest that stands before each.
+//! One segment's state in the joint opening of mode 2. A node that has none (another node did the steps so far) makes one and replays the
+//! challenges: the parts come out the same, and so does the digest that stands before each.
+//!
+//! Only the folded rows are expensive to make again, as they need the committed values and the weights. They can be spilled to disk, and
+//! everything else that is large is derived from them.
+
+mod cache;
+mod spill;
+
+pub use cache::JointCache;
 
 use crate::engine::EngineError;
-use crate::joint_bytes::{JointRecord, JointStep, Payload, part};
+use crate::joint_bytes::{JointRecord, JointStep, Payload, part_after};
 use obelysk_protocol::field::{M31, QM31};
-use obelysk_protocol::verifier::opening::TreeOpening;
+use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::opening::{Residual, TreeOpening};
 use obelysk_shard::job::{Backend, Reduction};
-use obelysk_shard::prover::aggregate::part::{FoldedPart, JointPart, PartRounds};
+use obelysk_shard::kernels::CommitKernels;
+use obelysk_shard::prover::aggregate::part::{FoldedPart, RoundState};
 use obelysk_shard::prover::commitment::RegisteredWords;
-use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use spill::SpillFile;
+use std::io;
+use std::path::Path;
 
-/// What is left to compute with.
-enum Held<B: Backend> {
-    Ready(JointPart<B>),
-    Rounds(PartRounds<B>),
-    Folded(FoldedPart<B>),
-    Spent,
-}
+/// A part up to this size stays in memory in any case, so that a step that is assigned twice costs nothing.
+const SMALL_PART_BYTES: usize = 4 << 10;
 
-/// A segment in the opening of all.
-pub struct Joining<B: Backend> {
-    held: Held<B>,
+/// A segment in the joint opening.
+pub struct JointState<B: Backend> {
     h: usize,
-    oracles: usize,
+    /// One for each oracle.
+    residuals: Vec<Residual>,
+    /// The folded rows. Empty while they are only on disk, and after the last step that needs them.
+    rows: Vec<<B as CommitKernels>::Ext>,
+    spilled: Option<SpillFile>,
+    /// The sumcheck so far. If it is missing, it is rebuilt from the rows and `zeta`.
+    rounds: Option<RoundState<B>>,
     words: Option<RegisteredWords>,
     /// Steps done, and what they were done with.
     done: usize,
     delta: Vec<QM31>,
     zeta: Vec<QM31>,
     theta: Vec<QM31>,
-    /// Drawn from the shares of all segments, so a record may differ in them alone.
-    positions: Vec<usize>,
-    /// The part of the last step; before the first, the result of `open`.
-    last: Vec<u8>,
-    /// Memory of what is held.
-    held_bytes: usize,
+    /// The part of the last step, unless it was dropped to save memory.
+    last_part: Option<Vec<u8>>,
+    /// Its digest; before the first step, that of the result of `open`.
+    last_digest: Digest,
 }
 
 /// Opens the segment's trees at these positions.
 pub type Answer<'a> = dyn Fn(Option<&RegisteredWords>, &[usize]) -> Result<Vec<TreeOpening<M31>>, EngineError> + 'a;
 
-impl<B: Backend> Joining<B> {
+impl<B: Backend> JointState<B> {
     /// Before the first step, of a segment whose `open` gave these bytes; rows have `2^h` elements.
-    pub fn new(k: &B, reduction: Reduction<B>, opened: Vec<u8>, h: usize) -> Self {
-        let Reduction { segment, words, .. } = reduction;
-        let (held_bytes, oracles) = (segment.part.bytes(k), segment.reduced.len());
-        let (delta, zeta, theta, positions) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let held = Held::Ready(segment.part);
-        Self { held, h, oracles, words, done: 0, delta, zeta, theta, positions, last: opened, held_bytes }
+    pub fn new(reduction: Reduction<B>, opened: &[u8], h: usize) -> Self {
+        let (residuals, rows) = reduction.segment.part.into_parts();
+        Self {
+            h,
+            residuals,
+            rows,
+            spilled: None,
+            rounds: None,
+            // A file without leaves cannot answer alone, and its mapping would only take address space.
+            words: reduction.words.filter(|words| words.leaves(&[]).is_some()),
+            done: 0,
+            delta: Vec::new(),
+            zeta: Vec::new(),
+            theta: Vec::new(),
+            last_part: None,
+            last_digest: blake3::hash(opened).into(),
+        }
     }
 
     /// Memory it takes, about.
-    fn bytes(&self) -> usize {
-        self.held_bytes + self.last.len()
+    fn bytes(&self, k: &B) -> usize {
+        let rows = (self.rows.len() * size_of::<QM31>()) << self.h;
+        rows + self.rounds.as_ref().map_or(0, |rounds| rounds.bytes(k)) + self.last_part.as_ref().map_or(0, Vec::len)
     }
 
     /// Number of steps before and with the one that a record asks for.
@@ -68,11 +89,34 @@ impl<B: Backend> Joining<B> {
 
     /// Whether this can go on to the step of a record: what was done was done with what it says.
     fn leads_to(&self, record: &JointRecord, segment: usize) -> bool {
-        self.done <= self.steps(record)
+        let target = self.steps(record);
+        (self.done < target || (self.done == target && self.last_part.is_some()))
             && (self.delta.is_empty() || self.delta == record.own(&record.delta, segment))
             && record.zeta.starts_with(&self.zeta)
             && (self.theta.is_empty() || self.theta == record.own(&record.theta, segment))
-            && (self.positions.is_empty() || self.positions == record.positions)
+    }
+
+    /// Reads spilled rows back if the steps up to that of a record need them.
+    fn restore_rows(&mut self, k: &B, record: &JointRecord) -> io::Result<()> {
+        let unbound = self.rounds.as_ref().is_none_or(|rounds| rounds.challenges() == 0);
+        let needed = (self.done..self.steps(record)).any(|step| (step <= self.h && unbound) || step == self.h + 1);
+        if let Some(file) = self.spilled.as_mut().filter(|_| needed && self.rows.is_empty()) {
+            self.rows = file.read(k)?;
+        }
+        Ok(())
+    }
+
+    /// Frees the rows, after writing them to `folder` unless they are on disk already.
+    fn spill_rows(&mut self, k: &B, folder: &Path) -> io::Result<()> {
+        if self.spilled.is_none() && !self.rows.is_empty() {
+            self.spilled = Some(SpillFile::write(k, &self.rows, folder)?);
+        }
+        self.rows.clear();
+        Ok(())
+    }
+
+    fn drop_large_part(&mut self) {
+        self.last_part.take_if(|part| part.len() > SMALL_PART_BYTES);
     }
 
     /// The segment's part in the step of a record, after replaying the steps before it as far as they were not done here.
@@ -80,91 +124,43 @@ impl<B: Backend> Joining<B> {
     /// # Errors
     /// [`EngineError::Malformed`] for a record of another job.
     pub fn part(&mut self, k: &B, record: &JointRecord, segment: usize, answer: &Answer<'_>) -> Result<Vec<u8>, EngineError> {
-        let (target, own) = (self.steps(record), record.own(&record.delta, segment));
-        if own.len() != self.oracles || record.zeta.len() > self.h {
+        let delta = record.own(&record.delta, segment);
+        if delta.len() != self.residuals.len() || record.zeta.len() > self.h {
             return Err(EngineError::Malformed("the joint record is of another job".to_owned()));
         }
-        self.delta = own.to_vec();
-        while self.done < target {
+        self.delta = delta.to_vec();
+        while self.done < self.steps(record) {
             let payload = self.step(k, record, segment, answer)?;
-            self.last = part(&self.last, &payload);
+            let part = part_after(&self.last_digest, &payload);
+            self.last_digest = blake3::hash(&part).into();
+            self.last_part = Some(part);
             self.done += 1;
         }
-        Ok(self.last.clone())
+        self.last_part.clone().ok_or_else(out_of_order)
     }
 
     fn step(&mut self, k: &B, record: &JointRecord, segment: usize, answer: &Answer<'_>) -> Result<Payload, EngineError> {
-        let lost = || EngineError::Internal("a joint step out of order".to_owned());
-        let challenge = self.done.checked_sub(1).and_then(|i| record.zeta.get(i)).copied();
         if self.done <= self.h {
-            self.zeta.extend(challenge);
+            self.zeta = record.zeta.get(..self.done).ok_or_else(out_of_order)?.to_vec();
+            let mut rounds = self.rounds.take().unwrap_or_else(|| RoundState::new(k, &self.residuals, &self.delta));
+            for challenge in self.zeta.iter().skip(rounds.challenges()) {
+                rounds.bind(k, &self.rows, *challenge);
+            }
+            if self.done == self.h {
+                return Ok(Payload::Felts(rounds.values(k)));
+            }
+            return Ok(Payload::Round(self.rounds.insert(rounds).share(k, &self.rows)));
         }
-        let held = std::mem::replace(&mut self.held, Held::Spent);
-        let (held, payload) = match held {
-            Held::Ready(ready) if self.done < self.h => {
-                let mut rounds = ready.start(k, &self.delta);
-                let share = rounds.round(k, None);
-                (Held::Rounds(rounds), Payload::Round(share))
-            }
-            Held::Rounds(mut rounds) if self.done < self.h => {
-                let share = rounds.round(k, challenge);
-                (Held::Rounds(rounds), Payload::Round(share))
-            }
-            Held::Rounds(rounds) => {
-                let (values, folded) = rounds.finish(k, challenge.ok_or_else(lost)?);
-                (Held::Folded(folded), Payload::Felts(values))
-            }
-            Held::Folded(folded) => {
-                self.theta = record.own(&record.theta, segment).to_vec();
-                let row = folded.fold(k, &self.theta);
-                (Held::Spent, Payload::Felts(k.to_host(&row)))
-            }
-            Held::Spent if self.done == self.h + 2 => {
-                // The last step: from here on its file need not be held open.
-                let trees = answer(self.words.take().as_ref(), &record.positions)?;
-                self.positions.clone_from(&record.positions);
-                (Held::Spent, Payload::Trees(trees))
-            }
-            Held::Ready(_) | Held::Spent => return Err(lost()),
-        };
-        self.held = held;
-        Ok(payload)
+        if self.done == self.h + 1 {
+            self.theta = record.own(&record.theta, segment).to_vec();
+            self.spilled = None;
+            let row = FoldedPart::<B>::new(std::mem::take(&mut self.rows)).fold(k, &self.theta);
+            return Ok(Payload::Felts(k.to_host(&row)));
+        }
+        answer(self.words.as_ref(), &record.positions).map(Payload::Trees)
     }
 }
 
-/// Segments in openings of all, in order of use, bounded by their bytes; what is dropped is made again.
-pub struct Joinings<B: Backend> {
-    limit: usize,
-    kept: Mutex<VecDeque<([u8; 32], Joining<B>)>>,
-}
-
-impl<B: Backend> Joinings<B> {
-    /// Keeps `limit` bytes, and always the one used last.
-    pub const fn new(limit: usize) -> Self {
-        Self { limit, kept: Mutex::new(VecDeque::new()) }
-    }
-
-    /// Takes the one under `key` out, if it can go on to the step of a record.
-    pub fn take(&self, key: &[u8; 32], record: &JointRecord, segment: usize) -> Option<Joining<B>> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = kept.iter().position(|(other, _)| other == key)?;
-        kept.remove(at).map(|(_, joining)| joining).filter(|joining| joining.leads_to(record, segment))
-    }
-
-    /// Drops all of them.
-    pub fn clear(&self) {
-        let dropped = std::mem::take(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner));
-        drop(dropped);
-    }
-
-    /// Keeps one for the next step.
-    pub fn keep(&self, key: [u8; 32], joining: Joining<B>) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|(other, _)| *other != key);
-        kept.push_back((key, joining));
-        let mut total: usize = kept.iter().map(|(_, joining)| joining.bytes()).sum();
-        while total > self.limit && kept.len() > 1 {
-            total -= kept.pop_front().map_or(0, |(_, joining)| joining.bytes());
-        }
-    }
+fn out_of_order() -> EngineError {
+    EngineError::Internal("a joint step out of order".to_owned())
 }

@@ -163,7 +163,12 @@ impl JointRecord {
 /// A part: the digest of the one before, and what was computed.
 #[must_use]
 pub fn part(previous: &[u8], payload: &Payload) -> Vec<u8> {
-    let mut out = blake3::hash(previous).as_bytes().to_vec();
+    part_after(blake3::hash(previous).as_bytes(), payload)
+}
+
+/// As [`part`], given the digest of the part before.
+pub(crate) fn part_after(previous: &Digest, payload: &Payload) -> Vec<u8> {
+    let mut out = previous.to_vec();
     match payload {
         Payload::Round(share) => put_felts(&mut out, share),
         Payload::Felts(values) => put_felts(&mut out, values),

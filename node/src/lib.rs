@@ -7,6 +7,7 @@
 pub mod calibration;
 pub mod config;
 pub mod device;
+mod heartbeat;
 pub mod hidden;
 pub mod job_bytes;
 mod joint;
@@ -32,7 +33,7 @@ pub use obelysk_net::identity::{IdentityStore, Token};
 #[doc(hidden)]
 pub use obelysk_net::service;
 pub use obelysk_net::{CoordinatorAddress, address, engine, error, identity, models, scrape, trace, traffic, transport, usage};
-pub use prover_engine::ProverEngine;
+pub use prover_engine::{CacheLimits, ProverEngine};
 pub use suites::SuiteEngine;
 pub use worker::{ExitReason, Leave, Node};
 

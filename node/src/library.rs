@@ -13,11 +13,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use obelysk_model::fetch::space;
+use obelysk_parallel::WorkMeter;
 use obelysk_protocol::wire::{BlobRef, ModelEntry, PERMILLE};
 use obelysk_shard::registration::Codewords;
 use quinn::Connection;
 
 use crate::error::TransportError;
+use crate::heartbeat::{DEFAULT_INTERVAL, Heartbeat};
 use crate::model_folder::ModelFolder;
 use crate::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, offered};
 use crate::trace::hex;
@@ -80,6 +82,8 @@ pub struct Library {
     state: Mutex<State>,
     /// Whoever fetches: what comes has its room before another looks for some.
     turn: tokio::sync::Mutex<()>,
+    /// Rises while any segment is downloaded or committed to. Those that wait for their turn advance with it.
+    activity: WorkMeter,
 }
 
 /// A segment in use: its files stay.
@@ -137,6 +141,7 @@ impl Library {
             web: Web::default(),
             state: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
+            activity: WorkMeter::default(),
         };
         for path in folders(library.shelf.folder()) {
             sweep(&path);
@@ -250,6 +255,22 @@ impl Library {
         key: ([u8; 32], u32),
         progress: &FetchProgress<'_>,
     ) -> Result<Option<Held>, TransportError> {
+        // A heartbeat cannot stop a commitment, so it ignores whether the segment is still wanted.
+        let report = |permille| _ = progress(permille);
+        let heartbeat = Heartbeat::new(self.activity.clone(), &report);
+        let watched = |permille| {
+            self.activity.tick();
+            progress(heartbeat.raise(permille))
+        };
+        heartbeat.during_async(DEFAULT_INTERVAL, self.load(connection, key, &watched)).await
+    }
+
+    async fn load(
+        self: &Arc<Self>,
+        connection: &Connection,
+        key: Key,
+        progress: &FetchProgress<'_>,
+    ) -> Result<Option<Held>, TransportError> {
         let (model, segment) = key;
         let Some(listed) = self.state().models.get(&model).cloned() else { return Ok(None) };
         let file = listed.manifest.weights(segment).ok_or_else(|| not_it(&model, "it has no such segment"))?.clone();
@@ -297,7 +318,8 @@ impl Library {
             return Err(TransportError::Unwanted);
         }
         let listed = listed.clone();
-        blocking(move || listed.commit(segment, words).inspect_err(|error| drop_wrong(&target, error))).await
+        let activity = self.activity.clone();
+        blocking(move || activity.measure(|| listed.commit(segment, words)).inspect_err(|error| drop_wrong(&target, error))).await
     }
 
     /// Makes a file what it is to be, unless it is that already.

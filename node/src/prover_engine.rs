@@ -3,7 +3,10 @@
 //! Every item is complete in itself; committed values are kept until they are opened, so that the node that committed a segment proves it
 //! without doing so again. What was dropped, or committed elsewhere, is computed again and gives the same bytes.
 
+mod limits;
 mod permitted;
+
+pub use limits::CacheLimits;
 
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::hidden::Share;
@@ -11,13 +14,12 @@ use crate::job_bytes::{
     Challenge, CommitBlob, JobBytesError, JobSpec, OpenJob, claims_from_bytes, claims_to_bytes, hidden_from_bytes,
     hidden_to_bytes, state_salt, unsalted,
 };
-use crate::joint::{Joining, Joinings};
+use crate::joint::{JointCache, JointState};
 use crate::joint_bytes::{JointRecord, JointStep};
 use crate::model_folder::ModelFolder;
 use crate::usage;
 use crate::whole::TILES_PART;
 use obelysk_model::recent::{Key, Recent};
-use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::aggregate::{Stated as _, check_input};
@@ -28,12 +30,9 @@ use obelysk_shard::prover::commitment::RegisteredWords;
 use permitted::Sealed;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-/// Memory of committed values kept: a short text through a small model, or one long segment.
-const COMMITTED_BYTES: usize = 1 << 30;
-/// Memory of segments kept between joint steps: a large model's share of a small fleet.
-const JOINING_BYTES: usize = 1 << 30;
 /// Models in memory at once: a node serves one, and one more while a cluster changes over.
 const MODELS: usize = 2;
 /// Statements kept: one per running job.
@@ -45,13 +44,20 @@ struct Kept<B: Backend> {
     /// The same with hidden weights, each for one proof.
     sealed: Recent<Sealed<B>>,
     statements: Recent<OpenJob>,
-    joinings: Joinings<B>,
+    joint: JointCache<B>,
+    /// How often a segment's values were computed and committed to.
+    commits: AtomicU64,
 }
 
 impl<B: Backend> Kept<B> {
-    fn new(committed_bytes: usize, joining_bytes: usize) -> Arc<Self> {
-        let (committed, sealed) = (Recent::new(committed_bytes), Recent::new(committed_bytes));
-        Arc::new(Self { committed, sealed, statements: Recent::new(STATEMENTS), joinings: Joinings::new(joining_bytes) })
+    fn new(limits: &CacheLimits) -> Arc<Self> {
+        Arc::new(Self {
+            committed: Recent::new(limits.committed_bytes),
+            sealed: Recent::new(limits.committed_bytes),
+            statements: Recent::new(STATEMENTS),
+            joint: JointCache::new(limits.joint_bytes, limits.spill_folder.clone()),
+            commits: AtomicU64::new(0),
+        })
     }
 }
 
@@ -59,7 +65,7 @@ impl<B: Backend> Kept<B> {
 pub struct ProverEngine<S: HashSuite, B: Backend> {
     backend: Arc<B>,
     folders: RwLock<BTreeMap<Digest, ModelFolder>>,
-    weight_bytes: usize,
+    limits: CacheLimits,
     /// Where they lie in memory of their own; else half of the weights' is theirs.
     tile_bytes: Option<usize>,
     loaded: Recent<LoadedModel<S, B>>,
@@ -67,29 +73,44 @@ pub struct ProverEngine<S: HashSuite, B: Backend> {
 }
 
 impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
-    /// An engine for these models; weights are read when first needed.
+    /// An engine for these models, with caches sized from this machine's memory; weights are read when first needed.
     #[must_use]
     pub fn new(backend: B, folders: impl IntoIterator<Item = ModelFolder>) -> Self {
-        let kept = Kept::new(COMMITTED_BYTES, JOINING_BYTES);
-        let engine = Self::with(Arc::new(backend), kept, (WEIGHT_BYTES, None));
+        let limits = CacheLimits::default();
+        let engine = Self::with(Arc::new(backend), Kept::new(&limits), limits, None);
         folders.into_iter().for_each(|folder| engine.adopt(folder));
         engine
     }
 
-    fn with(backend: Arc<B>, kept: Arc<Kept<B>>, (weight_bytes, tile_bytes): (usize, Option<usize>)) -> Self {
-        Self { backend, folders: RwLock::default(), weight_bytes, tile_bytes, loaded: Recent::new(MODELS), kept }
+    fn with(backend: Arc<B>, kept: Arc<Kept<B>>, limits: CacheLimits, tile_bytes: Option<usize>) -> Self {
+        Self { backend, folders: RwLock::default(), limits, tile_bytes, loaded: Recent::new(MODELS), kept }
     }
 
     /// An engine without models for another suite: on the same backend, with the same memory for values.
     #[must_use]
     pub fn beside<T: HashSuite>(&self) -> ProverEngine<T, B> {
-        ProverEngine::with(self.backend.clone(), self.kept.clone(), (self.weight_bytes, self.tile_bytes))
+        ProverEngine::with(self.backend.clone(), self.kept.clone(), self.limits.clone(), self.tile_bytes)
+    }
+
+    /// Sizes all caches by these limits.
+    #[must_use]
+    pub fn with_limits(mut self, limits: CacheLimits) -> Self {
+        self.kept = Kept::new(&limits);
+        self.limits = limits;
+        self
+    }
+
+    /// How often this engine, with those [`beside`](Self::beside) it, has committed to a segment of public weights. With enough memory that is
+    /// once for each segment of a job.
+    #[must_use]
+    pub fn commit_count(&self) -> u64 {
+        self.kept.commits.load(Ordering::Relaxed)
     }
 
     /// Keeps at most `bytes` of a model's weights in memory, see [`ModelFolder::load_parted`].
     #[must_use]
     pub fn with_weight_bytes(mut self, bytes: usize) -> Self {
-        self.weight_bytes = bytes;
+        self.limits.weight_bytes = bytes;
         self
     }
 
@@ -97,7 +118,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// between joint steps, a quarter for tiles of weights; the rest is for the work itself.
     #[must_use]
     pub fn with_own_memory(mut self, bytes: usize) -> Self {
-        self.kept = Kept::new(bytes / 3, bytes / 8);
+        self.limits = self.limits.with_committed_bytes(bytes / 3).with_joint_bytes(bytes / 8);
+        self.kept = Kept::new(&self.limits);
         self.tile_bytes = Some(bytes / TILES_PART);
         self
     }
@@ -106,7 +128,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     pub fn forget_values(&self) {
         self.kept.committed.clear();
         self.kept.sealed.clear();
-        self.kept.joinings.clear();
+        self.kept.joint.clear();
         self.loaded.all().iter().for_each(|model| model.forget_tiles());
     }
 
@@ -141,7 +163,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let hex = || id.iter().map(|b| format!("{b:02x}")).collect();
         let folder = self.folders().get(id).cloned().ok_or_else(|| EngineError::UnknownModel(hex()))?;
         self.loaded.get_or(*id, || {
-            let half = self.weight_bytes / 2;
+            let half = self.limits.weight_bytes / 2;
             // A lease ends without progress. Who is told that the item is unwanted unwinds: the model is read to its end all the same, or a slow
             // machine that is overtaken would begin anew each time.
             let read = |permille: u32| drop(catch_unwind(AssertUnwindSafe(|| progress((permille / 10).max(1)))));
@@ -195,8 +217,8 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
             WorkKind::Open => {
                 let blob = inputs.last().map_or(&[][..], Vec::as_slice);
                 if item.spec.mode == MODE_AGGREGATED {
-                    let (joining, opened) = self.reduce(&item, &request.extra, blob, progress)?;
-                    self.kept.joinings.keep(item.joint_key(&request.extra, blob), joining);
+                    let (state, opened) = self.reduce(&item, &request.extra, blob, progress)?;
+                    self.kept.joint.insert(self.backend(), item.joint_key(&request.extra, blob), state);
                     opened
                 } else {
                     self.open(&item, &request.extra, blob, progress)?
@@ -285,7 +307,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         challenge: &[u8],
         blob: &[u8],
         progress: &dyn Fn(u32),
-    ) -> Result<(Joining<B>, Vec<u8>), EngineError> {
+    ) -> Result<(JointState<B>, Vec<u8>), EngineError> {
         let (job, committed) = self.challenged(item, challenge)?;
         progress(500);
         let claims = item.claims(&job, blob)?;
@@ -298,7 +320,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let mut opened = Vec::new();
         made.rows.write(&mut opened);
         let h = item.model.registered.opening().h as usize;
-        Ok((Joining::new(self.backend(), made, opened.clone(), h), opened))
+        Ok((JointState::new(made, &opened, h), opened))
     }
 
     /// Mode 2: the segment's part in a joint step. Inputs end with the results of prove and open, and the challenge.
@@ -317,8 +339,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             return Err(EngineError::Malformed("a joint step takes claims, rows and challenge".to_owned()));
         };
         let key = item.joint_key(challenge, blob);
-        let mut joining = match self.kept.joinings.take(&key, &record, item.segment) {
-            Some(joining) => joining,
+        let mut state = match self.kept.joint.take(self.backend(), &key, &record, item.segment) {
+            Some(state) => state,
             None => self.reduce(item, challenge, blob, progress)?.0,
         };
         progress(700);
@@ -326,11 +348,12 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             let (_, committed) = self.challenged(item, challenge)?;
             job::answer(self.backend(), item.model, item.segment, (&*committed, words), positions).map_err(job_error)
         };
-        let part = joining.part(self.backend(), &record, item.segment, &answer)?;
+        let part = state.part(self.backend(), &record, item.segment, &answer)?;
         if record.step(item.model.registered.opening().h as usize) == JointStep::Answers {
             self.kept.committed.remove(&item.key);
+        } else {
+            self.kept.joint.insert(self.backend(), key, state);
         }
-        self.kept.joinings.keep(key, joining);
         Ok(part)
     }
 
@@ -339,6 +362,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     fn committed(&self, item: &Item<'_, S, B>) -> Result<Arc<Committed<B>>, EngineError> {
         self.kept.committed.get_or(item.key, || {
             let made = job::commit(self.backend(), item.model, &item.input, item.segment, &item.before).map_err(job_error)?;
+            self.kept.commits.fetch_add(1, Ordering::Relaxed);
             let bytes = made.bytes();
             Ok((made, bytes))
         })

@@ -5,9 +5,9 @@ use crate::calibration;
 use crate::device::DeviceEngine;
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::model_folder::ModelFolder;
+use crate::prover_engine::CacheLimits;
 use obelysk_cuda::Device;
 use obelysk_cuda::card::Card;
-use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use std::sync::Arc;
 
@@ -39,8 +39,14 @@ impl SuiteEngine {
     /// On a card, or without one on the processors; the rest is as in [`DeviceEngine::new`].
     #[must_use]
     pub fn on(card: Option<Card>, gpu_only: bool, folders: Vec<ModelFolder>, weight_bytes: usize) -> Arc<dyn ModelEngine> {
+        Self::on_within(card, gpu_only, folders, CacheLimits::default().with_weight_bytes(weight_bytes))
+    }
+
+    /// As [`Self::on`], with limits for all caches.
+    #[must_use]
+    pub fn on_within(card: Option<Card>, gpu_only: bool, folders: Vec<ModelFolder>, limits: CacheLimits) -> Arc<dyn ModelEngine> {
         let calibration = folders.iter().find(|folder| calibration::is(folder)).cloned();
-        let engine = Self::new(card, gpu_only, folders, weight_bytes);
+        let engine = Self::within(card, gpu_only, folders, limits);
         engine.blake2s.warm_up(calibration.as_ref());
         Arc::new(engine)
     }
@@ -48,7 +54,7 @@ impl SuiteEngine {
     /// On the processors of this machine.
     #[must_use]
     pub fn on_processors(folders: impl IntoIterator<Item = ModelFolder>) -> Self {
-        Self::new(None, false, folders, WEIGHT_BYTES)
+        Self::within(None, false, folders, CacheLimits::default())
     }
 
     /// As any engine.
@@ -62,7 +68,18 @@ impl<D: Device> SuiteEngine<D> {
     /// For these models; the rest is as in [`DeviceEngine::new`].
     #[must_use]
     pub fn new(device: Option<D>, gpu_only: bool, folders: impl IntoIterator<Item = ModelFolder>, weight_bytes: usize) -> Self {
-        let blake2s = DeviceEngine::new(device, gpu_only, Vec::new(), weight_bytes);
+        Self::within(device, gpu_only, folders, CacheLimits::default().with_weight_bytes(weight_bytes))
+    }
+
+    /// As [`Self::new`], with limits for all caches.
+    #[must_use]
+    pub fn within(
+        device: Option<D>,
+        gpu_only: bool,
+        folders: impl IntoIterator<Item = ModelFolder>,
+        limits: CacheLimits,
+    ) -> Self {
+        let blake2s = DeviceEngine::within(device, gpu_only, Vec::new(), limits);
         let engine = Self { poseidon252: blake2s.beside(), blake2s };
         folders.into_iter().for_each(|folder| engine.adopt(folder));
         engine

@@ -2,6 +2,7 @@
 
 use crate::hidden;
 use crate::job_bytes::JobSpec;
+use crate::machine::MemoryBudget;
 use crate::model_folder::{ModelFolder, ModelFolderError};
 use crate::{NodeBackend, NodeSuite};
 use obelysk_cuda::card::Card;
@@ -9,7 +10,6 @@ use obelysk_cuda::groups::grouped;
 use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{CudaBackend, Device, DeviceError};
 use obelysk_model::WeightSource;
-use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::mode::Mode;
@@ -22,6 +22,11 @@ use std::path::Path;
 
 /// Part of a card's memory that tiles of weights have.
 pub(crate) const TILES_PART: usize = 4;
+
+/// Memory for cached weights and tiles.
+fn weight_bytes() -> usize {
+    MemoryBudget::of_node(1).weight_bytes()
+}
 
 /// A model where it can be proved with.
 pub trait Prover {
@@ -63,7 +68,7 @@ pub fn load(model: &ModelFolder, cards: Vec<Card>) -> Result<Box<dyn Prover>, Mo
 /// [`ModelFolderError`].
 pub fn load_split(model: &ModelFolder, cards: Vec<Card>, split: usize) -> Result<Box<dyn Prover>, ModelFolderError> {
     if model.registered.epoch.is_some() {
-        let weights = model.checked(WEIGHT_BYTES, &|_| ())?;
+        let weights = model.checked(weight_bytes(), &|_| ())?;
         return Ok(match cards.into_iter().next() {
             Some(card) => Box::new(hidden::Loaded::new(CudaBackend::new(card), model, weights)?),
             None => Box::new(hidden::Loaded::new(NodeBackend::default(), model, weights)?),
@@ -80,7 +85,7 @@ fn load_on<B: Backend>(model: &ModelFolder, backends: Vec<B>) -> Result<Box<dyn 
 }
 
 fn under<S: HashSuite, B: Backend>(model: &ModelFolder, backends: Vec<B>) -> Result<Box<dyn Prover>, ModelFolderError> {
-    let half = WEIGHT_BYTES / backends.len().max(1) / 2;
+    let half = weight_bytes() / backends.len().max(1) / 2;
     let place = |backend: B| {
         let tiles = backend.own_memory().map_or(half, |own| own / TILES_PART);
         Ok((backend, model.load_parted((half, tiles), &|_| ())?))
@@ -159,7 +164,7 @@ pub fn load_metered<D: Device>(
     model: &ModelFolder,
     tiles: usize,
 ) -> Result<Box<dyn MeteredProver>, ModelFolderError> {
-    let model = model.load_parted((WEIGHT_BYTES / 2, tiles), &|_| ())?;
+    let model = model.load_parted((weight_bytes() / 2, tiles), &|_| ())?;
     Ok(Box::new(OnDevice { backend, model }))
 }
 

@@ -174,6 +174,7 @@ fn spawn(
     // Not an argument: every user sees those.
     command.env(super::secret::TOKEN, token.to_line().as_str());
     command.args(["--name", &format!("local-{i}"), "--threads", &threads.to_string()]);
+    command.args(["--share-memory", &config.nodes.max(1).to_string()]);
     command.arg("--model").arg(&model.path).args(gentle.then_some("--gentle"));
     if std::env::var_os(super::LOG).is_none() {
         command.env(super::LOG, "error");

@@ -356,6 +356,9 @@ pub struct JoinArgs {
     /// Time from that notice to the end: what takes longer is given back at once [default: 20s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub preempt_grace: Option<u64>,
+    /// Number of node processes that share this machine's memory. Each sizes its caches for an equal part.
+    #[arg(long, value_name = "PROCESSES", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub share_memory: u32,
     /// For nodes started by a parent process: end when standard input is closed, and keep no identity.
     #[arg(long, hide = true)]
     pub tied: bool,

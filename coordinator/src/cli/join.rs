@@ -15,7 +15,8 @@ use obelysk_node::library::Shelf;
 use obelysk_node::suites::ModelEngine;
 use obelysk_node::worker::told;
 use obelysk_node::{
-    ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig, SuiteEngine, Token, calibration, hidden, machine,
+    CacheLimits, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig, SuiteEngine, Token, calibration, hidden,
+    machine,
 };
 use std::io::Read as _;
 use std::panic::resume_unwind;
@@ -52,6 +53,11 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     config.device = args.device.device.unwrap_or(config.device);
     config.gpu_only |= args.device.gpu_only;
     config.validate()?;
+    machine::share_among_processes(args.share_memory);
+    let given = args.config.as_deref().map(settings::<toml::Table>).transpose()?;
+    if !given.is_some_and(|given| given.contains_key("weight_bytes")) {
+        config.weight_bytes = machine::MemoryBudget::of_node(1).weight_bytes() as u64;
+    }
     let file = (!config.token_file.as_os_str().is_empty()).then_some(config.token_file.as_path());
     // A member's file may be gone: it was for the first time only.
     let file = file.filter(|path| args.config.is_none() || path.exists());
@@ -113,7 +119,12 @@ impl Member {
         (models, fetches): (&[ModelFolder], bool),
     ) -> Self {
         let weight_bytes = usize::try_from(config.weight_bytes).unwrap_or(usize::MAX);
-        let engine = SuiteEngine::on(card, config.gpu_only, models.to_vec(), weight_bytes);
+        let mut limits = CacheLimits::of(machine::MemoryBudget::of_node(config.sharers)).with_weight_bytes(weight_bytes);
+        // The system's temporary folder is often in memory itself.
+        if let Some(folder) = membership.0.beside("") {
+            limits = limits.with_spill_folder(folder);
+        }
+        let engine = SuiteEngine::on_within(card, config.gpu_only, models.to_vec(), limits);
         let memory = machine::memory().total / u64::from(config.sharers);
         let small = models.iter().filter_map(|model| too_small(model, memory));
         small.for_each(|why| tracing::warn!(node = config.name, "{why}"));

@@ -82,7 +82,7 @@ spec:
                   key: token
                   optional: true
           resources:
-            # The limit is what the node offers as cores; its memory is that of one segment, weight_bytes and cache_bytes.
+            # The limit is what the node offers as cores; it sizes its caches from the limit on memory.
             requests: {cpu: "4", memory: 8Gi}
             limits: {cpu: "4", memory: 16Gi}
           securityContext:

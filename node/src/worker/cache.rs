@@ -1,46 +1,38 @@
-//! Input blobs kept between work items, bounded in bytes, oldest use dropped first. Holds no result of this node.
+//! Input blobs cached between work items, bounded in bytes. Holds no result of this node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use obelysk_model::recent::Recent;
 use obelysk_protocol::wire::BlobRef;
+
+/// Cached blobs at most.
+const MAX_BLOBS: u64 = 4096;
 
 /// The cache.
 #[derive(Debug)]
 pub(super) struct Cache {
     limit: u64,
-    held: u64,
-    uses: u64,
-    blobs: BTreeMap<BlobRef, (u64, Arc<Vec<u8>>)>,
+    blobs: Recent<Vec<u8>, BlobRef>,
 }
 
 impl Cache {
     /// An empty cache of at most `limit` bytes.
-    pub(super) const fn new(limit: u64) -> Self {
-        Self { limit, held: 0, uses: 0, blobs: BTreeMap::new() }
+    pub(super) fn new(limit: u64) -> Self {
+        Self { limit, blobs: Recent::new(usize::try_from(limit).unwrap_or(usize::MAX)) }
     }
 
     /// The blob, when it is here.
     pub(super) fn get(&mut self, blob: BlobRef) -> Option<Arc<Vec<u8>>> {
-        self.uses += 1;
-        let (used, bytes) = self.blobs.get_mut(&blob)?;
-        *used = self.uses;
-        Some(bytes.clone())
+        self.blobs.get(&blob)
     }
 
     /// Keeps a blob, dropping others to make room; one larger than the whole cache is not kept.
     pub(super) fn put(&mut self, blob: BlobRef, bytes: Arc<Vec<u8>>) {
-        if blob.length > self.limit || self.blobs.contains_key(&blob) {
-            return;
+        if blob.length <= self.limit {
+            // The cache searches its entries one by one, so tiny blobs must not fill it by the million.
+            let weight = bytes.len().max(usize::try_from(self.limit / MAX_BLOBS).unwrap_or(usize::MAX));
+            self.blobs.insert(blob, bytes, weight);
         }
-        while self.held + blob.length > self.limit {
-            let Some(oldest) = self.blobs.iter().min_by_key(|(_, (used, _))| *used).map(|(blob, _)| *blob) else { return };
-            self.blobs.remove(&oldest);
-            self.held -= oldest.length;
-        }
-        self.uses += 1;
-        self.held += blob.length;
-        self.blobs.insert(blob, (self.uses, bytes));
     }
 }
 
@@ -62,6 +54,6 @@ mod tests {
         assert!(cache.get(refs[0]).is_some() && cache.get(refs[2]).is_some());
         let big = vec![9; 11];
         cache.put(BlobRef::of(&big), Arc::new(big.clone()));
-        assert!(cache.get(BlobRef::of(&big)).is_none() && cache.held == 8);
+        assert!(cache.get(BlobRef::of(&big)).is_none() && cache.blobs.all().len() == 2);
     }
 }

@@ -1,16 +1,19 @@
 //! The device: one thread that runs one work item at a time, so that engines need no locking and memory is that of one item.
 //!
-//! An item that nobody wants any more ends when its engine next reports progress: engines know nothing of it.
+//! An item that nobody wants any more ends when its engine next reports progress: engines know nothing of it. Between an engine's own reports, a
+//! [`Heartbeat`] renews the lease as long as the item's parallel loops advance.
 
-use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc as std_mpsc};
+use std::time::Duration;
 
+use obelysk_parallel::WorkMeter;
 use tokio::sync::mpsc;
 
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::error::NodeError;
+use crate::heartbeat::{self, Heartbeat};
 use crate::library::Held;
 use crate::metrics::NodeMetrics;
 use crate::trace::run_span;
@@ -45,8 +48,16 @@ pub(super) enum DeviceEvent {
 pub(super) struct Device {
     tasks: std_mpsc::SyncSender<Task>,
     pub(super) events: mpsc::Receiver<DeviceEvent>,
+    controls: Arc<Controls>,
+}
+
+/// What the session tells the device thread while it works.
+#[derive(Debug, Default)]
+struct Controls {
     /// Epoch of the item that is to end; one, as there is one at a time.
-    unwanted: Arc<AtomicU64>,
+    unwanted: AtomicU64,
+    /// The coordinator's lease period; 0 before it is known.
+    lease_ms: AtomicU64,
 }
 
 impl Device {
@@ -54,13 +65,13 @@ impl Device {
     pub(super) fn start(engine: Arc<dyn Engine>, metrics: Arc<NodeMetrics>, name: String) -> Result<Self, NodeError> {
         let (tasks, inbox) = std_mpsc::sync_channel::<Task>(MAX_WAITING);
         let (outbox, events) = mpsc::channel(MAX_EVENTS);
-        let unwanted = Arc::new(AtomicU64::new(0));
-        let stops = unwanted.clone();
+        let controls = Arc::new(Controls::default());
+        let shared = controls.clone();
         let work = move || {
             while let Ok(task) = inbox.recv() {
                 let WorkRequest { job, kind, segment, .. } = &task.request;
                 let span = run_span(job, &format!("{}/{segment}", kind.name()), task.epoch, &name);
-                let outcome = span.in_scope(|| metrics.work(*kind, || run(engine.as_ref(), &task, &outbox, &stops)));
+                let outcome = span.in_scope(|| metrics.work(*kind, || run(engine.as_ref(), &task, &outbox, &shared)));
                 drop(span);
                 let epoch = task.epoch;
                 if let (Err(EngineError::Model(_)), Some(held)) = (&outcome, &task.held) {
@@ -75,7 +86,7 @@ impl Device {
             }
         };
         std::thread::Builder::new().name("device".to_owned()).spawn(work).map_err(|e| NodeError::Worker(e.to_string()))?;
-        Ok(Self { tasks, events, unwanted })
+        Ok(Self { tasks, events, controls })
     }
 
     /// Queues a work item; `false` when the device cannot take more.
@@ -85,7 +96,12 @@ impl Device {
 
     /// Ends a work item that was submitted and is not finished, as soon as its engine says that it goes on.
     pub(super) fn stop(&self, epoch: u64) {
-        self.unwanted.store(epoch, Ordering::Relaxed);
+        self.controls.unwanted.store(epoch, Ordering::Relaxed);
+    }
+
+    /// Sets the lease period that heartbeats must stay within.
+    pub(super) fn set_lease(&self, lease_ms: u64) {
+        self.controls.lease_ms.store(lease_ms, Ordering::Relaxed);
     }
 }
 
@@ -93,27 +109,27 @@ fn run(
     engine: &dyn Engine,
     task: &Task,
     outbox: &mpsc::Sender<DeviceEvent>,
-    unwanted: &AtomicU64,
+    controls: &Controls,
 ) -> Result<WorkOutput, EngineError> {
-    let highest = Cell::new(0);
+    let report = |permille: u32| {
+        // A full queue loses this value only: a later one is higher and says the same.
+        let _ = outbox.try_send(DeviceEvent::Progress { epoch: task.epoch, permille });
+    };
+    let heartbeat = Heartbeat::new(WorkMeter::default(), &report);
+    let interval = heartbeat::interval(Duration::from_millis(controls.lease_ms.load(Ordering::Relaxed)));
     let go_on = || {
-        if unwanted.load(Ordering::Relaxed) == task.epoch {
+        if controls.unwanted.load(Ordering::Relaxed) == task.epoch {
             // Not a panic: no hook is called, nothing is logged.
             resume_unwind(Box::new(Stopped));
         }
     };
     let progress = |permille: u32| {
         go_on();
-        let permille = permille.min(obelysk_protocol::wire::PERMILLE);
-        if permille > highest.get() {
-            highest.set(permille);
-            // A full queue loses this value only: a later one is higher and says the same.
-            let _ = outbox.try_send(DeviceEvent::Progress { epoch: task.epoch, permille });
-        }
+        heartbeat.report(permille);
     };
     let attempt = catch_unwind(AssertUnwindSafe(|| {
         go_on();
-        engine.run(&task.request, &task.inputs, &progress)
+        heartbeat.during(interval, || engine.run(&task.request, &task.inputs, &progress))
     }));
     attempt.unwrap_or_else(|panic| {
         if panic.is::<Stopped>() {
@@ -158,5 +174,49 @@ mod tests {
             let last = device.events.blocking_recv();
             assert!(matches!(last, Some(DeviceEvent::Finished { outcome: Err(EngineError::Unwanted), .. })), "{last:?}");
         }
+    }
+
+    /// Reports nothing itself. It runs parallel loops until `hang` is set, and then blocks for a while.
+    struct Silent {
+        hang: Arc<AtomicU64>,
+    }
+
+    impl Engine for Silent {
+        fn models(&self) -> Vec<[u8; 32]> {
+            Vec::new()
+        }
+
+        fn run(&self, _: &WorkRequest, _: &[Vec<u8>], _: &dyn Fn(u32)) -> Result<WorkOutput, EngineError> {
+            use obelysk_parallel::prelude::*;
+            while self.hang.load(Ordering::SeqCst) == 0 {
+                (0..4_usize).into_par_iter().for_each(|_| std::thread::sleep(Duration::from_millis(1)));
+            }
+            // Twenty heartbeat intervals without any work.
+            std::thread::sleep(Duration::from_millis(200));
+            Err(EngineError::Unwanted)
+        }
+    }
+
+    #[test]
+    fn an_item_reports_progress_while_its_loops_advance_and_not_once_it_hangs() {
+        let hang = Arc::new(AtomicU64::new(0));
+        let engine = Arc::new(Silent { hang: hang.clone() });
+        let mut device = Device::start(engine, NodeMetrics::new(), "n".to_owned()).expect("starts");
+        device.set_lease(60);
+        let request =
+            WorkRequest { job: [0; 32], model: [0; 32], kind: WorkKind::Prove, segment: 0, spec: Vec::new(), extra: Vec::new() };
+        assert!(device.submit(Task { epoch: 1, request, inputs: Vec::new(), held: None }));
+        for expected in 1..=3 {
+            let event = device.events.blocking_recv();
+            assert!(matches!(event, Some(DeviceEvent::Progress { permille, .. }) if permille == expected), "{event:?}");
+        }
+        hang.store(1, Ordering::SeqCst);
+        while device.events.try_recv().is_ok() {}
+        let mut late_reports = 0;
+        while let Some(DeviceEvent::Progress { .. }) = device.events.blocking_recv() {
+            late_reports += 1;
+        }
+        // The last loop has four pieces, and one report may have been on its way.
+        assert!(late_reports <= 6, "{late_reports} reports from a hung item");
     }
 }

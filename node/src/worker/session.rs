@@ -109,6 +109,7 @@ pub(super) async fn serve(agent: &mut Agent, address: &CoordinatorAddress, stop:
     };
     tracing::info!(node = welcome.node, coordinator = %address, "joined");
     agent.busy += agent.parted.elapsed();
+    agent.device.set_lease(welcome.lease_ms);
     let (internal, mut reports) = mpsc::channel(MAX_INBOX);
     let counted = agent.metrics.traffic.count(&connection);
     let metrics = agent.metrics.clone();
