@@ -8,8 +8,8 @@ use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES, Outline};
 
 use super::{BlobError, Blobs, Inner, READ_BYTES, locked};
 
-/// Blobs up to this size are read whole, checked once and cached; larger ones chunk by chunk.
-const WHOLE_BYTES: u64 = 64 << 20;
+/// Blobs up to this size are read whole, checked once and cached. Larger ones are read chunk by chunk, as every node may want another at once.
+const WHOLE_BYTES: u64 = 4 << 20;
 
 /// A blob that is served.
 #[derive(Debug)]
@@ -67,7 +67,9 @@ impl Stored {
             Some(found) => found,
             None => {
                 let from = index * CHUNK_BYTES;
-                let read = self.blobs.get_range(blob, from..(from + READ_BYTES).min(blob.length)).await;
+                // Reading ahead hides a bucket's latency. For a folder the kernel does it, outside this process's memory.
+                let length = if self.blobs.is_shared() { READ_BYTES } else { CHUNK_BYTES };
+                let read = self.blobs.get_range(blob, from..(from + length).min(blob.length)).await;
                 // What is missing here was there when the outline was made.
                 *ahead = (index, if matches!(read, Err(BlobError::Missing { .. })) { Vec::new() } else { read? });
                 chunk(&ahead).unwrap_or_default()

@@ -1,10 +1,11 @@
 //! Mode 2: the opening of all segments. Each part is judged alone against its own segment's claim, values and trees; when the parts of
 //! a step are in, they are summed, the transcript goes on, and the next step is said. No state is kept between steps but what the record
-//! says, so a step can be made again from its record by anybody.
+//! says, so a step can be made again from its record by anybody. Shares of the combined row, which are large, are loaded and summed one at a time.
 
 use std::sync::Arc;
 
-use obelysk_node::engine::{CheckError, Joined, Pieces, Verdict};
+use obelysk_model::recent::Key;
+use obelysk_node::engine::{CheckError, Joined, LoadPart, Pieces, Verdict};
 use obelysk_node::job_bytes::Challenge;
 use obelysk_node::joint_bytes::{JointRecord, JointStep, Payload, read_part};
 use obelysk_protocol::field::QM31;
@@ -13,7 +14,7 @@ use obelysk_protocol::verifier::aggregate::{Closed, absorb_closing, open_stateme
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningParams};
 use obelysk_shard::job::Backend;
-use obelysk_shard::prover::aggregate::checks::{continues, share_agrees, share_at, weighted_symbols, weighted_values};
+use obelysk_shard::prover::aggregate::checks::{continues, share_agrees, share_symbols, weighted_symbols, weighted_values};
 use obelysk_shard::prover::aggregate::join::{AggregateError, JointFold, JointRounds};
 
 use super::{Job, ProofChecker, key_of, pieces, reject};
@@ -25,6 +26,11 @@ fn judge(holds: bool, what: &str) -> Result<(), Verdict> {
 /// Rows of every oracle of a segment.
 fn rows(closed: &Closed) -> Vec<usize> {
     closed.reduced.iter().map(|o| o.residual.coefficients.len()).collect()
+}
+
+/// Names a verified segment.
+fn closed_key(job: &Job, challenge: &[u8], segment: usize, claims: &[u8], opened: &[u8]) -> Key {
+    key_of(job, &[challenge, &(segment as u64).to_le_bytes(), claims, opened])
 }
 
 fn felts(payload: Payload) -> Option<Vec<QM31>> {
@@ -40,7 +46,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         segment: usize,
         (claims, opened): (&[u8], &[u8]),
     ) -> Result<Arc<Closed>, String> {
-        self.closed.get_or(key_of(job, &[extra, &(segment as u64).to_le_bytes(), claims, opened]), || {
+        self.closed.get_or(closed_key(job, extra, segment, claims, opened), || {
             let closed = self.close(job, extra, segment, (claims, opened))?;
             let felts: usize = closed.reduced.iter().map(|o| o.residual.coefficients.len() + o.residual.slots.len()).sum();
             Ok((closed, size_of::<QM31>() * felts))
@@ -84,15 +90,21 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 let symbols = weighted_symbols::<S>(&params, (own, theta), &record.positions, &trees);
                 let symbols = symbols.map_err(|(oracle, e)| reject(format!("oracle {oracle}: {e}")))?;
                 let before = read_part(previous, (JointStep::Fold, &params), &rows).map_err(reject)?.1;
-                let share = self.backend.ext(felts(before).unwrap_or_default());
-                let sent = share_at(&self.backend, &params, &share, &record.positions);
+                let sent = share_symbols(&self.backend, &params, felts(before).unwrap_or_default(), &record.positions);
                 judge(sent == symbols, "the share of the combined row was of other data than the segment's trees")
             }
         }
     }
 
     /// The next step from all pieces and the parts of this one, or the proof.
-    pub(super) fn step(&self, job: &Job, p: Pieces<'_>, step: &[u8], parts: &[&[u8]]) -> Result<Joined, CheckError> {
+    pub(super) fn step(
+        &self,
+        job: &Job,
+        p: Pieces<'_>,
+        step: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
+    ) -> Result<Joined, CheckError> {
         let n = job.segments();
         if p.proves.len() != n || p.opens.len() != n {
             return Err(pieces("a segment is missing"));
@@ -109,35 +121,43 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             return Ok(Joined::Step(JointRecord { delta, claims: joint.claims().to_vec(), ..empty }.encode()));
         }
         let record = JointRecord::decode(step).map_err(pieces)?;
-        if parts.len() != n || !record.fits(n, &params) {
+        if count != n || !record.fits(n, &params) {
             return Err(pieces("the parts are not of this joint step"));
         }
         let at = record.step(params.h as usize);
-        let payload = |(l, part): (usize, &&[u8])| read_part(part, (at, &params), &rows(&closed[l])).map(|(_, payload)| payload);
-        let parts = parts.iter().enumerate().map(payload).collect::<Result<Vec<_>, _>>().map_err(pieces)?;
+        let payload = |l: usize| Ok(read_part(&load(l)?, (at, &params), &rows(&closed[l])).map_err(pieces)?.1);
+        let all_parts = || (0..n).map(payload).collect::<Result<Vec<_>, CheckError>>();
         match at {
             JointStep::Round(_) => {
                 let mut joint = start(&record)?;
-                let shares: Vec<_> =
-                    parts.into_iter().filter_map(|p| if let Payload::Round(share) = p { Some(share) } else { None }).collect();
+                let shares: Vec<_> = all_parts()?
+                    .into_iter()
+                    .filter_map(|p| if let Payload::Round(share) = p { Some(share) } else { None })
+                    .collect();
                 joint.round(&shares).map_err(pieces)?;
                 let (polys, zeta, claims) = (joint.polys().to_vec(), joint.zeta().to_vec(), joint.claims().to_vec());
                 Ok(Joined::Step(JointRecord { polys, zeta, claims, ..record }.encode()))
             }
             JointStep::Values => {
-                let values: Vec<Vec<QM31>> = parts.into_iter().filter_map(felts).collect();
+                let values: Vec<Vec<QM31>> = all_parts()?.into_iter().filter_map(felts).collect();
                 let fold = start(&record)?.values(&self.backend, &values).map_err(pieces)?;
                 let (values, nonces) = (values.concat(), fold.theta_nonces().to_vec());
                 let theta = fold.thetas().iter().take(values.len()).copied().collect();
                 Ok(Joined::Step(JointRecord { values, theta_nonces: nonces, theta, ..record }.encode()))
             }
             JointStep::Fold => {
-                let fold = self.fold(start(&record)?, &record, &closed).map_err(pieces)?;
-                self.queries(fold, record, parts).map_err(pieces)
+                let mut fold = self.fold(start(&record)?, &record, &closed).map_err(pieces)?;
+                for l in 0..n {
+                    let share = self.backend.ext(felts(payload(l)?).unwrap_or_default());
+                    fold.share(&self.backend, l, &share).map_err(pieces)?;
+                }
+                self.queries(fold, record).map_err(pieces)
             }
             JointStep::Answers => {
-                let opening = opening(&params, record, parts)?;
-                self.stitch(job, p, Some(opening)).map(Joined::Proof)
+                let opening = opening(&params, record, all_parts()?)?;
+                let proof = self.stitch(job, p, Some(opening))?;
+                (0..n).for_each(|l| self.closed.remove(&closed_key(job, p.challenge, l, p.proves[l], p.opens[l])));
+                Ok(Joined::Proof(proof))
             }
         }
     }
@@ -175,10 +195,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         joint.values_ground(&self.backend, &values, Some(&record.theta_nonces))
     }
 
-    fn queries(&self, mut fold: JointFold<S, B>, record: JointRecord, parts: Vec<Payload>) -> Result<Joined, AggregateError> {
-        for (l, share) in parts.into_iter().filter_map(felts).enumerate() {
-            fold.share(&self.backend, l, &self.backend.ext(share))?;
-        }
+    fn queries(&self, fold: JointFold<S, B>, record: JointRecord) -> Result<Joined, AggregateError> {
         let queries = fold.fold(&self.backend)?;
         let known = queries.without_trees(&self.backend);
         let mut opening = Vec::new();

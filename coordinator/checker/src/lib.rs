@@ -4,6 +4,8 @@
 
 mod joint;
 mod suites;
+#[cfg(test)]
+mod tests;
 
 pub use suites::SuiteChecker;
 
@@ -15,7 +17,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use obelysk_model::recent::{Key, Recent};
 use obelysk_model::validate::{DEFAULT_RATE, Needs, SegmentNeeds};
 use obelysk_node::calibration;
-use obelysk_node::engine::{CheckError, Checker, Joined, Pieces, Trial, Verdict, WorkKind};
+use obelysk_node::engine::{CheckError, Checker, Joined, LoadPart, Pieces, Trial, Verdict, WorkKind};
 use obelysk_node::hidden::Share;
 use obelysk_node::job_bytes::{
     Boundaries, Challenge, CommitBlob, JobSpec, OpenJob, Permit, claims_from_bytes, hidden_from_bytes, segment_from_bytes,
@@ -194,7 +196,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         (segment, circuit): (usize, &Circuit),
         blob: &[u8],
     ) -> Result<Arc<Claimed<S>>, String> {
-        self.claimed.get_or(key_of(job, &[extra, &(segment as u64).to_le_bytes(), blob]), || {
+        self.claimed.get_or(claimed_key(job, extra, segment, blob), || {
             let open = self.open(job, extra)?;
             let s = &open.statement;
             let (around, proof) =
@@ -278,7 +280,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         let root = Challenge::decode(extra).map_err(|e| e.to_string())?.roots[segment];
         let claimed = self.claimed(job, extra, (segment, circuit), claims)?;
         let (t, left) = (claimed.transcript.clone(), claimed.left.clone());
-        verify_opened(&job.model, &open.statement, t, (segment, circuit), (root, left), &proof).map_err(|e| e.to_string())
+        let closed = verify_opened(&job.model, &open.statement, t, (segment, circuit), (root, left), &proof);
+        // Accepted openings are not checked again, and a coordinator that runs for long would fill the cache with them.
+        closed.inspect(|_| self.claimed.remove(&claimed_key(job, extra, segment, claims))).map_err(|e| e.to_string())
     }
 
     /// The whole proof, verified.
@@ -395,6 +399,11 @@ fn opening_proof(job: &Job, circuit: &Circuit, bytes: &[u8]) -> Result<OpeningPr
     }
 }
 
+/// Names a segment's verified claims.
+fn claimed_key(job: &Job, challenge: &[u8], segment: usize, claims: &[u8]) -> Key {
+    key_of(job, &[challenge, &(segment as u64).to_le_bytes(), claims])
+}
+
 /// Names what was verified: all of the job and these bytes.
 fn key_of(job: &Job, parts: &[&[u8]]) -> Key {
     let mut key = blake3::Hasher::new();
@@ -486,8 +495,27 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     }
 
     fn join(&self, spec: &[u8], p: Pieces<'_>, step: &[u8], parts: &[&[u8]]) -> Result<Joined, CheckError> {
+        self.join_streamed(spec, p, step, parts.len(), &|segment| Ok(Arc::new(parts[segment].to_vec())))
+    }
+
+    fn join_streamed(
+        &self,
+        spec: &[u8],
+        p: Pieces<'_>,
+        step: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
+    ) -> Result<Joined, CheckError> {
         let job = self.job(spec)?;
-        if job.spec.mode == MODE_AGGREGATED { self.step(&job, p, step, parts) } else { self.finish(spec, p).map(Joined::Proof) }
+        if job.spec.mode == MODE_AGGREGATED {
+            self.step(&job, p, step, count, load)
+        } else {
+            self.finish(spec, p).map(Joined::Proof)
+        }
+    }
+
+    fn ignores_state_before(&self, kind: WorkKind) -> bool {
+        matches!(kind, WorkKind::Forward | WorkKind::Open | WorkKind::Joint)
     }
 
     fn peak_bytes(&self, spec: &[u8]) -> Vec<u64> {

@@ -2,7 +2,7 @@
 
 use super::ProofChecker;
 use obelysk_node::NodeBackend;
-use obelysk_node::engine::{CheckError, Checker, Joined, Pieces, Trial, Verdict, WorkKind};
+use obelysk_node::engine::{CheckError, Checker, Joined, LoadPart, Pieces, Trial, Verdict, WorkKind};
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
 
@@ -75,6 +75,21 @@ impl Checker for SuiteChecker {
 
     fn join(&self, spec: &[u8], pieces: Pieces<'_>, step: &[u8], parts: &[&[u8]]) -> Result<Joined, CheckError> {
         self.of(spec).join(spec, pieces, step, parts)
+    }
+
+    fn join_streamed(
+        &self,
+        spec: &[u8],
+        pieces: Pieces<'_>,
+        step: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
+    ) -> Result<Joined, CheckError> {
+        self.of(spec).join_streamed(spec, pieces, step, count, load)
+    }
+
+    fn ignores_state_before(&self, kind: WorkKind) -> bool {
+        self.blake2s.ignores_state_before(kind) && self.poseidon252.ignores_state_before(kind)
     }
 
     fn peak_bytes(&self, spec: &[u8]) -> Vec<u64> {

@@ -116,6 +116,9 @@ pub struct Pieces<'a> {
     pub opens: &'a [&'a [u8]],
 }
 
+/// Loads the part of the segment with this index in a joint step.
+pub type LoadPart<'a> = dyn Fn(usize) -> Result<std::sync::Arc<Vec<u8>>, CheckError> + 'a;
+
 /// What becomes of all pieces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Joined {
@@ -210,6 +213,29 @@ pub trait Checker: Send + Sync + 'static {
     fn join(&self, spec: &[u8], pieces: Pieces<'_>, step: &[u8], parts: &[&[u8]]) -> Result<Joined, CheckError> {
         let _ = (step, parts);
         self.finish(spec, pieces).map(Joined::Proof)
+    }
+
+    /// As [`Checker::join`] for `count` parts, which are loaded on demand, so that a checker can hold only one at a time. The default loads all.
+    ///
+    /// # Errors
+    /// As [`Checker::join`], and those of `load`.
+    fn join_streamed(
+        &self,
+        spec: &[u8],
+        pieces: Pieces<'_>,
+        step: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
+    ) -> Result<Joined, CheckError> {
+        let parts = (0..count).map(load).collect::<Result<Vec<_>, _>>()?;
+        self.join(spec, pieces, step, &parts.iter().map(|part| part.as_slice()).collect::<Vec<_>>())
+    }
+
+    /// Whether [`Checker::check`] of this kind never reads the hidden state before the segment. The coordinator may then pass an empty slice
+    /// instead of loading it.
+    fn ignores_state_before(&self, kind: WorkKind) -> bool {
+        let _ = kind;
+        false
     }
 
     /// About how much memory each segment needs, in bytes, in order; empty when that is not known. A node with less is given none of it.

@@ -46,7 +46,12 @@ pub(super) async fn fetched(
         Ok(source) => source,
         Err(reason) => return refuse(send, false, &reason).await,
     };
-    answer_fetch(send, &*source, fetch).await?;
+    let answered = answer_fetch(send, &*source, fetch).await;
+    if matches!(answered, Err(TransportError::Refused { .. })) && given.has_input(fetch.blob) {
+        // A chunk could not be read. If the blob is lost, reading all of it notes that, and the scheduler has it made again.
+        let _ = shared.store.fetch(fetch.blob).await;
+    }
+    answered?;
     let _ = send.finish();
     Ok(())
 }
@@ -54,11 +59,11 @@ pub(super) async fn fetched(
 /// What an item of this node is computed from, or a file of a published model that it may have.
 async fn source(shared: &Shared, blob: BlobRef, given: &Given) -> Result<Result<Box<dyn BlobSource>, String>, TransportError> {
     let of_job = match given.share(blob) {
-        None if given.has_input(blob) => shared.store.fetch(blob).await.map_err(away)?,
-        share => share,
+        None if given.has_input(blob) => shared.store.source(blob).await.map_err(away)?,
+        share => share.map(|bytes| Box::new(InMemory { blob, bytes }) as Box<dyn BlobSource>),
     };
     Ok(match of_job {
-        Some(bytes) => Ok(Box::new(InMemory { blob, bytes })),
+        Some(source) => Ok(source),
         None if shared.models.allows(blob, given).await => shared.blobs.source(blob).await.map_err(|e| e.to_string()),
         None => Err("no such blob: its job has ended, or it belongs to what this node was given no work on".to_owned()),
     })
@@ -147,8 +152,8 @@ async fn arrived(
             return Err(TransportError::Refused { reason, retry: false });
         }
         let lacks = blob.length.saturating_sub(have);
-        let fits =
-            if shared.store.is_brief(epoch) { Ok(()) } else { arriving.expect(&shared.store, lacks, shared.parts.room(blob)) };
+        let brief = shared.store.is_brief(epoch) && shared.store.stays_in_memory(blob);
+        let fits = if brief { Ok(()) } else { arriving.expect(&shared.store, lacks, shared.parts.room(blob)) };
         full = fits.is_err();
         fits.map_err(|error| TransportError::Refused { reason: error.to_string(), retry: true })
     };
@@ -173,7 +178,7 @@ async fn arrived(
 /// Puts a result where the job finds it.
 async fn keep(shared: &Arc<Shared>, (job, epoch): (JobId, u64), blob: BlobRef, whole: Whole) -> Result<(), Refusal> {
     let store = &shared.store;
-    let brief = store.is_brief(epoch);
+    let brief = store.is_brief(epoch) && store.stays_in_memory(blob);
     // What is only in memory has no other place to wait for.
     let failed = |error: StoreError| Refusal { retry: !brief && store.may_take_later(), reason: error.to_string() };
     // Rather than to have it travel again.

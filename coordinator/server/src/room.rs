@@ -1,5 +1,5 @@
 //! Memory for results on their way into the store of blobs, and for those kept briefly: taken before the bytes are there, given back when
-//! they go. What is taken the cache of the store of blobs does without, so that both together keep one bound.
+//! they go. What is taken the cache of the store of blobs does without, so that both together keep one bound. Checks have a bound of their own.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,6 +12,39 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const UNIT_BYTES: u64 = 1 << 10;
 /// How long a result waits for room. Shorter than a node waits for an answer: it hears why.
 const PATIENCE: Duration = Duration::from_secs(20);
+
+/// With the default `max_store_bytes`, these two limits keep a coordinator with a durable store under 2 GB for a job of a 70B model.
+const MIN_BLOB_BYTES: u64 = 384 << 20;
+const MIN_CHECK_BYTES: u64 = 768 << 20;
+
+/// Memory for blobs beside a durable store, whose files the kernel caches anyway. It grows once `max_store_bytes` is raised beyond its default.
+pub(super) fn blob_bytes(max_store_bytes: u64) -> u64 {
+    (max_store_bytes / 24).max(MIN_BLOB_BYTES).min(max_store_bytes)
+}
+
+/// Memory for the checks that run at the same time.
+#[derive(Debug, Clone)]
+pub(super) struct CheckMemory {
+    free: Arc<Semaphore>,
+    units: u32,
+}
+
+impl CheckMemory {
+    /// The limit that goes with this `max_store_bytes`.
+    pub(super) fn new(max_store_bytes: u64) -> Self {
+        let units = units_of((max_store_bytes / 12).max(MIN_CHECK_BYTES));
+        Self { free: Arc::new(Semaphore::new(units as usize)), units }
+    }
+
+    /// Waits for `bytes`, in order of arrival. A check that needs more than the limit runs alone.
+    pub(super) async fn reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        self.free.clone().acquire_many_owned(units_of(bytes).min(self.units)).await.ok()
+    }
+}
+
+fn units_of(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX).max(1)
+}
 
 /// All the room.
 #[derive(Debug, Clone)]
@@ -33,13 +66,14 @@ pub(super) struct Place {
 impl Room {
     /// So many bytes, of which the cache of these blobs has what nobody else takes.
     pub(super) fn new(bytes: u64, blobs: Blobs) -> Self {
-        let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX).max(1);
+        let units = units_of(bytes);
+        blobs.shrink_cache(bytes);
         Self { free: Arc::new(Semaphore::new(units as usize)), units, blobs, telling: Arc::default() }
     }
 
     /// What a blob takes; one larger than all of it takes all.
     fn units(&self, blob: BlobRef) -> u32 {
-        u32::try_from(blob.length.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX).clamp(1, self.units)
+        units_of(blob.length).min(self.units)
     }
 
     /// Waits a while for room; `None`: there was none.
@@ -74,6 +108,17 @@ impl Drop for Place {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn large_checks_wait_for_each_other_and_one_beyond_the_limit_runs_alone() {
+        let memory = CheckMemory::new(8 << 30);
+        let waits = async |bytes| tokio::time::timeout(Duration::from_millis(20), memory.reserve(bytes)).await.is_err();
+        let running = memory.reserve(500 << 20).await;
+        assert!(waits(300 << 20).await && !waits(200 << 20).await);
+        drop(running);
+        let _alone = memory.reserve(u64::MAX).await.expect("open");
+        assert!(waits(1).await);
+    }
 
     #[tokio::test]
     async fn what_is_on_its_way_and_what_is_cached_keep_one_bound() {

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use obelysk_coordinator_blobs::{BlobError, Blobs};
 use obelysk_coordinator_core::ledger::SharedLedger;
 use obelysk_coordinator_core::{JobId, NodeId};
+use obelysk_net::transport::{BlobSource, InMemory};
 use obelysk_protocol::wire::BlobRef;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::models::named;
-use super::room::{Place, Room};
+use super::room::{self, CheckMemory, Place, Room};
 use super::stuck::Stuck;
 
 /// Shared between the brain, the sessions and the checks.
@@ -27,6 +28,8 @@ pub(super) struct Store {
     term: Option<u64>,
     /// Whether something cannot be kept.
     pub(super) stuck: Stuck,
+    /// Bounds what the checks that run at once load from here.
+    pub(super) check_memory: CheckMemory,
 }
 
 /// What keeps blobs when the process ends. Calls wait for it, on threads that may.
@@ -144,6 +147,8 @@ const MOST_PAUSE: Duration = Duration::from_secs(4);
 const SAY_AGAIN: Duration = Duration::from_secs(30);
 /// Of the room, the part that is left for results on their way, whatever is kept briefly: one in so many.
 const NOT_BRIEF: u64 = 4;
+/// A larger blob of a joint step, such as a share of the combined row, is written to the durable store instead of staying in memory.
+const MAX_BRIEF_BYTES: u64 = 1 << 20;
 
 /// With less than this a disk is full, whatever is to be kept.
 const NO_ROOM: u64 = 16 << 20;
@@ -167,12 +172,12 @@ pub enum StoreError {
 
 impl Store {
     /// Keeps blobs in the store of blobs, or, without one that outlives the process, in memory. So many bytes are in memory at most, those
-    /// on their way and the cache of the store of blobs included. Within a runtime.
+    /// on their way and the cache of the store of blobs included; with a durable store, [`room::blob_bytes`]. Within a runtime.
     pub(super) fn new(limit: u64, blobs: Option<Blobs>, ledger: SharedLedger) -> Self {
         let (blobs_held, writing, leases, lost) = (BTreeMap::new(), Vec::new(), BTreeMap::new(), BTreeSet::new());
         let inner = Inner { limit, held: 0, blobs: blobs_held, writing, leases, expected: 0, lost };
         let backing = blobs.filter(Blobs::is_durable).map(|blobs| {
-            let room = Room::new(limit, blobs.clone());
+            let room = Room::new(room::blob_bytes(limit), blobs.clone());
             Backing { blobs, runtime: Handle::current(), ledger, room }
         });
         Self {
@@ -181,6 +186,7 @@ impl Store {
             terms: Arc::new(watch::Sender::new(0)),
             term: None,
             stuck: Stuck::default(),
+            check_memory: CheckMemory::new(limit),
         }
     }
 
@@ -301,6 +307,13 @@ impl Store {
         backing.wait(self.keep_within((Duration::MAX, &open), (job, blob, bytes), backing.room.take_now(blob)))
     }
 
+    /// Whether a blob that need not outlive this leader should be kept by [`Store::put_briefly`]. Otherwise it is stored like any result.
+    pub(super) fn stays_in_memory(&self, blob: BlobRef) -> bool {
+        let inner = self.inner();
+        let fits = blob.length <= MAX_BRIEF_BYTES && inner.held + blob.length <= room::blob_bytes(inner.limit) / NOT_BRIEF;
+        fits || self.backing.is_none()
+    }
+
     /// Keeps bytes for a job until it or the process ends, in memory: for what a new leader makes again.
     pub(super) fn put_briefly(&self, job: JobId, blob: BlobRef, bytes: impl Into<Arc<Vec<u8>>>) -> Result<(), StoreError> {
         let mut inner = self.inner();
@@ -348,6 +361,20 @@ impl Store {
             Ok(bytes) => Ok(Some(bytes)),
             Err(NotHad::Gone | NotHad::Over) => Ok(None),
         }
+    }
+
+    /// As [`Store::fetch`], but a large blob is read from the durable store while it is sent.
+    ///
+    /// # Errors
+    /// As [`Store::fetch`].
+    pub(super) async fn source(&self, blob: BlobRef) -> Result<Option<Box<dyn BlobSource>>, BlobError> {
+        if let Some(backing) = self.backing.as_ref().filter(|_| blob.length > MAX_BRIEF_BYTES && self.in_memory(blob).is_none())
+            && let Ok(source) = backing.blobs.source(blob).await
+        {
+            return Ok(Some(source));
+        }
+        // Also after a failure above, as this waits for a store that is unreachable and notes a blob that is lost.
+        Ok(self.fetch(blob).await?.map(|bytes| Box::new(InMemory { blob, bytes }) as Box<dyn BlobSource>))
     }
 
     /// As [`Store::fetch`], for checks, of which there are few: it waits on its own thread, until the term ends.

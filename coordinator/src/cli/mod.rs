@@ -38,6 +38,7 @@ mod output;
 mod pocket;
 mod prompts;
 mod prove;
+mod referee;
 mod register;
 mod run;
 mod sealed;

@@ -15,9 +15,8 @@ use obelysk_coordinator::{
     Admissions, BlobError, Blobs, Coordinator, CoordinatorConfig, Destination as _, Facts, Handle, Replica, ReplicaError,
     SuiteChecker,
 };
-use obelysk_node::engine::Engine;
 use obelysk_node::identity::{unix_now, write_private};
-use obelysk_node::{ModelFolder, SuiteEngine, calibration};
+use obelysk_node::{ModelFolder, calibration};
 use obelysk_protocol::wire::{Message, PeerAdd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -227,9 +226,7 @@ async fn serve(
             checker
         }
     });
-    // Where the weights are, this process settles disputes between nodes itself.
-    let weights: Vec<_> = models.into_iter().filter(|m| m.path.join("descriptor.bin").is_file()).collect();
-    let referee: Option<Arc<dyn Engine>> = (!weights.is_empty()).then(|| SuiteEngine::on_processors(weights).into_shared());
+    let referee = super::referee::engine(out, models, &state);
     super::transport::raise_open_file_limit();
     let handle = Coordinator::start_with(config, admissions.clone(), checker, referee, facts).await.code(Code::Cluster)?;
     if let Some(address) = args.fallback_listen {

@@ -100,7 +100,7 @@ spec:
             timeoutSeconds: 30
             failureThreshold: 5
           resources:
-            # Blobs of running jobs take up to max_store_bytes (8 GiB unless configured), checks a core each.
+            # Cached blobs and checks take about 1.5 GB unless max_store_bytes is raised; checks take a core each.
             requests: {cpu: "2", memory: 4Gi}
             limits: {memory: 12Gi}
           securityContext:

@@ -1,10 +1,11 @@
 //! Judgements and the referee, on blocking threads: they read blobs, call checker or engine, and come back as inputs.
 
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use obelysk_coordinator_core::{Input, JobId, Needs, NodeId, Work};
-use obelysk_net::engine::{Checker, Joined, Pieces, Verdict, WorkKind, WorkRequest};
+use obelysk_net::engine::{CheckError, Checker, Joined, Pieces, Verdict, WorkKind, WorkRequest};
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_protocol::wire::{Assign, BlobRef, Message};
 
@@ -12,6 +13,15 @@ use super::{Brain, Command};
 use crate::evidence::{Charge, Evidence, Exhibits};
 use crate::observer::Who;
 use crate::store::{NotHad, Store, StoreError};
+
+/// A check takes about this multiple of the blobs that it loads, as it decodes them.
+const CHECK_MEMORY_FACTOR: u64 = 2;
+/// The same for a joint part: a share of the combined row is also multiplied with a kernel, or encoded.
+const JOINT_MEMORY_FACTOR: u64 = 5;
+/// Summing shares takes this multiple of one share, mostly for the codeword of the sum and its tree.
+const SUM_MEMORY_FACTOR: u64 = 12;
+/// Assembling and verifying a proof takes this multiple of its pieces.
+const STITCH_MEMORY_FACTOR: u64 = 4;
 
 /// Why a judgement came to nothing.
 enum Trouble {
@@ -30,16 +40,19 @@ impl From<String> for Trouble {
 }
 
 impl Brain {
-    /// Runs a judgement on a blocking thread, a bounded number at a time. A panic there fails the job and nothing else.
+    /// Runs a judgement on a blocking thread, a bounded number at a time and within a bound on their `memory_bytes`. A panic there fails the job
+    /// and nothing else.
     fn judge(
         &self,
         job: JobId,
         step: &'static str,
+        memory_bytes: u64,
         work: impl FnOnce(&Store, &dyn Checker) -> Result<Input, Trouble> + Send + 'static,
     ) {
         let (store, checker, permits) = (self.store.clone(), self.checker.clone(), self.permits.clone());
         let (commands, observer) = (self.commands.clone(), self.observer.clone());
         tokio::spawn(async move {
+            let Some(_memory) = store.check_memory.reserve(memory_bytes).await else { return };
             let Ok(_permit) = permits.acquire_owned().await else { return };
             let judge = move || observer.time(step, || work(&store, checker.as_ref()));
             let guarded = move || catch_unwind(AssertUnwindSafe(judge));
@@ -59,8 +72,14 @@ impl Brain {
 
     pub(super) fn check(&self, (who, job, work, epoch): (Who, JobId, Work, u64), about: (BlobRef, Needs, BlobRef)) {
         let ((spec, needs, output), evidence) = (about, self.evidence.clone());
-        self.judge(job, work.kind.name(), move |store, checker| {
-            let blobs = load(store, needs.inputs.iter().chain(&needs.against))?;
+        let mut needed: Vec<BlobRef> = needs.inputs.iter().chain(&needs.against).copied().collect();
+        // The hidden state is the largest input, and would otherwise be read again at every joint step.
+        let skips_state = work.segment > 0 && self.checker.ignores_state_before(work.kind);
+        let skipped = needed.first_mut().filter(|_| skips_state).map(|state| std::mem::replace(state, BlobRef::of(&[])));
+        let factor = if work.kind == WorkKind::Joint { JOINT_MEMORY_FACTOR } else { CHECK_MEMORY_FACTOR };
+        let memory_bytes = total_bytes(needed.iter().chain([&output])).saturating_mul(factor);
+        self.judge(job, work.kind.name(), memory_bytes, move |store, checker| {
+            let blobs = load(store, needed.iter())?;
             let inputs: Vec<&[u8]> = blobs.iter().map(|b| b.as_slice()).collect();
             let [spec, extra, output] = [spec, needs.extra, output].map(|blob| load_one(store, blob));
             let (spec, extra, output) = (spec?, extra?, output?);
@@ -71,7 +90,10 @@ impl Brain {
                 tracing::warn!(%job, %work, ?verdict, "result not accepted");
                 // Evidence stays, and is handed to others: keys and hidden states must not.
                 let exhibits = checker.ticket(&spec).is_none().then(|| {
-                    let inputs = inputs.iter().map(|blob| blob.to_vec()).collect();
+                    let mut inputs: Vec<Vec<u8>> = inputs.iter().map(|blob| blob.to_vec()).collect();
+                    if let Some((first, state)) = inputs.first_mut().zip(skipped.and_then(|state| store.get(state).ok())) {
+                        first.clone_from(&state);
+                    }
                     let [spec, extra, output] = [&spec, &extra, &output].map(|blob| blob.to_vec());
                     Exhibits { spec, extra, inputs, output }
                 });
@@ -82,7 +104,7 @@ impl Brain {
     }
 
     pub(super) fn derive(&self, job: JobId, spec: BlobRef, commits: Vec<BlobRef>) {
-        self.judge(job, "challenge", move |store, checker| {
+        self.judge(job, "challenge", total_bytes(commits.iter()), move |store, checker| {
             let blobs = load(store, commits.iter())?;
             let pieces: Vec<&[u8]> = blobs.iter().map(|b| b.as_slice()).collect();
             let spec = load_one(store, spec)?;
@@ -104,17 +126,32 @@ impl Brain {
         pieces: (Vec<BlobRef>, BlobRef, Vec<BlobRef>, Vec<BlobRef>),
         joint: Option<(BlobRef, Vec<BlobRef>)>,
     ) {
-        self.judge(job, if joint.is_some() { "join" } else { "finish" }, move |store, checker| {
-            let (commits, challenge, proves, opens) = pieces;
+        let (commits, challenge, proves, opens) = pieces;
+        let largest_part = joint.iter().flat_map(|(_, parts)| parts).map(|part| part.length).max().unwrap_or(0);
+        let stitch_bytes = total_bytes(proves.iter().chain(&opens)).saturating_mul(STITCH_MEMORY_FACTOR);
+        let memory_bytes = stitch_bytes.saturating_add(largest_part.saturating_mul(SUM_MEMORY_FACTOR));
+        self.judge(job, if joint.is_some() { "join" } else { "finish" }, memory_bytes, move |store, checker| {
             let blobs = [load(store, commits.iter())?, load(store, proves.iter())?, load(store, opens.iter())?];
             let [commits, proves, opens] = blobs.each_ref().map(|list| list.iter().map(|b| b.as_slice()).collect::<Vec<_>>());
             let challenge = load_one(store, challenge)?;
             let pieces = Pieces { commits: &commits, challenge: &challenge, proves: &proves, opens: &opens };
             let after = joint.as_ref().map(|(step, _)| *step);
             let (step, parts) = joint.map_or((BlobRef::of(&[]), Vec::new()), |joint| joint);
-            let (step, parts) = (load_one(store, step)?, load(store, parts.iter())?);
-            let parts: Vec<&[u8]> = parts.iter().map(|b| b.as_slice()).collect();
-            Ok(match checker.join(&load_one(store, spec)?, pieces, &step, &parts) {
+            let step = load_one(store, step)?;
+            // A part that cannot be loaded is made again. It must not fail the job, as an error of the checker does.
+            let not_loaded = Cell::new(None);
+            let load_part = |segment: usize| {
+                let part = parts.get(segment).ok_or_else(|| CheckError::Pieces(format!("there is no segment {segment}")))?;
+                load_one(store, *part).map_err(|trouble| {
+                    not_loaded.set(Some(trouble));
+                    CheckError::Pieces(format!("the part of segment {segment} cannot be loaded"))
+                })
+            };
+            let joined = checker.join_streamed(&load_one(store, spec)?, pieces, &step, parts.len(), &load_part);
+            if let Some(trouble) = not_loaded.take() {
+                return Err(trouble);
+            }
+            Ok(match joined {
                 Ok(Joined::Proof(bytes)) => Input::Finished { job, result: Ok(keep(store, job, bytes)?) },
                 Ok(Joined::Step(bytes)) => Input::Joined { job, after, step: keep_briefly(store, job, bytes)? },
                 Err(e) => Input::Finished { job, result: Err(e.to_string()) },
@@ -213,10 +250,17 @@ fn load<'a>(store: &Store, blobs: impl Iterator<Item = &'a BlobRef>) -> Result<V
     blobs.map(|blob| load_one(store, *blob)).collect()
 }
 
-/// For bytes that a new leader makes again: no disk is waited for.
-fn keep_briefly(store: &Store, job: JobId, bytes: Vec<u8>) -> Result<BlobRef, String> {
+fn total_bytes<'a>(blobs: impl Iterator<Item = &'a BlobRef>) -> u64 {
+    blobs.map(|blob| blob.length).fold(0, u64::saturating_add)
+}
+
+/// For bytes that a new leader makes again: no disk is waited for, unless they are too large for memory.
+fn keep_briefly(store: &Store, job: JobId, bytes: Vec<u8>) -> Result<BlobRef, Trouble> {
     let blob = BlobRef::of(&bytes);
-    store.put_briefly(job, blob, bytes).map(|()| blob).map_err(|e| e.to_string())
+    if !store.stays_in_memory(blob) {
+        return keep(store, job, bytes);
+    }
+    store.put_briefly(job, blob, bytes).map(|()| blob).map_err(|e| Trouble::Failed(e.to_string()))
 }
 
 /// Waits until there is room.

@@ -163,3 +163,32 @@ fn what_is_kept_briefly_does_not_wait_behind_results() {
     let _all = runtime.block_on(store.room(large)).expect("all of it is free");
     store.put_briefly(JobId([1; 32]), BlobRef::of(&[7; 4]), vec![7; 4]).expect("there is a little memory");
 }
+
+#[test]
+fn large_parts_of_joint_steps_go_to_disk_and_small_ones_once_memory_is_used_up() {
+    let (place, runtime) = (tempfile::tempdir().expect("folder"), runtime());
+    let _within = runtime.enter();
+    let store = Store::new(8 << 30, Some(Blobs::local(place.path(), 8 << 30).expect("opens")), SharedLedger::default());
+    let part = |name, length| BlobRef { digest: [name; 32], length };
+    assert!(!store.stays_in_memory(part(0, 64 << 20)));
+    assert!(Store::new(8 << 30, None, SharedLedger::default()).stays_in_memory(part(0, 64 << 20)), "there is no other place");
+    let put = |part: &BlobRef| store.put_briefly(JobId([1; 32]), *part, Vec::new()).is_ok();
+    let parts = (0..=u8::MAX).map(|name| part(name, 1 << 20));
+    assert_eq!(parts.take_while(|part| store.stays_in_memory(*part) && put(part)).count(), 96);
+}
+
+#[test]
+fn a_large_input_is_sent_from_disk_and_its_loss_is_noted() {
+    let (place, runtime) = (tempfile::tempdir().expect("folder"), runtime());
+    let _within = runtime.enter();
+    let store = Store::new(1 << 20, Some(Blobs::local(place.path(), 0).expect("opens")), SharedLedger::default());
+    let [(blob, bytes), (other, other_bytes)] = [7, 8].map(|byte| vec![byte; 5 << 20]).map(|bytes| (BlobRef::of(&bytes), bytes));
+    store.put(JobId([1; 32]), blob, bytes).expect("kept");
+    store.put(JobId([1; 32]), other, other_bytes).expect("kept");
+    let source = runtime.block_on(store.source(blob)).expect("reachable").expect("there");
+    assert!(source.in_place(0).is_none(), "it is not in memory");
+    assert!(runtime.block_on(source.chunk(4)).expect("read") == vec![7; 1 << 20]);
+    std::fs::remove_dir_all(place.path().join("blobs")).expect("there");
+    assert!(runtime.block_on(store.source(other)).expect("reachable").is_none());
+    assert_eq!(store.take_lost(), BTreeSet::from([other]));
+}
