@@ -92,7 +92,6 @@ impl Demand {
         let mut demand = Self::default();
         for job in &view.jobs {
             let mut unmeasured = false;
-            let waits = |item: &&ItemView| !matches!(item.state, ItemState::Accepted { .. } | ItemState::Checking { .. });
             let mut open = false;
             for item in job.items.iter().filter(waits) {
                 open = true;
@@ -115,6 +114,49 @@ impl Demand {
         let wanted = measured.max(self.unmeasured_jobs).min(self.parallel);
         wanted.min(policy.max).max(policy.min)
     }
+}
+
+/// The demand of proving, on CPUs or GPUs, together with that of generation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FleetDemand {
+    cpu: Demand,
+    /// Milliseconds for which the items not yet accepted will occupy a node. A GPU's work shows here, and hardly in CPU time.
+    queued_node_ms: u64,
+    generating_nodes: u32,
+}
+
+impl FleetDemand {
+    /// What a view asks for, while `generating_nodes` nodes are busy with generation stages.
+    #[must_use]
+    pub fn of(view: &View, costs: &Costs, generating_nodes: u32) -> Self {
+        let node_ms = |job: &JobView| {
+            let means =
+                job.items.iter().filter(waits).filter_map(|item| costs.mean(job.model, item.work.kind, |cost| cost.wall_ms));
+            means.fold(0, u64::saturating_add)
+        };
+        let queued_node_ms = view.jobs.iter().map(node_ms).fold(0, u64::saturating_add);
+        Self { cpu: Demand::of(view, costs), queued_node_ms, generating_nodes }
+    }
+
+    /// The part that is CPU time.
+    #[must_use]
+    pub const fn cpu(&self) -> Demand {
+        self.cpu
+    }
+
+    /// Nodes of `cores` cores that proving would keep busy for the drain target, by CPU time or by occupied time, and those that generate.
+    #[must_use]
+    pub fn nodes(&self, cores: u32, policy: &ScalePolicy) -> u32 {
+        let by_cpu_time = self.cpu.nodes(cores, &ScalePolicy { min: 0, ..*policy });
+        let by_node_time = u32::try_from(self.queued_node_ms.div_ceil(policy.drain_target_ms.max(1))).unwrap_or(u32::MAX);
+        let proving = by_cpu_time.max(by_node_time.min(self.cpu.parallel));
+        proving.saturating_add(self.generating_nodes).min(policy.max).max(policy.min)
+    }
+}
+
+/// Whether an item still needs a node.
+fn waits(item: &&ItemView) -> bool {
+    !matches!(item.state, ItemState::Accepted { .. } | ItemState::Checking { .. })
 }
 
 /// Cores of a node: the mean of those that work now; without any, 1.
@@ -205,6 +247,21 @@ mod tests {
         // What is accepted is not asked for again; another model's measurements say nothing.
         let demand = Demand::of(&view(vec![job(1, 6, 12), job(2, 6, 0)]), &measured(1, 10_000_000));
         assert_eq!((demand.queued_core_us, demand.unmeasured_jobs), (120_000_000, 1));
+    }
+
+    #[test]
+    fn gpu_time_and_generating_nodes_count() {
+        // Each of 24 items keeps a GPU busy for 2 s, and one of its node's 32 cores for 0.1 s.
+        let mut costs = Costs::default();
+        WorkKind::ALL.into_iter().for_each(|kind| costs.add([1; 32], kind, 100_000, 2000));
+        let queue = view(vec![job(1, 6, 0)]);
+        assert_eq!(Demand::of(&queue, &costs).nodes(32, &POLICY), 1);
+        let nodes = |view: &View, generating, policy| FleetDemand::of(view, &costs, generating).nodes(32, &policy);
+        assert_eq!(nodes(&queue, 0, POLICY), 5, "48 s within 10 s");
+        assert_eq!(nodes(&queue, 0, ScalePolicy { drain_target_ms: 1000, ..POLICY }), 6, "one for each segment at most");
+        assert_eq!(nodes(&queue, 3, POLICY), 8);
+        assert_eq!(nodes(&queue, 3, ScalePolicy { max: 7, ..POLICY }), 7);
+        assert_eq!(nodes(&view(vec![]), 3, ScalePolicy { min: 2, ..POLICY }), 3, "generating nodes are part of the minimum");
     }
 
     #[test]

@@ -369,6 +369,11 @@ impl std::fmt::Debug for Handle {
 }
 
 impl Handle {
+    /// Sets how many nodes are busy with generation stages. The number of nodes that an autoscaler is asked for includes them.
+    pub fn set_generating_nodes(&self, nodes: u32) {
+        self.shared.observer.set_generating_nodes(nodes);
+    }
+
     /// `host:port#fingerprint`, for nodes and clients.
     #[must_use]
     pub fn address(&self) -> &str {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use obelysk_coordinator_core::demand::{Costs, Demand, ScalePolicy, Scaler, typical_cores};
+use obelysk_coordinator_core::demand::{Costs, Demand, FleetDemand, ScalePolicy, Scaler, typical_cores};
 use obelysk_coordinator_core::ledger::{End, EndedJob, OpenJob};
 use obelysk_coordinator_core::view::View;
 use obelysk_coordinator_core::{Effect, Input, JobEvent, JobId, NodeId, Report, Work};
@@ -60,6 +60,8 @@ struct Lease {
     started: Instant,
     core_us: u64,
     wall: Duration,
+    /// The part of `wall` in which the node loaded weights, which later items do not need.
+    loading: Duration,
     /// From assignment to report, then from report to verdict.
     span: Span,
 }
@@ -76,6 +78,7 @@ struct Inner {
     scaler: Scaler,
     desired: u32,
     demand: Demand,
+    generating_nodes: u32,
 }
 
 /// The witness. Shared by brain, sessions and those who ask.
@@ -147,6 +150,9 @@ impl Observer {
                 seconds.observe(lease.wall.as_secs_f64());
                 lease.span = Span::none();
             }
+            Input::Loading { epoch, .. } => {
+                inner.leases.get_mut(epoch).into_iter().for_each(|lease| lease.loading = lease.started.elapsed());
+            }
             Input::WorkFailed { epoch, .. } => {
                 inner.leases.remove(epoch);
             }
@@ -170,7 +176,10 @@ impl Observer {
                 self.metrics.leases.get_or_create(&metrics::of(work.kind)).inc();
                 let span = part_span("lease", *job, *work, *epoch, &who(*node).name);
                 let (model, kind, started) = (*model, work.kind, Instant::now());
-                inner.leases.insert(*epoch, Lease { model, kind, started, core_us: 0, wall: Duration::ZERO, span });
+                inner.leases.insert(
+                    *epoch,
+                    Lease { model, kind, started, core_us: 0, wall: Duration::ZERO, loading: Duration::ZERO, span },
+                );
                 if inner.leases.len() > MAX_PENDING {
                     inner.leases.pop_first();
                 }
@@ -266,7 +275,7 @@ impl Observer {
                     self.metrics.core_seconds.get_or_create(&metrics::of(work.kind)).inc_by(lease.core_us as f64 / 1e6);
                     // Joint steps belong to the openings.
                     remembered.facts.core_us[usize::from(work.kind.min(WorkKind::Open).code())] += lease.core_us;
-                    let wall_ms = u64::try_from(lease.wall.as_millis()).unwrap_or(u64::MAX);
+                    let wall_ms = u64::try_from(lease.wall.saturating_sub(lease.loading).as_millis()).unwrap_or(u64::MAX);
                     inner.costs.add(lease.model, work.kind, lease.core_us, wall_ms);
                     let tally = inner.tallies.entry(*node).or_default();
                     (tally.accepted, tally.core_us) = (tally.accepted + 1, tally.core_us + lease.core_us);
@@ -390,9 +399,15 @@ impl Observer {
     /// Looks at the whole: what is wanted of an autoscaler at this moment.
     pub(super) fn look(&self, view: &View, policy: &ScalePolicy) {
         let inner = &mut *self.inner();
-        inner.demand = Demand::of(view, &inner.costs);
-        let wanted = inner.demand.nodes(typical_cores(view), policy);
+        let demand = FleetDemand::of(view, &inner.costs, inner.generating_nodes);
+        inner.demand = demand.cpu();
+        let wanted = demand.nodes(typical_cores(view), policy);
         inner.desired = inner.scaler.update(view.now_ms, wanted, policy);
+    }
+
+    /// Sets how many nodes are busy with generation stages. They are wanted in addition to those that prove.
+    pub(super) fn set_generating_nodes(&self, nodes: u32) {
+        self.inner().generating_nodes = nodes;
     }
 
     /// Nodes wanted and core-microseconds queued, as of the last look.
