@@ -63,7 +63,7 @@ impl Endpoint {
         config: EndpointConfig,
         models: Vec<ServedModel>,
         folder: &Path,
-        mut prover: Box<dyn Prover>,
+        prover: Box<dyn Prover>,
     ) -> Result<Self, EndpointError> {
         let keys = KeyFile::of(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -82,8 +82,10 @@ impl Endpoint {
         let start = |about| Arc::new(Model::start(about, config.max_running, config.max_tokens));
         let models: Vec<Arc<Model>> = models.into_iter().map(start).collect();
         let keep = (config.keep_proofs_days > 0).then(|| Duration::from_secs(config.keep_proofs_days.saturating_mul(86_400)));
-        let (at_work, known) = (proofs.clone(), models.clone());
-        std::thread::spawn(move || work(&at_work, &known, &mut *prover, keep));
+        for mut prover in prover.concurrent().into_iter().chain([prover]) {
+            let (at_work, known) = (proofs.clone(), models.clone());
+            std::thread::spawn(move || work(&at_work, &known, &mut *prover, keep));
+        }
 
         let places = Places::new(config.max_running.saturating_add(config.max_waiting));
         let books = Books { log, proofs: proofs.clone() };

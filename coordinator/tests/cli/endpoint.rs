@@ -205,6 +205,31 @@ fn a_cluster_proves_what_was_answered() {
 }
 
 #[test]
+fn several_proofs_are_in_flight_on_a_cluster_up_to_the_limit() {
+    let place = decoder();
+    let (_coordinator, address) = coordinator(&place);
+    let server = Server::start(
+        &place,
+        &["--state", "serve-flight", "--batch-wait", "1s", "--max-proving", "2", "--coordinator", &address],
+    );
+    // Different users share no proof, and without a node none of the three can end.
+    let ids = ["a", "b", "c"].map(|user| {
+        let request = json!({ "model": "tiny", "prompt": user, "max_tokens": 1, "user": user });
+        server.post("/v1/completions", &[], &request).json()["obelysk"]["proofs"][0]["id"].as_str().expect("an id").to_owned()
+    });
+    let state = |id: &String| server.get(&format!("/v1/proofs/{id}"), &[]).json()["state"].clone();
+    let started = Instant::now();
+    while state(&ids[1]) != "proving" {
+        assert!(started.elapsed() < PATIENCE, "the second proof waits for the first");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    std::thread::sleep(Duration::from_millis(1500));
+    assert_eq!(ids.each_ref().map(state), ["proving", "proving", "queued"]);
+    let _node = node(&place, &token(&place), &["--model", "tiny"]);
+    assert_eq!(ids.each_ref().map(|id| server.proof(id)["state"].clone()), ["proved"; 3]);
+}
+
+#[test]
 fn an_audit_proves_a_sample_and_finds_a_planted_answer() {
     let place = decoder();
     {

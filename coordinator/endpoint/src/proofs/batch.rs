@@ -26,6 +26,7 @@ pub struct Waiting {
     ids: Vec<u32>,
     sequence: Sequence,
     since: Instant,
+    digest: Digest,
     /// Proofs that it was in and that failed.
     pub tries: u32,
 }
@@ -33,7 +34,13 @@ pub struct Waiting {
 impl Waiting {
     /// Token ids of a prompt and its completion, and what is said of them.
     pub fn new(id: ProofId, whose: String, model: Digest, (ids, sequence): (Vec<u32>, Sequence)) -> Self {
-        Self { id, whose, model, ids, sequence, since: Instant::now(), tries: 0 }
+        let mut hash = blake3::Hasher::new();
+        hash.update(&model).update(&(ids.len() as u64).to_le_bytes());
+        for word in sequence.words().chain(ids.iter().copied()) {
+            hash.update(&word.to_le_bytes());
+        }
+        let digest = hash.update(whose.as_bytes()).finalize().into();
+        Self { id, whose, model, ids, sequence, since: Instant::now(), digest, tries: 0 }
     }
 
     /// The same once a proof failed that it was in.
@@ -42,13 +49,8 @@ impl Waiting {
     }
 
     /// Names what is to be proved, and for whom.
-    pub fn digest(&self) -> Digest {
-        let mut hash = blake3::Hasher::new();
-        hash.update(&self.model).update(&(self.ids.len() as u64).to_le_bytes());
-        for word in self.sequence.words().chain(self.ids.iter().copied()) {
-            hash.update(&word.to_le_bytes());
-        }
-        *hash.update(self.whose.as_bytes()).finalize().as_bytes()
+    pub const fn digest(&self) -> Digest {
+        self.digest
     }
 
     /// An encoder's text has no completion.

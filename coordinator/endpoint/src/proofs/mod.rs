@@ -83,12 +83,20 @@ struct Record {
     state: State,
 }
 
-/// What the prover is at.
+/// How far the proof of an answer is.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     since: Instant,
     percent: u8,
-    answers: usize,
+    /// Names what is being proved. An equal answer waits for this proof instead of getting its own.
+    content: Digest,
+}
+
+/// The latest pause after a failure.
+#[derive(Clone, Copy, Debug)]
+struct Pause {
+    until: Instant,
+    length: Duration,
 }
 
 #[derive(Default)]
@@ -101,7 +109,10 @@ struct Inner {
     waiting: Vec<Waiting>,
     /// Proofs of this process by what they prove: the same answer to the same key needs no other.
     made: BTreeMap<Digest, Proved>,
-    proving: Option<Progress>,
+    /// The answers whose proofs are being made.
+    proving: BTreeMap<ProofId, Progress>,
+    /// After a failure all provers pause, or the others would use up an answer's tries at once.
+    pause: Option<Pause>,
     stopped: bool,
 }
 
@@ -113,6 +124,8 @@ pub struct Proofs {
     /// Counts changes of states.
     changed: watch::Sender<u64>,
     outcomes: Mutex<Outcomes>,
+    /// Held from writing a proof's file until it is recorded, and while old files are removed: equal proofs share a file.
+    filing: Mutex<()>,
     folder: PathBuf,
     batching: Batching,
 }
@@ -129,6 +142,9 @@ impl Inner {
     }
 
     fn set(&mut self, id: ProofId, state: State) {
+        if state != State::Proving {
+            self.proving.remove(&id);
+        }
         self.records.get_mut(&id).into_iter().for_each(|record| record.state = state.clone());
     }
 
@@ -180,7 +196,7 @@ impl Proofs {
         }
         let (changed, _) = watch::channel(0);
         let (inner, wake, outcomes) = (Mutex::new(inner), Condvar::new(), Mutex::new(outcomes));
-        Ok(Arc::new(Self { inner, wake, changed, outcomes, folder: files, batching }))
+        Ok(Arc::new(Self { inner, wake, changed, outcomes, filing: Mutex::new(()), folder: files, batching }))
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -191,7 +207,7 @@ impl Proofs {
     #[must_use]
     pub fn unproved(&self) -> usize {
         let inner = self.inner();
-        inner.waiting.len() + inner.proving.map_or(0, |progress| progress.answers)
+        inner.waiting.len() + inner.proving.len()
     }
 
     /// Makes a proof known whose answer begins now.
@@ -240,7 +256,11 @@ impl Proofs {
     #[must_use]
     pub fn state(&self, id: ProofId, key: &str) -> Option<Value> {
         let inner = self.inner();
-        inner.records.get(&id).filter(|record| *record.key == *key).map(|record| shown(id, record, inner.proving))
+        inner
+            .records
+            .get(&id)
+            .filter(|record| *record.key == *key)
+            .map(|record| shown(id, record, inner.proving.get(&id).copied()))
     }
 
     /// The same once its state has changed, or is one that stays, or this time is over.
@@ -267,7 +287,7 @@ impl Proofs {
         let inner = self.inner();
         let of = |id: &ProofId| inner.records.get(id).map(|record| (*id, record));
         let theirs = inner.of_keys.get(key).into_iter().flatten().rev().filter_map(of);
-        theirs.take(most).map(|(id, record)| shown(id, record, inner.proving)).collect()
+        theirs.take(most).map(|(id, record)| shown(id, record, inner.proving.get(&id).copied())).collect()
     }
 
     /// The file of somebody's proof, and its BLAKE3; nothing while there is none.

@@ -136,6 +136,44 @@ async fn an_answer_that_was_proved_for_a_key_needs_no_other_proof() {
     assert_eq!(told(4, "a"), Some(("queued".into(), Value::Null)));
 }
 
+#[tokio::test]
+async fn several_proofs_are_in_flight_and_end_in_any_order() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = folder.path().join("log");
+    let (log, lines) = Log::open(&at).unwrap();
+    let proofs = Proofs::open(folder.path(), &at, (&lines, &[[1; 32]]), NOW).unwrap();
+    let take = || if let Turn::Prove(batch) = proofs.next() { batch } else { panic!("one waits") };
+    let shown = |proofs: &Proofs, i, key, field: &str| proofs.state(id(i), key).unwrap()[field].clone();
+    enter(&log, &proofs, (1, 7), ("a", true)).await;
+    let first = take();
+    // The second answer equals the first, so it waits for that proof.
+    for (i, last, key) in [(2, 7, "a"), (3, 8, "b"), (4, 9, "c")] {
+        enter(&log, &proofs, (i, last), (key, true)).await;
+    }
+    let [second, third] = [take(), take()];
+    assert_eq!((members(&second), members(&third), proofs.unproved()), (vec![(3, 0)], vec![(4, 0)], 4));
+    proofs.advance(&first, 10);
+    proofs.advance(&second, 60);
+    assert_eq!([shown(&proofs, 1, "a", "percent"), shown(&proofs, 3, "b", "percent")], [10, 60]);
+    proofs.settle(second, &outcome::Event::Proved { file: [3; 32], bytes: 5 });
+    assert_eq!((shown(&proofs, 1, "a", "percent"), proofs.unproved()), (10.into(), 3));
+
+    // After a failure no other prover takes the answer at once.
+    proofs.pause();
+    let failed_at = Instant::now();
+    proofs.again(third.members.into_iter().map(|(waiting, _)| waiting));
+    proofs.settle(first, &outcome::Event::Proved { file: [1; 32], bytes: 5 });
+    assert_eq!(members(&take()), [(4, 0)]);
+    assert!(failed_at.elapsed() > Duration::from_secs(1));
+    assert_eq!(shown(&proofs, 2, "a", "file_blake3"), "01".repeat(32));
+
+    // The next process proves exactly what was in flight.
+    let lines = crate::log::check(&at).unwrap();
+    let next_process = Proofs::open(folder.path(), &at, (&lines, &[[1; 32]]), NOW).unwrap();
+    let states = [(1, "a"), (2, "a"), (3, "b"), (4, "c")].map(|(i, key)| shown(&next_process, i, key, "state"));
+    assert_eq!(states, ["proved", "proved", "proved", "queued"]);
+}
+
 /// A folder that an earlier release wrote, as it is on its disk.
 fn left(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();

@@ -1,8 +1,8 @@
-//! Has answers proved, one batch after the other, and files what comes back once it has been verified here.
+//! Has answers proved, one batch at a time for each prover, and files what comes back once it has been verified here.
 
-use super::batch::{self, Batch, Waiting};
+use super::batch::{self, Batch, Batching, Waiting};
 use super::outcome::{Event, Outcome};
-use super::{Inner, Progress, Proofs, Proved, Record, State};
+use super::{Inner, Pause, Progress, Proofs, Proved, Record, State};
 use crate::id::ProofId;
 use crate::model::Model;
 use obelysk_net::identity::{unix_now, write_private};
@@ -37,6 +37,11 @@ pub trait Prover: Send {
     /// # Errors
     /// [`ProveError`].
     fn prove(&mut self, model: &Model, batch: &Batch, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError>;
+
+    /// Further provers that work at the same time as this one, each on a thread of its own. An endpoint asks once, when it starts.
+    fn concurrent(&self) -> Vec<Box<dyn Prover>> {
+        Vec::new()
+    }
 }
 
 /// What is to be done next.
@@ -47,9 +52,9 @@ pub(super) enum Turn {
     End,
 }
 
-/// Proves what waits until [`Proofs::stop`]. Proofs are removed after `keep`, if that is set.
+/// Proves what waits until [`Proofs::stop`]. Proofs are removed after `keep`, if that is set. Several threads may call this, each with its own prover.
 pub fn work(proofs: &Proofs, models: &[Arc<Model>], prover: &mut dyn Prover, keep: Option<Duration>) {
-    let (mut pause, mut swept) = (PAUSES.0, None::<Instant>);
+    let mut swept = None::<Instant>;
     loop {
         if swept.is_none_or(|at| at.elapsed() >= SWEEP) {
             keep.into_iter().for_each(|keep| proofs.sweep(keep));
@@ -62,16 +67,20 @@ pub fn work(proofs: &Proofs, models: &[Arc<Model>], prover: &mut dyn Prover, kee
         };
         // Answers come from models that are served, and others do not wait.
         let Some(model) = models.iter().find(|model| model.id == batch.model) else { continue };
-        let told = |percent: u8| proofs.inner().proving.iter_mut().for_each(|progress| progress.percent = percent.min(99));
+        let told = |percent: u8| proofs.advance(&batch, percent);
         let outcome = prover.prove(model, &batch, &told).and_then(|proof| checked(model, &batch, proof));
+        let filing = proofs.filing.lock().unwrap_or_else(PoisonError::into_inner);
         let error = match outcome.and_then(|proof| proofs.file_away(&proof)) {
             Ok(event) => {
-                pause = PAUSES.0;
+                proofs.inner().pause.take_if(|pause| pause.until <= Instant::now());
                 proofs.settle(batch, &event);
                 continue;
             }
             Err(error) => error,
         };
+        drop(filing);
+        // What was wrong may pass. The pause begins before the answers are queued again.
+        proofs.pause();
         match error {
             ProveError::Away(reason) => {
                 tracing::warn!(reason, "nobody proves at the moment; what waits is tried again");
@@ -86,9 +95,6 @@ pub fn work(proofs: &Proofs, models: &[Arc<Model>], prover: &mut dyn Prover, kee
                 }
             }
         }
-        // What was wrong may pass.
-        proofs.rest(pause);
-        pause = (pause * 2).min(PAUSES.1);
     }
 }
 
@@ -99,6 +105,20 @@ fn checked(model: &Model, batch: &Batch, proof: Vec<u8>) -> Result<Vec<u8>, Prov
         Ok(proof)
     } else {
         Err(ProveError::Failed("the proof is of another input".to_owned()))
+    }
+}
+
+impl Inner {
+    /// As [`batch::next`], except during a pause, and without answers equal to one that is being proved.
+    fn next_batch(&mut self, batching: &Batching) -> Result<Batch, Option<Duration>> {
+        if let Some(left) = self.pause.and_then(|pause| pause.until.checked_duration_since(Instant::now())) {
+            return Err(Some(left));
+        }
+        let in_flight: BTreeSet<Digest> = self.proving.values().map(|progress| progress.content).collect();
+        let equal: Vec<Waiting> = self.waiting.extract_if(.., |waiting| in_flight.contains(&waiting.digest())).collect();
+        let batch = batch::next(&mut self.waiting, batching);
+        self.waiting.splice(..0, equal);
+        batch
     }
 }
 
@@ -123,10 +143,14 @@ impl Proofs {
                 inner = self.inner();
                 continue;
             }
-            let wait = match batch::next(&mut inner.waiting, &self.batching) {
+            let wait = match inner.next_batch(&self.batching) {
                 Ok(batch) => {
-                    inner.proving = Some(Progress { since: Instant::now(), percent: 0, answers: batch.members.len() });
-                    batch.members.iter().for_each(|(waiting, _)| inner.set(waiting.id, State::Proving));
+                    for (waiting, _) in &batch.members {
+                        inner.set(waiting.id, State::Proving);
+                        inner
+                            .proving
+                            .insert(waiting.id, Progress { since: Instant::now(), percent: 0, content: waiting.digest() });
+                    }
                     drop(inner);
                     self.tell();
                     return Turn::Prove(batch);
@@ -141,15 +165,26 @@ impl Proofs {
         }
     }
 
-    /// Waits, but not for the end.
-    fn rest(&self, pause: Duration) {
-        let inner = self.inner();
-        drop(self.wake.wait_timeout_while(inner, pause, |inner| !inner.stopped));
+    /// Begins no proof for a while, twice as long as the last time. Failures during a pause do not lengthen it.
+    pub(super) fn pause(&self) {
+        let mut inner = self.inner();
+        let now = Instant::now();
+        if inner.pause.is_none_or(|pause| pause.until <= now) {
+            let length = inner.pause.map_or(PAUSES.0, |pause| (pause.length * 2).min(PAUSES.1));
+            inner.pause = Some(Pause { until: now + length, length });
+        }
     }
 
-    fn again(&self, members: impl Iterator<Item = Waiting>) {
+    /// Notes how far the proof of a batch is.
+    pub(super) fn advance(&self, batch: &Batch, percent: u8) {
         let mut inner = self.inner();
-        inner.proving = None;
+        for (waiting, _) in &batch.members {
+            inner.proving.get_mut(&waiting.id).into_iter().for_each(|progress| progress.percent = percent.min(99));
+        }
+    }
+
+    pub(super) fn again(&self, members: impl Iterator<Item = Waiting>) {
+        let mut inner = self.inner();
         for waiting in members {
             inner.set(waiting.id, State::Queued);
             inner.waiting.push(waiting);
@@ -169,7 +204,6 @@ impl Proofs {
     /// Says what became of a batch, here and on disk.
     pub(super) fn settle(&self, batch: Batch, event: &Event) {
         self.enter(&batch.members, event);
-        self.inner().proving = None;
         self.tell();
     }
 
@@ -198,6 +232,7 @@ impl Proofs {
 
     /// Removes proofs that have been kept for long enough.
     fn sweep(&self, keep: Duration) {
+        let _filing = self.filing.lock().unwrap_or_else(PoisonError::into_inner);
         let now = unix_now();
         let old = |proved: &Proved| now.saturating_sub(proved.unix_s) > keep.as_secs();
         let mut inner = self.inner();

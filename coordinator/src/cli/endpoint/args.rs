@@ -40,6 +40,9 @@ pub struct EndpointArgs {
     /// How long an answer waits for others to share its proof: a number with s, m, h or d [default: 10s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub batch_wait: Option<u64>,
+    /// Most proofs in flight at once with --coordinator. With hidden weights it is always one.
+    #[arg(long, value_name = "PROOFS", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=32))]
+    pub max_proving: u32,
     /// Folder for log, proofs and keys [default: `serve` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,

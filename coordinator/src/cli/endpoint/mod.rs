@@ -45,7 +45,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         models.push(model);
     }
     let known: Vec<_> = models.iter().map(|model| (model.name.clone(), hex(&model.registered.id()))).collect();
-    let proving = Proving::new(home.clone(), place, config.mode);
+    let proving = Proving::new(home.clone(), place, config.mode).with_max_proving(args.max_proving, &models);
     let scheme = if config.tls_cert.as_os_str().is_empty() { "http" } else { "https" };
     runtime()?.block_on(async {
         let endpoint = Endpoint::start(config, models, &state, Box::new(proving)).await.map_err(|error| {

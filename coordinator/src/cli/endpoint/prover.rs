@@ -7,8 +7,8 @@ use crate::cli::home::Home;
 use crate::cli::output::Out;
 use crate::cli::prove::permit;
 use obelysk_coordinator::{CoordinatorError, Progress, Submitter, submit_remote_as};
-use obelysk_endpoint::Model;
 use obelysk_endpoint::proofs::{Batch, ProveError, Prover};
+use obelysk_endpoint::{Model, ServedModel};
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::{CoordinatorAddress, ModelFolder};
 use obelysk_protocol::circuit::segment_count;
@@ -16,6 +16,7 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::wire::Event;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Below that of whoever waits for a proof: nobody waits for these.
 const PRIORITY: u8 = 3;
@@ -31,8 +32,10 @@ pub enum Place {
 /// Proves one batch after the other.
 pub struct Proving {
     home: Home,
-    place: Place,
+    place: Arc<Place>,
     mode: u8,
+    /// Proofs in flight on a cluster, this prover's included.
+    max_proving: u32,
     /// Processes, with the model that they have.
     cluster: Option<(Digest, LocalCluster)>,
     /// Of each model with hidden weights the job that was counted last, unless it failed, and whether the cluster has answered for it.
@@ -41,8 +44,16 @@ pub struct Proving {
 
 impl Proving {
     /// In this mode; processes are started when there is something to prove.
-    pub const fn new(home: Home, place: Place, mode: u8) -> Self {
-        Self { home, place, mode, cluster: None, counted: BTreeMap::new() }
+    pub fn new(home: Home, place: impl Into<Arc<Place>>, mode: u8) -> Self {
+        let place = place.into();
+        Self { home, place, mode, max_proving: 1, cluster: None, counted: BTreeMap::new() }
+    }
+
+    /// Keeps up to `max_proving` proofs in flight on a cluster. Processes of this machine are busy enough with one, and a model with hidden
+    /// weights takes no new permit while the cluster has not answered for the last.
+    pub fn with_max_proving(self, max_proving: u32, models: &[ServedModel]) -> Self {
+        let hidden = models.iter().any(|model| model.registered.epoch.is_some());
+        if hidden || matches!(*self.place, Place::Here(_)) { self } else { Self { max_proving, ..self } }
     }
 
     /// The processes, which have this model.
@@ -76,7 +87,7 @@ impl Proving {
     }
 
     fn submit(&mut self, model: &Model, spec: &JobSpec, told: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
-        let outcome = match &self.place {
+        let outcome = match &*self.place {
             &Place::Here(nodes) => self.here(model, spec, nodes, told),
             Place::There(address, client) => {
                 let (mut steps, segments) = (Steps::default(), segment_count(&model.about.registered.descriptor));
@@ -116,6 +127,11 @@ impl Prover for Proving {
             Some(_) => self.permitted(model, JobSpec { mode: MODE_FORKED, ..spec }, told),
             None => self.submit(model, &spec, told),
         }
+    }
+
+    fn concurrent(&self) -> Vec<Box<dyn Prover>> {
+        let another = |_| Box::new(Self::new(self.home.clone(), self.place.clone(), self.mode)) as Box<dyn Prover>;
+        (1..self.max_proving).map(another).collect()
     }
 }
 
