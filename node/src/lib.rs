@@ -18,6 +18,8 @@ pub mod metrics;
 pub mod model_folder;
 pub mod preempt;
 pub mod prover_engine;
+#[doc(hidden)]
+pub mod registration;
 pub mod suites;
 pub mod whole;
 pub mod worker;

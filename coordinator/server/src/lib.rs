@@ -31,6 +31,7 @@ mod session;
 mod store;
 mod stuck;
 mod submit;
+mod tasks;
 mod trial;
 
 use std::net::SocketAddr;
@@ -114,6 +115,7 @@ pub(crate) struct Shared {
     clients: Arc<Semaphore>,
     observer: Arc<Observer>,
     trials: trial::Trials,
+    tasks: tasks::Tasks,
 }
 
 /// Cuts a text at a character boundary.
@@ -207,6 +209,7 @@ impl Coordinator {
             clients: Arc::new(Semaphore::new(MAX_CLIENTS)),
             observer,
             trials: trial::Trials::default(),
+            tasks: tasks::Tasks::default(),
         });
         questions::sample(&shared, move || own.expires_unix_s());
         tokio::spawn(accept(shared.clone(), endpoint.clone()));

@@ -145,6 +145,16 @@ fn decode_names(bytes: &[u8]) -> Names {
     std::str::from_utf8(bytes).unwrap_or_default().lines().filter_map(entry).take(MAX_PUBLISHED).collect()
 }
 
+/// How the line begins that names the journal of unfinished registrations. Earlier releases ignore it.
+const JOURNAL_LINE: &str = "tasks ";
+
+fn task_journal(ledger: &SharedLedger) -> Option<BlobRef> {
+    let document = ledger.lock().document(Document::Models)?;
+    let line = std::str::from_utf8(&document).ok()?.lines().find_map(|line| line.strip_prefix(JOURNAL_LINE))?;
+    let (digest, length) = line.split_once(' ')?;
+    Some(BlobRef { digest: digest.parse::<Id<32>>().ok()?.0, length: length.parse().ok()? })
+}
+
 fn lists(ledger: &SharedLedger) -> Lists {
     ledger.lock().document(Document::Models).map(|bytes| decode(&bytes)).unwrap_or_default()
 }
@@ -167,6 +177,14 @@ pub(crate) async fn named(ledger: &SharedLedger, blobs: &Blobs) -> Named {
         match text.map(|text| ModelManifest::decode(&text)) {
             Some(Ok(manifest)) => named.blobs.extend(manifest.files.iter().map(|file| file.blob)),
             _ => drop(named.unread.insert(model)),
+        }
+    }
+    if let Some(journal) = task_journal(ledger) {
+        named.blobs.insert(journal);
+        match super::tasks::retained(blobs, journal).await {
+            Ok(outputs) => named.blobs.extend(outputs),
+            // The store fails, so nothing is collected until it can be read again.
+            Err(_) => drop(named.unread.insert(journal.digest)),
         }
     }
     named
@@ -340,8 +358,26 @@ impl Published {
         self.write(&lists, &self.names()).await.map(|()| true)
     }
 
+    /// The blob that lists the results of unfinished registrations.
+    pub(super) fn task_journal(&self) -> Option<BlobRef> {
+        task_journal(&self.ledger)
+    }
+
+    /// Replaces that blob; returns when it is agreed.
+    pub(super) async fn set_task_journal(&self, journal: Option<BlobRef>) -> Result<(), PublishError> {
+        let _alone = self.orders.lock().await;
+        self.write_document(encode(&lists(&self.ledger), &self.names()), journal).await
+    }
+
     async fn write(&self, lists: &Lists, names: &Names) -> Result<(), PublishError> {
-        let (storage, bytes) = (self.storage.clone(), encode(lists, names));
+        self.write_document(encode(lists, names), self.task_journal()).await
+    }
+
+    async fn write_document(&self, mut bytes: Vec<u8>, journal: Option<BlobRef>) -> Result<(), PublishError> {
+        if let Some(journal) = journal {
+            bytes.extend(format!("{JOURNAL_LINE}{} {}\n", Id(journal.digest), journal.length).bytes());
+        }
+        let storage = self.storage.clone();
         let written = tokio::task::spawn_blocking(move || storage.write(Document::Models, &bytes)).await;
         Ok(written.map_err(|_| PublishError::Stopped)??)
     }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use obelysk_coordinator_core::NodeId;
+use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::identity::NodeKeyId;
-use obelysk_net::service::{self, ServiceError, catalog};
+use obelysk_net::service::{self, ServiceError, catalog, tasks};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
 use super::Shared;
@@ -49,6 +50,9 @@ async fn dispatch(
     match (name, caller) {
         (catalog::SERVICE, Caller::Client) => super::catalog::serve(shared, false, send, recv).await,
         (catalog::SERVICE, Caller::Admin) => super::catalog::serve(shared, true, send, recv).await,
+        (tasks::SERVICE, Caller::Node(node)) => super::tasks::serve_node(shared, &node, send, recv).await,
+        (tasks::SERVICE, Caller::Admin) => super::tasks::serve_admin(shared, send, recv).await,
+        (tasks::SERVICE, Caller::Client) => service::refuse(send, &AdmissionError::NotAdmin.to_string(), false).await,
         (_, Caller::Node(node)) => {
             tracing::debug!(node = node.name, service = name, "a node asked for an unknown service");
             service::refuse_unknown(send).await

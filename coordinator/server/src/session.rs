@@ -7,6 +7,7 @@ use obelysk_coordinator_core::{Input, JobId, NodeId, Work};
 use obelysk_coordinator_identity::{AdmissionError, Member};
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId, unix_now};
+use obelysk_net::service::tasks::TASK_EPOCH;
 use obelysk_net::service::{self, Opening, read_opening};
 use obelysk_net::transport::quinn::crypto::rustls::HandshakeData;
 use obelysk_net::transport::quinn::{Connection, Incoming, RecvStream, SendStream};
@@ -427,6 +428,12 @@ async fn transfer(
         _ => None,
     };
     match message {
+        Some(Message::BlobFetch(fetch)) if shared.tasks.is_input(key, fetch.blob) => {
+            super::tasks::send_input(shared, &fetch, &mut send).await
+        }
+        Some(Message::BlobOffer(offer)) if offer.epoch == TASK_EPOCH && shared.tasks.is_output(key, offer.blob) => {
+            bulk::pushed(shared, offer.blob, (send, recv)).await
+        }
         Some(Message::BlobFetch(fetch)) => bulk::fetched(shared, &fetch, given, &mut send).await,
         Some(Message::BlobOffer(offer)) => bulk::offered(shared, node, offer, (send, recv)).await,
         Some(Message::ModelsAfter(page)) => {

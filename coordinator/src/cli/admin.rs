@@ -31,7 +31,8 @@ const ELECTION: std::time::Duration = std::time::Duration::from_millis(500);
 const SHORT: std::time::Duration = std::time::Duration::from_secs(3);
 const LONG: std::time::Duration = std::time::Duration::from_secs(30);
 
-fn administrator(home: &Home, args: &AdminArgs) -> Result<Credential, Failure> {
+/// The administrator's file that the flags name, or the one in the home folder.
+pub fn administrator(home: &Home, args: &AdminArgs) -> Result<Credential, Failure> {
     let path = args.admin.clone().unwrap_or_else(|| home.root().join("coordinator").join(ADMIN_FILE));
     read_admin(&path)?.ok_or_else(|| none(&path))
 }

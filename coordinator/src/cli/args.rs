@@ -337,6 +337,9 @@ pub enum ModelCommand {
         /// Accept an integer model that is far from the original; its report says how far.
         #[arg(long)]
         accept_low_fidelity: bool,
+        /// Registration by a cluster.
+        #[command(flatten)]
+        cluster: super::register_cluster::ClusterArgs,
     },
     /// Register hidden weights anew, when their proofs are used up: under another id, with a file that shows that they are the same.
     #[command(after_help = EXIT_CODES)]

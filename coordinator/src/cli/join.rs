@@ -76,6 +76,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         hidden::check_folder(&model.path, &model.registered).code(Code::Input)?;
     }
     rayon::ThreadPoolBuilder::new().num_threads(config.cores() as usize).build_global().code(Code::Internal)?;
+    obelysk_node::registration::release_memory_with(crate::release_freed_memory);
     if args.tied {
         end_with_parent();
     }

@@ -40,6 +40,7 @@ mod prompts;
 mod prove;
 mod referee;
 mod register;
+mod register_cluster;
 mod run;
 mod sealed;
 mod secret;

@@ -6,6 +6,7 @@ use super::home::{Home, UNFINISHED, name_of, read_bounded};
 use super::listed::ListedFiles;
 use super::output::{Out, hex, size};
 use super::register::{QuantiseRequest, Quantiser, Registration};
+use super::register_cluster::{self, Options};
 use super::verify::MAX_PROOF_BYTES;
 use super::{admin, register, validate};
 use obelysk_node::ModelFolder;
@@ -33,9 +34,13 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
         }
         ModelCommand::Push { model, admin } => admin::push(out, home, &home.open(&model)?, &admin),
         ModelCommand::Withdraw { id, admin } => admin::withdraw(out, home, &id, &admin),
-        ModelCommand::Register { source, name, replace, codewords, suite, weights, hidden, accept_low_fidelity } => {
+        ModelCommand::Register { source, name, replace, codewords, suite, weights, hidden, accept_low_fidelity, cluster } => {
             let own = || register::shipped(&source).map(|preset| preset.name);
             let name = name.or_else(own).ok_or_else(|| Failure::input("give the model a name with --name"))?;
+            if let Some(address) = &cluster.coordinator {
+                let options = Options { source: &source, name: &name, replace, suite, weights, hidden, accept_low_fidelity };
+                return register_cluster::run(out, home, address, &cluster, options);
+            }
             let folder = register::local_folder(out, home, &source)?;
             let how = Registration { suite, codewords: codewords.into(), weights, hidden, accept_low_fidelity };
             let model = register::register_with(out, home, &folder, (&name, replace), how)?;

@@ -10,6 +10,9 @@ mod bucket_server;
 mod cards;
 mod chain;
 mod chat;
+#[path = "../support/checkpoint_server.rs"]
+mod checkpoint_server;
+mod cluster_register;
 mod commands;
 mod compat;
 mod determinism;

@@ -7,6 +7,7 @@ mod device;
 mod inputs;
 mod services;
 mod session;
+mod tasks;
 mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -324,6 +325,8 @@ struct Agent {
     instance: [u8; 32],
     engine: Arc<dyn Engine>,
     library: Option<Arc<Library>>,
+    /// `None` for a node that takes no part in registrations.
+    tasks: Option<Arc<tasks::TaskRunner>>,
     parts: Arc<Parts>,
     device: Device,
     cache: Arc<Mutex<Cache>>,
@@ -362,6 +365,8 @@ impl Agent {
         };
         let parts = Arc::new(parts);
         let library = shelf.map(|shelf| Library::open(shelf, &engine.models())).transpose()?;
+        // A node that fetches no models takes no part in making them either.
+        let tasks = library.as_ref().and_then(|_| tasks::TaskRunner::for_node(&config, &store));
         let device = Device::start(engine.clone(), metrics.clone(), config.name.clone())?;
         let (running, unacked, leaving) = (BTreeMap::new(), BTreeMap::new(), None);
         Ok(Self {
@@ -371,6 +376,7 @@ impl Agent {
             instance,
             engine,
             library,
+            tasks,
             parts,
             device,
             cache,

@@ -28,7 +28,12 @@ impl Activity {
 }
 
 /// Starts every service that this node takes part in. Dropping the result stops them.
-pub(super) fn start(agent: &Agent, _connection: &Connection) -> JoinSet<()> {
+pub(super) fn start(agent: &Agent, connection: &Connection) -> JoinSet<()> {
     agent.activity.touch();
-    JoinSet::new()
+    let mut services = JoinSet::new();
+    if let Some(tasks) = &agent.tasks {
+        services.spawn(tasks.clone().serve(connection.clone()));
+        services.spawn(tasks.clone().report_activity(agent.activity.clone()));
+    }
+    services
 }

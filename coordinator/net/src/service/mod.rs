@@ -9,6 +9,7 @@
 pub mod catalog;
 mod dial;
 mod frame;
+pub mod tasks;
 
 use std::time::Duration;
 

@@ -121,7 +121,7 @@ fn cut(part: &Path, bytes: u64) -> Result<File, Refusal> {
 }
 
 /// First byte and, where it is said, length of the whole in `bytes FIRST-LAST/LENGTH`.
-fn range(text: &str) -> Option<(u64, Option<u64>)> {
+pub fn range(text: &str) -> Option<(u64, Option<u64>)> {
     let (bytes, total) = text.strip_prefix("bytes ")?.split_once('/')?;
     let first = bytes.split_once('-')?.0.parse().ok()?;
     Some((first, total.parse().ok()))

@@ -18,9 +18,9 @@ pub const DIGESTS_FILE: &str = "obelysk-digests.json";
 /// Largest record read: a line per file.
 const MAX_RECORD_BYTES: u64 = 16 << 20;
 /// Weights in one file.
-const WHOLE: &str = "model.safetensors";
+pub const WHOLE: &str = "model.safetensors";
 /// Files kept besides weights.
-const SMALL: [&str; 12] = [
+pub const SMALL: [&str; 12] = [
     CONFIG,
     "generation_config.json",
     "tokenizer.json",
@@ -35,7 +35,7 @@ const SMALL: [&str; 12] = [
     INDEX,
 ];
 /// Name of the settings of a model, and of a step around it.
-const CONFIG: &str = "config.json";
+pub const CONFIG: &str = "config.json";
 
 /// Size and digests of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +149,8 @@ pub fn selection(model: &str, names: &[String], described: &Described) -> Result
     Ok(kept.into_iter().collect())
 }
 
-fn shards(model: &str, bytes: &[u8]) -> Result<BTreeSet<String>, FetchError> {
+/// The files that an index names.
+pub fn shards(model: &str, bytes: &[u8]) -> Result<BTreeSet<String>, FetchError> {
     let wrong = |reason: String| FetchError::Index { model: model.to_owned(), reason };
     let index: Index = serde_json::from_slice(bytes).map_err(|e| wrong(e.to_string()))?;
     let shards: BTreeSet<String> = index.weight_map.into_values().collect();

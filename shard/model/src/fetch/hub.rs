@@ -24,7 +24,7 @@ const MAX_PAGES: usize = 100;
 /// Requests in a row that bring nothing before a user is told; with pauses of 1, 2, 4 and 8 s between them.
 pub const MAX_ATTEMPTS: u32 = 5;
 /// Redirects followed: to a renamed repository, then to the storage.
-const MAX_REDIRECTS: usize = 6;
+pub const MAX_REDIRECTS: usize = 6;
 /// Connecting takes no longer: another source may be tried after this one.
 const CONNECT: Duration = Duration::from_secs(15);
 /// Each silence while data is due takes no longer, unless the environment says otherwise.
@@ -39,7 +39,7 @@ pub struct Hub {
     offline: Option<&'static str>,
     pub(super) cache: Option<PathBuf>,
     pause: Duration,
-    agent: Agent,
+    pub(super) agent: Agent,
 }
 
 /// Never printed, but for where it stands.
@@ -243,7 +243,17 @@ impl Hub {
         file: &str,
         start: u64,
     ) -> Result<(Response<Body>, Option<String>), Refusal> {
-        self.get(model, commit, &format!("{}/{model}/resolve/{commit}/{file}", self.endpoint), start)
+        self.get(model, commit, &self.address(model, commit, file), start)
+    }
+
+    /// The URL of a file at a commit.
+    pub(super) fn address(&self, model: &str, commit: &str, file: &str) -> String {
+        format!("{}/{model}/resolve/{commit}/{file}", self.endpoint)
+    }
+
+    /// The access token, if one is set.
+    pub(super) fn token(&self) -> Option<&str> {
+        self.token.as_ref().map(|token| token.secret.as_str())
     }
 
     fn get(&self, model: &str, revision: &str, address: &str, start: u64) -> Result<(Response<Body>, Option<String>), Refusal> {
@@ -285,7 +295,7 @@ impl Hub {
         Question { endpoint: &self.endpoint, model, revision, token: self.token.as_ref().map(|token| token.place.as_str()) }
     }
 
-    fn next(&self, model: &str, from: &Uri, response: &Response<Body>) -> Result<Uri, Refusal> {
+    pub(super) fn next(&self, model: &str, from: &Uri, response: &Response<Body>) -> Result<Uri, Refusal> {
         let location = response.headers().get(header::LOCATION).and_then(|v| v.to_str().ok()).unwrap_or_default();
         let next = match (from.scheme_str(), from.authority()) {
             (Some(scheme), Some(authority)) if location.starts_with('/') && !location.starts_with("//") => {

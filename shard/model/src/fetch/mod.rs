@@ -12,6 +12,7 @@ mod error;
 mod files;
 mod hub;
 mod refusal;
+pub mod remote;
 mod repository;
 pub mod space;
 mod staging;

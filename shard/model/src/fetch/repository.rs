@@ -58,12 +58,12 @@ fn kept(hub: &Hub, repository: &str, revision: &str) -> Option<Listing> {
     Some(Listing { commit: snapshot.commit, files })
 }
 
-fn is_weights(name: &str) -> bool {
+pub fn is_weights(name: &str) -> bool {
     name.ends_with(".safetensors")
 }
 
 /// That a folder with everything but weights is of a model that can be read.
-fn settle_for(model: &str, folder: &Path) -> Result<(), FetchError> {
+pub fn settle_for(model: &str, folder: &Path) -> Result<(), FetchError> {
     let refused = |source| FetchError::Unusable { model: model.to_owned(), source: Box::new(source) };
     for name in names_in(folder)?.iter().filter(|name| name.ends_with(".json")) {
         let path = folder.join(name);

@@ -1,0 +1,269 @@
+//! The task service: an administrator has nodes compute deterministic tasks, and the coordinator stores what each node answered.
+//!
+//! A task is opaque to the coordinator: a specification and input blobs, from which a node makes output blobs. The administrator's
+//! program chooses the nodes and compares their results. A node keeps one stream open, on which it sends [`Report`]s and gets
+//! [`Order`]s. An administrator sends [`Request`]s, beginning with [`Request::Open`], and gets one [`Response`] to each.
+
+use obelysk_protocol::wire::BlobRef;
+use serde::{Deserialize, Serialize};
+
+use crate::identity::{Id, NodeKeyId};
+
+/// The service's name.
+pub const SERVICE: &str = "tasks/1";
+/// Largest blob that travels inside a frame: published tokenizers reach 40 MiB.
+pub const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
+/// Largest access data of a task: a signed link of 2 KiB to each of several hundred files.
+pub const MAX_ACCESS_BYTES: u64 = 4 << 20;
+/// Most inputs of a task.
+pub const MAX_INPUTS: usize = 64;
+/// Most outputs of a task.
+pub const MAX_OUTPUTS: usize = 4;
+
+/// The epoch under which a node offers outputs, which belong to no lease.
+pub const TASK_EPOCH: u64 = 0;
+
+/// The digest of a [`Task`].
+pub type TaskId = Id<32>;
+
+/// A [`BlobRef`] as JSON.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Blob {
+    /// BLAKE3 of its bytes.
+    pub digest: Id<32>,
+    /// The number of its bytes.
+    pub length: u64,
+}
+
+impl From<BlobRef> for Blob {
+    fn from(blob: BlobRef) -> Self {
+        Self { digest: Id(blob.digest), length: blob.length }
+    }
+}
+
+impl From<Blob> for BlobRef {
+    fn from(blob: Blob) -> Self {
+        Self { digest: blob.digest.0, length: blob.length }
+    }
+}
+
+/// Work whose outputs depend on nothing but these fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// What to compute.
+    pub spec: String,
+    /// What to compute it from.
+    pub inputs: Vec<Blob>,
+    /// The most that all outputs together may take, so that a node cannot fill the store.
+    pub max_output_bytes: u64,
+}
+
+impl Task {
+    /// Identifies the task by its specification and inputs.
+    #[must_use]
+    pub fn id(&self) -> TaskId {
+        let mut hasher = blake3::Hasher::new_derive_key("obelysk task 1");
+        hasher.update(blake3::hash(self.spec.as_bytes()).as_bytes());
+        for input in &self.inputs {
+            hasher.update(&input.digest.0);
+        }
+        Id(hasher.finalize().into())
+    }
+}
+
+/// What one node made of one task. The outputs are in the coordinator's store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskResult {
+    /// The task.
+    pub task: TaskId,
+    /// The node's key, as its connection proved it.
+    pub node: NodeKeyId,
+    /// The node's name.
+    pub name: String,
+    /// The outputs.
+    pub outputs: Vec<Blob>,
+}
+
+/// What a failed task is blamed on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The task cannot be done by any node, if this one is right.
+    Task,
+    /// A server outside the cluster.
+    Source,
+    /// The node's disk, program or connection.
+    #[serde(other)]
+    Node,
+}
+
+/// Why a node did not finish a task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskFailure {
+    /// What is blamed.
+    pub cause: Cause,
+    /// Cause and remedy, for people.
+    pub reason: String,
+}
+
+impl TaskFailure {
+    /// A failure with this cause.
+    pub fn new(cause: Cause, reason: impl ToString) -> Self {
+        Self { cause, reason: reason.to_string() }
+    }
+}
+
+/// What a node says of itself.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resources {
+    /// All of its memory; 0 if that is not known.
+    pub memory_bytes: u64,
+    /// The disk that tasks may use.
+    pub disk_bytes: u64,
+    /// A task that it began on an earlier connection and has not delivered.
+    pub holds: Option<TaskId>,
+}
+
+/// From a node to the coordinator.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Report {
+    /// The first frame, repeated while the node is idle.
+    Ready(Resources),
+    /// The task's outputs. The node commits to them before it learns whether the store has them from another node.
+    Made(Vec<Blob>),
+    /// The outputs were offered and confirmed.
+    Uploaded,
+    /// The task has ended without a result.
+    Failed(TaskFailure),
+}
+
+/// From the coordinator to a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Order {
+    /// Compute this. The payload is the task's access data, such as signed links, which is neither stored nor part of its id.
+    Run(Task),
+    /// Offer the outputs.
+    Upload,
+}
+
+/// From an administrator to the coordinator.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Begins or resumes the run that makes a model. Answered by [`Response::Opened`].
+    Open {
+        /// The model's name, under which results are stored.
+        name: String,
+        /// What the model is made from, for people.
+        source: String,
+    },
+    /// Asks whether the store has room for so many more bytes.
+    CheckSpace(u64),
+    /// Waits a moment for news. Answered by [`Response::Status`].
+    Poll,
+    /// Asks how many nodes are connected, whether or not they take tasks. Answered by [`Response::Connected`].
+    CountNodes,
+    /// Gives a task to a node; the payload is the access data. Answered by `Done`, `Busy` or `Missing`.
+    Start(NodeKeyId, Task),
+    /// Stores the payload as a blob.
+    Put,
+    /// Asks for a blob, which is the payload of [`Response::Done`].
+    Get(Blob),
+    /// Publishes the model with this id and list of files under the run's name, and forgets the run's results.
+    Publish(Id<32>, Blob),
+}
+
+/// A node that takes tasks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Worker {
+    /// Its key.
+    pub node: NodeKeyId,
+    /// Its name.
+    pub name: String,
+    /// What it last said of itself.
+    pub resources: Resources,
+    /// The task that it has, of any run.
+    pub running: Option<TaskId>,
+}
+
+/// How a task of the run has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Event {
+    /// With a result, which is stored.
+    Finished(TaskResult),
+    /// Without one.
+    Failed {
+        /// The task.
+        task: TaskId,
+        /// The node's key.
+        node: NodeKeyId,
+        /// The node's name.
+        name: String,
+        /// Why.
+        failure: TaskFailure,
+    },
+}
+
+/// From the coordinator to an administrator.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Response {
+    /// The run is open. The payload is the JSON list of its stored [`TaskResult`]s.
+    Opened {
+        /// The source with which the run was last opened, if it has results.
+        earlier_source: Option<String>,
+    },
+    /// The workers now, and every event between the previous status and now.
+    Status(Vec<Worker>, Vec<Event>),
+    /// The number of connected nodes.
+    Connected(usize),
+    /// The node has another task, or has left.
+    Busy,
+    /// The store lacks these inputs.
+    Missing(Vec<Blob>),
+    /// The request is complete.
+    Done,
+    /// The request failed, with cause and remedy.
+    Failed(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_have_fixed_bytes() {
+        let blob = Blob { digest: Id([1; 32]), length: 2 };
+        let task = Task { spec: "spec".to_owned(), inputs: vec![blob], max_output_bytes: 3 };
+        let result = TaskResult { task: task.id(), node: Id([4; 32]), name: "a".to_owned(), outputs: vec![blob] };
+        let resources = Resources { memory_bytes: 5, disk_bytes: 6, holds: None };
+        let worker = Worker { node: result.node, name: result.name.clone(), resources, running: None };
+        let failure = TaskFailure::new(Cause::Source, "why");
+        let failed = Event::Failed { task: result.task, node: result.node, name: result.name.clone(), failure: failure.clone() };
+        let reports = [Report::Ready(resources), Report::Made(vec![blob]), Report::Uploaded, Report::Failed(failure)];
+        let requests = [
+            Request::Open { name: "m".to_owned(), source: "s".to_owned() },
+            Request::CheckSpace(7),
+            Request::Poll,
+            Request::CountNodes,
+            Request::Start(result.node, task.clone()),
+            Request::Put,
+            Request::Get(blob),
+            Request::Publish(Id([8; 32]), blob),
+        ];
+        let responses = [
+            Response::Opened { earlier_source: None },
+            Response::Status(vec![worker], vec![Event::Finished(result), failed]),
+            Response::Connected(9),
+            Response::Busy,
+            Response::Missing(vec![blob]),
+            Response::Done,
+            Response::Failed("why".to_owned()),
+        ];
+        let frames = (reports, [Order::Run(task), Order::Upload], requests, responses);
+        assert_eq!(serde_json::to_string(&frames).unwrap(), include_str!("tasks-1.json").trim_end());
+    }
+}

@@ -1,0 +1,97 @@
+//! The task service (see [`obelysk_net::service::tasks`]): passes tasks from administrators to nodes, and stores the results.
+//!
+//! It neither chooses nodes nor compares results. A task goes on when its administrator leaves, and its result is stored.
+
+mod admin;
+mod journal;
+mod worker;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::NodeKeyId;
+use obelysk_net::service::tasks::{Blob, Event, Order, Resources, Task};
+use obelysk_net::transport::answer_fetch;
+use obelysk_net::transport::quinn::SendStream;
+use obelysk_protocol::wire::{BlobFetch, BlobRef};
+use tokio::sync::{broadcast, mpsc, watch};
+
+use super::Shared;
+use super::session::refuse;
+pub(super) use admin::serve as serve_admin;
+pub(super) use journal::retained;
+pub(super) use worker::serve as serve_node;
+
+/// Events by which an administrator may fall behind: one for each of the most nodes. Then it must open its run again.
+const MAX_EVENTS: usize = super::MAX_NODES;
+
+/// The nodes that take tasks, and what they are doing.
+#[derive(Debug)]
+pub(super) struct Tasks {
+    workers: Mutex<BTreeMap<NodeKeyId, WorkerState>>,
+    /// Events with the name of their run. They are sent under the lock of `workers`, so that a status shows both at one moment.
+    events: broadcast::Sender<(String, Event)>,
+    /// Wakes administrators when a worker comes, goes or ends a task.
+    changed: watch::Sender<()>,
+    /// Serialises updates of the journal.
+    journal: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug)]
+struct WorkerState {
+    name: String,
+    resources: Resources,
+    /// Orders with their payloads. The channel also tells this stream of the node from a later one.
+    orders: mpsc::Sender<(Order, Vec<u8>)>,
+    assignment: Option<Assignment>,
+}
+
+#[derive(Debug, Clone)]
+struct Assignment {
+    run: String,
+    task: Task,
+    /// The outputs that the node has committed to.
+    outputs: Option<Vec<Blob>>,
+}
+
+impl Default for Tasks {
+    fn default() -> Self {
+        Self {
+            workers: Mutex::default(),
+            events: broadcast::Sender::new(MAX_EVENTS),
+            changed: watch::Sender::new(()),
+            journal: tokio::sync::Mutex::default(),
+        }
+    }
+}
+
+impl Tasks {
+    fn workers(&self) -> MutexGuard<'_, BTreeMap<NodeKeyId, WorkerState>> {
+        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn assignment(&self, node: NodeKeyId) -> Option<Assignment> {
+        self.workers().get(&node)?.assignment.clone()
+    }
+
+    /// Whether a blob is an input of the node's task, so that the node may fetch it.
+    pub(super) fn is_input(&self, node: NodeKeyId, blob: BlobRef) -> bool {
+        self.assignment(node).is_some_and(|assignment| assignment.task.inputs.contains(&blob.into()))
+    }
+
+    /// Whether the node has announced a blob as an output of its task, so that it may store it.
+    pub(super) fn is_output(&self, node: NodeKeyId, blob: BlobRef) -> bool {
+        self.assignment(node).and_then(|assignment| assignment.outputs).is_some_and(|outputs| outputs.contains(&blob.into()))
+    }
+}
+
+/// Sends a task's input to a node.
+pub(super) async fn send_input(shared: &Shared, fetch: &BlobFetch, send: &mut SendStream) -> Result<(), TransportError> {
+    match shared.blobs.source(fetch.blob).await {
+        Ok(source) => answer_fetch(send, &*source, fetch).await?,
+        Err(error) => return refuse(send, true, &error.to_string()).await,
+    }
+    let _ = send.finish();
+    Ok(())
+}

@@ -1,0 +1,205 @@
+//! HTTP range requests for one version of a file. A broken connection resumes at the byte where it stopped.
+
+use super::RemoteError;
+use crate::fetch::download::range as content_range;
+use crate::fetch::hub::{Hub, MAX_REDIRECTS};
+use crate::fetch::refusal::{Passing, Refusal, passing};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::ops::Range;
+use ureq::Body;
+use ureq::http::{Response, Uri, header};
+
+/// Bytes read from a connection at a time.
+const BUFFER_BYTES: usize = 1 << 18;
+
+/// How to download one file. It may hold a signature or a token, so it is never printed or stored.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    pub(super) url: String,
+    /// An access token, which is sent to the URL's own host only.
+    pub(super) bearer: Option<String>,
+    /// The `ETag` or `Last-Modified` value that every response must have.
+    pub(super) version: Option<String>,
+}
+
+/// Links by file name.
+pub type Links = BTreeMap<String, Link>;
+
+impl std::fmt::Debug for Link {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Link").field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+impl Link {
+    pub(super) const fn public(url: String) -> Self {
+        Self { url, bearer: None, version: None }
+    }
+}
+
+/// Why one request brought nothing.
+enum Failure {
+    /// Another attempt may succeed.
+    Transient(Passing),
+    Permanent(RemoteError),
+}
+
+impl Failure {
+    fn broken(reason: impl ToString) -> Self {
+        Self::Transient(Passing { reason: reason.to_string(), answered: false, wait: None })
+    }
+}
+
+/// What a request for the first byte of a file shows.
+pub(super) struct Probe {
+    pub size: u64,
+    pub version: Option<String>,
+}
+
+/// One file on a server.
+pub(super) struct RemoteFile<'a> {
+    /// Supplies the HTTP client and the pauses between attempts. Its own token is not used.
+    pub hub: &'a Hub,
+    pub name: &'a str,
+    pub link: &'a Link,
+}
+
+impl RemoteFile<'_> {
+    /// The file's size and version; shows that the server supports ranges.
+    pub fn probe(&self) -> Result<Probe, RemoteError> {
+        self.retry(|| {
+            let (response, size) = self.open_range(&(0..1))?;
+            Ok(Probe { size, version: version_of(&response) })
+        })
+    }
+
+    /// The whole of a file of at most `limit` bytes.
+    pub fn read_small(&self, limit: u64) -> Result<Vec<u8>, RemoteError> {
+        self.retry(|| self.get(None)?.0.body_mut().with_config().limit(limit).read_to_vec().map_err(Failure::broken))
+    }
+
+    /// The URL to which the server redirects a request for the whole file. A link that is signed for a range request may be valid
+    /// for that range only.
+    pub fn redirect_target(&self) -> Result<String, RemoteError> {
+        self.retry(|| Ok(self.get(None)?.1.to_string()))
+    }
+
+    /// Passes the bytes `range` of the file, which must have `size` bytes, to `sink` in order.
+    pub fn read(
+        &self,
+        size: u64,
+        mut range: Range<u64>,
+        sink: &mut dyn FnMut(&[u8]) -> Result<(), RemoteError>,
+    ) -> Result<(), RemoteError> {
+        let mut buffer = vec![0u8; BUFFER_BYTES];
+        while !range.is_empty() {
+            // An attempt that brings some bytes counts as a success, so only failures in a row are limited.
+            self.retry(|| {
+                let (response, found) = self.open_range(&range)?;
+                if found != size {
+                    return Err(Failure::Permanent(self.changed(format!("it has {found} bytes instead of {size}"))));
+                }
+                let start = range.start;
+                let mut body = response.into_body().into_reader().take(range.end - start);
+                loop {
+                    match body.read(&mut buffer) {
+                        Ok(0) | Err(_) if range.start > start => return Ok(()),
+                        Ok(0) => return Err(Failure::broken("the connection was closed")),
+                        Err(error) => return Err(Failure::broken(error)),
+                        Ok(count) => {
+                            sink(&buffer[..count]).map_err(Failure::Permanent)?;
+                            range.start += count as u64;
+                        }
+                    }
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// As [`Self::read`], into memory.
+    pub fn read_to_vec(&self, size: u64, range: Range<u64>) -> Result<Vec<u8>, RemoteError> {
+        let mut bytes = Vec::new();
+        self.read(size, range, &mut |part| {
+            bytes.extend_from_slice(part);
+            Ok(())
+        })?;
+        Ok(bytes)
+    }
+
+    pub fn changed(&self, evidence: String) -> RemoteError {
+        RemoteError::Changed { file: self.name.to_owned(), evidence }
+    }
+
+    fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, Failure>) -> Result<T, RemoteError> {
+        let mut failures = 0;
+        loop {
+            let last = match attempt() {
+                Ok(value) => return Ok(value),
+                Err(Failure::Permanent(error)) => return Err(error),
+                Err(Failure::Transient(last)) => last,
+            };
+            failures += 1;
+            if !self.hub.wait(failures, &last) {
+                return Err(RemoteError::Unreachable { file: self.name.to_owned(), reason: last.reason });
+            }
+        }
+    }
+
+    /// A response that starts at the first byte of `range`, which is not empty, and the size of the whole file.
+    fn open_range(&self, range: &Range<u64>) -> Result<(Response<Body>, u64), Failure> {
+        let (response, _) = self.get(Some(range))?;
+        let version = version_of(&response);
+        if self.link.version.is_some() && version != self.link.version {
+            return Err(Failure::Permanent(self.changed("it has another ETag or date".to_owned())));
+        }
+        let stated = response.headers().get(header::CONTENT_RANGE).and_then(|value| value.to_str().ok()).and_then(content_range);
+        match (response.status().as_u16(), stated) {
+            (206, Some((first, Some(size)))) if first == range.start => Ok((response, size)),
+            (416, _) => Err(Failure::Permanent(self.changed(format!("it has no byte {}", range.start)))),
+            _ => Err(Failure::Permanent(RemoteError::NoRanges { file: self.name.to_owned() })),
+        }
+    }
+
+    /// Follows redirects, and returns the last response with its URL.
+    fn get(&self, range: Option<&Range<u64>>) -> Result<(Response<Body>, Uri), Failure> {
+        let unusable =
+            |reason: &str| Failure::Permanent(RemoteError::Unreachable { file: self.name.to_owned(), reason: reason.to_owned() });
+        let mut address: Uri = self.link.url.parse().map_err(|_| unusable("its address is no URL"))?;
+        let first_host = address.authority().cloned();
+        for _ in 0..MAX_REDIRECTS {
+            let mut request = self.hub.agent.get(&address);
+            if let Some(token) = self.link.bearer.as_ref().filter(|_| address.authority() == first_host.as_ref()) {
+                request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+            }
+            if let Some(range) = range {
+                request = request.header(header::RANGE, format!("bytes={}-{}", range.start, range.end - 1));
+            }
+            let response = request.call().map_err(Failure::broken)?;
+            match response.status().as_u16() {
+                200 | 206 | 416 => return Ok((response, address)),
+                301 | 302 | 303 | 307 | 308 => {
+                    let next = self.hub.next(self.name, &address, &response);
+                    address = next.map_err(|_: Refusal| unusable("it redirects to an invalid or unencrypted address"))?;
+                }
+                status => {
+                    let denied = Failure::Permanent(RemoteError::Denied { file: self.name.to_owned(), status });
+                    return Err(passing(&response).map_or(denied, Failure::Transient));
+                }
+            }
+        }
+        Err(unusable("it redirects too often"))
+    }
+}
+
+fn version_of(response: &Response<Body>) -> Option<String> {
+    let value = response.headers().get(header::ETAG).or_else(|| response.headers().get(header::LAST_MODIFIED))?;
+    value.to_str().ok().map(str::to_owned)
+}
+
+/// The link to a file, or the error that there is none.
+pub(super) fn link_to<'a>(links: &'a Links, file: &str) -> Result<&'a Link, RemoteError> {
+    links.get(file).ok_or_else(|| RemoteError::Link { file: file.to_owned(), reason: "the task names none".to_owned() })
+}
