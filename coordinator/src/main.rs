@@ -15,15 +15,20 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 const PURGE_MILLISECONDS: core::ffi::c_long = 30_000;
 
 fn main() -> std::process::ExitCode {
-    keep_memory_between_phases();
+    set_purge_delay(PURGE_MILLISECONDS);
     cli::main()
 }
 
+/// Returns freed memory to the kernel at once. A coordinator's buffers of many sizes would otherwise pile up beside each other.
+fn release_memory_at_once() {
+    set_purge_delay(0);
+}
+
 #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
-fn keep_memory_between_phases() {
+fn set_purge_delay(milliseconds: core::ffi::c_long) {
     // SAFETY: the call stores one integer in the allocator's table of options; the index is that of an option in both
-    // versions of mimalloc that the crate builds, and no other thread exists yet.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, PURGE_MILLISECONDS) }
+    // versions of mimalloc that the crate builds, and callers have started no other thread yet.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
 }
 
 /// Gives freed memory back to the kernel now, without waiting for [`PURGE_MILLISECONDS`].

@@ -14,12 +14,12 @@ const UNIT_BYTES: u64 = 1 << 10;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// With the default `max_store_bytes`, these two limits keep a coordinator with a durable store under 2 GB for a job of a 70B model.
-const MIN_BLOB_BYTES: u64 = 384 << 20;
+const MIN_BLOB_BYTES: u64 = 256 << 20;
 const MIN_CHECK_BYTES: u64 = 768 << 20;
 
 /// Memory for blobs beside a durable store, whose files the kernel caches anyway. It grows once `max_store_bytes` is raised beyond its default.
 pub(super) fn blob_bytes(max_store_bytes: u64) -> u64 {
-    (max_store_bytes / 24).max(MIN_BLOB_BYTES).min(max_store_bytes)
+    (max_store_bytes / 32).max(MIN_BLOB_BYTES).min(max_store_bytes)
 }
 
 /// Memory for the checks that run at the same time.

@@ -73,6 +73,9 @@ const LOG: &str = "OBELYSK_LOG";
 pub fn main() -> ExitCode {
     // clap ends the process with 2 for bad usage and 0 for help.
     let cli = Cli::parse();
+    if matches!(cli.command, Command::Coordinator(_)) {
+        crate::release_memory_at_once();
+    }
     let level = match cli.command {
         // Of the cluster that proves its answers, nobody wants to read every step.
         Command::Serve(_) => "info,obelysk_coordinator_server=warn",

@@ -174,7 +174,7 @@ fn large_parts_of_joint_steps_go_to_disk_and_small_ones_once_memory_is_used_up()
     assert!(Store::new(8 << 30, None, SharedLedger::default()).stays_in_memory(part(0, 64 << 20)), "there is no other place");
     let put = |part: &BlobRef| store.put_briefly(JobId([1; 32]), *part, Vec::new()).is_ok();
     let parts = (0..=u8::MAX).map(|name| part(name, 1 << 20));
-    assert_eq!(parts.take_while(|part| store.stays_in_memory(*part) && put(part)).count(), 96);
+    assert_eq!(parts.take_while(|part| store.stays_in_memory(*part) && put(part)).count(), 64);
 }
 
 #[test]
