@@ -202,6 +202,11 @@ impl Agenda {
         self.hot.clone_from(&self.ready);
     }
 
+    /// Looks again at the ready items of the kinds that may leave their home.
+    pub(super) fn heat_movable(&mut self) {
+        self.hot.extend(self.ready.range(Work::new(WorkKind::Commit, 0)..Work::new(WorkKind::Joint, 0)));
+    }
+
     pub(super) fn heat_loose(&mut self) {
         self.hot.extend(self.loose.iter().copied());
     }

@@ -99,6 +99,7 @@ impl State {
         rank > work.kind.code()
             && self.speed(node) >= self.least_speed((id, job), (work.kind, rank), home)
             && self.worth_fetching((id, job), work, node, home)
+            && self.move_pays(job, work, node, home)
     }
 
     /// Speed from which on a node is done with an item, and with what its home need not do for it, before its home would be with what it
@@ -134,10 +135,13 @@ impl State {
             return Some(near);
         }
         let least = |rank| home.map_or(0, |home| self.least_speed((case.id, job), (work.kind, rank), home));
+        let pays = |node: NodeId| home.is_none_or(|home| self.move_pays(job, work, node, home));
         let fastest = |fits: &dyn Fn(NodeId) -> bool| {
             let first = |(rank, nodes): (u8, &mut dyn Iterator<Item = (u64, NodeId)>)| {
                 let least = least(rank);
-                nodes.take_while(|(speed, _)| *speed >= least).find(|(_, node)| fits(*node) && self.able(case, *node))
+                nodes
+                    .take_while(|(speed, _)| *speed >= least)
+                    .find(|(_, node)| fits(*node) && self.able(case, *node) && pays(*node))
             };
             let free = job.crew.free_from(home.map_or(0, |_| work.kind.code() + 1));
             let best = free.filter_map(|(rank, mut nodes)| first((rank, &mut nodes)));

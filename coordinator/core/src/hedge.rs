@@ -68,7 +68,9 @@ impl State {
                 return ran > self.most_patience();
             }
             let own = self.patience(job, lease.work, self.speed(lease.node), 0);
-            ran > own.clamp(lease_ms, lease_ms.saturating_mul(LATE_LEASES))
+            // It may have taken the segment over, or have evicted its committed values.
+            let redo_ms = self.redo_ms(job, lease.work, lease.node).saturating_mul(2);
+            ran > own.saturating_add(redo_ms).clamp(lease_ms, lease_ms.saturating_mul(LATE_LEASES))
         };
         let late: Vec<u64> = self.leases.in_time().filter(|(_, lease)| late(lease)).map(|(epoch, _)| epoch).collect();
         late.into_iter().for_each(|epoch| self.leases.mark_late(epoch));
@@ -141,15 +143,16 @@ impl State {
         (ran > patience && worth).then_some((speed, node))
     }
 
-    /// How long an item is left to who has it, before this node of this speed takes another lease of it: longer when it has to fetch the weights, too, and
+    /// How long an item is left to who has it, before this node of this speed takes another lease of it: longer when it has to commit again or fetch the weights, and
     /// when they are on their way to who has it, until that line is without hope.
     fn left_alone(&self, job: &Job, work: Work, (speed, node): (u64, NodeId)) -> u64 {
         let Some(item) = job.items.get(&work) else { return u64::MAX };
         let latest = item.second.or(item.lease).and_then(|epoch| self.leases.get(epoch));
+        let patience = self.patience(job, work, speed, item.races).saturating_add(self.redo_ms(job, work, node));
         match self.fleet.weights.missing_ms(node, job.model, work.segment) {
-            0 => self.patience(job, work, speed, item.races),
+            0 => patience,
             _ if latest.is_some_and(Lease::is_loading) => self.most_patience().saturating_mul(1 << item.races.min(MAX_RACES)),
-            fetch_ms => self.patience(job, work, speed, item.races).saturating_add(fetch_ms),
+            fetch_ms => patience.saturating_add(fetch_ms),
         }
     }
 

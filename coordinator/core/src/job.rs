@@ -144,6 +144,8 @@ pub(super) struct Job {
     /// Whether something waits for somebody who is only busy, and whether that is known.
     pub(super) awaits: bool,
     pub(super) weighed: bool,
+    /// Its segments take long to move to another node.
+    pub(super) large: bool,
     touched: BTreeSet<Work>,
     /// The challenge when the agenda was last brought up to date.
     entered_under: Option<BlobRef>,
@@ -179,6 +181,7 @@ impl Job {
             stirred: true,
             awaits: false,
             weighed: false,
+            large: false,
             touched: works().collect(),
             entered_under: None,
             nothing: BlobRef::of(&[]),

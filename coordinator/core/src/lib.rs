@@ -24,6 +24,7 @@ mod leases;
 pub mod ledger;
 mod members;
 mod memory;
+mod moving;
 mod needs;
 mod outbox;
 mod outcome;

@@ -16,12 +16,24 @@ impl State {
         self.settle_shares();
         self.tidy_fleet();
         self.refresh();
-        self.dispatch(out);
+        self.dispatch_fully(out);
         if ticked && self.hedge(out) {
-            self.dispatch(out);
+            self.dispatch_fully(out);
         }
         for id in self.queue.clone() {
             self.wait(id, out);
+        }
+    }
+
+    /// Dispatches until no assignment is left that an earlier one has made worthwhile.
+    fn dispatch_fully(&mut self, out: &mut Vec<Effect>) {
+        loop {
+            let first_epoch = self.next_epoch;
+            let large_jobs = self.reconsider_moves();
+            self.dispatch(out);
+            if !large_jobs || self.next_epoch == first_epoch {
+                return;
+            }
         }
     }
 

@@ -59,6 +59,12 @@ impl Weights {
         let has = !self.fetching.contains(&key) || self.here.get(&key).is_some_and(|segments| segments.contains(&segment));
         if has { 0 } else { self.fetch_ms.get(&model).copied().unwrap_or(1) }
     }
+
+    /// As [`Self::missing_ms`], but once any node had to fetch a segment, a node that never worked on this one is assumed to lack it.
+    pub(super) fn likely_missing_ms(&self, node: NodeId, model: Model, segment: u32) -> u64 {
+        let has = self.here.get(&(node, model)).is_some_and(|segments| segments.contains(&segment));
+        if has { 0 } else { self.fetch_ms.get(&model).copied().unwrap_or(0) }
+    }
 }
 
 impl State {
