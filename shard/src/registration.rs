@@ -243,6 +243,21 @@ impl Committer {
     /// # Errors
     /// [`RegisterError::Weights`] for matrices that are not whole tiles; a file that cannot be written.
     pub fn commit_weights(&self, layout: &Descriptor, segment: usize, weights: SegmentWeights) -> Result<Digest, RegisterError> {
+        self.commit_weights_with(layout, segment, weights, &|| ())
+    }
+
+    /// As [`Self::commit_weights`], and calls `freed` once the weights are freed. An allocator that retains memory can return theirs to the
+    /// system then, which lowers the peak by as much.
+    ///
+    /// # Errors
+    /// As [`Self::commit_weights`].
+    pub fn commit_weights_with(
+        &self,
+        layout: &Descriptor,
+        segment: usize,
+        weights: SegmentWeights,
+        freed: &dyn Fn(),
+    ) -> Result<Digest, RegisterError> {
         let tiled = |m: &Matrix| {
             let whole = m.inputs.is_multiple_of(1 << layout.tile_k_log()) && m.outputs.is_multiple_of(1 << layout.tile_n_log());
             let cells = m.inputs.checked_mul(m.outputs);
@@ -253,6 +268,7 @@ impl Committer {
         }
         let stack = weight_stack(layout, &weights.matrices);
         drop(weights);
+        freed();
         self.encode(layout, stack, segment)
     }
 

@@ -103,6 +103,12 @@ pub struct Commitment {
 }
 
 impl Commitment {
+    fn warn_if_slow(self, out: &Out, segments: usize) {
+        if self.suite == Poseidon252::ID {
+            out.note(&format!("{segments} segments are hashed with Poseidon, which takes a core ten seconds or more for each"));
+        }
+    }
+
     /// Differs whenever the files of committed weights may.
     fn label(self) -> String {
         let kept_bytes = match self.codewords {
@@ -188,6 +194,9 @@ pub fn register_with(
     let mut quantiser = Quantiser::new(out, source, home.unfinished(name));
     let installed = home.install(name, replace, |dest| {
         if integer {
+            let segments = manifest::names(source, |name| store::segment_of(name).is_some());
+            let bytes = segments.iter().filter_map(|name| source.join(name).metadata().ok()).map(|file| file.len()).sum();
+            check_disk(out, dest, "integer weights", bytes)?;
             copy_integer(source, dest, (chain && !wide).then_some(CHAIN_RATE))?;
             return commit(out, commitment, hidden, dest);
         }
@@ -299,25 +308,22 @@ fn check_disk(out: &Out, folder: &Path, what: &str, needed: u64) -> Result<(), F
         out.note(&format!("{what} take {} of disk, {} are free", size(needed), size(free)));
     }
     if needed > free {
-        let remedy = "free some, pass --home on another disk, or --codewords recomputed";
-        return Err(Failure::input(format!("{} of disk are needed and {} are free: {remedy}", size(needed), size(free))));
+        let found = format!("{what} need {} of disk, and {} are free at {}", size(needed), size(free), folder.display());
+        let remedy = "free some, use another disk (--home, or --out of `model quantise`), or do not pass --codewords kept";
+        return Err(Failure::input(format!("{found}: {remedy}")));
     }
     Ok(())
 }
 
 /// Checks and commits the integer model in `dest`, one segment at a time.
-fn commit(out: &Out, Commitment { suite, codewords }: Commitment, hidden: bool, dest: &Path) -> Result<(), Failure> {
+fn commit(out: &Out, commitment: Commitment, hidden: bool, dest: &Path) -> Result<(), Failure> {
+    let Commitment { suite, codewords } = commitment;
     let model = &StoredModel::open(dest, 0)?;
     let manifest = digest(&dest.join(MANIFEST_FILE))?;
     let security = SecurityParams::standard(model.descriptor().blowup_log());
     let needed = (0..model.segments()).map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment)).sum();
     check_disk(out, dest, "encoded weights", needed)?;
-    if suite == Poseidon252::ID {
-        out.note(&format!(
-            "{} segments are hashed with Poseidon, which takes a core ten seconds or more for each",
-            model.segments()
-        ));
-    }
+    commitment.warn_if_slow(out, model.segments());
     let bar = out.bar(model.segments(), "committing weights");
     let progress = |done: usize| bar.set_position(done as u64);
     let registered = if hidden {

@@ -38,6 +38,10 @@ fn a_fetched_model_is_validated() {
     assert_eq!(seen["passed"], true, "{seen}");
     has_keys(&seen["estimates"], &["memory_bytes", "weight_bytes", "codeword_bytes", "core_seconds", "rate", "segments"]);
     assert_eq!(seen["estimates"]["tokens"], 16);
+    for task in ["register", "generate", "prove"] {
+        has_keys(&seen["costs"][task], &["core_seconds", "memory_bytes", "disk_bytes"]);
+    }
+    assert_eq!(seen["costs"]["prove"]["core_seconds"], seen["estimates"]["core_seconds"]);
     // A byte changes: the digests of the fetch tell.
     let weights = Path::new(made["folder"].as_str().unwrap()).join("model.safetensors");
     let mut bytes = std::fs::read(&weights).unwrap();

@@ -89,6 +89,11 @@ fn saved_progress_is_reused_only_while_it_is_whole_and_of_the_same_inputs() {
     interrupted(&["--codewords", "kept"]);
     assert!(!interrupted(&[]).contains("resumed"), "other options need other commitments");
     assert!(interrupted(&[]).contains("4 of 4 segments"));
+    // Nodes compare these records, and the next release may resume from them. If they change, their version must be raised.
+    let line = |(name, bytes): &(String, Vec<u8>)| format!("{name} {} {}\n", bytes.len(), blake3::hash(bytes));
+    let saved: String = contents(&place.path(PROGRESS)).iter().map(line).collect();
+    let golden = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/registration-progress-v1.txt");
+    assert!(saved == std::fs::read_to_string(golden).unwrap_or_default(), "\n{saved}");
     for damaged in ["segment-0001.bin", "oracle-002.obw", "stream-0000", "statistics-0002"] {
         let mut bytes = place.read(&format!("{PROGRESS}/{damaged}"));
         bytes[60] ^= 1;

@@ -1,21 +1,24 @@
 //! Whether a model's folder is whole and can be proved, and what proving it takes, before hours are spent on it.
 //!
-//! Reads everything and changes nothing. Every check is reported, not only the first that fails; what cannot be judged (no
+//! Reads everything, one segment at a time, and changes nothing. Every check is reported, not only the first that fails; what cannot be judged (no
 //! digests recorded, no chat template) is said to be so and is no failure.
 
+mod costs;
 mod needs;
 mod outline;
 
+pub use costs::{Cost, Costs};
 pub use needs::{DEFAULT_RATE, LOGUP_BYTES, Needs, SegmentNeeds, WORDS_BYTES};
 
-use crate::IntegerModel;
 use crate::chat::{ChatTemplate, Message};
 use crate::fetch::{self, Record};
 use crate::graph::Graph;
 use crate::graph::decoder::DecoderGraph;
 use crate::import::{Config, DecoderConfig, Imported, import};
 use crate::preset::Preset;
+use crate::source::{StoredModel, WeightSource as _};
 use crate::steps::{layer_weights, table_weights};
+use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::BuildError;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use serde::Serialize;
@@ -168,11 +171,13 @@ pub fn outline(preset: &Preset) -> Descriptor {
 }
 
 fn integer(v: &mut Validation, folder: &Path, question: Question) {
-    match IntegerModel::load(folder) {
+    match StoredModel::open(folder, 0).and_then(|model| model.check().map(|()| model)) {
         Err(error) => v.add("integer model", Err(error)),
         Ok(model) => {
-            let d = &model.descriptor;
-            let found = format!("{} layers, {} weights; digests and bounds hold", d.layer_count(), model.weights.cells());
+            let d = model.descriptor();
+            let shapes = (0..model.segments()).flat_map(|segment| segment_shapes(d, segment));
+            let weights: usize = shapes.map(|(_, inputs, outputs)| inputs * outputs).sum();
+            let found = format!("{} layers, {weights} weights; digests and bounds hold", d.layer_count());
             v.add("integer model", Ok::<_, fetch::FetchError>(found));
             v.estimate(Needs::estimate(d, d.layer_count() as u64, question.tokens, question.rate));
         }

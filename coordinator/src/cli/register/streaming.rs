@@ -15,7 +15,7 @@ use obelysk_model::{IntegerModel, SegmentWeights, Weights, biases, store};
 use obelysk_node::machine;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::Digest;
-use obelysk_shard::registration::{Committer, committed_bytes_of, oracle_path};
+use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of, oracle_path};
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -109,13 +109,15 @@ impl<'a> Driver<'a> {
         let steps = Steps::new(plan, tensors).map_err(failure)?;
         let plan = steps.plan();
         // Hidden weights are committed later, into files of about the default size.
-        let codewords = commitment.map(|commitment| commitment.codewords).unwrap_or_default();
+        let hidden = plan.layout().language().is_some_and(|d| d.hidden_weights);
+        let codewords = commitment.map(|commitment| commitment.codewords).or(hidden.then(Codewords::default));
         let files = (0..plan.segments()).map(|segment| {
             let weights = plan.segment_bytes(segment);
-            weights + committed_bytes_of(plan.layout(), codewords, (weights / 2) as usize)
+            weights + codewords.map_or(0, |codewords| committed_bytes_of(plan.layout(), codewords, (weights / 2) as usize))
         });
         let needed = files.sum::<u64>() + plan.record_bytes();
-        check_disk(out, folder.path(), "integer and encoded weights", needed.saturating_sub(folder.bytes()))?;
+        check_disk(out, folder.path(), "the model's files", needed.saturating_sub(folder.bytes()))?;
+        commitment.iter().for_each(|commitment| commitment.warn_if_slow(out, plan.segments()));
         let memory = machine::memory().total;
         if memory != 0 && plan.memory_bytes() > memory {
             let needed = size(plan.memory_bytes());
@@ -225,7 +227,7 @@ impl<'a> Driver<'a> {
         let _ = std::fs::remove_file(oracle_path(dir, segment));
         crate::release_freed_memory();
         let committer = Committer::new(commitment.suite, dir, commitment.codewords);
-        let root = committer.commit_weights(self.steps.plan().layout(), segment, weights)?;
+        let root = committer.commit_weights_with(self.steps.plan().layout(), segment, weights, &crate::release_freed_memory)?;
         self.folder.save_root(segment, &root, &commitment.label())?;
         Ok(root)
     }

@@ -19,7 +19,7 @@ mod tests;
 pub use plan::{Assembled, Plan, test_pieces};
 pub use record::is_intact;
 
-pub(crate) use plan::{layer_weights, table_weights};
+pub(crate) use plan::{MAX_TEST_PIECES, layer_weights, step_memory_bytes, table_weights};
 
 use crate::check::language::{segment_named, start};
 use crate::fidelity::FidelityError;

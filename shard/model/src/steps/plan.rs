@@ -14,7 +14,7 @@ use obelysk_protocol::circuit::encode::{MAX_LAYERS, encode};
 use std::path::Path;
 
 /// Most pieces of test text that any model is measured on: 11,264 tokens.
-const MAX_TEST_PIECES: usize = 44;
+pub(crate) const MAX_TEST_PIECES: usize = 44;
 /// Most weights, of layers and head, of a model that is measured on all those pieces.
 const MAX_SMALL_WEIGHTS: u64 = 1 << 29;
 /// Pieces that a larger model is measured on: 1,024 tokens, which cost about as much as its calibration.
@@ -34,6 +34,18 @@ pub(crate) fn layer_weights(c: &DecoderConfig) -> u64 {
 
 pub(crate) fn table_weights(c: &DecoderConfig) -> u64 {
     c.vocab as u64 * c.width as u64
+}
+
+/// An estimate of the peak memory of the largest step, with texts of so many tokens.
+pub(crate) fn step_memory_bytes(c: &DecoderConfig, calibration_tokens: usize, test_tokens: usize) -> u64 {
+    let [width, ffn, vocab, piece] = [c.width, c.ffn, c.vocab, PIECE_TOKENS].map(|n| n as u64);
+    // A segment is in memory as floats of four bytes and as integers of two.
+    let weights = layer_weights(c).max(table_weights(c)).saturating_mul(6);
+    // Rounding holds the inputs of both branches twice, and their feedback coefficients.
+    let rounding = (width + ffn) * (8 * calibration_tokens as u64 + 4096);
+    // Measuring holds both streams three times, and the trace or the logits of one piece.
+    let measuring = 24 * width * test_tokens as u64 + piece * (32 * (width + ffn)).max(12 * vocab);
+    weights.saturating_add(rounding.max(measuring) + (128 << 20))
 }
 
 /// At most `most` pieces, spread evenly so that every kind of text in them is measured.
@@ -164,9 +176,7 @@ impl Plan {
     /// An estimate of the peak memory of the largest step, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        let largest = (0..self.segments()).map(|segment| self.segment_bytes(segment)).max().unwrap_or(0);
-        // A segment is in memory as floats of four bytes and as integers of two; streams and traces take about a sixth of that.
-        largest.saturating_mul(7) / 2 + (256 << 20)
+        step_memory_bytes(&self.config, self.calibration_tokens(), self.test_tokens())
     }
 
     /// The number of calibration tokens.

@@ -87,10 +87,16 @@ fn steps_make_the_whole_model_from_one_segment_at_a_time() {
         let plan = steps.plan();
         let assembled = plan.assemble(&made.descriptions, &made.statistics).unwrap();
         let graph = DecoderGraph::build(&import(folder.path()).unwrap()).unwrap();
-        let whole = quantise_language(&graph, &plan.calibration, &QuantiseOptions::default(), &|_, _| ()).unwrap();
+        let pieces =
+            |name: &str| plan.tokenizer().pieces(&std::fs::read_to_string(folder.path().join(name)).unwrap(), 256, 16).unwrap();
+        let whole = quantise_language(&graph, &pieces("calibration.txt"), &QuantiseOptions::default(), &|_, _| ()).unwrap();
         assert!(assembled.descriptor == whole.model.descriptor && made.weights == whole.model.weights.segments, "{family:?}");
         let fraction = whole.scales.last().unwrap().fraction;
-        assert_eq!(assembled.fidelity, measure_decoder(&graph, &whole.model, fraction, &plan.test).unwrap(), "{family:?}");
+        assert_eq!(
+            assembled.fidelity,
+            measure_decoder(&graph, &whole.model, fraction, &pieces("eval.txt")).unwrap(),
+            "{family:?}"
+        );
         assert_eq!(assembled.fidelity.check(), Ok(()));
         for (segment, weights) in made.weights.iter().enumerate() {
             assert_eq!(plan.segment_bytes(segment), weights.matrices.iter().map(|m| 2 * m.data.len() as u64).sum::<u64>());

@@ -70,7 +70,7 @@ pub struct Needs {
     pub weight_bytes: u64,
     /// Bytes on disk of encoded weights: their hashes.
     pub codeword_bytes: u64,
-    /// Seconds on one core.
+    /// Seconds on one core at `rate`. [`Costs`](super::Costs) has a better estimate where no rate was measured.
     pub core_seconds: f64,
     /// Weights times tokens per second and core the time follows from.
     pub rate: f64,

@@ -9,7 +9,7 @@ use std::arch::x86_64::*;
 
 /// `R` rows with `C` columns: [`super::products`] for one kind of registers, of which `$sums` are `$zero` at first and take products by `$add`.
 macro_rules! kernel {
-    ($name:ident, $features:literal, $register:ty, $lanes:literal, $load:ident, $sums:ty, $zero:expr, $add:ident, $sum:expr) => {
+    ($name:ident, $features:literal, $register:ty, $lanes:literal, $sums:ty, $zero:expr, $add:ident, $sum:expr) => {
         pub mod $name {
             use super::*;
 
@@ -71,29 +71,29 @@ macro_rules! kernel {
             #[inline]
             #[target_feature(enable = $features)]
             fn load(v: &[i16; $lanes]) -> $register {
-                // SAFETY: these are as many as are read.
-                unsafe { $load(v.as_ptr().cast()) }
+                // The same instruction as the unaligned load intrinsics, whose pointer checks make test builds several times slower.
+                // SAFETY: a register is so many integers.
+                unsafe { std::mem::transmute::<[i16; $lanes], $register>(*v) }
             }
         }
     };
 }
 
 #[cfg(target_arch = "x86_64")]
-kernel!(avx2, "avx2", __m256i, 16, _mm256_loadu_si256, __m256i, _mm256_setzero_si256(), add_eight, eight);
+kernel!(avx2, "avx2", __m256i, 16, __m256i, _mm256_setzero_si256(), add_eight, eight);
 #[cfg(target_arch = "x86_64")]
 kernel!(
     avx512,
     "avx512f,avx512bw,avx512vl,avx2",
     __m512i,
     32,
-    _mm512_loadu_si512,
     __m512i,
     _mm512_setzero_si512(),
     add_sixteen,
     _mm512_reduce_add_epi32
 );
 #[cfg(target_arch = "aarch64")]
-kernel!(neon, "neon", int16x8_t, 8, vld1q_s16, [int32x4_t; 2], [vdupq_n_s32(0); 2], add_both, both);
+kernel!(neon, "neon", int16x8_t, 8, [int32x4_t; 2], [vdupq_n_s32(0); 2], add_both, both);
 
 #[cfg(target_arch = "x86_64")]
 #[inline]

@@ -94,15 +94,16 @@ pub(crate) fn choose(
     scans: Vec<LayerScan>,
 ) -> Result<(Stream, Vec<SeenLayer>), QuantiseError> {
     let largest = scans.iter().map(|scan| scan.stream).fold(embedding.stream, f64::max);
-    let misfit = |stream: Stream| {
+    // The first matrix that fits none of some streams.
+    let misfit = |streams: &[Stream]| {
         scans.iter().enumerate().find_map(|(l, scan)| {
-            let (name, _) = ["o", "down"].into_iter().zip(scan.fits).find(|(_, fits)| !fits.contains(stream))?;
-            Some(format!("layer.{l}.{name}"))
+            let fits_none = |(_, fits): &(&str, StreamSet)| !streams.iter().any(|&stream| fits.contains(stream));
+            ["o", "down"].into_iter().zip(scan.fits).find(fits_none).map(|(name, _)| format!("layer.{l}.{name}"))
         })
     };
     let candidates: Vec<Stream> = Stream::candidates(width, largest, embedding.entry).collect();
-    let Some(stream) = candidates.iter().copied().find(|&stream| misfit(stream).is_none()) else {
-        let tensor = candidates.last().and_then(|&coarsest| misfit(coarsest));
+    let Some(stream) = candidates.iter().copied().find(|&stream| misfit(&[stream]).is_none()) else {
+        let tensor = candidates.last().and_then(|&coarsest| misfit(&candidates).or_else(|| misfit(&[coarsest])));
         return Err(QuantiseError::Scale(tensor.unwrap_or_else(|| "residual stream".into())));
     };
     let mut layers: Vec<SeenLayer> =
