@@ -20,6 +20,7 @@ pub mod preempt;
 pub mod prover_engine;
 #[doc(hidden)]
 pub mod registration;
+mod stages;
 pub mod suites;
 pub mod whole;
 pub mod worker;
@@ -36,6 +37,7 @@ pub use obelysk_net::identity::{IdentityStore, Token};
 pub use obelysk_net::service;
 pub use obelysk_net::{CoordinatorAddress, address, engine, error, identity, models, scrape, trace, traffic, transport, usage};
 pub use prover_engine::{CacheLimits, ProverEngine};
+pub use stages::StageHost;
 pub use suites::SuiteEngine;
 pub use worker::{ExitReason, Leave, Node};
 

@@ -6,6 +6,7 @@
 //! there.
 
 mod files;
+mod placed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -275,11 +276,15 @@ impl Library {
         let Some(listed) = self.state().models.get(&model).cloned() else { return Ok(None) };
         let file = listed.manifest.weights(segment).ok_or_else(|| not_it(&model, "it has no such segment"))?.clone();
         let held = Held::new(self, key);
-        let _turn = self.turn.lock().await;
         let weights = listed.folder.path.join(&file.name);
-        if !self.state().sound.contains(&key) || !listed.is_whole(&file, segment, self.words) {
-            self.bring(connection, &listed, (&file, segment), progress).await?;
-            self.state().sound.insert(key);
+        let is_ready = || self.state().sound.contains(&key) && listed.is_whole(&file, segment, self.words);
+        // A segment that is here need not wait for one that is being fetched.
+        if !is_ready() {
+            let _turn = self.turn.lock().await;
+            if !is_ready() {
+                self.bring(connection, &listed, (&file, segment), progress).await?;
+                self.state().sound.insert(key);
+            }
         }
         // Survives this process, so that the next one knows what was used longest ago.
         let used = std::fs::File::open(&weights).and_then(|file| file.set_modified(SystemTime::now()));

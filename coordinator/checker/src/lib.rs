@@ -424,6 +424,14 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         u32::try_from(job.segments()).or_else(refuse)
     }
 
+    fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
+        self.models().get(model).filter(|_| self.trial != Some(*model)).cloned()
+    }
+
+    fn public_input(&self, model: &[u8; 32], spec: &[u8]) -> Option<PublicInput> {
+        self.job(spec).ok().filter(|job| job.spec.model == *model).map(|job| job.spec.input())
+    }
+
     fn knows(&self, spec: &[u8]) -> Result<(), CheckError> {
         self.job(spec).map(|_| ())
     }

@@ -3,8 +3,10 @@
 use super::ProofChecker;
 use obelysk_node::NodeBackend;
 use obelysk_node::engine::{CheckError, Checker, Joined, LoadPart, Pieces, Trial, Verdict, WorkKind};
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
+use std::sync::Arc;
 
 /// A checker for each suite.
 pub struct SuiteChecker {
@@ -51,6 +53,14 @@ impl Checker for SuiteChecker {
 
     fn learn(&self, model: &[u8; 32], registration: &[u8]) -> bool {
         self.blake2s.learn(model, registration) || self.poseidon252.learn(model, registration)
+    }
+
+    fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
+        self.blake2s.registration(model).or_else(|| self.poseidon252.registration(model))
+    }
+
+    fn public_input(&self, model: &[u8; 32], spec: &[u8]) -> Option<PublicInput> {
+        self.of(spec).public_input(model, spec)
     }
 
     fn ticket(&self, spec: &[u8]) -> Option<[u8; 32]> {

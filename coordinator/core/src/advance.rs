@@ -24,6 +24,7 @@ impl State {
             self.man(job);
             out.push(Effect::Record(Fact::JobOpened { job, number, model, spec, segments }));
             self.record_size(job, out);
+            self.accept_offered_forwards(job, out);
         }
         out.push(Effect::Opened { job });
     }

@@ -9,6 +9,7 @@ use super::agenda::Agenda;
 use super::crew::Crew;
 use super::joint::{JoinRequest, Joint};
 use super::outcome::{JobEvent, Report};
+use super::placement::StageRows;
 use super::types::{Needs, NodeId, Work};
 
 /// An accepted result and what it was computed from.
@@ -132,6 +133,7 @@ pub(super) struct Job {
     /// Nodes set aside for this job after a contradiction nobody could settle.
     pub(super) benched: BTreeSet<NodeId>,
     pub(super) ties: u32,
+    pub(super) stage_rows: StageRows,
     pub(super) waiting_since_ms: Option<u64>,
     pub(super) agenda: Agenda,
     pub(super) crew: Crew,
@@ -173,6 +175,7 @@ impl Job {
             home: BTreeMap::new(),
             benched: BTreeSet::new(),
             ties: 0,
+            stage_rows: StageRows::No,
             waiting_since_ms: None,
             agenda: Agenda::default(),
             crew: Crew::default(),

@@ -30,6 +30,7 @@ mod outbox;
 mod outcome;
 mod pace;
 mod partition;
+mod placement;
 mod plan;
 mod restore;
 mod results;
@@ -43,6 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use obelysk_coordinator_consensus::MAX_TERM;
 use obelysk_net::engine::WorkKind;
+use obelysk_protocol::wire::BlobRef;
 
 use agenda::Entry;
 use crew::Seat;
@@ -104,6 +106,10 @@ pub struct State {
     unswept: bool,
     /// Room for what is being brought up to date; empty between.
     entered: Vec<(Work, Entry)>,
+    /// The node that holds each segment, by model.
+    placements: BTreeMap<[u8; 32], Vec<NodeId>>,
+    /// Forward results of the job that is submitted next.
+    offered_forwards: Option<(JobId, Vec<(NodeId, BlobRef)>)>,
 }
 
 impl State {
@@ -129,6 +135,8 @@ impl State {
             drawn: Drawn::default(),
             unswept: false,
             entered: Vec::new(),
+            placements: BTreeMap::new(),
+            offered_forwards: None,
         }
     }
 

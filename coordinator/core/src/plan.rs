@@ -41,11 +41,17 @@ impl State {
         };
         let loads: Vec<Load> = orphans.iter().map(load).collect();
         let homes = partition(&loads, &machines);
-        let before = |segment: &u32| nodes.binary_search(self.fleet.last.get(&(job.model, *segment))?).ok();
+        let placement = self.placements.get(&job.model);
+        let before = |segment: &u32| {
+            let placed = placement.and_then(|placement| nodes.binary_search(placement.get(*segment as usize)?).ok());
+            placed.or_else(|| nodes.binary_search(self.fleet.last.get(&(job.model, *segment))?).ok())
+        };
         let kept: Vec<Option<usize>> = orphans.iter().map(before).collect();
         let whole = kept.iter().zip(&loads).all(|(home, load)| home.is_some_and(|i| holds(machines[i], *load)));
-        let keep = whole && slowest(&loads, &machines, &kept) <= slowest(&loads, &machines, &homes).saturating_mul(5) / 4;
-        if keep { kept } else { homes }
+        // Until costs are measured all segments look alike here, while the placement knows their sizes.
+        let unmeasured = placement.is_some() && self.fleet.mean(job.model, WorkKind::Open).is_none();
+        let fast_enough = slowest(&loads, &machines, &kept) <= slowest(&loads, &machines, &homes).saturating_mul(5) / 4;
+        if whole && (unmeasured || fast_enough) { kept } else { homes }
     }
 }
 

@@ -113,7 +113,10 @@ impl State {
             self.contradicted(lease.job, lease.work, node, reason, out);
             return;
         }
-        let Some(item) = job.item_mut(lease.work) else { return };
+        if self.cross_check_stages(lease.job, lease.work, out) {
+            return;
+        }
+        let Some(item) = self.jobs.get_mut(&lease.job).and_then(|job| job.item_mut(lease.work)) else { return };
         item.failures.push((node, reason.clone()));
         let times = item.failures.len();
         item.not_before_ms = now + pause * times as u64;

@@ -36,7 +36,7 @@ function time(seconds) {
   return seconds < 3600 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h ${Math.floor(seconds / 60) % 60} min`;
 }
 
-function show({ status, nodes, jobs, rates }) {
+function show({ status, nodes, jobs, rates, placement }) {
   at("#summary").textContent =
     `${status.nodes.here ?? 0} nodes with ${status.cores} cores · ${rates.cores.toFixed(1)} at work · ` +
     `${bytes(rates.received_bytes)}/s in, ${bytes(rates.sent_bytes)}/s out · ${status.jobs.done ?? 0} jobs done`;
@@ -47,6 +47,9 @@ function show({ status, nodes, jobs, rates }) {
     cell(node.name, node.id), cell(node.state), cell(`${node.cores}`),
     node.running ? cell(bar(node.running.permille, 1000), node.running.work) : cell("–"),
     cell(`${node.accepted}`), cell(node.core_seconds.toFixed(1)),
+  ]));
+  fill("#layers", placement.map((share) => [
+    cell(share.model_name, share.model), cell(share.node_name, share.node), cell(share.holds), cell(share.state),
   ]));
 }
 

@@ -181,13 +181,13 @@ impl Under {
         let stopped = || ApiError::internal("the model does not answer any more: start the server again");
         let completer = self.model.completer.as_ref().ok_or_else(stopped)?;
         let mut decoding = Decoding::new(self.model.about.tokenizer.clone(), &prompt);
-        let (mut tokens, mut ids) = (completer.complete(prompt, self.answer.sampling, self.most), Vec::new());
+        let (mut tokens, mut ids) = (completer.stream(prompt, self.answer.sampling, self.most), Vec::new());
         loop {
             let token = tokio::select! {
-                token = tokens.recv() => token.ok_or_else(stopped)?,
+                token = tokens.next() => token.ok_or_else(stopped)?,
                 () = send.closed() => return Ok(ids),
             };
-            let Token { id, end } = token.map_err(ApiError::internal)?;
+            let Token { id, end } = token?;
             self.answer.ids.push(id);
             ids.push(id);
             // The token that ends a text has none itself.

@@ -2,9 +2,13 @@
 //!
 //! One thread for each model, so that nobody's prompt waits for another model's weights. Knows tokens, no texts.
 
+use crate::cluster::ClusterCompleter;
+use crate::error::ApiError;
+use axum::http::StatusCode;
 use obelysk_model::infer::{self, InferError, Running};
 use obelysk_model::store::StoreError;
 use obelysk_model::{StoredModel, WeightSource};
+use obelysk_net::service::generate::Prompt;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use std::collections::BTreeMap;
@@ -60,6 +64,25 @@ struct Text {
 /// A model that completes texts.
 pub struct Completer {
     asks: Sender<Ask>,
+    /// Takes the place of the model's thread where a cluster generates.
+    cluster: Option<ClusterCompleter>,
+}
+
+/// Tokens from this process or from a cluster. Dropping it cancels the completion.
+pub(crate) enum TokenStream {
+    Local(Tokens),
+    Cluster(UnboundedReceiver<Result<Token, String>>),
+}
+
+impl TokenStream {
+    /// The next token; `None` if the generator is gone.
+    pub(crate) async fn next(&mut self) -> Option<Result<Token, ApiError>> {
+        let unavailable = |cause| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "cluster_unavailable", cause);
+        match self {
+            Self::Local(tokens) => Some(tokens.recv().await?.map_err(ApiError::internal)),
+            Self::Cluster(tokens) => Some(tokens.recv().await?.map_err(unavailable)),
+        }
+    }
 }
 
 impl Completer {
@@ -68,7 +91,20 @@ impl Completer {
     pub fn start(weights: Arc<StoredModel>, ends: Vec<u32>, places: usize) -> Self {
         let (asks, waiting) = channel();
         std::thread::spawn(move || complete(&weights, &ends, places, &waiting));
-        Self { asks }
+        Self { asks, cluster: None }
+    }
+
+    /// A completer without a thread, whose completions a cluster generates.
+    pub(crate) fn on_cluster(cluster: ClusterCompleter) -> Self {
+        Self { asks: channel().0, cluster: Some(cluster) }
+    }
+
+    /// As [`Self::complete`], wherever the model generates.
+    pub(crate) fn stream(&self, prompt: Vec<u32>, sampling: Option<Sampling>, max_tokens: usize) -> TokenStream {
+        match &self.cluster {
+            Some(cluster) => TokenStream::Cluster(cluster.complete(Prompt::new(prompt, max_tokens.max(1), sampling))),
+            None => TokenStream::Local(self.complete(prompt, sampling, max_tokens)),
+        }
     }
 
     /// At most `most` tokens that follow a prompt, the likeliest ones or drawn. None come where the thread is gone.

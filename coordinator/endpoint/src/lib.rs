@@ -6,6 +6,7 @@
 mod answers;
 pub mod audit;
 pub mod checkpoint;
+mod cluster;
 mod config;
 mod drawn;
 mod engine;
@@ -29,6 +30,7 @@ mod text;
 mod tree;
 pub mod watched;
 
+pub use cluster::ClusterGeneration;
 pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
 pub use drawn::Drawn;
 pub use engine::{EncodeError, encode};

@@ -1,5 +1,6 @@
 //! A model that answers: from texts to tokens and back, by the files that its id names.
 
+use crate::cluster::ClusterGeneration;
 use crate::engine::{Completer, encode};
 use crate::error::ApiError;
 use crate::id::hex;
@@ -51,10 +52,19 @@ impl Model {
     /// Starts it: `places` texts at once, each of at most `longest` tokens.
     #[must_use]
     pub fn start(about: ServedModel, places: usize, longest: usize) -> Self {
+        Self::start_with(about, places, longest, None)
+    }
+
+    /// As [`Self::start`], generating on `cluster` if the model is one of its.
+    pub(crate) fn start_with(about: ServedModel, places: usize, longest: usize, cluster: Option<&ClusterGeneration>) -> Self {
         let d = &about.registered.descriptor;
         let longest = longest.min(d.max_tokens()).min(d.positions() as usize);
-        let completer = d.generates().then(|| Completer::start(about.weights.clone(), about.ends.clone(), places));
-        Self { id: about.registered.id(), completer, longest, about }
+        let id = about.registered.id();
+        let completer = match cluster.and_then(|cluster| cluster.completer(id, &about.ends, places)) {
+            Some(remote) => Some(Completer::on_cluster(remote)),
+            None => d.generates().then(|| Completer::start(about.weights.clone(), about.ends.clone(), places)),
+        };
+        Self { id, completer, longest, about }
     }
 
     /// What answers name beside the model: changes with every weight.

@@ -1,6 +1,7 @@
 //! Listens, speaks TLS where it has a certificate, and ends so that nobody's answer breaks off.
 
 use crate::answers::Books;
+use crate::cluster::ClusterGeneration;
 use crate::config::{EndpointConfig, EndpointError};
 use crate::erase;
 use crate::guard::Keys;
@@ -65,6 +66,20 @@ impl Endpoint {
         folder: &Path,
         prover: Box<dyn Prover>,
     ) -> Result<Self, EndpointError> {
+        Self::start_with(config, models, None, folder, prover).await
+    }
+
+    /// As [`Self::start`]. The models that `cluster` names are generated on its nodes.
+    ///
+    /// # Errors
+    /// [`EndpointError`].
+    pub async fn start_with(
+        config: EndpointConfig,
+        models: Vec<ServedModel>,
+        cluster: Option<ClusterGeneration>,
+        folder: &Path,
+        prover: Box<dyn Prover>,
+    ) -> Result<Self, EndpointError> {
         let keys = KeyFile::of(folder);
         config.validate(!keys.read()?.is_empty())?;
         let tls = tls(&config)?;
@@ -79,7 +94,7 @@ impl Endpoint {
         erase::finish(folder)?;
         let ids: Vec<_> = models.iter().map(|model| model.registered.id()).collect();
         let proofs = Proofs::open(folder, &folder.join(LOG), (&lines, &ids), batching)?;
-        let start = |about| Arc::new(Model::start(about, config.max_running, config.max_tokens));
+        let start = |about| Arc::new(Model::start_with(about, config.max_running, config.max_tokens, cluster.as_ref()));
         let models: Vec<Arc<Model>> = models.into_iter().map(start).collect();
         let keep = (config.keep_proofs_days > 0).then(|| Duration::from_secs(config.keep_proofs_days.saturating_mul(86_400)));
         for mut prover in prover.concurrent().into_iter().chain([prover]) {

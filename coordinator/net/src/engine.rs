@@ -3,6 +3,10 @@
 //! Both are deterministic: equal arguments give equal bytes on every machine. The cluster relies on that when it re-runs work
 //! after a failure and when it settles who of two nodes was wrong.
 
+use std::sync::Arc;
+
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::verifier::registered::Registered;
 pub use obelysk_protocol::wire::WorkKind;
 
 /// One work item, complete in itself: a node that never saw the job can run it.
@@ -173,6 +177,19 @@ pub trait Checker: Send + Sync + 'static {
     fn learn(&self, model: &[u8; 32], registration: &[u8]) -> bool {
         let _ = (model, registration);
         false
+    }
+
+    /// The registration of a model that takes jobs. Without it, the model is not placed on nodes and does not generate there.
+    fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
+        let _ = model;
+        None
+    }
+
+    /// The texts that a job proves, so that rows saved while they were generated can be its forward results.
+    /// `None` if it is not a job of this model.
+    fn public_input(&self, model: &[u8; 32], spec: &[u8]) -> Option<PublicInput> {
+        let _ = (model, spec);
+        None
     }
 
     /// Names the secret masks of a job that has any. All jobs with one ticket have one challenge, and nothing of them is kept as evidence.

@@ -80,9 +80,21 @@ pub(super) enum Command {
         segments: u32,
         /// Its priority, and the memory that its segments need.
         sized: (u8, Vec<u64>),
+        /// The first forward results and their authors, where generation has left them.
+        forward_results: Vec<(NodeId, BlobRef)>,
         watcher: Watcher,
         /// Told when the job is sure to be done, or was.
         opened: oneshot::Sender<()>,
+    },
+    /// The node that holds each segment of a model.
+    Place {
+        model: [u8; 32],
+        nodes: Vec<NodeId>,
+    },
+    /// Asks for a node's calibrated speed.
+    Speed {
+        node: NodeId,
+        answer: oneshot::Sender<u64>,
     },
     /// This node shall finish and leave; the answer is whether it is connected.
     Drain {
@@ -309,6 +321,10 @@ impl Brain {
             Command::Drain { key, answer } => {
                 let _ = answer.send(self.drain(key));
             }
+            Command::Place { model, nodes } => self.state.place_model(model, nodes),
+            Command::Speed { node, answer } => {
+                let _ = answer.send(self.state.node_speed(node));
+            }
             Command::Evict { key, reason } => self.evict(key, &reason),
             Command::Census { answer } => {
                 let _ = answer.send(self.census());
@@ -329,7 +345,7 @@ impl Brain {
                 self.feed(Input::NodeAway { node });
             }
             Command::Dropped { .. } => {}
-            Command::Submit { job, model, spec, segments, sized: (priority, peak_bytes), watcher, opened } => {
+            Command::Submit { job, model, spec, segments, sized: (priority, peak_bytes), forward_results, watcher, opened } => {
                 let watchers = self.watchers.entry(job).or_default();
                 watchers.retain(|watcher| !watcher.is_gone());
                 if watchers.len() < MAX_WATCHERS {
@@ -337,6 +353,7 @@ impl Brain {
                     self.submitting.entry(job).or_default().push(opened);
                 }
                 self.feed(Input::JobSized { job, priority, peak_bytes });
+                self.state.offer_forward_results(job, forward_results);
                 self.feed(Input::JobSubmitted { job, model, spec, segments });
             }
         }

@@ -17,6 +17,7 @@ mod door;
 pub mod evidence;
 mod facts;
 mod fallback;
+mod generation;
 mod guard;
 mod lead;
 mod models;
@@ -116,6 +117,7 @@ pub(crate) struct Shared {
     observer: Arc<Observer>,
     trials: trial::Trials,
     tasks: tasks::Tasks,
+    generation: generation::Generation,
 }
 
 /// Cuts a text at a character boundary.
@@ -189,6 +191,7 @@ impl Coordinator {
         let place =
             if config.advertise.is_empty() { local.to_string() } else { format!("{}:{}", config.advertise, local.port()) };
         let address = format!("{place}#{}", admissions.pin());
+        let generation = generation::Generation::start(&config, gate.clone(), nodes.clone(), observer.clone());
         let shared = Arc::new(Shared {
             config,
             store,
@@ -210,6 +213,7 @@ impl Coordinator {
             observer,
             trials: trial::Trials::default(),
             tasks: tasks::Tasks::default(),
+            generation,
         });
         questions::sample(&shared, move || own.expires_unix_s());
         tokio::spawn(accept(shared.clone(), endpoint.clone()));
@@ -334,15 +338,17 @@ impl Shared {
             let ledger = self.ledger.lock();
             ledger.ended(job).is_some() || ledger.open_jobs().any(|(id, _)| id == job)
         };
+        let mut forward_results = Vec::new();
         if !known {
             let room = self.store.room(blob).await?;
             // Longer than a leader that has no room goes on leading, if another could.
-            self.store.keep_within((2 * stuck::PATIENCE, &|| true), (job, blob, spec), room).await?;
+            self.store.keep_within((2 * stuck::PATIENCE, &|| true), (job, blob, spec.clone()), room).await?;
+            forward_results = generation::forward_results(self, job, model, &spec).await;
         }
         let (watcher, (events, result)) = Watcher::new();
         let (opened, sure) = oneshot::channel();
         let sized = (priority, peak_bytes);
-        let command = Command::Submit { job, model, spec: blob, segments, sized, watcher, opened };
+        let command = Command::Submit { job, model, spec: blob, segments, sized, forward_results, watcher, opened };
         commands.send(command).await.map_err(|_| CoordinatorError::Stopped)?;
         let handle = JobHandle { shared: self.clone(), job, segments, events, result };
         match sure.await {

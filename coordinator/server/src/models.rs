@@ -14,6 +14,7 @@ use obelysk_net::models::REGISTERED_FILE;
 use obelysk_net::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest};
 use obelysk_net::service::catalog::{MAX_NAME_BYTES, is_valid_name};
 use obelysk_protocol::wire::{BlobRef, MAX_PAGE, Message, ModelEntry};
+use tokio::sync::watch;
 
 /// Models published at once: a cluster serves a few.
 const MAX_PUBLISHED: usize = 256;
@@ -59,6 +60,11 @@ impl Given {
         }
     }
 
+    /// Lets the node fetch the weights of segments that are placed on it.
+    pub(super) fn grant(&self, model: [u8; 32], segments: std::ops::Range<u32>) {
+        self.all().segments.extend(segments.map(|segment| (model, segment)));
+    }
+
     /// Keeps an item's share of its specification for this node alone.
     pub(super) fn keep_share(&self, bytes: Vec<u8>) -> BlobRef {
         let (blob, mut items) = (BlobRef::of(&bytes), self.all());
@@ -93,6 +99,8 @@ pub(super) struct Published {
     read: Mutex<BTreeMap<BlobRef, Arc<ModelManifest>>>,
     /// One order at a time: each replaces the document.
     orders: tokio::sync::Mutex<()>,
+    /// Signals each model that is published.
+    changes: watch::Sender<()>,
 }
 
 /// Why a model is not published.
@@ -192,7 +200,14 @@ pub(crate) async fn named(ledger: &SharedLedger, blobs: &Blobs) -> Named {
 
 impl Published {
     pub(super) fn new(storage: LedgerStorage, ledger: SharedLedger, blobs: Blobs) -> Self {
-        Self { storage: Arc::new(storage), ledger, blobs, read: Mutex::default(), orders: tokio::sync::Mutex::default() }
+        Self {
+            storage: Arc::new(storage),
+            ledger,
+            blobs,
+            read: Mutex::default(),
+            orders: tokio::sync::Mutex::default(),
+            changes: watch::Sender::default(),
+        }
     }
 
     fn read(&self) -> MutexGuard<'_, BTreeMap<BlobRef, Arc<ModelManifest>>> {
@@ -216,6 +231,11 @@ impl Published {
     pub(super) async fn manifest_of(&self, model: [u8; 32]) -> Result<Arc<ModelManifest>, PublishError> {
         let list = lists(&self.ledger).get(&model).copied();
         self.manifest(list.ok_or(PublishError::NotPublished(Id(model)))?).await
+    }
+
+    /// Changes whenever a model is published here.
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
     }
 
     /// The names of published models.
@@ -345,6 +365,7 @@ impl Published {
         }
         lists.insert(model, list);
         self.write(&lists, &self.names()).await?;
+        self.changes.send_replace(());
         Ok(manifest.bytes())
     }
 

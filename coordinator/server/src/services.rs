@@ -5,11 +5,11 @@ use std::sync::Arc;
 use obelysk_coordinator_core::NodeId;
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::identity::NodeKeyId;
-use obelysk_net::service::{self, ServiceError, catalog, tasks};
+use obelysk_net::service::{self, ServiceError, catalog, generate, placement, stages, tasks};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
-use super::Shared;
 use super::models::Given;
+use super::{Shared, generation};
 
 /// A node that has joined, as its service streams see it.
 #[derive(Debug, Clone)]
@@ -26,7 +26,7 @@ pub(super) struct NodeCaller {
 pub(super) enum Caller {
     Node(NodeCaller),
     Client,
-    Admin,
+    Admin(NodeKeyId),
 }
 
 /// Serves one stream to its end. Errors affect only that stream, so they are logged and not returned.
@@ -49,14 +49,14 @@ async fn dispatch(
     }
     match (name, caller) {
         (catalog::SERVICE, Caller::Client) => super::catalog::serve(shared, false, send, recv).await,
-        (catalog::SERVICE, Caller::Admin) => super::catalog::serve(shared, true, send, recv).await,
+        (catalog::SERVICE, Caller::Admin(_)) => super::catalog::serve(shared, true, send, recv).await,
         (tasks::SERVICE, Caller::Node(node)) => super::tasks::serve_node(shared, &node, send, recv).await,
-        (tasks::SERVICE, Caller::Admin) => super::tasks::serve_admin(shared, send, recv).await,
+        (tasks::SERVICE, Caller::Admin(_)) => super::tasks::serve_admin(shared, send, recv).await,
         (tasks::SERVICE, Caller::Client) => service::refuse(send, &AdmissionError::NotAdmin.to_string(), false).await,
-        (_, Caller::Node(node)) => {
-            tracing::debug!(node = node.name, service = name, "a node asked for an unknown service");
-            service::refuse_unknown(send).await
-        }
+        (stages::SERVICE, Caller::Node(node)) => generation::serve_stages(shared, node, send, recv).await,
+        (stages::UPLOAD_SERVICE, Caller::Node(node)) => generation::serve_upload(shared, node.node, send, recv).await,
+        (generate::SERVICE, Caller::Client | Caller::Admin(_)) => generation::serve_generate(shared, send, recv).await,
+        (placement::SERVICE, Caller::Admin(key)) => generation::serve_placement(shared, key, send, recv).await,
         _ => service::refuse_unknown(send).await,
     }
 }

@@ -189,7 +189,7 @@ async fn client_service(
     };
     arrival.known();
     open_for_client(connection);
-    let caller = if matches!(who, Peer::Admin(_)) { Caller::Admin } else { Caller::Client };
+    let caller = if let Peer::Admin(key) = who { Caller::Admin(key) } else { Caller::Client };
     services::serve(shared, name, caller, send, recv).await;
     Ok(())
 }

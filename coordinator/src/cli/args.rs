@@ -415,7 +415,7 @@ pub struct CompletionArgs {
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES, group(ArgGroup::new("input").required(true).args(["text", "prompt", "ids", "batch"])))]
 pub struct ProveArgs {
-    /// Folder or registered name.
+    /// Folder or registered name; with --coordinator, also the name or id of a model that is published there.
     #[arg(long)]
     pub model: String,
     /// Encoder: a text, tokenised by the model's own tokenizer.
@@ -450,6 +450,9 @@ pub struct ProveArgs {
     /// The file that lets you submit there [default: `client.toml` or `coordinator/admin.toml` in the home folder, if of that cluster].
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     pub client: Option<PathBuf>,
+    /// Where to generate completions with --coordinator.
+    #[arg(long, value_enum, value_name = "WHERE", default_value_t, requires = "coordinator")]
+    pub generate_on: super::remote::GenerateOn,
     /// Where weights are bound: 1 every segment opens alone, 2 one opening of all (smaller),
     /// 0 as 1, one segment after the other (compatibility; in this process only).
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
@@ -490,6 +493,12 @@ pub struct GenerateArgs {
     /// How far completions go.
     #[command(flatten)]
     pub completions: CompletionArgs,
+    /// Generate on the nodes of a running coordinator: the address it printed. This machine then needs no weights.
+    #[arg(long, value_name = "ADDRESS")]
+    pub coordinator: Option<String>,
+    /// The file that lets you use that cluster [default: as for `prove`].
+    #[arg(long, value_name = "FILE", requires = "coordinator")]
+    pub client: Option<PathBuf>,
     /// Write the answers to the log in this folder, as `serve` does: `log check --state` and `audit` take it.
     #[arg(long, value_name = "DIR")]
     pub log: Option<PathBuf>,

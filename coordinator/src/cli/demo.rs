@@ -90,7 +90,7 @@ fn decoder(
 ) -> Result<(), Failure> {
     let (prompt, max_tokens) = (Some(text), args.max_tokens);
     let asked = PromptSource { prompt, ids: None, batch: None, chat, max_tokens, ignore_eos: false, sampling: None };
-    let made = generate::generate(out, model, &asked)?;
+    let made = generate::generate(out, model, &asked, None)?;
     let spec = JobSpec { model: model.id, mode: args.mode, ids: made.ids, sequences: made.sequences, permit: None };
     let (proved, accepted, seconds) = prove_and_verify(out, home, (model, &spec), args)?;
     let (texts, fidelity) = (Texts::of(&ListedFiles::of(model)), super::model::fidelity(out, model));

@@ -8,15 +8,16 @@ use super::home::Home;
 use super::listed::{ListedError, ListedFiles};
 use super::output::{Out, hex};
 use super::prompts::{Prompt, PromptSource, Prompts, Refused, prompts};
+use super::remote::{self, GenerateOn, Remote};
 use super::texts::{End, Texts, parts};
-use super::{register, token_ids};
+use super::token_ids;
 use obelysk_endpoint::log::Answer;
 use obelysk_endpoint::{Drawn, ProofId, random};
 use obelysk_model::infer::draw_batch;
-use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::ModelFolder;
 use obelysk_node::identity::FolderLock;
+use obelysk_node::service::generate::{Prompt as RemotePrompt, Request};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use serde_json::Value;
@@ -57,8 +58,9 @@ impl Generated {
 pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
     // Before any work: a server may have the folder.
     let _alone = args.log.as_deref().map(FolderLock::take).transpose()?;
-    let model = register::open(out, home, &args.model)?;
-    let made = generate(out, &model, &PromptSource::try_from(args)?)?;
+    let remote = Remote::new(home, args.coordinator.as_deref(), args.client.as_deref(), GenerateOn::Cluster)?;
+    let model = remote::open_model(out, home, remote.as_ref(), &args.model)?;
+    let made = generate(out, &model, &PromptSource::try_from(args)?, remote.as_ref())?;
     args.completions.ids_out.iter().try_for_each(|path| made.write_ids(path))?;
     let texts = Texts::of(&ListedFiles::of(&model));
     texts.remark().iter().for_each(|remark| out.note(remark));
@@ -108,8 +110,8 @@ pub fn pairs(sequences: &[Sequence]) -> Vec<[u32; 2]> {
     sequences.iter().map(|s| [s.prompt, s.completion]).collect()
 }
 
-/// Completes what was asked for, greedily, with the integer model.
-pub fn generate(out: &Out, model: &ModelFolder, asked: &PromptSource<'_>) -> Result<Generated, Failure> {
+/// Completes the prompts with the integer model: here, or on the nodes of `remote` if it generates this model.
+pub fn generate(out: &Out, model: &ModelFolder, asked: &PromptSource<'_>, remote: Option<&Remote>) -> Result<Generated, Failure> {
     let d = &model.registered.descriptor;
     if !d.generates() {
         return Err(Failure::input("this model is an encoder: give --text, it has no completions"));
@@ -131,9 +133,16 @@ pub fn generate(out: &Out, model: &ModelFolder, asked: &PromptSource<'_>) -> Res
         return Err(Failure::input(format!("{text}: shorten them, lower --max-tokens, or split the batch")));
     }
     let eos = if asked.ignore_eos { Vec::new() } else { ends(out, model)? };
-    let spinner = out.spinner("generating");
-    let completions = complete(model, (d, asked.sampling), &prompts, &eos);
-    spinner.finish_and_clear();
+    let completions = if let Some(remote) = remote.filter(|remote| remote.generates(model)) {
+        let prompts = prompts.iter().map(|prompt| RemotePrompt::new(prompt.ids.clone(), prompt.max_tokens, asked.sampling));
+        remote.complete(out, model, Request::new(model.id, prompts.collect(), eos))
+    } else {
+        remote::require_weights(out, model, remote::generation_cache_bytes())?;
+        let spinner = out.spinner("generating");
+        let completions = complete(model, (d, asked.sampling), &prompts, &eos);
+        spinner.finish_and_clear();
+        completions
+    };
     let mut made = Generated { refused, ignored, lines: prompts.iter().map(|p| p.line).collect(), ..Generated::default() };
     for (prompt, completion) in prompts.iter().zip(completions?) {
         let sequence = Sequence::greedy(prompt.ids.len() as u32, completion.len() as u32);
@@ -151,7 +160,7 @@ fn complete(
     prompts: &[Prompt],
     eos: &[u32],
 ) -> Result<Vec<Vec<u32>>, Failure> {
-    let weights = StoredModel::open(&model.path, WEIGHT_BYTES)?;
+    let weights = StoredModel::open(&model.path, remote::generation_cache_bytes())?;
     weights.check_packing()?;
     let mut by_limit: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (i, prompt) in prompts.iter().enumerate() {

@@ -15,8 +15,8 @@ use obelysk_node::library::Shelf;
 use obelysk_node::suites::ModelEngine;
 use obelysk_node::worker::told;
 use obelysk_node::{
-    CacheLimits, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig, SuiteEngine, Token, calibration, hidden,
-    machine,
+    CacheLimits, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig, StageHost, SuiteEngine, Token, calibration,
+    hidden, machine,
 };
 use std::io::Read as _;
 use std::panic::resume_unwind;
@@ -110,6 +110,7 @@ struct Member {
     membership: (IdentityStore, Option<Token>),
     engine: Arc<dyn ModelEngine>,
     shelf: Option<Arc<dyn Shelf>>,
+    stages: StageHost,
 }
 
 impl Member {
@@ -131,7 +132,8 @@ impl Member {
         small.for_each(|why| tracing::warn!(node = config.name, "{why}"));
         let place = membership.0.beside("models").filter(|_| fetches);
         let shelf = place.map(|folder| NodeShelf { folder, limit: config.fetch_models_bytes, memory, engine: engine.clone() });
-        Self { config, membership, engine, shelf: shelf.map(|shelf| Arc::new(shelf) as Arc<dyn Shelf>) }
+        let stages = StageHost::new(models, machine::MemoryBudget::of_node(config.sharers));
+        Self { config, membership, engine, stages, shelf: shelf.map(|shelf| Arc::new(shelf) as Arc<dyn Shelf>) }
     }
 }
 
@@ -147,11 +149,12 @@ async fn serve_all(
     let asked = tell.clone();
     tokio::spawn(async move { asked.send_replace(Some(stop.await)) });
     let mut running = JoinSet::new();
-    for Member { config, membership, engine, shelf } in members {
+    for Member { config, membership, engine, shelf, stages } in members {
         let mut told = told.clone();
         let stop = async move { told.wait_for(Option::is_some).await.ok().and_then(|leave| *leave).unwrap_or(Leave::Drain) };
         let name = config.name.clone();
-        running.spawn(async move { (name, Node::serve(config, membership, (engine, shelf), stop).await) });
+        running
+            .spawn(async move { (name, Node::serve_with_stages(config, membership, (engine, shelf), Some(stages), stop).await) });
     }
     let several = running.len() > 1;
     let mut ended = Vec::new();

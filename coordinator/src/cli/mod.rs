@@ -41,6 +41,7 @@ mod prove;
 mod referee;
 mod register;
 mod register_cluster;
+mod remote;
 mod run;
 mod sealed;
 mod secret;

@@ -8,8 +8,9 @@ use super::home::{Home, write_whole};
 use super::listed::ListedFiles;
 use super::output::{Out, hex, size};
 use super::prompts::{PromptSource, ids_instead};
+use super::remote::{self, Remote};
 use super::texts::Texts;
-use super::{client, cluster, device, hidden_text, register};
+use super::{client, cluster, device, hidden_text};
 use obelysk_coordinator::JobResult;
 use obelysk_coordinator::checker::admit_registered;
 use obelysk_cuda::card::Card;
@@ -60,7 +61,8 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     if args.device.device.is_some() && (args.nodes > 0 || args.coordinator.is_some()) {
         return Err(Failure::input("--device is for a proof in this process: leave it out, and give it to `node join`"));
     }
-    let model = register::open(out, home, &args.model)?;
+    let remote = Remote::new(home, args.coordinator.as_deref(), args.client.as_deref(), args.generate_on)?;
+    let model = remote::open_model(out, home, remote.as_ref(), &args.model)?;
     let hide = hidden_parts(&model, mode, args)?;
     let made = match model.registered.descriptor {
         Descriptor::Encoder(_) if args.chat.chat => {
@@ -76,7 +78,9 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         Descriptor::Decoder(_) | Descriptor::Language(_) if args.text.is_some() => {
             return Err(Failure::input("this model is a decoder: give --prompt instead of --text"));
         }
-        Descriptor::Decoder(_) | Descriptor::Language(_) => generate(out, &model, &PromptSource::try_from(args)?)?,
+        Descriptor::Decoder(_) | Descriptor::Language(_) => {
+            generate(out, &model, &PromptSource::try_from(args)?, remote.as_ref())?
+        }
     };
     args.completions.ids_out.iter().try_for_each(|path| made.write_ids(path))?;
     let Generated { ids, sequences, refused, ignored, .. } = made;
@@ -103,7 +107,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         "proofs_left": left, "opening": opening,
         "seconds": proved.seconds, "core_seconds": proved.core_seconds, "peak_memory_bytes": proved.peak_memory_bytes,
         "proof_bytes": proved.proof.len(), "nodes": proved.nodes, "phases": proved.phases,
-        "mode": spec.mode, "tokens": spec.ids.len(), "model_id": hex(&model.id), "proof": args.out,
+        "mode": spec.mode, "tokens": spec.ids.len(), "model_id": hex(&model.id), "model_folder": model.path, "proof": args.out,
         "ids": ids, "sequences": pairs(&spec.sequences), "sampling": draws(&spec.sequences), "texts": texts.of_sequences(&ids, &spec.sequences),
         "ends": texts.ends(&ids, &spec.sequences), "refused": refused, "ignored": ignored,
     }));
@@ -117,7 +121,9 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     if let Some(left) = left {
         out.field("proofs left", left);
     }
-    out.field("check it", format_args!("obelysk verify {} --model {}{drawn}", args.out.display(), args.model));
+    // A model that came from the coordinator has no name on this machine.
+    let name = if model.path.starts_with(home.cache()) { model.path.display().to_string() } else { args.model.clone() };
+    out.field("check it", format_args!("obelysk verify {} --model {name}{drawn}", args.out.display()));
     Ok(())
 }
 

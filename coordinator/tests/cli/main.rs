@@ -18,6 +18,7 @@ mod compat;
 mod determinism;
 mod endpoint;
 mod faults;
+mod generation;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;
 mod hidden;

@@ -27,9 +27,11 @@ use crate::library::{Library, Shelf};
 use crate::metrics::NodeMetrics;
 use crate::preempt;
 use crate::scrape;
+use crate::stages::StageHost;
 use crate::transport::Parts;
 use cache::Cache;
 use device::Device;
+pub(crate) use services::Activity;
 use session::SessionEnd;
 
 /// First pause before dialling again.
@@ -143,6 +145,20 @@ impl Node {
         engine: (Arc<dyn Engine>, Option<Arc<dyn Shelf>>),
         stop: impl Future<Output = Leave> + Send,
     ) -> Result<ExitReason, NodeError> {
+        Self::serve_with_stages(config, membership, engine, None, stop).await
+    }
+
+    /// As [`Node::serve`]. With `stages`, the node also loads the layers that are placed on it ahead of any job, and generates with them.
+    ///
+    /// # Errors
+    /// As [`Node::run`].
+    pub async fn serve_with_stages(
+        config: NodeConfig,
+        membership: (IdentityStore, Option<Token>),
+        engine: (Arc<dyn Engine>, Option<Arc<dyn Shelf>>),
+        stages: Option<StageHost>,
+        stop: impl Future<Output = Leave> + Send,
+    ) -> Result<ExitReason, NodeError> {
         config.validate()?;
         let metrics = NodeMetrics::new();
         if let Some(listen) = config.metrics_listen()? {
@@ -151,6 +167,7 @@ impl Node {
             tracing::info!(address = %bound, "metrics");
         }
         let mut agent = Agent::new(config, membership, engine, metrics)?;
+        agent.stages = stages.map(Arc::new);
         let mut attempt = 0;
         let mut stop: Stop<'_> = Box::pin(stop);
         let mut pause = BACK_OFF_FIRST;
@@ -344,7 +361,8 @@ struct Agent {
     busy: Instant,
     /// Since when there is none.
     parted: Instant,
-    activity: services::Activity,
+    activity: Activity,
+    stages: Option<Arc<StageHost>>,
 }
 
 impl Agent {
@@ -389,7 +407,8 @@ impl Agent {
             trials: 0,
             busy: Instant::now(),
             parted: Instant::now(),
-            activity: services::Activity::new(),
+            activity: Activity::new(),
+            stages: None,
         })
     }
 

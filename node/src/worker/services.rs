@@ -4,9 +4,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use quinn::Connection;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::Agent;
+use crate::stages::Link;
 
 /// When a service last did work, so that a node that exits when idle stays while it is needed.
 #[derive(Debug, Clone)]
@@ -27,13 +29,18 @@ impl Activity {
     }
 }
 
-/// Starts every service that this node takes part in. Dropping the result stops them.
-pub(super) fn start(agent: &Agent, connection: &Connection) -> JoinSet<()> {
-    agent.activity.touch();
+/// Starts every service that this node takes part in. Dropping the result stops them. `models_changed` is notified when the coordinator
+/// has published a model.
+pub(super) fn start(agent: &Agent, connection: &Connection, models_changed: Arc<Notify>) -> JoinSet<()> {
     let mut services = JoinSet::new();
     if let Some(tasks) = &agent.tasks {
         services.spawn(tasks.clone().serve(connection.clone()));
         services.spawn(tasks.clone().report_activity(agent.activity.clone()));
+    }
+    if let Some(host) = agent.stages.clone() {
+        let link =
+            Link { host, connection: connection.clone(), library: agent.library.clone(), activity: agent.activity.clone() };
+        services.spawn(link.serve(agent.models(), models_changed));
     }
     services
 }

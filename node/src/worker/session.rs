@@ -9,7 +9,7 @@ use obelysk_protocol::wire::{
     Assign, Done, Drain, Failed, GiveBack, Goodbye, Loading, Message, NodeHello, PERMILLE, Progress, Refused, Welcome,
 };
 use quinn::{Connection, RecvStream, SendStream};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use super::device::{DeviceEvent, Task};
 use super::inputs::gather;
@@ -199,8 +199,7 @@ impl Session<'_> {
         if self.agent.leaving.is_some() {
             self.say_drain().await?;
         }
-        self.fetch_models();
-        let _services = super::services::start(self.agent, &self.connection);
+        let _services = super::services::start(self.agent, &self.connection, self.fetch_models());
         let renewal = tokio::time::sleep(self.until_renewal());
         tokio::pin!(renewal);
         loop {
@@ -424,9 +423,11 @@ impl Session<'_> {
         self.deliver(epoch).await
     }
 
-    /// Looks, beside the session, for models that the coordinator offers and this node has not, now and from time to time.
-    fn fetch_models(&self) {
-        let Some(library) = self.agent.library.clone() else { return };
+    /// Looks, beside the session, for models that the coordinator offers and this node has not, now, from time to time, and when notified.
+    fn fetch_models(&self) -> Arc<Notify> {
+        let Some(library) = self.agent.library.clone() else { return Arc::default() };
+        let changed = Arc::new(Notify::new());
+        let notifier = changed.clone();
         let (connection, internal, engine) = (self.connection.clone(), self.internal.clone(), self.agent.engine.clone());
         tokio::spawn(async move {
             while connection.close_reason().is_none() {
@@ -438,9 +439,10 @@ impl Session<'_> {
                     }
                     Err(error) => tracing::warn!(%error, "a model was not fetched; what arrived of it is kept"),
                 }
-                tokio::time::sleep(FETCH_AGAIN).await;
+                let _ = tokio::time::timeout(FETCH_AGAIN, changed.notified()).await;
             }
         });
+        notifier
     }
 
     /// Time left of the certificate.

@@ -7,13 +7,19 @@ mod language;
 
 use crate::preset::Preset;
 use crate::source::{Segment, WeightSource};
-use crate::store::StoreError;
+use crate::store::{StoreError, descriptor_path, write};
 use crate::toy::Prng;
 use crate::weights::{Matrix, SegmentWeights, segment_shapes};
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::encode::encode;
+use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 use thiserror::Error;
+
+/// The file that stands in for the weights of a random model, and the text before its seed.
+const SEED_FILE: &str = "random-weights.txt";
+const SEED_FORMAT: &str = "obelysk random weights 1, seed ";
 
 /// Shape of a decoder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +91,28 @@ impl Shaped {
         Self { descriptor: Descriptor::Language(language::language(shape)), seed }
     }
 
+    /// Writes a folder that [`StoredModel`](crate::StoredModel) opens as this model. It holds the seed in place of the weights, so a
+    /// model of any size takes no disk.
+    ///
+    /// # Errors
+    /// Files that cannot be written.
+    pub fn save_seed(&self, folder: &Path) -> Result<(), StoreError> {
+        write(&descriptor_path(folder), &encode(&self.descriptor))?;
+        write(&folder.join(SEED_FILE), format!("{SEED_FORMAT}{}\n", self.seed).as_bytes())
+    }
+
+    /// The model of a folder that [`Self::save_seed`] wrote; `None` for any other folder.
+    pub(crate) fn from_seed_file(folder: &Path, descriptor: &Descriptor) -> Option<Self> {
+        let seed = std::fs::read_to_string(folder.join(SEED_FILE)).ok()?.strip_prefix(SEED_FORMAT)?.trim_end().parse().ok()?;
+        Some(Self { descriptor: descriptor.clone(), seed })
+    }
+
+    /// The weights of a segment that exists.
+    pub(crate) fn weights(&self, index: usize) -> SegmentWeights {
+        let shapes = segment_shapes(&self.descriptor, index).into_iter().enumerate();
+        SegmentWeights { matrices: shapes.map(|(at, shape)| self.matrix(index, at, shape)).collect() }
+    }
+
     /// Random bytes for a matrix.
     fn bytes(&self, index: usize, at: usize, count: usize) -> Vec<u8> {
         let mut data = vec![0u8; count];
@@ -133,9 +161,7 @@ impl WeightSource for Shaped {
         if index >= self.segments() {
             return Err(StoreError::Index { index, segments: self.segments() });
         }
-        let shapes = segment_shapes(&self.descriptor, index).into_iter().enumerate();
-        let matrices = shapes.map(|(at, shape)| self.matrix(index, at, shape)).collect();
-        Ok(Segment::Shared(Arc::new(SegmentWeights { matrices })))
+        Ok(Segment::Shared(Arc::new(self.weights(index))))
     }
 }
 
@@ -193,6 +219,14 @@ mod tests {
         assert_ne!(*a.segment(3).unwrap(), *a.segment(4).unwrap());
         assert_ne!(*a.segment(3).unwrap(), *b.segment(3).unwrap());
         assert!(matches!(a.segment(18), Err(StoreError::Index { .. })));
+    }
+
+    #[test]
+    fn a_folder_with_a_seed_opens_as_the_model() {
+        let (model, folder) = (Shaped::language(&small(), 7), tempfile::tempdir().unwrap());
+        model.save_seed(folder.path()).unwrap();
+        assert_eq!(std::fs::read(folder.path().join(SEED_FILE)).unwrap(), b"obelysk random weights 1, seed 7\n");
+        assert_eq!(crate::StoredModel::open(folder.path(), 0).unwrap().all().unwrap(), model.all().unwrap());
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use crate::check::Checker;
 use crate::packed::PackedWeights;
 use crate::recent::Recent;
+use crate::shaped::Shaped;
 use crate::store::{DIGEST, StoreError, read_descriptor, read_segment, segment_path};
 use crate::weights::{IntegerModel, Matrix, SegmentWeights, Weights};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -108,6 +109,8 @@ pub struct StoredModel {
     recent: Recent<SegmentWeights, usize>,
     /// Segments that were packed are not kept twice.
     packed: Recent<PackedWeights, usize>,
+    /// The source of a benchmark's random weights, which have no files.
+    random: Option<Shaped>,
 }
 
 impl StoredModel {
@@ -118,9 +121,15 @@ impl StoredModel {
     /// # Errors
     /// A descriptor that is missing or does not decode.
     pub fn open(folder: &Path, bytes: usize) -> Result<Self, StoreError> {
-        let descriptor = read_descriptor(folder)?;
+        Ok(Self::with_descriptor(folder, read_descriptor(folder)?, bytes))
+    }
+
+    /// As [`Self::open`], for a folder that need not have the descriptor's file. Its segments are missed only when they are asked for.
+    #[must_use]
+    pub fn with_descriptor(folder: &Path, descriptor: Descriptor, bytes: usize) -> Self {
         let digests = (0..descriptor.layer_count() + 2).map(|_| OnceLock::new()).collect();
-        Ok(Self { folder: folder.to_owned(), descriptor, digests, recent: Recent::new(bytes), packed: Recent::new(bytes) })
+        let random = Shaped::from_seed_file(folder, &descriptor);
+        Self { folder: folder.to_owned(), descriptor, digests, recent: Recent::new(bytes), packed: Recent::new(bytes), random }
     }
 
     /// Reads every segment once and verifies all that registration relies on. What later reads return is what was checked.
@@ -158,7 +167,10 @@ impl StoredModel {
     }
 
     fn read(&self, index: usize) -> Result<(SegmentWeights, usize), StoreError> {
-        let (segment, digest) = read_segment(&self.folder, index)?;
+        let (segment, digest) = match &self.random {
+            Some(random) => (random.weights(index), [0; DIGEST]),
+            None => read_segment(&self.folder, index)?,
+        };
         if *self.digests[index].get_or_init(|| digest) != digest {
             let path = segment_path(&self.folder, index);
             return Err(StoreError::Segment { path, reason: "the file has changed since it was first read" });

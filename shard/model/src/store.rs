@@ -197,7 +197,7 @@ pub fn set_rate(folder: &Path, blowup_log: u8) -> Result<(), StoreError> {
     write(&descriptor_path(folder), &encode(&descriptor))
 }
 
-fn descriptor_path(folder: &Path) -> PathBuf {
+pub(crate) fn descriptor_path(folder: &Path) -> PathBuf {
     folder.join("descriptor.bin")
 }
 
@@ -232,7 +232,7 @@ pub fn segment_of(name: &str) -> Option<usize> {
     (segment_file(index) == name).then_some(index)
 }
 
-fn write(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
+pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
     std::fs::write(path, bytes).map_err(|source| StoreError::File { path: path.into(), source })
 }
 

@@ -9,6 +9,9 @@
 pub mod catalog;
 mod dial;
 mod frame;
+pub mod generate;
+pub mod placement;
+pub mod stages;
 pub mod tasks;
 
 use std::time::Duration;
@@ -142,3 +145,6 @@ pub async fn refuse(stream: &mut SendStream, reason: &str, retry: bool) -> Resul
 pub async fn refuse_unknown(stream: &mut SendStream) -> Result<(), ServiceError> {
     send(stream, &Admission::Unknown, &[]).await
 }
+
+#[cfg(test)]
+mod tests;

@@ -45,6 +45,9 @@ pub enum BenchCommand {
     /// Measure how fast blobs move, beside a plain copy over TCP in the same run, without and with delay.
     #[command(after_help = EXIT_CODES)]
     Transfer(TransferArgs),
+    /// Generate and prove with a model that no single process can hold, on processes with capped memory.
+    #[command(after_help = EXIT_CODES)]
+    Scale(super::scale::ScaleArgs),
 }
 
 /// Arguments of `bench transfer`.

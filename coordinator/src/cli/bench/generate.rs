@@ -2,10 +2,10 @@
 
 use super::super::exit::Failure;
 use super::super::home::Home;
-use super::super::output::Out;
+use super::super::output::{Out, size};
 use super::args::GenerateBenchArgs;
 use obelysk_model::infer::Running;
-use obelysk_model::source::WEIGHT_BYTES;
+use obelysk_model::store::segment_file;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::usage;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -46,7 +46,7 @@ pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failu
         return Err(Failure::input("this model is an encoder: it completes nothing; name a decoder"));
     }
     let since = Since::now();
-    let model = StoredModel::open(&folder.path, WEIGHT_BYTES)?;
+    let model = StoredModel::open(&folder.path, crate::cli::remote::generation_cache_bytes())?;
     model.check_packing()?;
     let (load_seconds, load_core_seconds) = since.seconds();
     out.field("loaded", format_args!("{load_seconds:.2} s, {load_core_seconds:.2} core-s"));
@@ -62,11 +62,20 @@ pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failu
         );
         rows.push(row);
     }
+    let stored: u64 = (0..model.segments()).filter_map(|i| Some(folder.path.join(segment_file(i)).metadata().ok()?.len())).sum();
+    let weight_reads = bytes_read().map(|read| read as f64 / stored.max(1) as f64);
+    weight_reads.into_iter().for_each(|reads| out.field("weights", format_args!("{}, read {reads:.2} times", size(stored))));
     out.json(&serde_json::json!({
+        "weight_reads": weight_reads,
         "prompt_tokens": args.prompt_tokens, "tokens": args.tokens, "load_seconds": load_seconds, "load_core_seconds": load_core_seconds,
         "rows": rows,
     }));
     Ok(())
+}
+
+/// Bytes that this process has read from files, where the system tells.
+fn bytes_read() -> Option<u64> {
+    std::fs::read_to_string("/proc/self/io").ok()?.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok())
 }
 
 fn measure(model: &StoredModel, args: &GenerateBenchArgs, sequences: usize) -> Result<Row, Failure> {

@@ -12,6 +12,7 @@ mod generate;
 mod layer;
 mod peer;
 mod register;
+mod scale;
 mod shim;
 mod spans;
 mod transfer;
@@ -82,6 +83,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
         Some(BenchCommand::Generate(args)) => return generate::run(out, home, args),
         Some(BenchCommand::Brain(args)) => return brain::run(out, args),
         Some(BenchCommand::Transfer(args)) => return transfer::run(out, args),
+        Some(BenchCommand::Scale(args)) => return scale::run(out, home, args),
         None => {}
     }
     if args.device.as_deref() == Some(shim::NAME) {

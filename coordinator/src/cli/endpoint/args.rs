@@ -28,6 +28,9 @@ pub struct EndpointArgs {
     /// File of `client create` for that cluster.
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     pub client: Option<PathBuf>,
+    /// Where to generate completions with --coordinator.
+    #[arg(long, value_enum, value_name = "WHERE", default_value_t, requires = "coordinator")]
+    pub generate_on: crate::cli::remote::GenerateOn,
     /// Which answers are proved [default: all].
     #[arg(long, value_enum)]
     pub prove: Option<Which>,

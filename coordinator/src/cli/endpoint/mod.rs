@@ -14,10 +14,10 @@ use super::exit::{Code, Failure};
 use super::home::{Home, name_of};
 use super::listed::ListedFiles;
 use super::output::{Out, hex};
-use super::{register, serve};
+use super::remote::{self, Remote};
+use super::serve;
 use args::EndpointArgs;
-use obelysk_endpoint::{Endpoint, EndpointConfig, EndpointError, ServedModel};
-use obelysk_model::source::WEIGHT_BYTES;
+use obelysk_endpoint::{ClusterGeneration, Endpoint, EndpointConfig, EndpointError, ServedModel};
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::ModelFolder;
 use prover::{Proving, place};
@@ -37,8 +37,19 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     if config.models.is_empty() {
         return Err(Failure::input("no model is named: give --model, or `models` in the settings"));
     }
+    let remote = Remote::new(home, args.coordinator.as_deref(), args.client.as_deref(), args.generate_on)?;
+    // Processes that prove on this machine need memory too.
+    let cache_bytes = remote::generation_cache_bytes() / config.models.len() / if remote.is_some() { 1 } else { 2 };
+    let mut on_cluster = Vec::new();
     for name in &config.models {
-        let model = served(out, register::open(out, home, name)?)?;
+        let model = remote::open_model(out, home, remote.as_ref(), name)?;
+        let weights = if remote.as_ref().is_some_and(|remote| remote.generates(&model)) {
+            on_cluster.push(model.id);
+            StoredModel::with_descriptor(&model.path, model.registered.descriptor.clone(), 0)
+        } else {
+            load(out, &model, cache_bytes)?
+        };
+        let model = served(out, model, weights)?;
         if models.iter().any(|other| other.name == model.name) {
             return Err(Failure::input(format!("two models are called `{}`: requests could not tell them apart", model.name)));
         }
@@ -46,9 +57,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     }
     let known: Vec<_> = models.iter().map(|model| (model.name.clone(), hex(&model.registered.id()))).collect();
     let proving = Proving::new(home.clone(), place, config.mode).with_max_proving(args.max_proving, &models);
+    let cluster = remote.map(|remote| ClusterGeneration::new(remote.dialer(), on_cluster));
     let scheme = if config.tls_cert.as_os_str().is_empty() { "http" } else { "https" };
     runtime()?.block_on(async {
-        let endpoint = Endpoint::start(config, models, &state, Box::new(proving)).await.map_err(|error| {
+        let endpoint = Endpoint::start_with(config, models, cluster, &state, Box::new(proving)).await.map_err(|error| {
             let code = if matches!(error, EndpointError::Listen { .. }) { Code::Cluster } else { Code::Input };
             Failure { code, error: error.into() }
         })?;
@@ -88,16 +100,22 @@ fn configured(args: &EndpointArgs) -> Result<EndpointConfig, Failure> {
     Ok(config)
 }
 
-/// A model with all that answers need of its files.
-fn served(out: &Out, model: ModelFolder) -> Result<ServedModel, Failure> {
-    let (name, files) = (name_of(&model), ListedFiles::of(&model));
-    let spinner = out.spinner(format!("loading {name}"));
-    let weights = StoredModel::open(&model.path, WEIGHT_BYTES)?;
+/// Reads and checks a model's weights, of which `cache_bytes` stay in memory.
+fn load(out: &Out, model: &ModelFolder, cache_bytes: usize) -> Result<StoredModel, Failure> {
+    remote::require_weights(out, model, cache_bytes)?;
+    let spinner = out.spinner(format!("loading {}", name_of(model)));
+    let weights = StoredModel::open(&model.path, cache_bytes)?;
     if *weights.descriptor() != model.registered.descriptor {
         return Err(Failure::input(format!("{} holds weights of another model: register it again", model.path.display())));
     }
     weights.check_packing()?;
     spinner.finish_and_clear();
+    Ok(weights)
+}
+
+/// A model with all that answers need of its files.
+fn served(out: &Out, model: ModelFolder, weights: StoredModel) -> Result<ServedModel, Failure> {
+    let (name, files) = (name_of(&model), ListedFiles::of(&model));
     let generates = model.registered.descriptor.generates();
     let ends = if generates { files.ends()?.content } else { Vec::new() };
     if generates && ends.is_empty() {

@@ -1,5 +1,6 @@
 //! `obelysk top`: a cluster at work, once a second. On a terminal it draws; elsewhere it writes text, or JSON lines; or a browser shows it.
 
+mod layers;
 mod screen;
 
 use super::admin::Desk;
@@ -10,7 +11,9 @@ use super::observe::{is_over, item_json, job_json, status_json, worker_json};
 use super::observe_args::TopArgs;
 use super::output::Out;
 use anyhow::anyhow;
+use layers::PlacementWatch;
 use obelysk_endpoint::watched;
+use obelysk_node::service::placement::Share;
 use obelysk_protocol::wire::{ItemEntry, JobEntry, Status, WorkerEntry};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use serde_json::{Value, json};
@@ -32,6 +35,8 @@ pub struct Look {
     at: Instant,
     status: Status,
     workers: Vec<WorkerEntry>,
+    /// Which node holds which layers.
+    shares: Vec<Share>,
     /// Jobs in progress, those shown with their pieces.
     jobs: Vec<(JobEntry, Vec<ItemEntry>)>,
     /// The last one that ended.
@@ -55,10 +60,11 @@ pub fn run(out: &Out, home: &Home, args: &TopArgs) -> Result<(), Failure> {
     let web = args.web.map(|listen| runtime.block_on(browser(out, listen))).transpose()?;
     let mut terminal = draw.then(ratatui::try_init).transpose().code(Code::Internal)?;
     let mut watch = Watch::default();
+    let mut placement = PlacementWatch::default();
     let mut looks = 0;
     let outcome = loop {
         let started = Instant::now();
-        runtime.block_on(look(&mut watch, &mut desk, home, args));
+        runtime.block_on(look(&mut watch, &mut desk, &mut placement, home, args));
         looks += 1;
         let shown = match (&mut terminal, &web) {
             (Some(terminal), _) => terminal.draw(|frame| screen::draw(frame, &watch)).map(|_| ()).code(Code::Internal),
@@ -79,6 +85,7 @@ pub fn run(out: &Out, home: &Home, args: &TopArgs) -> Result<(), Failure> {
     if terminal.is_some() {
         ratatui::restore();
     }
+    runtime.block_on(placement.close());
     if let Some(desk) = desk {
         desk.close();
     }
@@ -109,13 +116,13 @@ fn ends(key: KeyEvent) -> bool {
 }
 
 /// Looks once; what goes wrong is shown, and the connection made anew next time.
-async fn look(watch: &mut Watch, desk: &mut Option<Desk>, home: &Home, args: &TopArgs) {
+async fn look(watch: &mut Watch, desk: &mut Option<Desk>, placement: &mut PlacementWatch, home: &Home, args: &TopArgs) {
     let once = async {
         let open = match desk.take() {
             Some(open) => open,
             None => Desk::open(home, &args.admin).await?,
         };
-        let seen = see(&open).await?;
+        let seen = see(&open, placement).await?;
         *desk = Some(open);
         Ok::<_, Failure>(seen)
     };
@@ -129,7 +136,7 @@ async fn look(watch: &mut Watch, desk: &mut Option<Desk>, home: &Home, args: &To
     }
 }
 
-async fn see(desk: &Desk) -> Result<Look, Failure> {
+async fn see(desk: &Desk, placement: &mut PlacementWatch) -> Result<Look, Failure> {
     let (status, workers, all) = (desk.status().await?, desk.workers().await?, desk.jobs().await?);
     let mut jobs = Vec::new();
     let mut ended = None;
@@ -142,7 +149,8 @@ async fn see(desk: &Desk) -> Result<Look, Failure> {
         let items = if jobs.len() < MAX_SHOWN { desk.items(&job).await? } else { Vec::new() };
         jobs.push((job, items));
     }
-    Ok(Look { at: Instant::now(), status, workers, jobs, ended })
+    let at = Instant::now();
+    Ok(Look { at, status, workers, shares: placement.shares(desk).await, jobs, ended })
 }
 
 /// What is done per second, between two looks.
@@ -199,6 +207,7 @@ fn seen(watch: &Watch) -> Value {
     json!({
         "status": status_json(&now.status), "nodes": now.workers.iter().map(worker_json).collect::<Vec<Value>>(),
         "jobs": now.jobs.iter().map(job).collect::<Vec<Value>>(),
+        "placement": now.shares.iter().map(layers::to_json).collect::<Vec<Value>>(),
         "rates": { "items": rates.items, "cores": rates.cores, "received_bytes": rates.received, "sent_bytes": rates.sent },
     })
 }

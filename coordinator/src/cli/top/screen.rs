@@ -3,7 +3,7 @@
 use super::super::observe::{left, node_state, percent, plain, short, span, state_name, work};
 use super::super::output::size;
 use super::super::status::counts;
-use super::{Look, Watch};
+use super::{Look, Watch, layers};
 use obelysk_node::WorkKind;
 use obelysk_protocol::wire::{ItemEntry, ItemPhase, JobEntry, JobState, NodeState, WorkerEntry};
 use ratatui::backend::TestBackend;
@@ -145,6 +145,10 @@ fn jobs(now: &Look, width: u16) -> Vec<Line<'static>> {
     if now.jobs.is_empty() && now.ended.is_none() {
         lines.push(Line::from(dim("no jobs yet")));
     }
+    if !now.shares.is_empty() {
+        lines.push(Line::from(dim(format!("{:16} {:16} {:30} state", "model", "node", "holds"))));
+        lines.extend(layers::lines(&now.shares).into_iter().map(Line::from));
+    }
     lines
 }
 
@@ -276,6 +280,7 @@ mod tests {
         let look = |at, accepted| Look {
             at,
             status: status(accepted),
+            shares: Vec::new(),
             workers: vec![worker(1, false, NodeState::Quarantined), worker(2, true, NodeState::Here)],
             jobs: vec![job(segments)],
             ended: None,

@@ -10,7 +10,6 @@ use obelysk_endpoint::audit::{Sampled, proves};
 use obelysk_endpoint::encode;
 use obelysk_endpoint::log::{Body, Kind, Line};
 use obelysk_model::infer::draw_batch;
-use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
@@ -54,7 +53,7 @@ impl<'a> Answers<'a> {
         if self.own.is_empty() {
             return Ok(());
         }
-        let weights = StoredModel::open(&self.model.path, WEIGHT_BYTES)?;
+        let weights = StoredModel::open(&self.model.path, crate::cli::remote::generation_cache_bytes())?;
         weights.check_packing()?;
         let bar = out.bar(self.own.len(), "run again");
         if !self.model.registered.descriptor.generates() {

@@ -56,7 +56,7 @@ impl<'d> Session<'d> {
         let by_channel = embedded(d, &weights, &ids, t);
         let mut x: Vec<i32> = (0..t * width).map(|i| by_channel[i % width * t + i / width]).collect();
         drop(weights);
-        let pass = Pass::new(d, fed, &positions);
+        let pass = Pass::new(d, fed, &positions, &positions);
         for l in 0..d.layers.len() {
             let (spec, weights) = (shape::spec(d, l)?, source.packed(l + 1)?);
             shape::packed(d, &weights, l + 1)?;
@@ -71,48 +71,7 @@ impl<'d> Session<'d> {
     /// # Errors
     /// See [`InferError`].
     pub fn next(&self, source: &(impl Source + ?Sized), x: &[i32], rows: &[u32], fed: usize) -> Result<Vec<u32>, InferError> {
-        self.drawn(source, x, (rows, &[]), fed)
-    }
-
-    /// As [`Self::next`], with noise on the logits of some rows.
-    fn drawn(
-        &self,
-        source: &(impl Source + ?Sized),
-        x: &[i32],
-        (rows, noise): (&[u32], &[Option<Noise>]),
-        fed: usize,
-    ) -> Result<Vec<u32>, InferError> {
-        let (d, width) = (self.d, self.d.width as usize);
-        let weights = source.packed(d.layers.len() + 1)?;
-        super::super::size("head input", x.len(), width.saturating_mul(fed))?;
-        shape::packed(d, &weights, d.layers.len() + 1)?;
-        let x: Vec<i32> = rows.iter().flat_map(|&row| &x[row as usize * width..][..width]).copied().collect();
-        let (u, biases) = (norms(&d.head.norm, &x, width), weights.biases.or(Bias::Head, &d.head.bias));
-        let best = weights.matrices[0].parts(d.vocab as usize, &u, |ids, logits| {
-            let mut best = vec![(i32::MIN, ids.start); rows.len()];
-            let of = |noise: &Option<Noise>| {
-                let mut row = vec![0; ids.len()];
-                noise.as_ref()?.add_to(ids.start as u32, &mut row);
-                Some(row)
-            };
-            let noise: Vec<Option<Vec<i32>>> = noise.iter().map(of).collect();
-            let drawn = noise.iter().any(Option::is_some);
-            let first = ids.start;
-            for (j, logits) in ids.zip(logits.chunks_exact(rows.len())) {
-                let bias = biases.get(j).copied().unwrap_or(0);
-                let noise = |row: usize| noise.get(row).and_then(|noise| noise.as_ref()?.get(j - first)).copied().unwrap_or(0);
-                for (row, (best, &logit)) in best.iter_mut().zip(logits).enumerate() {
-                    let logit = logit.wrapping_add(bias).wrapping_add(if drawn { noise(row) } else { 0 });
-                    if logit > best.0 {
-                        *best = (logit, j);
-                    }
-                }
-            }
-            best
-        });
-        // Of equal ones the first, which has the smallest index.
-        let largest = |row: usize| best.iter().map(|part| part[row]).reduce(|a, b| if b.0 > a.0 { b } else { a });
-        Ok((0..rows.len()).map(|row| largest(row).map_or(0, |(_, j)| j as u32)).collect())
+        next_tokens(self.d, source, x, (rows, &[]), fed)
     }
 
     /// The position of each fed token.
@@ -139,13 +98,54 @@ impl running::Session for Session<'_> {
     }
 
     fn next(&self, source: &dyn Source, x: &[i32], rows: (&[u32], &[Option<Noise>]), fed: usize) -> Result<Vec<u32>, InferError> {
-        self.drawn(source, x, rows, fed)
+        next_tokens(self.d, source, x, rows, fed)
     }
+}
+
+/// The tokens that follow some rows of the stream that enters the head, with noise on the logits of those that are sampled.
+pub(super) fn next_tokens(
+    d: &LanguageModel,
+    source: &(impl Source + ?Sized),
+    x: &[i32],
+    (rows, noise): (&[u32], &[Option<Noise>]),
+    fed: usize,
+) -> Result<Vec<u32>, InferError> {
+    let width = d.width as usize;
+    let weights = source.packed(d.layers.len() + 1)?;
+    super::super::size("head input", x.len(), width.saturating_mul(fed))?;
+    shape::packed(d, &weights, d.layers.len() + 1)?;
+    let x: Vec<i32> = rows.iter().flat_map(|&row| &x[row as usize * width..][..width]).copied().collect();
+    let (u, biases) = (norms(&d.head.norm, &x, width), weights.biases.or(Bias::Head, &d.head.bias));
+    let best = weights.matrices[0].parts(d.vocab as usize, &u, |ids, logits| {
+        let mut best = vec![(i32::MIN, ids.start); rows.len()];
+        let of = |noise: &Option<Noise>| {
+            let mut row = vec![0; ids.len()];
+            noise.as_ref()?.add_to(ids.start as u32, &mut row);
+            Some(row)
+        };
+        let noise: Vec<Option<Vec<i32>>> = noise.iter().map(of).collect();
+        let drawn = noise.iter().any(Option::is_some);
+        let first = ids.start;
+        for (j, logits) in ids.zip(logits.chunks_exact(rows.len())) {
+            let bias = biases.get(j).copied().unwrap_or(0);
+            let noise = |row: usize| noise.get(row).and_then(|noise| noise.as_ref()?.get(j - first)).copied().unwrap_or(0);
+            for (row, (best, &logit)) in best.iter_mut().zip(logits).enumerate() {
+                let logit = logit.wrapping_add(bias).wrapping_add(if drawn { noise(row) } else { 0 });
+                if logit > best.0 {
+                    *best = (logit, j);
+                }
+            }
+        }
+        best
+    });
+    // Of equal ones the first, which has the smallest index.
+    let largest = |row: usize| best.iter().map(|part| part[row]).reduce(|a, b| if b.0 > a.0 { b } else { a });
+    Ok((0..rows.len()).map(|row| largest(row).map_or(0, |(_, j)| j as u32)).collect())
 }
 
 /// What all layers need to know of the rows that go through them. Rows lie one after the other; sums of products have a row in every
 /// column. Heads are in the order of the key heads that they read, their channels in the natural one.
-struct Pass<'a> {
+pub(super) struct Pass<'a> {
     d: &'a LanguageModel,
     fed: &'a [Fed],
     positions: &'a [u32],
@@ -156,7 +156,8 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    fn new(d: &'a LanguageModel, fed: &'a [Fed], positions: &'a [u32]) -> Self {
+    /// `positions` index the KV cache. `rotary` are the same, except for padding rows, which are all rotated as position 0.
+    pub(super) fn new(d: &'a LanguageModel, fed: &'a [Fed], positions: &'a [u32], rotary: &[u32]) -> Self {
         let (dim, keys) = (d.head_dim as usize, d.kv_heads as usize);
         let order = |heads: u32, part_log: usize| -> Vec<usize> {
             let group = heads as usize / keys.max(1);
@@ -170,12 +171,12 @@ impl<'a> Pass<'a> {
             let (cos, sin) = cos_sin(u64::from(p).wrapping_mul(f));
             [cos, sin].map(|v| coefficients(1 << 14, v))
         };
-        let pairs: Vec<(&u32, &u64)> = positions.iter().flat_map(|p| d.frequencies.iter().map(move |f| (p, f))).collect();
+        let pairs: Vec<(&u32, &u64)> = rotary.iter().flat_map(|p| d.frequencies.iter().map(move |f| (p, f))).collect();
         Self { d, fed, positions, orders, turns: pairs.into_par_iter().with_min_len(1 << 10).map(turn).collect() }
     }
 
     /// Takes the stream through a layer.
-    fn layer(&self, spec: &LanguageLayer, (m, own): (&[Packed], &Biases), kept: &mut [Vec<Kept>], x: &mut [i32]) {
+    pub(super) fn layer(&self, spec: &LanguageLayer, (m, own): (&[Packed], &Biases), kept: &mut [Vec<Kept>], x: &mut [i32]) {
         let (t, width) = (self.fed.len(), self.d.width as usize);
         let acc = multiplied(language_slot::QKV.map(|slot| &m[slot]), &norms(&spec.attn_norm, x, width));
         let (q, rest) = acc.split_at(m[language_slot::QKV[0]].outputs * t);

@@ -11,6 +11,7 @@ pub mod decode;
 mod forward;
 pub mod reference;
 mod shape;
+pub mod stage;
 mod trace;
 
 use super::InferError;

@@ -1,0 +1,70 @@
+//! Completions that a cluster's nodes generate, for models whose weights are not on this machine.
+
+use crate::engine::{Finish, Token};
+use obelysk_net::service::Dialer;
+use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_protocol::transcript::Digest;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+/// A cluster, and the models that generate on its nodes.
+pub struct ClusterGeneration {
+    dialer: Dialer,
+    models: Vec<Digest>,
+}
+
+impl ClusterGeneration {
+    /// The models with these ids generate on the cluster that `dialer` reaches. Their weights are never read here.
+    #[must_use]
+    pub const fn new(dialer: Dialer, models: Vec<Digest>) -> Self {
+        Self { dialer, models }
+    }
+
+    /// The completer of a model, if that is one of the cluster's. At most `max_running` of its completions are under way.
+    pub(crate) fn completer(&self, model: Digest, end_tokens: &[u32], max_running: usize) -> Option<ClusterCompleter> {
+        self.models.contains(&model).then(|| ClusterCompleter {
+            dialer: self.dialer.clone(),
+            model,
+            end_tokens: end_tokens.to_vec(),
+            slots: Arc::new(Semaphore::new(max_running.min(Semaphore::MAX_PERMITS))),
+        })
+    }
+}
+
+/// Generates one model's completions on a cluster, each over a connection of its own.
+#[derive(Clone)]
+pub(crate) struct ClusterCompleter {
+    dialer: Dialer,
+    model: Digest,
+    end_tokens: Vec<u32>,
+    slots: Arc<Semaphore>,
+}
+
+impl ClusterCompleter {
+    /// The tokens that follow a prompt, or why there are no more. Dropping the receiver cancels the completion.
+    pub(crate) fn complete(&self, prompt: Prompt) -> UnboundedReceiver<Result<Token, String>> {
+        let (tokens, receiver) = unbounded_channel();
+        let Self { mut dialer, model, end_tokens, slots } = self.clone();
+        tokio::spawn(async move {
+            let mut request = Request::new(model, vec![prompt], end_tokens.clone());
+            let mut forward = |update: &Update| match update {
+                &Update::Token { id, last, .. } => {
+                    let end = if end_tokens.contains(&id) { Some(Finish::Stop) } else { last.then_some(Finish::Length) };
+                    let _ = tokens.send(Ok(Token { id, end }));
+                }
+                Update::Status(status) => tracing::warn!(status, "an answer waits for the cluster"),
+                _ => {}
+            };
+            let generated = async {
+                let _slot = slots.acquire().await;
+                generate::generate(&mut dialer, &mut request, &mut forward).await
+            };
+            tokio::select! {
+                Err(error) = generated => drop(tokens.send(Err(error.to_string()))),
+                () = tokens.closed() => {}
+            }
+        });
+        receiver
+    }
+}

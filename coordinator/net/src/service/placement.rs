@@ -1,0 +1,45 @@
+//! The placement service, for administrators: which node holds which segments of which model. Each empty request gets one frame.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::{LeaderStream, ServiceError, receive, send};
+use crate::error::TransportError;
+use crate::identity::Id;
+
+/// The service's name.
+pub const SERVICE: &str = "placement/1";
+
+/// One node's share of one model.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Share {
+    /// The model's id.
+    pub model: Option<Id<32>>,
+    /// The model's name, if it has one.
+    pub model_name: Option<String>,
+    /// Segments of the whole model.
+    pub model_segments: u32,
+    /// The node's id.
+    pub node: Option<Id<32>>,
+    /// The node's name.
+    pub node_name: String,
+    /// The segments assigned to the node.
+    pub segments: Range<u32>,
+    /// How many of them the node has loaded.
+    pub loaded: u32,
+    /// How many of them are in its memory.
+    pub resident: u32,
+    /// Why the node was left out, if it was.
+    pub failure: Option<String>,
+}
+
+/// The shares of all nodes in all models.
+///
+/// # Errors
+/// [`ServiceError`].
+pub async fn shares(stream: &mut LeaderStream) -> Result<Vec<Share>, ServiceError> {
+    send(&mut stream.send, &(), &[]).await?;
+    Ok(receive(&mut stream.recv, 0).await?.ok_or(TransportError::Truncated("before the placement"))?.0)
+}

@@ -1,0 +1,86 @@
+//! The streams of clients that generate, and of administrators that ask where the layers are.
+
+use std::time::Duration;
+
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::NodeKeyId;
+use obelysk_net::service::generate::{Request, Update};
+use obelysk_net::service::{self, ServiceError};
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
+use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
+use tokio::sync::{mpsc, oneshot};
+
+use super::Event;
+use super::deployment::Client;
+use super::host::shape_of;
+use super::shape::ModelShape;
+use crate::lead::Gate;
+use crate::{Shared, admin};
+
+/// Time for a client to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Most end tokens of a request; published models have a handful.
+const MAX_END_TOKENS: usize = 256;
+
+/// Serves one generation request. It ends without a last word if this coordinator stops leading, so that the client tries again.
+pub(crate) async fn serve_generate(shared: &Shared, send: &mut SendStream, recv: &mut RecvStream) -> Result<(), ServiceError> {
+    service::accept(send).await?;
+    let request = tokio::time::timeout(REQUEST_TIMEOUT, service::receive::<Request>(recv, 0)).await;
+    let Some((request, _)) = request.map_err(|_| TransportError::Timeout(REQUEST_TIMEOUT.as_secs()))?? else { return Ok(()) };
+    shared.models.teach(&shared.checker, request.model.0).await.map_err(|error| TransportError::Lost(error.to_string()))?;
+    let shape = match check(shared, &request) {
+        Ok(shape) => shape,
+        Err(reason) => return service::send(send, &Update::Failed(reason), &[]).await,
+    };
+    let (updates, mut arriving) = mpsc::unbounded_channel();
+    let client = Client { updates, end_tokens: request.end_tokens };
+    shared.generation.send(Event::Generate { model: request.model.0, shape, client, prompts: request.prompts }).await;
+    let mut gate = shared.gate.clone();
+    loop {
+        let update = tokio::select! {
+            update = arriving.recv() => update,
+            _ = send.stopped() => None,
+            _ = gate.wait_for(|gate| matches!(gate, Gate::Closed(_))) => None,
+        };
+        let Some(update) = update else { return Ok(()) };
+        service::send(send, &update, &[]).await?;
+        if matches!(update, Update::Failed(_)) {
+            return Ok(());
+        }
+    }
+}
+
+/// The shape of a request's model, or why the request is refused.
+fn check(shared: &Shared, request: &Request) -> Result<ModelShape, String> {
+    if shared.checker.registration(&request.model.0).is_none() {
+        return Err(format!("the coordinator does not know model {}; push it with `obelysk model push`", request.model));
+    }
+    let shape = shape_of(shared, &request.model).filter(|shape| shape.generates);
+    let shape = shape.ok_or("only 16-bit decoders with public weights generate on the nodes; run this where the weights are")?;
+    if request.prompts.len() > MAX_SEQUENCES || request.end_tokens.len() > MAX_END_TOKENS {
+        return Err(format!("a request has at most {MAX_SEQUENCES} prompts and {MAX_END_TOKENS} end tokens"));
+    }
+    request.prompts.iter().filter(|prompt| !prompt.finished).try_for_each(|prompt| shape.check(prompt))?;
+    Ok(shape)
+}
+
+/// Tells an administrator each node's share of each model, as often as it asks.
+pub(crate) async fn serve_placement(
+    shared: &Shared,
+    key: NodeKeyId,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Result<(), ServiceError> {
+    service::accept(send).await?;
+    while service::receive::<()>(recv, 0).await?.is_some() && admin::is_admin(shared, key) && shared.lead().await.is_ok() {
+        let (answer, shares) = oneshot::channel();
+        shared.generation.send(Event::Shares(answer)).await;
+        let mut shares = shares.await.unwrap_or_default();
+        let names = shared.models.names();
+        for share in &mut shares {
+            share.model_name = share.model.and_then(|model| names.get(&model.0).cloned());
+        }
+        service::send(send, &shares, &[]).await?;
+    }
+    Ok(())
+}

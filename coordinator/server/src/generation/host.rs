@@ -1,0 +1,117 @@
+//! A node's stage stream: what the coordinator knows of the node, and the task that carries its frames.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use obelysk_net::identity::Id;
+use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, MAX_PASS_ROWS, ToNode};
+use obelysk_net::service::{self, ServiceError};
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
+use obelysk_protocol::wire::MAX_MODELS;
+use tokio::sync::{mpsc, oneshot};
+
+use super::shape::ModelShape;
+use super::{Event, HostId, ModelId};
+use crate::Shared;
+use crate::brain::Command;
+use crate::services::NodeCaller;
+
+/// A node with an open stage stream.
+#[derive(Debug)]
+pub(super) struct Host {
+    pub(super) caller: NodeCaller,
+    pub(super) speed: u64,
+    pub(super) memory_bytes: u64,
+    pub(super) weight_bytes: u64,
+    pub(super) sequence_bytes: u64,
+    /// Its models, each with the segments that it had on disk when it connected.
+    pub(super) models: BTreeMap<ModelId, Range<u32>>,
+    /// When it last sent a frame.
+    pub(super) heard_at: Instant,
+    /// Frames to send. The protocol bounds them: a stage has one pass in flight.
+    outbox: mpsc::UnboundedSender<(ToNode, Vec<u8>)>,
+}
+
+impl Host {
+    /// Queues a frame. If the stream has ended, its end is reported separately.
+    pub(super) fn send(&self, frame: ToNode, payload: Vec<u8>) {
+        let _ = self.outbox.send((frame, payload));
+    }
+}
+
+/// Serves a node's stage stream until it ends.
+pub(crate) async fn serve(
+    shared: &Arc<Shared>,
+    caller: NodeCaller,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Result<(), ServiceError> {
+    let mut published = shared.models.changes();
+    service::accept(send).await?;
+    let Some((FromNode::Offer { models, memory_bytes, weight_bytes, sequence_bytes }, _)) = service::receive(recv, 0).await?
+    else {
+        return Err(ServiceError::Invalid("an offer was expected".to_owned()));
+    };
+    let models: BTreeMap<ModelId, Range<u32>> = models.into_iter().take(MAX_MODELS).map(|(id, held)| (id.0, held)).collect();
+    let shapes = published_shapes(shared, &models).await;
+    let (answer, speed) = oneshot::channel();
+    let _ = shared.command(Command::Speed { node: caller.node, answer }).await;
+    let speed = speed.await.unwrap_or(1);
+    // The node with the least room for sequences limits a whole pipeline, so none may offer less than is usual for its memory.
+    let sequence_bytes = sequence_bytes.max(memory_bytes / 8);
+    let weight_bytes = weight_bytes.min(memory_bytes / 2);
+    let (outbox, mut outgoing) = mpsc::unbounded_channel();
+    let host = Host { caller, speed, memory_bytes, weight_bytes, sequence_bytes, models, heard_at: Instant::now(), outbox };
+    let id = shared.generation.next_host();
+    shared.generation.send(Event::HostJoined { id, host: Box::new(host), shapes }).await;
+    let writer = async {
+        loop {
+            let (frame, payload) = tokio::select! {
+                Some(frame) = outgoing.recv() => frame,
+                Ok(()) = published.changed() => (ToNode::ModelsChanged, Vec::new()),
+                else => return Ok(()),
+            };
+            service::send(send, &frame, &payload).await?;
+        }
+    };
+    let outcome = tokio::select! {
+        outcome = writer => outcome,
+        outcome = read_frames(shared, id, recv) => outcome,
+    };
+    shared.generation.send(Event::HostLeft(id)).await;
+    outcome
+}
+
+async fn read_frames(shared: &Shared, host: HostId, recv: &mut RecvStream) -> Result<(), ServiceError> {
+    while let Some((frame, length)) = service::receive_header(recv).await? {
+        let limit = match &frame {
+            FromNode::Output { model, .. } => shape_of(shared, model).map_or(0, |shape| shape.row_bytes() * MAX_PASS_ROWS) as u64,
+            _ => 0,
+        };
+        if length > limit.min(MAX_PASS_BYTES) {
+            return Err(ServiceError::Invalid(format!("a payload of {length} bytes")));
+        }
+        let payload = service::receive_payload(recv, length).await?;
+        shared.generation.send(Event::Frame { host, frame, payload }).await;
+    }
+    Ok(())
+}
+
+/// The shape of a model that the coordinator knows, unless its weights are hidden: nodes get those only as they are given work on them.
+pub(super) fn shape_of(shared: &Shared, model: &Id<32>) -> Option<ModelShape> {
+    let registered = shared.checker.registration(&model.0).filter(|registered| registered.epoch.is_none())?;
+    Some(ModelShape::of(&registered.descriptor))
+}
+
+/// The shapes of those of a node's models that are published, and so are placed before anybody asks for them.
+async fn published_shapes(shared: &Shared, models: &BTreeMap<ModelId, Range<u32>>) -> Vec<(ModelId, ModelShape)> {
+    let mut shapes = Vec::new();
+    for model in models.keys() {
+        if shared.models.manifest_of(*model).await.is_ok() && shared.models.teach(&shared.checker, *model).await.is_ok() {
+            shapes.extend(shape_of(shared, &Id(*model)).map(|shape| (*model, shape)));
+        }
+    }
+    shapes
+}

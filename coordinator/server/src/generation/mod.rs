@@ -1,0 +1,233 @@
+//! Placement of models on nodes, and generation there as a pipeline of stages.
+//!
+//! One task owns all of this state, and streams talk to it through [`Event`]s. None of it is in the log: after a restart, nodes say what
+//! they have on disk and clients send their requests again. Nothing here is trusted either. A proof checks the tokens, and the scheduler's
+//! commits check the rows that are [exported](export).
+
+mod clients;
+mod deployment;
+mod export;
+mod host;
+mod layout;
+mod pipeline;
+mod placement;
+mod shape;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use obelysk_coordinator_core::NodeId;
+use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::placement::Share;
+use obelysk_net::service::stages::FromNode;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::CoordinatorConfig;
+use super::brain::Command;
+use super::lead::Gate;
+use super::observer::Observer;
+pub(super) use clients::{serve_generate, serve_placement};
+use deployment::{Client, Deployment};
+use export::{Claim, ExportRequest};
+pub(super) use export::{forward_results, serve_upload};
+use host::Host;
+pub(super) use host::serve as serve_stages;
+use shape::ModelShape;
+
+/// Events that wait for the task. Beyond that, streams wait, which is back-pressure on their peers.
+const MAX_EVENTS: usize = 256;
+const TICK: Duration = Duration::from_millis(100);
+/// Least silence after which a stage counts as stalled, however short leases are.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+type ModelId = [u8; 32];
+type Hosts = BTreeMap<HostId, Host>;
+
+/// One stage stream. A node that reconnects gets another, as it has forgotten its sequences.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HostId(u64);
+
+#[derive(Debug, Clone, Copy)]
+struct Timeouts {
+    /// How long a node that owes an answer may be silent.
+    stall: Duration,
+    /// How long a request waits for a node that can hold its model.
+    no_nodes: Duration,
+}
+
+impl Timeouts {
+    fn of(config: &CoordinatorConfig) -> Self {
+        let stall = Duration::from_millis(config.lease_ms.min(u32::MAX.into()) * 2).max(MIN_STALL_TIMEOUT);
+        Self { stall, no_nodes: Duration::from_millis(config.wait_deadline_ms) }
+    }
+}
+
+#[derive(Debug)]
+enum Event {
+    /// A node opened its stream. `shapes` are those of its published models.
+    HostJoined {
+        id: HostId,
+        host: Box<Host>,
+        shapes: Vec<(ModelId, ModelShape)>,
+    },
+    HostLeft(HostId),
+    Frame {
+        host: HostId,
+        frame: FromNode,
+        payload: Vec<u8>,
+    },
+    Generate {
+        model: ModelId,
+        shape: ModelShape,
+        client: Client,
+        prompts: Vec<Prompt>,
+    },
+    Export {
+        model: ModelId,
+        request: ExportRequest,
+    },
+    /// A node begins to upload a forward result.
+    Claim {
+        model: ModelId,
+        export: u64,
+        node: NodeId,
+        segment: u32,
+        answer: oneshot::Sender<Option<Claim>>,
+    },
+    Shares(oneshot::Sender<Vec<Share>>),
+}
+
+/// The handle of the task, which ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct Generation {
+    events: mpsc::Sender<Event>,
+    hosts_seen: AtomicU64,
+}
+
+impl Generation {
+    /// Starts the task. `connected_nodes` counts all nodes, also those of earlier releases, which open no stage stream.
+    pub(super) fn start(
+        config: &CoordinatorConfig,
+        gate: watch::Receiver<Gate>,
+        connected_nodes: watch::Receiver<usize>,
+        observer: Arc<Observer>,
+    ) -> Self {
+        let (events, inbox) = mpsc::channel(MAX_EVENTS);
+        let timeouts = Timeouts::of(config);
+        let task = Task { hosts: Hosts::new(), deployments: BTreeMap::new(), gate, connected_nodes, observer, timeouts };
+        tokio::spawn(task.run(inbox));
+        Self { events, hosts_seen: AtomicU64::new(0) }
+    }
+
+    fn next_host(&self) -> HostId {
+        HostId(self.hosts_seen.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// If the task is gone, the event's channels close, which their holders notice.
+    async fn send(&self, event: Event) {
+        let _ = self.events.send(event).await;
+    }
+}
+
+struct Task {
+    hosts: Hosts,
+    deployments: BTreeMap<ModelId, Deployment>,
+    gate: watch::Receiver<Gate>,
+    connected_nodes: watch::Receiver<usize>,
+    observer: Arc<Observer>,
+    timeouts: Timeouts,
+}
+
+impl Task {
+    async fn run(mut self, mut inbox: mpsc::Receiver<Event>) {
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        loop {
+            tokio::select! {
+                event = inbox.recv() => match event {
+                    Some(event) => self.take(event),
+                    None => return,
+                },
+                _ = tick.tick() => self.tick(),
+            }
+        }
+    }
+
+    fn take(&mut self, event: Event) {
+        match event {
+            Event::HostJoined { id, host, shapes } => self.host_joined(id, *host, shapes),
+            Event::HostLeft(id) => self.host_left(id),
+            Event::Frame { host, frame, payload } => {
+                self.hosts.entry(host).and_modify(|host| host.heard_at = Instant::now());
+                let (FromNode::Loading { model, .. } | FromNode::Output { model, .. } | FromNode::Failed { model, .. }) = &frame
+                else {
+                    return;
+                };
+                if let Some(deployment) = self.deployments.get_mut(&model.0) {
+                    deployment.take_frame(host, frame, &payload, &self.hosts);
+                    deployment.advance(&self.hosts);
+                }
+            }
+            Event::Generate { model, shape, client, prompts } => {
+                let deployment = self.deployments.entry(model).or_insert_with(|| Deployment::new(model, shape));
+                deployment.submit(client, prompts);
+                deployment.advance(&self.hosts);
+            }
+            Event::Export { model, request } => {
+                if let Some(deployment) = self.deployments.get_mut(&model) {
+                    deployment.export(request, &self.hosts);
+                    deployment.advance(&self.hosts);
+                }
+            }
+            Event::Claim { model, export, node, segment, answer } => {
+                let Some(deployment) = self.deployments.get_mut(&model) else { return };
+                let _ = answer.send(deployment.exports.get_mut(&export).and_then(|export| export.claim(node, segment)));
+                deployment.exports.retain(|_, export| !export.is_over());
+            }
+            Event::Shares(answer) => {
+                let _ = answer.send(self.deployments.values().flat_map(|model| model.layout.shares(&self.hosts)).collect());
+            }
+        }
+    }
+
+    fn host_joined(&mut self, id: HostId, host: Host, shapes: Vec<(ModelId, ModelShape)>) {
+        // A node that restarted is back before its old connection has timed out.
+        let earlier = self.hosts.iter().find(|(_, earlier)| earlier.caller.key == host.caller.key).map(|(id, _)| *id);
+        earlier.into_iter().for_each(|earlier| self.host_left(earlier));
+        for (model, shape) in shapes {
+            self.deployments.entry(model).or_insert_with(|| Deployment::new(model, shape));
+        }
+        let offered = self.deployments.iter_mut().filter(|(model, _)| host.models.contains_key(*model));
+        offered.for_each(|(_, deployment)| deployment.layout.nodes_changed());
+        self.hosts.insert(id, host);
+    }
+
+    fn host_left(&mut self, id: HostId) {
+        let Some(host) = self.hosts.remove(&id) else { return };
+        for (_, deployment) in self.deployments.iter_mut().filter(|(model, _)| host.models.contains_key(*model)) {
+            deployment.host_left(id, &host);
+            deployment.advance(&self.hosts);
+        }
+    }
+
+    fn tick(&mut self) {
+        let connected_nodes = *self.connected_nodes.borrow();
+        let sharers = self.deployments.values().filter(|deployment| deployment.needs_memory()).count().max(1);
+        for (model, deployment) in &mut self.deployments {
+            deployment.sharers = sharers;
+            deployment.tick(&self.hosts, connected_nodes, self.timeouts);
+            deployment.layout.replan(&self.hosts);
+            deployment.advance(&self.hosts);
+            let Some(route) = deployment.take_changed_placement() else { continue };
+            let holders = route.iter().filter_map(|hop| Some(vec![self.hosts.get(&hop.host)?.caller.node; hop.segments.len()]));
+            if let Gate::Open(commands) = &*self.gate.borrow() {
+                // Only a hint to the scheduler, so a full queue may lose it.
+                let _ = commands.try_send(Command::Place { model: *model, nodes: holders.flatten().collect() });
+            }
+        }
+        let needed = self.deployments.values().map(Deployment::nodes_needed).max().unwrap_or(0);
+        self.observer.set_generating_nodes(u32::try_from(needed).unwrap_or(u32::MAX));
+    }
+}

@@ -1,0 +1,125 @@
+//! The sizes of a model that placement and generation need, from its registration.
+
+use obelysk_net::service::generate::Prompt;
+use obelysk_protocol::circuit::descriptor::{Descriptor, LanguageModel, MAX_TOKENS};
+use obelysk_protocol::circuit::{Sampling, segment_count};
+
+/// A model's sizes and limits.
+#[derive(Debug, Clone)]
+pub(super) struct ModelShape {
+    /// Bytes of each segment's weights. Of a model that cannot generate on nodes, all segments count as one byte.
+    pub(super) segment_bytes: Vec<u64>,
+    /// Whether it is a 16-bit decoder, the only kind that generates on nodes.
+    pub(super) generates: bool,
+    pub(super) width: usize,
+    /// Bits of a signed value of the residual stream.
+    pub(super) stream_bits: u8,
+    pub(super) vocab: u32,
+    /// Most rows of a sequence.
+    pub(super) positions: usize,
+    /// Bytes that one row adds to one layer's KV cache.
+    pub(super) cache_row_bytes: u64,
+    /// Fraction bits of a logit, if completions can be sampled.
+    pub(super) logit_fraction: Option<u8>,
+}
+
+impl ModelShape {
+    pub(super) fn of(descriptor: &Descriptor) -> Self {
+        let language = descriptor.language();
+        Self {
+            segment_bytes: language.map_or_else(|| vec![1; segment_count(descriptor)], segment_bytes),
+            generates: language.is_some(),
+            width: descriptor.width() as usize,
+            stream_bits: language.map_or(32, |d| d.stream_log),
+            vocab: descriptor.vocab(),
+            positions: descriptor.positions() as usize,
+            cache_row_bytes: language.map_or(0, |d| 2 * WEIGHT_BYTES * u64::from(d.kv_heads) * u64::from(d.head_dim)),
+            logit_fraction: descriptor.logit_fraction(),
+        }
+    }
+
+    pub(super) fn segments(&self) -> u32 {
+        self.segment_bytes.len() as u32
+    }
+
+    /// Bytes of one row of the residual stream.
+    pub(super) const fn row_bytes(&self) -> usize {
+        self.width * size_of::<i32>()
+    }
+
+    /// Whether all values of a payload are ones that a segment can produce. The next stage's arithmetic is defined for no others.
+    pub(super) fn is_in_range(&self, rows: &[u8]) -> bool {
+        let spare_bits = 32 - u32::from(self.stream_bits.clamp(1, 32));
+        rows.as_chunks().0.iter().map(|bytes| i32::from_le_bytes(*bytes)).all(|value| value << spare_bits >> spare_bits == value)
+    }
+
+    /// Most rows that a prompt's sequence will have. Its last token is never fed.
+    pub(super) fn rows_of(&self, prompt: &Prompt) -> usize {
+        prompt.ids.len().saturating_add(prompt.max_tokens).saturating_sub(1).min(self.positions)
+    }
+
+    /// Refuses a prompt that a stage would refuse: there it would fail the other requests in its pass, and count against the node.
+    pub(super) fn check(&self, prompt: &Prompt) -> Result<(), String> {
+        let tokens = prompt.ids.len() + prompt.completion.len();
+        let can_sample = |sampling: Sampling| self.logit_fraction.is_some_and(|fraction| sampling.fits(fraction));
+        if prompt.ids.is_empty() || prompt.completion.len() >= prompt.max_tokens {
+            return Err("a prompt is empty, or leaves no token to generate".to_owned());
+        }
+        if tokens > self.positions {
+            return Err(format!("a prompt has {tokens} tokens, and at most {} fit this model: shorten it", self.positions));
+        }
+        if self.rows_of(prompt) > MAX_TOKENS {
+            return Err(format!("a prompt and its completion may have {MAX_TOKENS} tokens, as one proof does: shorten them"));
+        }
+        if let Some(id) = prompt.ids.iter().chain(&prompt.completion).find(|id| **id >= self.vocab) {
+            return Err(format!("token id {id} is outside the vocabulary of {}: use the model's own tokenizer", self.vocab));
+        }
+        if prompt.sampling.is_some_and(|sampling| !can_sample(sampling.into())) {
+            return Err("this model cannot be sampled at that temperature: generate greedily, or register it again".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// Bytes of a 16-bit weight, key or value.
+const WEIGHT_BYTES: u64 = 2;
+
+fn segment_bytes(d: &LanguageModel) -> Vec<u64> {
+    let matrix = |rows: u64| WEIGHT_BYTES * u64::from(d.width) * rows;
+    let attention = 2 * u64::from(d.head_dim) * (u64::from(d.heads) + u64::from(d.kv_heads));
+    let layers = d.layers.iter().map(|layer| matrix(attention + u64::from(d.ffn) * (2 + u64::from(layer.gated.is_some()))));
+    let positions = if d.learned_positions { d.position_inputs() } else { 0 };
+    let embedding = matrix((d.embed_inputs() + positions) as u64);
+    [embedding].into_iter().chain(layers).chain([matrix(d.head_outputs() as u64)]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prompts_that_a_stage_would_refuse_are_refused() {
+        let shape = ModelShape {
+            segment_bytes: vec![1; 3],
+            generates: true,
+            width: 1,
+            stream_bits: 24,
+            vocab: 10,
+            positions: 4,
+            cache_row_bytes: 4,
+            logit_fraction: None,
+        };
+        let longest = Prompt::new(vec![9; 4], usize::MAX, None);
+        assert_eq!((shape.check(&longest), shape.rows_of(&longest)), (Ok(()), 4));
+        let mut resumed = Prompt::new(vec![1], 2, None);
+        resumed.completion = vec![10];
+        for (prompt, cause) in [
+            (Prompt::new(Vec::new(), 1, None), "empty"),
+            (Prompt::new(vec![1; 5], 1, None), "5 tokens"),
+            (resumed, "vocabulary"),
+            (Prompt::new(vec![1], 1, Some(Sampling { temperature: 1000, seed: 1 })), "temperature"),
+        ] {
+            assert!(shape.check(&prompt).unwrap_err().contains(cause), "{cause}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! A client's use of a cluster beyond proving: fetching a model's registration and tokenizer by name, and generating on the nodes.
+
+use super::cluster::runtime;
+use super::exit::{Code, Coded as _, Failure};
+use super::home::Home;
+use super::listed::ListedFiles;
+use super::output::{Out, hex, size};
+use super::pocket::POCKET;
+use super::{client, register};
+use anyhow::anyhow;
+use clap::ValueEnum;
+use obelysk_model::source::WEIGHT_BYTES;
+use obelysk_model::store::segment_file;
+use obelysk_node::service::generate::{self, Request, Update};
+use obelysk_node::service::{Dialer, ServiceError, catalog};
+use obelysk_node::{CoordinatorAddress, ModelFolder, machine};
+use obelysk_protocol::circuit::segment_count;
+use std::path::Path;
+
+/// Characters of a completion that are shown while it is generated.
+const PREVIEW_CHARS: usize = 60;
+
+/// Where completions are generated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum GenerateOn {
+    /// On the client if it has the weights, otherwise on the cluster.
+    #[default]
+    Auto,
+    /// On this machine.
+    Client,
+    /// On the cluster's nodes.
+    Cluster,
+}
+
+/// A cluster, as one of its clients reaches it.
+pub struct Remote {
+    dialer: Dialer,
+    generate_on: GenerateOn,
+}
+
+impl Remote {
+    /// The cluster at `address`, if one is given. `client` is the file to authenticate with.
+    pub fn new(
+        home: &Home,
+        address: Option<&str>,
+        client: Option<&Path>,
+        generate_on: GenerateOn,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(address) = address else { return Ok(None) };
+        let address: CoordinatorAddress = address.parse()?;
+        let (identity, others) = client::identity(home, &address, client)?.map(|client| (client.identity, client.places)).unzip();
+        let addresses = [address].into_iter().chain(others.into_iter().flatten());
+        Ok(Some(Self { dialer: Dialer::new(addresses, identity), generate_on }))
+    }
+
+    /// Opens service streams at the cluster's leader.
+    pub fn dialer(&self) -> Dialer {
+        self.dialer.clone()
+    }
+
+    /// Whether a model's completions are generated on the nodes.
+    pub fn generates(&self, model: &ModelFolder) -> bool {
+        match self.generate_on {
+            _ if !model.registered.descriptor.generates() => false,
+            GenerateOn::Auto => stored_bytes(model).is_none(),
+            GenerateOn::Client => false,
+            GenerateOn::Cluster => true,
+        }
+    }
+
+    /// Completes a request's prompts on the nodes, showing the first completion as it grows.
+    pub fn complete(&self, out: &Out, model: &ModelFolder, mut request: Request) -> Result<Vec<Vec<u32>>, Failure> {
+        let tokenizer = ListedFiles::of(model).tokenizer().ok();
+        let bar = out.bar(request.prompts.iter().map(|prompt| prompt.max_tokens).sum(), "generating");
+        let mut first: Vec<u32> = Vec::new();
+        let mut show = |update: &Update| match update {
+            &Update::Token { prompt, id, .. } => {
+                bar.inc(1);
+                if let Some(tokenizer) = tokenizer.as_ref().filter(|_| prompt == 0) {
+                    first.push(id);
+                    bar.set_message(preview(&tokenizer.decode(&first, false).unwrap_or_default()));
+                }
+            }
+            Update::Status(status) => bar.suspend(|| out.note(&super::observe::plain(status))),
+            _ => {}
+        };
+        let outcome = runtime()?.block_on(generate::generate(&mut self.dialer(), &mut request, &mut show));
+        bar.finish_and_clear();
+        outcome.code(Code::Cluster)?;
+        let completions: Vec<Vec<u32>> = request.prompts.into_iter().map(|prompt| prompt.completion).collect();
+        if completions.iter().flatten().any(|id| *id >= model.registered.descriptor.vocab()) {
+            return Err(anyhow!("the cluster generated a token that the model does not have; do not use it")).code(Code::Cluster);
+        }
+        Ok(completions)
+    }
+
+    /// A published model's registration and tokenizer, from the cache or else from the coordinator.
+    fn fetch(&self, out: &Out, home: &Home, name: &str, id: [u8; 32]) -> Result<ModelFolder, Failure> {
+        // Not among the registered models: which model a name means is only this coordinator's word.
+        let parent = home.cache().join("published").join(hex(&id));
+        let target = parent.join(name);
+        if let Ok(model) = open_checked(&target, id) {
+            return Ok(model);
+        }
+        let files = runtime()?.block_on(catalog::files(&mut self.dialer(), id)).code(Code::Cluster)?;
+        std::fs::create_dir_all(&parent)?;
+        let staging = tempfile::tempdir_in(&parent)?;
+        files.iter().try_for_each(|(file, bytes)| std::fs::write(staging.path().join(file), bytes))?;
+        open_checked(staging.path(), id).map_err(|failure| Failure { code: Code::Cluster, ..failure })?;
+        // Another process may be doing the same. Whichever folder ends up there is checked below.
+        if open_checked(&target, id).is_err() {
+            let _ = std::fs::remove_dir_all(&target);
+            let _ = std::fs::rename(staging.path(), &target);
+        }
+        out.note(&format!("fetched the registration of `{name}` from the coordinator; its model id is {}", hex(&id)));
+        open_checked(&target, id)
+    }
+}
+
+/// A model by name or folder. One that is not on this machine is looked for at the coordinator before it is downloaded.
+pub fn open_model(out: &Out, home: &Home, remote: Option<&Remote>, name: &str) -> Result<ModelFolder, Failure> {
+    let is_local = name == POCKET || Path::new(name).exists() || home.names().iter().any(|known| known == name);
+    let Some(remote) = remote.filter(|_| !is_local && catalog::is_valid_name(name)) else {
+        return register::open(out, home, name);
+    };
+    match runtime()?.block_on(catalog::find(&mut remote.dialer(), name)) {
+        Ok(Ok(id)) => return remote.fetch(out, home, name, id),
+        Ok(Err(names)) if names.is_empty() => {
+            out.note("the coordinator has no model with a name; `obelysk model push` publishes one")
+        }
+        Ok(Err(names)) => out.note(&format!("the coordinator has no model `{name}`; it has {}", names.join(", "))),
+        Err(error @ ServiceError::Unsupported(_)) => out.note(&format!("`{name}` cannot be fetched by name: {error}")),
+        Err(error) => return Err(error).code(Code::Cluster),
+    }
+    register::open(out, home, name)
+}
+
+/// Opens a folder that has the model with this id, and only files that the id covers.
+fn open_checked(folder: &Path, id: [u8; 32]) -> Result<ModelFolder, Failure> {
+    let model = ModelFolder::open_any(folder)?;
+    if model.id != id {
+        return Err(Failure::input("the coordinator sent another model's registration; push the model again"));
+    }
+    ListedFiles::of(&model).check()?;
+    Ok(model)
+}
+
+/// The end of a text, on one line.
+fn preview(text: &str) -> String {
+    let skipped = text.chars().count().saturating_sub(PREVIEW_CHARS);
+    text.chars().skip(skipped).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// The size of a model's weights, if all of them are on this machine.
+fn stored_bytes(model: &ModelFolder) -> Option<u64> {
+    let size = |segment| Some(std::fs::metadata(model.path.join(segment_file(segment))).ok()?.len());
+    (0..segment_count(&model.registered.descriptor)).map(size).sum()
+}
+
+/// Refuses to generate on a machine that has only a model's registration, and warns if the weights exceed `cache_bytes`.
+pub fn require_weights(out: &Out, model: &ModelFolder, cache_bytes: usize) -> Result<(), Failure> {
+    if let Some(bytes) = stored_bytes(model).filter(|bytes| *bytes > cache_bytes as u64) {
+        let remedy = "a cluster can generate instead, see --coordinator and --generate-on";
+        out.note(&format!(
+            "the weights' {} may not fit this machine's memory, which makes every token slow; {remedy}",
+            size(bytes)
+        ));
+    }
+    if model.path.join("descriptor.bin").is_file() {
+        return Ok(());
+    }
+    let remedy = "run this where it was registered, or generate on a cluster with --coordinator";
+    Err(Failure::input(format!("{} has the model's registration but not its weights: {remedy}", model.path.display())))
+}
+
+/// Memory for weights while this process generates: most of what is free, so that a model that fits is read from disk once.
+pub fn generation_cache_bytes() -> usize {
+    match machine::memory() {
+        memory if memory.total == 0 => WEIGHT_BYTES,
+        memory => usize::try_from(memory.free / 8 * 7).unwrap_or(usize::MAX),
+    }
+}

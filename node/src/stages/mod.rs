@@ -1,0 +1,167 @@
+//! The node's part in generation: it loads the layers that the coordinator places on it, and takes rows through them.
+//!
+//! Resident weights outlive a connection. Sequences do not, as their numbers are the coordinator's.
+
+mod loader;
+mod runner;
+mod weights;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, SERVICE, ToNode};
+use obelysk_net::service::{self, ServiceError};
+use quinn::Connection;
+use tokio::sync::{Notify, mpsc};
+
+use crate::error::TransportError;
+use crate::identity::Id;
+use crate::library::{Held, Library};
+use crate::machine::MemoryBudget;
+use crate::model_folder::ModelFolder;
+use crate::worker::Activity;
+use weights::WeightCache;
+
+/// One part in this many of the memory for generation is for KV caches and saved rows; the rest is for weights.
+const SEQUENCE_PART: usize = 4;
+/// Least time between two signs of life.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause before a stage stream that ended is opened again.
+const REOPEN_PAUSE: Duration = Duration::from_secs(5);
+
+type ModelId = [u8; 32];
+
+/// The state that lets a node be a stage of generation pipelines.
+#[derive(Debug)]
+pub struct StageHost {
+    folders: Mutex<BTreeMap<ModelId, Arc<ModelFolder>>>,
+    weights: WeightCache,
+    memory_bytes: u64,
+    sequence_bytes: usize,
+}
+
+impl StageHost {
+    /// A host for these local models, and for those that the node fetches later.
+    #[must_use]
+    pub fn new(models: &[ModelFolder], budget: MemoryBudget) -> Self {
+        let sequence_bytes = budget.generation_bytes() / SEQUENCE_PART;
+        Self {
+            folders: Mutex::new(models.iter().map(|folder| (folder.id, Arc::new(folder.clone()))).collect()),
+            weights: WeightCache::new(budget.generation_bytes() - sequence_bytes),
+            memory_bytes: budget.total_bytes() as u64,
+            sequence_bytes,
+        }
+    }
+}
+
+/// One connection's context, shared by the task that loads and the thread that computes.
+pub(crate) struct Link {
+    pub(crate) host: Arc<StageHost>,
+    pub(crate) connection: Connection,
+    pub(crate) library: Option<Arc<Library>>,
+    pub(crate) activity: Activity,
+}
+
+/// Frames for the coordinator. They are bounded by its requests, and by [`HEARTBEAT_INTERVAL`].
+struct Outbox {
+    frames: mpsc::UnboundedSender<(FromNode, Vec<u8>)>,
+    activity: Activity,
+    heartbeat_at: Mutex<Instant>,
+}
+
+impl Outbox {
+    /// If the stream has ended, nobody needs the frame.
+    fn send(&self, frame: FromNode, payload: Vec<u8>) {
+        self.activity.touch();
+        let _ = self.frames.send((frame, payload));
+    }
+
+    fn fail(&self, model: Id<32>, reason: String) {
+        tracing::warn!(%model, reason, "this node cannot generate with the model");
+        self.send(FromNode::Failed { model, reason }, Vec::new());
+    }
+
+    /// Tells the coordinator that work advances. Returns whether it still listens.
+    fn heartbeat(&self) -> bool {
+        let mut last = self.heartbeat_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.elapsed() >= HEARTBEAT_INTERVAL {
+            *last = Instant::now();
+            self.send(FromNode::Working, Vec::new());
+        }
+        !self.frames.is_closed()
+    }
+}
+
+impl Link {
+    fn folder(&self, model: &Id<32>) -> Result<Arc<ModelFolder>, String> {
+        let mut folders = self.host.folders.lock().unwrap_or_else(PoisonError::into_inner);
+        if !folders.contains_key(&model.0) {
+            folders.extend(self.library.iter().filter_map(|library| library.folder(&model.0)).map(|f| (model.0, Arc::new(f))));
+        }
+        folders.get(&model.0).cloned().ok_or_else(|| "it does not have the model".to_owned())
+    }
+
+    /// Fetches a segment's files if the model is not local. They stay on disk as long as the result lives.
+    async fn fetch(&self, model: &Id<32>, segment: u32, outbox: &Outbox) -> Result<Option<Held>, TransportError> {
+        let Some(library) = &self.library else { return Ok(None) };
+        library.ready(&self.connection, (model.0, segment), &|_| outbox.heartbeat()).await
+    }
+
+    /// Serves the coordinator as long as the connection lasts. `models_changed` is notified when the node should look for new models.
+    pub(crate) async fn serve(self, models: Vec<ModelId>, models_changed: Arc<Notify>) {
+        let link = Arc::new(self);
+        loop {
+            match link.clone().exchange(&models, &models_changed).await {
+                _ if link.connection.close_reason().is_some() => return,
+                Err(error @ ServiceError::Unsupported(_)) => {
+                    return tracing::warn!(%error, "this node proves, but does not generate");
+                }
+                Err(error) => tracing::warn!(%error, "the stage stream failed; it is opened again"),
+                Ok(()) => {}
+            }
+            tokio::time::sleep(REOPEN_PAUSE).await;
+        }
+    }
+
+    async fn exchange(self: Arc<Self>, models: &[ModelId], models_changed: &Notify) -> Result<(), ServiceError> {
+        let (mut send, mut recv) = service::open(&self.connection, SERVICE).await?;
+        // A model may have been published before the coordinator could tell this stream.
+        models_changed.notify_one();
+        let on_disk = |model: ModelId| (Id(model), self.library.as_ref().map_or(0..0, |library| library.longest_range(&model)));
+        let offer = FromNode::Offer {
+            models: models.iter().copied().map(on_disk).collect(),
+            memory_bytes: self.host.memory_bytes,
+            weight_bytes: self.host.weights.limit() as u64,
+            sequence_bytes: self.host.sequence_bytes as u64,
+        };
+        service::send(&mut send, &offer, &[]).await?;
+        let (frames, mut outgoing) = mpsc::unbounded_channel();
+        let outbox = Arc::new(Outbox { frames, activity: self.activity.clone(), heartbeat_at: Mutex::new(Instant::now()) });
+        let orders = loader::start(self.clone(), outbox.clone());
+        let commands = runner::start(self, outbox);
+        let writer = async {
+            while let Some((frame, payload)) = outgoing.recv().await {
+                service::send(&mut send, &frame, &payload).await?;
+            }
+            Ok(())
+        };
+        let reader = async {
+            // The loader and the runner end only after their channels are dropped, so sending cannot fail.
+            while let Some((frame, payload)) = service::receive(&mut recv, MAX_PASS_BYTES).await? {
+                match frame {
+                    ToNode::ModelsChanged => models_changed.notify_one(),
+                    ToNode::Load { model, order, segments, resident } => {
+                        let _ = orders.send(loader::Order::new(model, order, segments, resident));
+                    }
+                    frame => _ = commands.send((frame, payload)),
+                }
+            }
+            Ok(())
+        };
+        tokio::select! {
+            outcome = writer => outcome,
+            outcome = reader => outcome,
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Runs a connection's passes one after the other, on a thread of its own, and uploads saved rows as forward results.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, mpsc};
+
+use obelysk_model::infer::InferError;
+use obelysk_model::infer::decoder::decode::Source;
+use obelysk_model::infer::language::stage::{self, SavedRows, Stage};
+use obelysk_model::packed::PackedWeights;
+use obelysk_model::source::Segment;
+use obelysk_net::service::stages::{
+    Chunk, ChunkKind, FromNode, Prefix, ToNode, UPLOAD_SERVICE, Upload, from_payload, to_payload,
+};
+use obelysk_net::service::{self, ServiceError};
+use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::descriptor::LanguageModel;
+use tokio::runtime::Handle;
+
+use super::weights::Weights;
+use super::{Link, Outbox};
+use crate::identity::Id;
+use crate::model_folder::ModelFolder;
+
+/// Starts the thread, which ends after the sender is dropped.
+pub(super) fn start(link: Arc<Link>, outbox: Arc<Outbox>) -> mpsc::Sender<(ToNode, Vec<u8>)> {
+    let (sender, commands) = mpsc::channel::<(ToNode, Vec<u8>)>();
+    let mut runner = Runner { link, outbox, runtime: Handle::current(), stages: BTreeMap::new() };
+    std::thread::spawn(move || {
+        for (frame, payload) in commands {
+            let (ToNode::Run { model, .. } | ToNode::Release { model, .. } | ToNode::Export { model, .. }) = frame else {
+                continue;
+            };
+            if runner.outbox.frames.is_closed() {
+                return;
+            }
+            let outcome = catch_unwind(AssertUnwindSafe(|| runner.take(frame, &payload)));
+            if let Err(reason) = outcome.unwrap_or_else(|_| Err("its stage panicked; report this with the node's log".to_owned()))
+            {
+                runner.stages.remove(&model);
+                runner.outbox.fail(model, reason);
+            }
+        }
+    });
+    sender
+}
+
+struct Runner {
+    link: Arc<Link>,
+    outbox: Arc<Outbox>,
+    runtime: Handle,
+    stages: BTreeMap<Id<32>, Stage>,
+}
+
+impl Runner {
+    fn take(&mut self, frame: ToNode, payload: &[u8]) -> Result<(), String> {
+        match frame {
+            ToNode::Run { model, pass, segments, chunks } => {
+                let output = self.run(model, segments, &chunks, &from_payload(payload))?;
+                self.outbox.send(FromNode::Output { model, pass }, to_payload(&output));
+            }
+            ToNode::Release { model, sequences } => {
+                if let Some(stage) = self.stages.get_mut(&model) {
+                    sequences.into_iter().for_each(|sequence| stage.release(sequence));
+                }
+                self.free_if_idle(model);
+            }
+            ToNode::Export { model, export, prefixes } => {
+                let folder = self.link.folder(&model)?;
+                let stage = self.stages.get_mut(&model).ok_or("it has no rows of this model")?;
+                let prefixes: Vec<stage::Prefix> = prefixes.into_iter().map(prefix).collect();
+                let rows = stage.take_rows(language(&folder)?, &prefixes).map_err(|error| error.to_string())?;
+                let uploads = Uploads { link: self.link.clone(), model, export, rows: Arc::new(rows) };
+                self.runtime.spawn(uploads.send_all(stage.segments()));
+                self.free_if_idle(model);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn free_if_idle(&self, model: Id<32>) {
+        if let Some(segments) = self.stages.get(&model).filter(|stage| stage.is_empty()).map(Stage::segments) {
+            self.link.host.weights.evict_unless_complete(&model.0, segments.start as u32..segments.end as u32);
+        }
+    }
+
+    fn run(&mut self, model: Id<32>, segments: Range<u32>, chunks: &[Chunk], mut input: &[i32]) -> Result<Vec<i32>, String> {
+        let folder = self.link.folder(&model)?;
+        let d = language(&folder)?;
+        let wanted = segments.start as usize..segments.end as usize;
+        let mut stage = match self.stages.remove(&model).filter(|stage| stage.segments() == wanted) {
+            Some(stage) => stage,
+            None => Stage::new(d, wanted).map_err(|error| error.to_string())?,
+        };
+        let mut parts = Vec::new();
+        for chunk in chunks {
+            let values = chunk.rows.len().saturating_mul(stage.input_width(d));
+            let own = input.split_off(..values).ok_or("a pass has fewer rows than it names")?;
+            let part = stage::Chunk::new(chunk.sequence, chunk.rows.start, own);
+            parts.push(match &chunk.kind {
+                ChunkKind::Greedy => part.with_next_token(None),
+                ChunkKind::Sampled(params, prompt_tokens) => {
+                    let prompt = input.split_off(..*prompt_tokens).ok_or("a pass lacks a prompt that it names")?;
+                    let prompt: Vec<u32> = prompt.iter().map(|id| id.cast_unsigned()).collect();
+                    part.with_next_token(Some(Sampling::from(*params).after(&prompt)))
+                }
+                ChunkKind::Padding(after) => part.padding(prefix(*after)),
+                _ => part,
+            });
+        }
+        let source = StageWeights { link: &self.link, outbox: &self.outbox, runtime: &self.runtime, folder: &folder, segments };
+        let output = stage.run(d, &source, &parts, &|| _ = self.outbox.heartbeat()).map_err(|error| error.to_string())?;
+        self.stages.insert(model, stage);
+        Ok(output)
+    }
+}
+
+fn language(folder: &ModelFolder) -> Result<&LanguageModel, &'static str> {
+    folder.registered.descriptor.language().ok_or("the model is not a 16-bit decoder")
+}
+
+const fn prefix(prefix: Prefix) -> stage::Prefix {
+    stage::Prefix::new(prefix.sequence, prefix.rows)
+}
+
+/// A stage's weights: from memory, else from disk, else from the coordinator.
+struct StageWeights<'a> {
+    link: &'a Link,
+    outbox: &'a Outbox,
+    runtime: &'a Handle,
+    folder: &'a ModelFolder,
+    segments: Range<u32>,
+}
+
+impl StageWeights<'_> {
+    fn get(&self, segment: usize) -> Result<Weights, InferError> {
+        let cache = &self.link.host.weights;
+        let segment = segment as u32;
+        if let Some(weights) = cache.get(&self.folder.id, segment) {
+            return Ok(weights);
+        }
+        let held = self.runtime.block_on(self.link.fetch(&Id(self.folder.id), segment, self.outbox));
+        let held = held.map_err(|error| InferError::Weights(error.to_string()))?;
+        let loaded = cache.load(self.folder, segment, &self.segments).inspect_err(|_| held.iter().for_each(|held| held.doubt()));
+        loaded.map_err(|error| InferError::Weights(error.to_string()))
+    }
+}
+
+impl Source for StageWeights<'_> {
+    fn segment(&self, index: usize) -> Result<Segment<'_>, InferError> {
+        match self.get(index)? {
+            Weights::Embedding(weights) => Ok(Segment::Shared(weights)),
+            Weights::Packed(_) => Err(InferError::Segment(index)),
+        }
+    }
+
+    fn packed(&self, index: usize) -> Result<Arc<PackedWeights>, InferError> {
+        match self.get(index)? {
+            Weights::Packed(weights) => Ok(weights),
+            Weights::Embedding(_) => Err(InferError::Segment(index)),
+        }
+    }
+}
+
+/// The uploads of one export.
+struct Uploads {
+    link: Arc<Link>,
+    model: Id<32>,
+    export: u64,
+    rows: Arc<SavedRows>,
+}
+
+impl Uploads {
+    /// Uploads the hidden state after each segment, one at a time. The coordinator has forward items compute those that fail.
+    async fn send_all(self, segments: Range<usize>) {
+        let mut input = self.state_before(segments.start).await.0;
+        for segment in segments {
+            self.link.activity.touch();
+            let (output, bytes) = self.state_before(segment + 1).await;
+            let header = Upload::HiddenState { model: self.model, export: self.export, segment: segment as u32, input, output };
+            if let Err(error) = self.send(&header, &bytes).await {
+                tracing::warn!(segment, %error, "saved rows were not uploaded");
+            }
+            input = output;
+        }
+    }
+
+    /// The digest and the bytes of a forward result.
+    async fn state_before(&self, segment: usize) -> (Id<32>, Vec<u8>) {
+        let rows = self.rows.clone();
+        let made = tokio::task::spawn_blocking(move || {
+            let bytes = to_payload(&rows.hidden_state_before(segment));
+            (Id(blake3::hash(&bytes).into()), bytes)
+        });
+        // The coordinator refuses a wrong digest.
+        made.await.unwrap_or((Id([0; 32]), Vec::new()))
+    }
+
+    async fn send(&self, header: &Upload, bytes: &[u8]) -> Result<(), ServiceError> {
+        let (mut send, mut recv) = service::open(&self.link.connection, UPLOAD_SERVICE).await?;
+        service::send(&mut send, header, bytes).await?;
+        // The coordinator ends the stream when it is done with the upload.
+        service::receive::<()>(&mut recv, 0).await.map(drop)
+    }
+}

@@ -1,0 +1,137 @@
+//! Weights that stay in memory for generation, in the form that it multiplies with.
+//!
+//! A stage visits its segments in a cycle, so evicting one of them for another would make every read a miss. Instead, a stage that does
+//! not fit keeps those that came first, and reads the rest from disk in every pass.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use obelysk_model::packed::PackedWeights;
+use obelysk_model::source::Segment;
+use obelysk_model::store::StoreError;
+use obelysk_model::weights::SegmentWeights;
+use obelysk_model::{StoredModel, WeightSource as _};
+
+use super::ModelId;
+use crate::model_folder::ModelFolder;
+
+/// One segment's weights.
+#[derive(Debug, Clone)]
+pub(super) enum Weights {
+    /// The embedding is looked up, so it is not packed.
+    Embedding(Arc<SegmentWeights>),
+    Packed(Arc<PackedWeights>),
+}
+
+impl Weights {
+    fn read(folder: &ModelFolder, segment: u32) -> Result<Self, StoreError> {
+        // A stored model holds on to the segment that it read last, so none is kept open.
+        let stored = StoredModel::open(&folder.path, 0)?;
+        if segment > 0 {
+            return stored.packed(segment as usize).map(Self::Packed);
+        }
+        Ok(Self::Embedding(match stored.segment(0)? {
+            Segment::Shared(weights) => weights,
+            Segment::Borrowed(weights) => Arc::new(weights.clone()),
+        }))
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Embedding(weights) => weights.matrices.iter().map(|matrix| matrix.data.len() + matrix.high.len()).sum(),
+            Self::Packed(weights) => weights.bytes(),
+        }
+    }
+}
+
+/// Resident weights of all models, within one limit.
+#[derive(Debug)]
+pub(super) struct WeightCache {
+    limit: usize,
+    resident: Mutex<BTreeMap<(ModelId, u32), Weights>>,
+    /// Held while a segment is read, so that only one is in transit and none is read twice.
+    reading: Mutex<()>,
+}
+
+impl WeightCache {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { limit, resident: Mutex::default(), reading: Mutex::default() }
+    }
+
+    pub(super) const fn limit(&self) -> usize {
+        self.limit
+    }
+
+    fn resident(&self) -> MutexGuard<'_, BTreeMap<(ModelId, u32), Weights>> {
+        self.resident.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn get(&self, model: &ModelId, segment: u32) -> Option<Weights> {
+        self.resident().get(&(*model, segment)).cloned()
+    }
+
+    /// Reads a segment of a stage unless it is resident, and keeps it if it fits. Blocking.
+    pub(super) fn load(&self, folder: &ModelFolder, segment: u32, stage: &Range<u32>) -> Result<Weights, StoreError> {
+        let _reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(weights) = self.get(&folder.id, segment) {
+            return Ok(weights);
+        }
+        let weights = Weights::read(folder, segment)?;
+        self.insert(folder.id, segment, stage, weights.clone());
+        Ok(weights)
+    }
+
+    /// Keeps weights if that is possible by evicting only those of other stages.
+    fn insert(&self, model: ModelId, segment: u32, stage: &Range<u32>, weights: Weights) {
+        let mut resident = self.resident();
+        let is_own = |key: &(ModelId, u32)| key.0 == model && stage.contains(&key.1);
+        let own_bytes: usize = resident.iter().filter(|(key, _)| is_own(key)).map(|(_, weights)| weights.bytes()).sum();
+        if own_bytes + weights.bytes() > self.limit {
+            return;
+        }
+        resident.insert((model, segment), weights);
+        let mut total: usize = resident.values().map(Weights::bytes).sum();
+        resident.retain(|key, weights| {
+            let evict = total > self.limit && !is_own(key);
+            total -= if evict { weights.bytes() } else { 0 };
+            !evict
+        });
+    }
+
+    /// Frees the weights of an idle stage that does not fit anyway: they save it little, and proving needs the memory.
+    pub(super) fn evict_unless_complete(&self, model: &ModelId, mut stage: Range<u32>) {
+        let mut resident = self.resident();
+        if !stage.all(|segment| resident.contains_key(&(*model, segment))) {
+            resident.retain(|key, _| key.0 != *model);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use obelysk_model::weights::Matrix;
+
+    use super::*;
+
+    fn of_bytes(bytes: usize) -> Weights {
+        let matrix = Matrix::wide("embed", bytes / 2, 1, &vec![0; bytes / 2]);
+        Weights::Embedding(Arc::new(SegmentWeights { matrices: vec![matrix] }))
+    }
+
+    fn keys(cache: &WeightCache) -> Vec<(u8, u32)> {
+        cache.resident().keys().map(|(model, segment)| (model[0], *segment)).collect()
+    }
+
+    #[test]
+    fn a_stage_that_does_not_fit_keeps_its_first_segments_and_only_other_stages_are_evicted() {
+        let cache = WeightCache::new(30);
+        (0..5).for_each(|segment| cache.insert([1; 32], segment, &(0..5), of_bytes(10)));
+        assert_eq!(keys(&cache), [(1, 0), (1, 1), (1, 2)]);
+        cache.insert([2; 32], 0, &(0..1), of_bytes(10));
+        assert_eq!(keys(&cache), [(1, 1), (1, 2), (2, 0)]);
+        cache.evict_unless_complete(&[1; 32], 0..5);
+        cache.evict_unless_complete(&[2; 32], 0..1);
+        assert_eq!(keys(&cache), [(2, 0)]);
+    }
+}
