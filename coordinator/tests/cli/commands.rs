@@ -220,6 +220,18 @@ fn a_cluster_says_little_beside_its_data() {
     assert!(number("bulk_bytes_per_segment") > number("control_bytes_per_segment"), "{row}");
 }
 
+/// The simulation runs in virtual time, so its figures do not depend on this machine.
+#[test]
+fn the_scheduler_keeps_a_simulated_fleet_busy() {
+    let shown = Place::empty().run(&["bench", "fleet", "--nodes", "81", "--jobs", "4", "--json"]).expect(0).json();
+    let busy = |row: usize| shown["rows"][row]["busy"].as_f64().expect("a number");
+    let limit = shown["busy_limit"].as_f64().expect("a number");
+    assert!((0.7..=limit).contains(&busy(0)), "one job with saved rows: {shown}");
+    assert!(busy(1) >= 0.7, "several jobs, whose segments must not move needlessly: {shown}");
+    assert!(busy(2) >= 0.5, "one job in mode 2, whose joint steps must not be raced: {shown}");
+    assert!(busy(4) < 0.1, "one job with the chain of forward items: {shown}");
+}
+
 #[test]
 fn a_peer_is_measured_on_the_same_work() {
     let place = Place::empty();

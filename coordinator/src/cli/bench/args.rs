@@ -42,6 +42,9 @@ pub enum BenchCommand {
     /// Measure how long the coordinator's brain thinks about one input, with a fleet that is made up.
     #[command(after_help = EXIT_CODES)]
     Brain(BrainArgs),
+    /// Simulate how busy the scheduler keeps many nodes with jobs of Llama 3 70B; nothing is proved.
+    #[command(after_help = EXIT_CODES)]
+    Fleet(super::fleet::FleetArgs),
     /// Measure how fast blobs move, beside a plain copy over TCP in the same run, without and with delay.
     #[command(after_help = EXIT_CODES)]
     Transfer(TransferArgs),

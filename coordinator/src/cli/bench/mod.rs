@@ -8,6 +8,7 @@ mod brain;
 mod card;
 mod cluster;
 mod fit;
+mod fleet;
 mod generate;
 mod layer;
 mod peer;
@@ -82,6 +83,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
         Some(BenchCommand::Cluster(args)) => return cluster::run(out, home, args),
         Some(BenchCommand::Generate(args)) => return generate::run(out, home, args),
         Some(BenchCommand::Brain(args)) => return brain::run(out, args),
+        Some(BenchCommand::Fleet(args)) => return fleet::run(out, args),
         Some(BenchCommand::Transfer(args)) => return transfer::run(out, args),
         Some(BenchCommand::Scale(args)) => return scale::run(out, home, args),
         None => {}
