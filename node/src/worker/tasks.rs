@@ -18,7 +18,7 @@ use super::services::Activity;
 use crate::config::NodeConfig;
 use crate::error::TransportError;
 use crate::identity::IdentityStore;
-use crate::machine::memory;
+use crate::machine::MemoryBudget;
 use crate::registration::{Executor, release_memory};
 use crate::transport::{BlobSource as _, InFile, Parts, Whole, fetch_part, offer};
 
@@ -122,7 +122,9 @@ impl TaskRunner {
         // What the last tasks left makes way for the next.
         let own: u64 = [BLOBS, TENSORS].into_iter().map(|name| bytes_in(&self.folder.join(name))).sum();
         let disk_bytes = free.saturating_add(own).saturating_sub(space::RESERVE_BYTES);
-        Resources { memory_bytes: memory().total, disk_bytes, holds: self.progress().holds }
+        // The one runner of a process may use the memory of all its nodes.
+        let memory_bytes = MemoryBudget::of_node(1).total_bytes() as u64;
+        Resources { memory_bytes, disk_bytes, holds: self.progress().holds }
     }
 
     fn clean_up_if_idle(&self) {
