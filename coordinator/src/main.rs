@@ -13,6 +13,11 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// When this has passed since something was freed, all that is free then goes back, also what was in use a moment ago. So it is longer than
 /// the proof of a short text, and a busy node takes memory from the kernel once and not every few seconds (docs/performance.md).
 const PURGE_MILLISECONDS: core::ffi::c_long = 30_000;
+/// `mi_option_arena_max_object_size` of mimalloc.h, in KiB, and its default. Larger allocations are mapped one by one.
+const ARENA_MAX_OBJECT_SIZE: libmimalloc_sys::mi_option_t = 45;
+const DEFAULT_ARENA_MAX_OBJECT_KIB: core::ffi::c_long = 2 << 20;
+/// An allocation counts as large from this part of a node's memory on.
+const LARGE_ALLOCATION_PART: usize = 64;
 
 fn main() -> std::process::ExitCode {
     set_purge_delay(PURGE_MILLISECONDS);
@@ -31,9 +36,36 @@ fn set_purge_delay(milliseconds: core::ffi::c_long) {
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
 }
 
+/// Has allocations that are large for a node with `memory_bytes` go back to the kernel when they are freed. Kept for reuse, the gigabyte
+/// buffers of a 70B layer leave holes that the next ones do not fit, and the node outgrows its memory.
+#[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
+fn unmap_large_allocations(memory_bytes: usize) {
+    let kib = core::ffi::c_long::try_from(memory_bytes / LARGE_ALLOCATION_PART / 1024).unwrap_or(core::ffi::c_long::MAX);
+    // SAFETY: the calls read and store one integer in the allocator's table of options, and ignore an index beyond it. The default value
+    // shows that this version of mimalloc has the option there and that the user has not set it. The caller has started no other thread yet.
+    unsafe {
+        if libmimalloc_sys::mi_option_get(ARENA_MAX_OBJECT_SIZE) == DEFAULT_ARENA_MAX_OBJECT_KIB {
+            libmimalloc_sys::mi_option_set(ARENA_MAX_OBJECT_SIZE, kib.min(DEFAULT_ARENA_MAX_OBJECT_KIB));
+        }
+    }
+}
+
 /// Gives freed memory back to the kernel now, without waiting for [`PURGE_MILLISECONDS`].
 #[expect(unsafe_code, reason = "the allocator's collection has no safe interface")]
 fn release_freed_memory() {
     // SAFETY: any thread may call this at any time; it touches only memory that is free.
     unsafe { libmimalloc_sys::mi_collect(true) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An upgrade of mimalloc that moves the option would otherwise turn [`unmap_large_allocations`] off unnoticed.
+    #[test]
+    #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
+    fn the_allocator_has_its_limit_on_reused_objects_where_it_is_looked_for() {
+        // SAFETY: the call reads one integer of the allocator's table of options.
+        assert_eq!(unsafe { libmimalloc_sys::mi_option_get(ARENA_MAX_OBJECT_SIZE) }, DEFAULT_ARENA_MAX_OBJECT_KIB);
+    }
 }

@@ -54,11 +54,13 @@ async fn load_next(link: &Arc<Link>, outbox: &Outbox, order: &mut Order) -> Resu
     let model = order.model;
     // Fetching ahead must not evict other segments from a small disk; the segment is then fetched when it is used.
     let has_room = link.library.as_ref().is_some_and(|library| library.has_room_for((model.0, segment)));
+    let folder = link.folder(&model)?;
+    order.wants_resident &= link.host.weights.limit_for(&folder) > 0;
     let needs_reading = order.wants_resident && link.host.weights.get(&model.0, segment).is_none();
     let held = if has_room || needs_reading { link.fetch(&model, segment, outbox).await } else { Ok(None) };
     let held = held.map_err(|error| error.to_string())?;
     if needs_reading {
-        let (host, folder) = (link.host.clone(), link.folder(&model)?);
+        let host = link.host.clone();
         let stage = order.segments.clone();
         let read = tokio::task::spawn_blocking(move || host.weights.load(&folder, segment, &stage).map(drop)).await;
         let read = read.map_err(|error| error.to_string())?;

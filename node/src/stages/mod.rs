@@ -48,7 +48,7 @@ impl StageHost {
         let sequence_bytes = budget.generation_bytes() / SEQUENCE_PART;
         Self {
             folders: Mutex::new(models.iter().map(|folder| (folder.id, Arc::new(folder.clone()))).collect()),
-            weights: WeightCache::new(budget.generation_bytes() - sequence_bytes),
+            weights: WeightCache::new(budget.generation_bytes() - sequence_bytes, budget.total_bytes() as u64),
             memory_bytes: budget.total_bytes() as u64,
             sequence_bytes,
         }

@@ -10,8 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use obelysk_model::packed::PackedWeights;
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
-use obelysk_model::weights::SegmentWeights;
+use obelysk_model::weights::{SegmentWeights, segment_shapes};
 use obelysk_model::{StoredModel, WeightSource as _};
+use obelysk_net::service::stages::resident_limit;
+use obelysk_protocol::circuit::segment_count;
 
 use super::ModelId;
 use crate::model_folder::ModelFolder;
@@ -49,18 +51,28 @@ impl Weights {
 #[derive(Debug)]
 pub(super) struct WeightCache {
     limit: usize,
+    memory_bytes: u64,
     resident: Mutex<BTreeMap<(ModelId, u32), Weights>>,
     /// Held while a segment is read, so that only one is in transit and none is read twice.
     reading: Mutex<()>,
 }
 
 impl WeightCache {
-    pub(super) fn new(limit: usize) -> Self {
-        Self { limit, resident: Mutex::default(), reading: Mutex::default() }
+    /// A cache of at most `limit` bytes, on a node with `memory_bytes` in all.
+    pub(super) fn new(limit: usize, memory_bytes: u64) -> Self {
+        Self { limit, memory_bytes, resident: Mutex::default(), reading: Mutex::default() }
     }
 
     pub(super) const fn limit(&self) -> usize {
         self.limit
+    }
+
+    /// The limit while a model is in use: its largest segment must still be proved beside the resident weights.
+    pub(super) fn limit_for(&self, folder: &ModelFolder) -> usize {
+        let descriptor = &folder.registered.descriptor;
+        let weights = |segment| segment_shapes(descriptor, segment).iter().map(|(_, inputs, outputs)| inputs * outputs).sum();
+        let largest: usize = (0..segment_count(descriptor)).map(weights).max().unwrap_or(0);
+        resident_limit(self.limit as u64, self.memory_bytes, (largest * descriptor.weight_digits()) as u64) as usize
     }
 
     fn resident(&self) -> MutexGuard<'_, BTreeMap<(ModelId, u32), Weights>> {
@@ -78,22 +90,22 @@ impl WeightCache {
             return Ok(weights);
         }
         let weights = Weights::read(folder, segment)?;
-        self.insert(folder.id, segment, stage, weights.clone());
+        self.insert(folder.id, segment, stage, weights.clone(), self.limit_for(folder));
         Ok(weights)
     }
 
     /// Keeps weights if that is possible by evicting only those of other stages.
-    fn insert(&self, model: ModelId, segment: u32, stage: &Range<u32>, weights: Weights) {
+    fn insert(&self, model: ModelId, segment: u32, stage: &Range<u32>, weights: Weights, limit: usize) {
         let mut resident = self.resident();
         let is_own = |key: &(ModelId, u32)| key.0 == model && stage.contains(&key.1);
         let own_bytes: usize = resident.iter().filter(|(key, _)| is_own(key)).map(|(_, weights)| weights.bytes()).sum();
-        if own_bytes + weights.bytes() > self.limit {
+        if own_bytes + weights.bytes() > limit {
             return;
         }
         resident.insert((model, segment), weights);
         let mut total: usize = resident.values().map(Weights::bytes).sum();
         resident.retain(|key, weights| {
-            let evict = total > self.limit && !is_own(key);
+            let evict = total > limit && !is_own(key);
             total -= if evict { weights.bytes() } else { 0 };
             !evict
         });
@@ -125,10 +137,10 @@ mod tests {
 
     #[test]
     fn a_stage_that_does_not_fit_keeps_its_first_segments_and_only_other_stages_are_evicted() {
-        let cache = WeightCache::new(30);
-        (0..5).for_each(|segment| cache.insert([1; 32], segment, &(0..5), of_bytes(10)));
+        let cache = WeightCache::new(30, 80);
+        (0..5).for_each(|segment| cache.insert([1; 32], segment, &(0..5), of_bytes(10), 30));
         assert_eq!(keys(&cache), [(1, 0), (1, 1), (1, 2)]);
-        cache.insert([2; 32], 0, &(0..1), of_bytes(10));
+        cache.insert([2; 32], 0, &(0..1), of_bytes(10), 30);
         assert_eq!(keys(&cache), [(1, 1), (1, 2), (2, 0)]);
         cache.evict_unless_complete(&[1; 32], 0..5);
         cache.evict_unless_complete(&[2; 32], 0..1);

@@ -9,7 +9,9 @@ use crate::preset::Preset;
 use crate::source::{Segment, WeightSource};
 use crate::store::{StoreError, descriptor_path, write};
 use crate::toy::Prng;
-use crate::weights::{Matrix, SegmentWeights, segment_shapes};
+use crate::weights::{Matrix, SegmentWeights, digits, segment_shapes};
+use crate::wide;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::encode;
 use std::path::Path;
@@ -113,25 +115,24 @@ impl Shaped {
         SegmentWeights { matrices: shapes.map(|(at, shape)| self.matrix(index, at, shape)).collect() }
     }
 
-    /// Random bytes for a matrix.
-    fn bytes(&self, index: usize, at: usize, count: usize) -> Vec<u8> {
-        let mut data = vec![0u8; count];
+    /// The stream of random bytes for a matrix.
+    fn stream(&self, index: usize, at: usize) -> blake3::OutputReader {
         let key = blake3::hash(&[self.seed.to_le_bytes(), (index as u64).to_le_bytes(), (at as u64).to_le_bytes()].concat());
-        blake3::Hasher::new_keyed(key.as_bytes()).finalize_xof().fill(&mut data);
-        data
+        blake3::Hasher::new_keyed(key.as_bytes()).finalize_xof()
     }
 
     fn matrix(&self, index: usize, at: usize, (name, inputs, outputs): (String, usize, usize)) -> Matrix {
         let cells = inputs * outputs;
+        let mut stream = self.stream(index, at);
         let mut matrix = match &self.descriptor {
             Descriptor::Language(d) => {
-                let span = 2 * i64::from(language::reach(d, &name, inputs)) + 1;
-                let weight = |b: &[u8; 2]| (((i64::from(u16::from_le_bytes(*b)) * span) >> 16) - span / 2) as i16;
-                let weights: Vec<i16> = self.bytes(index, at, 2 * cells).as_chunks().0.iter().map(weight).collect();
-                Matrix::wide(&name, inputs, outputs, &weights)
+                let [data, high] = wide_digits(&stream, cells, language::reach(d, &name, inputs));
+                Matrix { name, inputs, outputs, data, high }
             }
             _ => {
-                let data = self.bytes(index, at, cells).into_iter().map(|b| b.cast_signed().max(-127)).collect();
+                let mut bytes = vec![0u8; cells];
+                stream.fill(&mut bytes);
+                let data = bytes.into_iter().map(|b| b.cast_signed().max(-127)).collect();
                 Matrix { name, inputs, outputs, data, high: Vec::new() }
             }
         };
@@ -146,6 +147,25 @@ impl Shaped {
         }
         matrix
     }
+}
+
+/// The low and high digits of `cells` weights from `-reach` to `reach`. They are made in blocks, so that they take no memory but their own.
+fn wide_digits(stream: &blake3::OutputReader, cells: usize, reach: i32) -> [Vec<i8>; 2] {
+    const BLOCK: usize = 1 << 14;
+    let span = 2 * reach.unsigned_abs() + 1;
+    let mut low = vec![0i8; cells];
+    let mut high = vec![0i8; cells];
+    low.par_chunks_mut(BLOCK).zip(high.par_chunks_mut(BLOCK)).enumerate().for_each(|(block, (low, high))| {
+        let mut bytes = [0u8; 2 * BLOCK];
+        let mut stream = stream.clone();
+        stream.set_position((2 * BLOCK * block) as u64);
+        stream.fill(&mut bytes[..2 * low.len()]);
+        wide!(for ((low, high), random) in low.iter_mut().zip(high.iter_mut()).zip(bytes.as_chunks().0) {
+            let scaled = u32::from(u16::from_le_bytes(*random)).wrapping_mul(span) >> 16;
+            [*low, *high] = digits(scaled.cast_signed().wrapping_sub(reach) as i16);
+        });
+    });
+    [low, high]
 }
 
 impl WeightSource for Shaped {

@@ -19,6 +19,16 @@ pub const MAX_PASS_ROWS: usize = 512;
 /// Largest payload of a pass: its rows at a width of 2^17.
 pub const MAX_PASS_BYTES: u64 = (MAX_PASS_ROWS * size_of::<i32>()) as u64 * (1 << 17);
 
+/// Loading a segment, or proving it, takes about this many times the size of its weights.
+pub const WORKING_MEMORY_FACTOR: u64 = 3;
+
+/// The memory that a node has for one model's resident weights: what it offers, unless the other half of its memory, which is for proving's
+/// caches and for sequences, would then leave too little to work on the model's largest segment.
+#[must_use]
+pub fn resident_limit(offered_bytes: u64, memory_bytes: u64, largest_segment_bytes: u64) -> u64 {
+    offered_bytes.min((memory_bytes / 2).saturating_sub(WORKING_MEMORY_FACTOR.saturating_mul(largest_segment_bytes)))
+}
+
 /// The first `rows` rows of a sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -16,6 +16,12 @@ fn check<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(lines: &
 }
 
 #[test]
+fn resident_weights_leave_room_to_prove_a_large_segment() {
+    let limit = |memory: u64| super::stages::resident_limit(memory / 8 * 3, memory, 2_000);
+    assert_eq!([8_000, 32_000, 64_000].map(limit), [0, 10_000, 24_000]);
+}
+
+#[test]
 fn headers_have_fixed_bytes() {
     let lines = &mut include_str!("golden.jsonl").lines();
     let model = Id([0xab; 32]);

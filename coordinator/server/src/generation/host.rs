@@ -61,7 +61,6 @@ pub(crate) async fn serve(
     let speed = speed.await.unwrap_or(1);
     // The node with the least room for sequences limits a whole pipeline, so none may offer less than is usual for its memory.
     let sequence_bytes = sequence_bytes.max(memory_bytes / 8);
-    let weight_bytes = weight_bytes.min(memory_bytes / 2);
     let (outbox, mut outgoing) = mpsc::unbounded_channel();
     let host = Host { caller, speed, memory_bytes, weight_bytes, sequence_bytes, models, heard_at: Instant::now(), outbox };
     let id = shared.generation.next_host();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::placement::Share;
-use obelysk_net::service::stages::ToNode;
+use obelysk_net::service::stages::{ToNode, WORKING_MEMORY_FACTOR, resident_limit};
 
 use super::host::Host;
 use super::pipeline::Hop;
@@ -19,8 +19,6 @@ const REPLAN_DELAY: Duration = Duration::from_millis(500);
 /// How long a node is left out after its first failure. The time doubles with each further one.
 const MIN_EXCLUSION: Duration = Duration::from_secs(60);
 const MAX_EXCLUSION: Duration = Duration::from_secs(3600);
-/// Loading a segment holds its file, its matrices and their packed form at once.
-const LOAD_MEMORY_FACTOR: u64 = 3;
 /// Least memory of a node that holds a stage, however small the model.
 const MIN_MEMORY_BYTES: u64 = 64 << 20;
 /// Slowest download of weights that is waited for, in bytes per second.
@@ -114,8 +112,7 @@ impl Layout {
 
     /// Why a node that offers the model cannot hold any of it.
     fn obstacle(&self, host: &Host) -> Option<String> {
-        let needed = self.shape.segment_bytes.iter().max().map_or(0, |bytes| bytes * LOAD_MEMORY_FACTOR);
-        let needed = needed.max(MIN_MEMORY_BYTES);
+        let needed = (self.shape.largest_segment_bytes() * WORKING_MEMORY_FACTOR).max(MIN_MEMORY_BYTES);
         if host.memory_bytes < needed {
             return Some(format!("it has {} of memory, and loading one segment takes {}", gb(host.memory_bytes), gb(needed)));
         }
@@ -152,7 +149,8 @@ impl Layout {
         // By the node's key, so that a node that reconnects keeps its range.
         let assigned = self.assignments.values().find(|assignment| assignment.node == host.caller.key);
         let held = assigned.map(|assignment| &assignment.segments).or(host.models.get(&self.model));
-        Candidate { speed: host.speed, weight_bytes: host.weight_bytes, held: held.cloned().unwrap_or_default() }
+        let weight_bytes = resident_limit(host.weight_bytes, host.memory_bytes, self.shape.largest_segment_bytes());
+        Candidate { speed: host.speed, weight_bytes, held: held.cloned().unwrap_or_default() }
     }
 
     fn order(&mut self, host: &Host, segments: Range<u32>) -> Assignment {
@@ -191,7 +189,7 @@ impl Layout {
 
     /// How long downloading one segment may take.
     pub(super) fn download_time(&self) -> Duration {
-        Duration::from_secs(self.shape.segment_bytes.iter().max().map_or(0, |bytes| bytes / MIN_LOAD_RATE))
+        Duration::from_secs(self.shape.largest_segment_bytes() / MIN_LOAD_RATE)
     }
 
     /// Notes that a node left while generation waited for it. One that keeps doing so is left out.
@@ -241,7 +239,7 @@ impl Layout {
             let total = gb(self.shape.segment_bytes.iter().sum());
             format!(
                 "only {resident} of {segments} segments fit the nodes' memory, and the others are read from disk for every token, which is \
-                 slow; add nodes until a third of their memory holds the model's {total}"
+                 slow; add nodes, or use nodes with more memory, for the model's {total}"
             )
         })
     }

@@ -42,6 +42,10 @@ impl ModelShape {
         self.segment_bytes.len() as u32
     }
 
+    pub(super) fn largest_segment_bytes(&self) -> u64 {
+        self.segment_bytes.iter().copied().max().unwrap_or(0)
+    }
+
     /// Bytes of one row of the residual stream.
     pub(super) const fn row_bytes(&self) -> usize {
         self.width * size_of::<i32>()

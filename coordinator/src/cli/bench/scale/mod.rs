@@ -239,7 +239,9 @@ impl Cluster {
         prove.arg("--client").arg(self.admin_file()).arg("--out").arg(self.work.join("cluster.obk"));
         let mut client = Process::start("client", &mut prove)?;
         runtime()?.block_on(async {
-            let mut stream = self.desk().await?.dialer()?.open(placement::SERVICE).await.code(Code::Cluster)?;
+            let desk = self.desk().await?;
+            let mut stream = desk.dialer()?.open(placement::SERVICE).await.code(Code::Cluster)?;
+            desk.close();
             let mut generating_since = None;
             let mut killed: Option<String> = None;
             while client.sample() {
