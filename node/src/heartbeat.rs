@@ -60,9 +60,11 @@ impl<'a> Heartbeat<'a> {
         state.reported = state.reported.max(permille);
     }
 
-    /// Notes a report that the caller sends itself, and returns the value to send.
+    /// Notes a report that the caller sends itself, and returns the value to send. Work that reports itself needs no heartbeat: in a slow
+    /// download, heartbeats would use up all values.
     pub fn raise(&self, permille: u32) -> u32 {
         let mut state = self.state();
+        state.ticks = self.meter.ticks();
         state.sent = state.sent.max(permille.min(PERMILLE));
         state.sent
     }

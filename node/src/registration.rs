@@ -152,7 +152,8 @@ fn run_step(steps: &Steps, step: Step, segment: usize, inputs: &[PathBuf], scrat
             release_memory();
             write_segment(scratch, segment, &quantised.weights).map_err(node_failure)?;
             let committer = Committer::new(suite, scratch, Codewords::Recomputed);
-            let root = committer.commit_weights(steps.plan().layout(), segment, quantised.weights).map_err(node_failure)?;
+            let root = committer.commit_weights_with(steps.plan().layout(), segment, quantised.weights, &release_memory);
+            let root = root.map_err(node_failure)?;
             Ok(vec![write(scratch, "description", &quantised.description)?, weights_path, write(scratch, "root", &root)?])
         }
         (Step::Measure, [description, weights, streams]) => {

@@ -191,7 +191,7 @@ pub(crate) async fn named(ledger: &SharedLedger, blobs: &Blobs) -> Named {
         named.blobs.insert(journal);
         match super::tasks::retained(blobs, journal).await {
             Ok(outputs) => named.blobs.extend(outputs),
-            // The store fails, so nothing is collected until it can be read again.
+            // Nothing is collected until the journal can be read, or the next registration replaces it.
             Err(_) => drop(named.unread.insert(journal.digest)),
         }
     }

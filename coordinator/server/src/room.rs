@@ -71,9 +71,9 @@ impl Room {
         Self { free: Arc::new(Semaphore::new(units as usize)), units, blobs, telling: Arc::default() }
     }
 
-    /// What a blob takes; one larger than all of it takes all.
+    /// What a blob takes; at most three quarters, as the small parts of joint openings may hold the rest until their jobs end.
     fn units(&self, blob: BlobRef) -> u32 {
-        units_of(blob.length).min(self.units)
+        units_of(blob.length).min(self.units - self.units / 4)
     }
 
     /// Waits a while for room; `None`: there was none.
@@ -136,10 +136,10 @@ mod tests {
         let waits = tokio::time::timeout(soon, room.take(blob(4 << 10))).await.is_err();
         assert!(room.take_now(blob(4 << 10)).is_none() && waits, "full");
         drop(first);
-        let all = room.take(blob(u64::MAX)).await.expect("all of it");
-        assert_eq!(blobs.cached_bytes(), 0);
+        let all = room.take(blob(u64::MAX)).await.expect("most of it");
+        assert_eq!(blobs.cached_bytes(), 2 << 10);
         drop(all);
         blobs.put(vec![9; 1 << 10]).await.expect("put");
-        assert_eq!(blobs.cached_bytes(), 1 << 10);
+        assert_eq!(blobs.cached_bytes(), 3 << 10);
     }
 }

@@ -238,7 +238,7 @@ impl Layout {
         (self.is_loaded() && resident < segments).then(|| {
             let total = gb(self.shape.segment_bytes.iter().sum());
             format!(
-                "only {resident} of {segments} segments fit the nodes' memory, and the others are read from disk for every token, which is \
+                "{resident} of {segments} segments fit the nodes' memory, and the others are read from disk for every token, which is \
                  slow; add nodes, or use nodes with more memory, for the model's {total}"
             )
         })

@@ -54,9 +54,10 @@ impl Journal {
     }
 }
 
-/// The outputs that the journal `blob` names, as far as this coordinator's own store tells.
+/// The outputs that the journal `blob` names, from this coordinator's own store. A journal that is missing there is an error, not empty: it
+/// may still be on its way from the leader, and its outputs must not be collected meanwhile.
 pub(crate) async fn retained(blobs: &Blobs, blob: BlobRef) -> Result<Vec<BlobRef>, BlobError> {
-    let runs = Journal::from_read(blobs.get_here(blob).await)?.runs;
+    let runs = Journal::decode(&blobs.get_here(blob).await?, unix_now()).runs;
     Ok(runs.into_values().flat_map(|run| run.results).flat_map(|result| result.outputs).map(BlobRef::from).collect())
 }
 

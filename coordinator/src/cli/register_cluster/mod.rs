@@ -95,7 +95,9 @@ pub fn run(out: &Out, home: &Home, address: &str, args: &ClusterArgs, options: O
         )),
         None => {}
     }
-    session.call(&Request::CheckSpace(pipeline.store_bytes().saturating_sub(session.stored_bytes())), &[])?;
+    // Results of another source are not reused, and stay in the store.
+    let reused_bytes = if session.earlier_source.as_deref() == Some(label) { session.stored_bytes() } else { 0 };
+    session.call(&Request::CheckSpace(pipeline.store_bytes().saturating_sub(reused_bytes)), &[])?;
     if args.trust_nodes {
         out.note("--trust-nodes: each result comes from one node, and nothing checks that it is the checkpoint's");
     }

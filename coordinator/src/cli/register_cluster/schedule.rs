@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// Failures in a row after which a node gets no more tasks.
 const MAX_FAILURES: u32 = 3;
+/// How long a node may fail to read the checkpoint before that counts against it.
+const MAX_SOURCE_OUTAGE: Duration = Duration::from_secs(1800);
 /// A node that failed gets no task for this long, so that another node takes the task first.
 const FAILURE_PAUSE: Duration = Duration::from_secs(3);
 /// Results of one task after which no agreement is expected any more.
@@ -53,6 +55,7 @@ struct NodeRecord {
     excluded: Option<String>,
     outvoted: bool,
     failures: u32,
+    source_failing_since: Option<Instant>,
     paused_until: Option<Instant>,
     /// Segments whose tensors it has probably cached.
     segments: BTreeSet<usize>,
@@ -110,9 +113,14 @@ impl Scheduler {
 
     pub fn finished(&mut self, result: TaskResult, now: Instant) {
         if let Some((_, since)) = self.running.remove(&result.node) {
-            self.longest = self.longest.max(now.saturating_duration_since(since));
+            // A late result that nobody needs any more must not raise the limit, or one node could stretch it without end.
+            if self.leader(result.task).1 > 0 {
+                self.longest = self.longest.max(now.saturating_duration_since(since));
+            }
         }
-        self.nodes.entry(result.node).or_default().failures = 0;
+        let record = self.nodes.entry(result.node).or_default();
+        record.failures = 0;
+        record.source_failing_since = None;
         self.insert(result);
     }
 
@@ -123,8 +131,12 @@ impl Scheduler {
             return;
         }
         let record = self.nodes.entry(node).or_default();
-        record.failures += 1;
         record.paused_until = Some(now + FAILURE_PAUSE);
+        // An outage of the hub hits all nodes at once, and is no reason to give up on them for the rest of the run.
+        if failure.cause == Cause::Source && now < *record.source_failing_since.get_or_insert(now) + MAX_SOURCE_OUTAGE {
+            return;
+        }
+        record.failures += 1;
         if record.failures >= MAX_FAILURES {
             record.excluded = Some(format!("failed {MAX_FAILURES} times in a row: {}", failure.reason));
         }
@@ -328,6 +340,27 @@ mod tests {
         workers[0].running = Some(TASK);
         assert!(assigned(&mut scheduler, &workers, now + MIN_OVERDUE).is_empty());
         assert_eq!(assigned(&mut scheduler, &workers, now + 2 * MIN_OVERDUE), [1]);
+    }
+
+    #[test]
+    fn a_late_result_for_a_decided_task_does_not_make_the_scheduler_more_patient() {
+        let now = Instant::now();
+        let mut scheduler = Scheduler::new(1, Needs::default());
+        assert_eq!(assigned(&mut scheduler, &workers(1), now), [0]);
+        scheduler.finished(result(1, 1), now);
+        scheduler.finished(result(0, 1), now + 100 * MIN_OVERDUE);
+        assert_eq!(scheduler.longest, Duration::ZERO);
+    }
+
+    #[test]
+    fn an_outage_of_the_source_excludes_a_node_only_if_it_lasts() {
+        let now = Instant::now();
+        let worker = &workers(1)[0];
+        let mut scheduler = Scheduler::new(1, Needs::default());
+        for (at, is_excluded) in [(now, false), (now + MAX_SOURCE_OUTAGE / 2, false), (now + MAX_SOURCE_OUTAGE, true)] {
+            (0..MAX_FAILURES).for_each(|_| scheduler.failed(TASK, worker.node, &TaskFailure::new(Cause::Source, "503"), at));
+            assert_eq!(scheduler.unusable(worker).is_some(), is_excluded);
+        }
     }
 
     #[test]

@@ -32,6 +32,16 @@ struct Table {
     unauthenticated: BTreeMap<u64, Unauthenticated>,
 }
 
+impl Table {
+    /// The stream to evict when the table is full. Were it the oldest of all, a few flooding addresses could push out everybody else.
+    fn oldest_of_busiest_origin(&self) -> Option<u64> {
+        let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+        self.unauthenticated.values().for_each(|stream| *counts.entry(stream.origin).or_default() += 1);
+        let most = counts.values().max()?;
+        self.unauthenticated.iter().find(|(_, stream)| counts.get(&stream.origin) == Some(most)).map(|(id, _)| *id)
+    }
+}
+
 #[derive(Debug)]
 struct Unauthenticated {
     origin: IpAddr,
@@ -69,7 +79,7 @@ impl TcpPeers {
         let evict = if same_origin().count() >= MAX_UNAUTHENTICATED_PER_ADDRESS {
             same_origin().next().map(|(id, _)| *id)
         } else if table.unauthenticated.len() >= MAX_UNAUTHENTICATED || *self.open.borrow() >= self.max_streams {
-            Some(*table.unauthenticated.keys().next()?)
+            Some(table.oldest_of_busiest_origin()?)
         } else {
             None
         };
@@ -136,6 +146,14 @@ impl TcpPeer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_few_flooding_addresses_do_not_evict_another_one() {
+        let peers = TcpPeers::with_max_streams(MAX_STREAMS);
+        let honest = peers.admit([192, 0, 2, 9].into()).unwrap();
+        let _flood: Vec<Slot> = (0..1000).filter_map(|i| peers.admit([192, 0, 2, (i % 3) as u8].into())).collect();
+        assert!(peers.lock().unauthenticated.contains_key(&honest.id));
+    }
 
     fn address(n: usize) -> IpAddr {
         std::net::Ipv4Addr::from_bits(0x0a00_0000 + n as u32).into()
