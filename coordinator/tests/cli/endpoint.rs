@@ -1,7 +1,7 @@
 //! `obelysk serve` as programs use it: answers, streams, proofs that follow, keys, and what it refuses. OpenAI's own clients are tried by
 //! `tests/clients`.
 
-use crate::nodes::{coordinator, node, token};
+use crate::nodes::{coordinator, coordinator_with, node, token};
 use crate::toy::Place;
 use crate::verdicts::decoder;
 use obelysk_endpoint::ProofId;
@@ -207,11 +207,13 @@ fn a_cluster_proves_what_was_answered() {
 #[test]
 fn several_proofs_are_in_flight_on_a_cluster_up_to_the_limit() {
     let place = decoder();
-    let (_coordinator, address) = coordinator(&place);
-    let server = Server::start(
-        &place,
-        &["--state", "serve-flight", "--batch-wait", "1s", "--max-proving", "2", "--coordinator", &address],
-    );
+    // The decoder's home is shared with other tests, and has room for one cluster only.
+    let site = Place::empty();
+    let model = place.path("home/models/tiny").display().to_string();
+    let admin = site.path("home/coordinator/admin.toml").display().to_string();
+    let (_coordinator, address) = coordinator_with(&site, &["--model", &model]);
+    let settings = ["--state", "serve-flight", "--batch-wait", "1s", "--max-proving", "2"];
+    let server = Server::start(&place, &[&settings[..], &["--coordinator", &address, "--client", &admin]].concat());
     // Different users share no proof, and without a node none of the three can end.
     let ids = ["a", "b", "c"].map(|user| {
         let request = json!({ "model": "tiny", "prompt": user, "max_tokens": 1, "user": user });
@@ -225,7 +227,7 @@ fn several_proofs_are_in_flight_on_a_cluster_up_to_the_limit() {
     }
     std::thread::sleep(Duration::from_millis(1500));
     assert_eq!(ids.each_ref().map(state), ["proving", "proving", "queued"]);
-    let _node = node(&place, &token(&place), &["--model", "tiny"]);
+    let _node = node(&site, &token(&site), &["--model", &model]);
     assert_eq!(ids.each_ref().map(|id| server.proof(id)["state"].clone()), ["proved"; 3]);
 }
 
