@@ -57,7 +57,7 @@ fn any_chain_gives_the_tokens_and_hidden_states_of_one_process() {
         let model = toy::language(&toy);
         let d = toy::language_of(&model);
         for (cuts, sampling) in
-            [(&[0, 5][..], None), (&[0, 1, 2, 3, 4, 5], None), (&[0, 3, 5], Some(Sampling { temperature: 1500, seed: 9 }))]
+            [(&[0, 5][..], None), (&[0, 1, 2, 3, 4, 5], None), (&[0, 3, 5], Some(Sampling { temperature: 1000, seed: 9 }))]
         {
             let mut chain = Chain::new(&model, cuts);
             let expected = draw_batch(&model.descriptor, &model.weights, (&prompts, sampling), 9, &[]).unwrap();
