@@ -16,6 +16,12 @@ const PURGE_MILLISECONDS: core::ffi::c_long = 30_000;
 /// `mi_option_arena_max_object_size` of mimalloc.h, in KiB, and its default. Larger allocations are mapped one by one.
 const ARENA_MAX_OBJECT_SIZE: libmimalloc_sys::mi_option_t = 45;
 const DEFAULT_ARENA_MAX_OBJECT_KIB: core::ffi::c_long = 2 << 20;
+/// `mi_option_arena_reserve`, in KiB, and its default: the step in which the allocator reserves address space.
+const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
+const DEFAULT_ARENA_RESERVE_KIB: core::ffi::c_long = 1 << 20;
+/// The options that shrink with a node's memory, with their defaults.
+const SIZED_OPTIONS: [(libmimalloc_sys::mi_option_t, core::ffi::c_long); 2] =
+    [(ARENA_MAX_OBJECT_SIZE, DEFAULT_ARENA_MAX_OBJECT_KIB), (ARENA_RESERVE, DEFAULT_ARENA_RESERVE_KIB)];
 /// An allocation counts as large from this part of a node's memory on.
 const LARGE_ALLOCATION_PART: usize = 64;
 
@@ -37,15 +43,19 @@ fn set_purge_delay(milliseconds: core::ffi::c_long) {
 }
 
 /// Has allocations that are large for a node with `memory_bytes` go back to the kernel when they are freed. Kept for reuse, the gigabyte
-/// buffers of a 70B layer leave holes that the next ones do not fit, and the node outgrows its memory.
+/// buffers of a 70B layer leave holes that the next ones do not fit, and the node outgrows its memory. Address space is reserved in steps of
+/// the same size, as `RLIMIT_DATA` and `RLIMIT_AS` also count what is reserved and unused.
 #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
-fn unmap_large_allocations(memory_bytes: usize) {
+fn fit_allocator_to(memory_bytes: usize) {
     let kib = core::ffi::c_long::try_from(memory_bytes / LARGE_ALLOCATION_PART / 1024).unwrap_or(core::ffi::c_long::MAX);
-    // SAFETY: the calls read and store one integer in the allocator's table of options, and ignore an index beyond it. The default value
-    // shows that this version of mimalloc has the option there and that the user has not set it. The caller has started no other thread yet.
-    unsafe {
-        if libmimalloc_sys::mi_option_get(ARENA_MAX_OBJECT_SIZE) == DEFAULT_ARENA_MAX_OBJECT_KIB {
-            libmimalloc_sys::mi_option_set(ARENA_MAX_OBJECT_SIZE, kib.min(DEFAULT_ARENA_MAX_OBJECT_KIB));
+    for (option, default_kib) in SIZED_OPTIONS {
+        // SAFETY: the calls read and store one integer in the allocator's table of options, and ignore an index beyond it. The default
+        // value shows that this version of mimalloc has the option there and that the user has not set it. The caller has started no other
+        // thread yet.
+        unsafe {
+            if libmimalloc_sys::mi_option_get(option) == default_kib {
+                libmimalloc_sys::mi_option_set(option, kib.min(default_kib));
+            }
         }
     }
 }
@@ -61,11 +71,13 @@ fn release_freed_memory() {
 mod tests {
     use super::*;
 
-    /// An upgrade of mimalloc that moves the option would otherwise turn [`unmap_large_allocations`] off unnoticed.
+    /// An upgrade of mimalloc that moves an option would otherwise turn [`fit_allocator_to`] off unnoticed.
     #[test]
     #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
-    fn the_allocator_has_its_limit_on_reused_objects_where_it_is_looked_for() {
-        // SAFETY: the call reads one integer of the allocator's table of options.
-        assert_eq!(unsafe { libmimalloc_sys::mi_option_get(ARENA_MAX_OBJECT_SIZE) }, DEFAULT_ARENA_MAX_OBJECT_KIB);
+    fn the_allocator_has_its_options_where_they_are_looked_for() {
+        for (option, default_kib) in SIZED_OPTIONS {
+            // SAFETY: the call reads one integer of the allocator's table of options.
+            assert_eq!(unsafe { libmimalloc_sys::mi_option_get(option) }, default_kib, "option {option}");
+        }
     }
 }

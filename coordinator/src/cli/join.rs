@@ -54,7 +54,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     config.gpu_only |= args.device.gpu_only;
     config.validate()?;
     machine::share_among_processes(args.share_memory);
-    crate::unmap_large_allocations(machine::MemoryBudget::of_node(1).total_bytes());
+    crate::fit_allocator_to(machine::MemoryBudget::of_node(1).total_bytes());
     let given = args.config.as_deref().map(settings::<toml::Table>).transpose()?;
     if !given.is_some_and(|given| given.contains_key("weight_bytes")) {
         config.weight_bytes = machine::MemoryBudget::of_node(1).weight_bytes() as u64;
