@@ -126,7 +126,7 @@ pub struct FleetDemand {
 }
 
 impl FleetDemand {
-    /// What a view asks for, while `generating_nodes` nodes are busy with generation stages.
+    /// The autoscaling demand of a view, while `generating_nodes` nodes are busy with generation stages.
     #[must_use]
     pub fn of(view: &View, costs: &Costs, generating_nodes: u32) -> Self {
         let node_ms = |job: &JobView| {

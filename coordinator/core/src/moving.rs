@@ -1,4 +1,4 @@
-//! What it costs to move a segment of a large model to another node, which must load its weights and commit to it again.
+//! The cost of moving a segment of a large model to another node, which must load its weights and commit to it again.
 //!
 //! For small models a needless move costs little, so these sums are not computed for them.
 

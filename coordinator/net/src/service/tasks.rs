@@ -71,7 +71,7 @@ impl Task {
     }
 }
 
-/// What one node made of one task. The outputs are in the coordinator's store.
+/// One node's result for one task. The outputs are in the coordinator's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskResult {
     /// The task.
@@ -84,7 +84,7 @@ pub struct TaskResult {
     pub outputs: Vec<Blob>,
 }
 
-/// What a failed task is blamed on.
+/// The cause of a task's failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
@@ -113,7 +113,7 @@ impl TaskFailure {
     }
 }
 
-/// What a node says of itself.
+/// A node's report about itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
     /// All of its memory; 0 if that is not known.
@@ -156,7 +156,7 @@ pub enum Request {
     Open {
         /// The model's name, under which results are stored.
         name: String,
-        /// What the model is made from, for people.
+        /// The model's source, for display.
         source: String,
     },
     /// Asks whether the store has room for so many more bytes.
@@ -182,7 +182,7 @@ pub struct Worker {
     pub node: NodeKeyId,
     /// Its name.
     pub name: String,
-    /// What it last said of itself.
+    /// Its latest report.
     pub resources: Resources,
     /// The task that it has, of any run.
     pub running: Option<TaskId>,

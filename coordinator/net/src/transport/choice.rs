@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 
-/// What carries QUIC packets between a coordinator and its nodes, clients and administrators.
+/// The transport that carries QUIC packets between a coordinator and its nodes, clients and administrators.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Transport {

@@ -224,7 +224,7 @@ impl Layout {
         self.replan_at.is_none() && self.assignments.is_empty()
     }
 
-    /// What a client should know about waiting or slow generation.
+    /// The status message for a client whose generation waits or is slow.
     pub(super) fn status(&self, hosts: &Hosts, connected_nodes: usize) -> Option<String> {
         let segments = self.shape.segments();
         let resident: u32 = self.assignments.values().map(|assignment| assignment.resident).sum();

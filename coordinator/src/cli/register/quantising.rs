@@ -47,7 +47,7 @@ pub struct QuantiseRequest {
     pub commitment: Option<Commitment>,
 }
 
-/// What was made.
+/// The result of quantising.
 pub struct Quantised {
     /// The fidelity report. That of hidden weights is not stored.
     pub report: Value,

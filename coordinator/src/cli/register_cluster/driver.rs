@@ -31,7 +31,7 @@ pub enum Input {
 /// A task whose inputs may not exist yet.
 #[derive(Debug)]
 pub struct Job {
-    /// What it does, for people: "quantising layer 3".
+    /// A description for messages: "quantising layer 3".
     pub label: String,
     pub spec: String,
     pub inputs: Vec<Input>,

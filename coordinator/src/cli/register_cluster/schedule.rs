@@ -18,7 +18,7 @@ const MAX_RESULTS: usize = 5;
 const MIN_OVERDUE: Duration = Duration::from_secs(600);
 const OVERDUE_FACTOR: u32 = 4;
 
-/// What a node must have to take part.
+/// The resources that a node needs to take part.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Needs {
     pub memory_bytes: u64,
@@ -33,7 +33,7 @@ pub struct Pending {
     pub segment: Option<usize>,
 }
 
-/// What the results of a task amount to.
+/// The conclusion drawn from a task's results.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// More nodes must compute it.
@@ -196,7 +196,7 @@ impl Scheduler {
         self.nodes.get(&worker.node)?.excluded.clone()
     }
 
-    /// What a node has said of a task, if it has answered it.
+    /// A node's answer to a task, if any.
     pub fn answer_of(&self, node: NodeKeyId, task: TaskId) -> Option<String> {
         let refusal = self.refusals.get(&task).and_then(|refusals| refusals.get(&node));
         let has_result = self.results_of(task).iter().any(|result| result.node == node);

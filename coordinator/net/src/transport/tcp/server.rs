@@ -29,7 +29,7 @@ pub(in crate::transport) fn server_config(tls: &ServerTls, idle_timeout_ms: u32)
     Ok(config)
 }
 
-/// What the tasks of all TCP ports and streams of a listener share.
+/// State shared by the tasks of all TCP ports and streams of a listener.
 #[derive(Debug, Clone)]
 pub(in crate::transport) struct TcpServer {
     pub config: ServerConfig,

@@ -19,7 +19,7 @@ const CHECK_CORES: u32 = 16;
 /// A month of virtual time, after which a run counts as stuck.
 const MAX_TIME_MS: u64 = 30 * 86_400_000;
 
-/// What is simulated.
+/// The parameters of a simulation.
 #[derive(Clone, Copy)]
 pub struct Scenario<'a> {
     pub nodes: u32,
@@ -34,7 +34,7 @@ pub struct Scenario<'a> {
     pub placement: &'a [NodeId],
 }
 
-/// What a run took.
+/// The measurements of a run.
 pub struct Outcome {
     /// From the first submission to the last proof.
     pub seconds: f64,
