@@ -14,6 +14,7 @@ use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::code_shape;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 #[doc(hidden)]
@@ -70,6 +71,34 @@ impl Counts {
     #[must_use]
     pub const fn copied_bytes(&self) -> usize {
         self.uploaded_bytes + self.downloaded_bytes
+    }
+}
+
+/// Calls that a device received, each of which is one call of the CUDA driver on a GPU.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DriverCalls {
+    /// Number of launches of each kernel.
+    pub launches: BTreeMap<&'static str, usize>,
+    /// Number of allocations. Each is also freed, which is a second call.
+    pub allocations: usize,
+    /// Number of uploads.
+    pub uploads: usize,
+    /// Number of downloads.
+    pub downloads: usize,
+}
+
+impl DriverCalls {
+    /// Returns the number of launches of all kernels.
+    #[must_use]
+    pub fn launch_count(&self) -> usize {
+        self.launches.values().sum()
+    }
+
+    /// Returns the number of calls of all kinds, including the frees.
+    #[must_use]
+    pub fn total(&self) -> usize {
+        self.launch_count() + 2 * self.allocations + self.uploads + self.downloads
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 pub use crate::compat::source::*;
 
 /// Files in the order in which they are compiled.
-const FILES: [&str; 21] = [
+const FILES: &[&str] = &[
     include_str!("../kernels/prelude.cuh"),
     include_str!("../kernels/field.cuh"),
     include_str!("../kernels/reduce.cuh"),

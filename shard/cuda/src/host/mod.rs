@@ -9,7 +9,7 @@ mod build;
 mod machine;
 mod tally;
 
-use crate::counts::Counts;
+use crate::counts::{Counts, DriverCalls};
 use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape, QUEUED_BYTES};
 use crate::source;
 pub use build::{Kernels, UNOPTIMISED};
@@ -115,6 +115,11 @@ impl Host {
     /// Returns the operation counts since the last call, and resets them.
     pub fn take_counts(&self) -> Counts {
         std::mem::take(&mut self.tally().counts)
+    }
+
+    /// Returns the driver calls since the last call of this function, and resets them.
+    pub fn take_driver_calls(&self) -> DriverCalls {
+        std::mem::take(&mut self.tally().calls)
     }
 
     fn tally(&self) -> MutexGuard<'_, Tally> {
@@ -303,7 +308,7 @@ impl Device for Host {
             });
         };
         self.peak_bytes.fetch_max(used + bytes, Ordering::Relaxed);
-        self.tally().counts.allocated_bytes += bytes;
+        self.tally().record_allocation(bytes);
         if self.kernels.is_none() {
             let base = std::ptr::without_provenance_mut(
                 self.tally().reserve_addresses(layout.pad_to_align().size()),

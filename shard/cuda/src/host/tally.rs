@@ -2,7 +2,7 @@
 //! prover reports about itself.
 
 use crate::backend::MIN_CACHED_BYTES;
-use crate::counts::Counts;
+use crate::counts::{Counts, DriverCalls};
 use crate::device::{Arg, LaunchShape, QUEUED_BYTES};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -17,6 +17,7 @@ const HASHED_BYTES: usize = 4 << 20;
 #[derive(Default)]
 pub(super) struct Tally {
     pub(super) counts: Counts,
+    pub(super) calls: DriverCalls,
     /// Hashes of earlier uploads.
     upload_hashes: BTreeSet<u64>,
     /// Next unused address of a count-only device.
@@ -30,8 +31,14 @@ impl Tally {
         self.next_address - bytes
     }
 
+    pub(super) fn record_allocation(&mut self, bytes: usize) {
+        self.counts.allocated_bytes += bytes;
+        self.calls.allocations += 1;
+    }
+
     pub(super) fn record_upload(&mut self, bytes: &[u8], is_backed: bool) {
         self.counts.uploads += 1;
+        self.calls.uploads += 1;
         self.counts.uploaded_bytes += bytes.len();
         self.counts.waits += usize::from(bytes.len() > QUEUED_BYTES);
         // On a count-only device all hidden states are zero, so equal contents do not indicate a
@@ -54,6 +61,7 @@ impl Tally {
 
     pub(super) fn record_download(&mut self, bytes: usize) {
         self.counts.waits += 1;
+        self.calls.downloads += 1;
         self.counts.downloaded_bytes += bytes;
     }
 
@@ -62,8 +70,9 @@ impl Tally {
         self.counts.sent_bytes += bytes;
     }
 
-    pub(super) fn record_launch(&mut self, kernel: &str, shape: LaunchShape, args: &[Arg]) {
+    pub(super) fn record_launch(&mut self, kernel: &'static str, shape: LaunchShape, args: &[Arg]) {
         self.counts.launches += 1;
+        *self.calls.launches.entry(kernel).or_default() += 1;
         match (kernel, args) {
             // This kernel hashes `rows` codewords of `n` four-byte symbols into Merkle leaves.
             ("absorb_rows", [_, Arg::U32(rows), Arg::U64(n), ..]) => {

@@ -10,6 +10,7 @@ mod circuits;
 mod commit;
 mod counts;
 mod devices;
+mod driver_calls;
 mod emulator;
 mod end_to_end;
 mod generated;
