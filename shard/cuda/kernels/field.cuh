@@ -7,27 +7,44 @@
 // The element (a + b i) + (c + d i) u.
 struct __align__(16) QM31 { u32 a, b, c, d; };
 
-__device__ __forceinline__ u32 madd(u32 x, u32 y) {
-    u32 sum = x + y;
-    u32 less = sum - P31;
-    return less < sum ? less : sum;
+// Returns the smaller value. The assembly keeps the compiler from making a branch of the
+// comparison, and then copying whole loops for its two outcomes.
+__device__ __forceinline__ u32 smaller(u32 x, u32 y) {
+#ifdef __CUDA_ARCH__
+    u32 out;
+    asm("min.u32 %0, %1, %2;" : "=r"(out) : "r"(x), "r"(y));
+    return out;
+#else
+    return x < y ? x : y;
+#endif
 }
 
-__device__ __forceinline__ u32 msub(u32 x, u32 y) {
-    u32 difference = x - y;
-    u32 more = difference + P31;
-    return more < difference ? more : difference;
-}
-
+// Reduces a value below 2 p to canonical form.
+__device__ __forceinline__ u32 mless(u32 x) { return smaller(x, x - P31); }
+__device__ __forceinline__ u32 madd(u32 x, u32 y) { return mless(x + y); }
+__device__ __forceinline__ u32 msub(u32 x, u32 y) { return smaller(x - y, x - y + P31); }
 __device__ __forceinline__ u32 mneg(u32 x) { return msub(0, x); }
+
+// Returns x y + z, which is one instruction.
+__device__ __forceinline__ u64 mwide(u32 x, u32 y, u64 z) { return (u64)x * y + z; }
+
+// Partly reduces any 64-bit value, using 2^32 = 2 modulo p. The result is below 3 * 2^32. As
+// 4 p^2 = 2^64 - 4 * 2^32 + 4, four products of values up to p can be added to it without overflow.
+// The assembly takes two instructions, where the compiler would choose six.
+__device__ __forceinline__ u64 mease(u64 x) {
+#ifdef __CUDA_ARCH__
+    u64 out;
+    asm("mad.wide.u32 %0, %1, 2, %2;" : "=l"(out) : "r"((u32)(x >> 32)), "l"((u64)(u32)x));
+    return out;
+#else
+    return mwide((u32)(x >> 32), 2, (u32)x);
+#endif
+}
 
 // Reduces any 64-bit value to canonical form.
 __device__ __forceinline__ u32 mfold(u64 x) {
-    u64 once = (x & P31) + (x >> 31);
-    u32 low = (u32)(once & P31), high = (u32)(once >> 31);
-    u32 sum = low + high;
-    // At most p + 7 here.
-    return sum >= P31 ? sum - P31 : sum;
+    u64 eased = mease(x);
+    return madd((u32)eased & P31, (u32)(eased >> 31));
 }
 
 __device__ __forceinline__ u32 mmul(u32 x, u32 y) {
@@ -60,21 +77,54 @@ __device__ __forceinline__ QM31 qscale(QM31 x, u32 k) {
     return QM31{mmul(x.a, k), mmul(x.b, k), mmul(x.c, k), mmul(x.d, k)};
 }
 
-// (x0 + u x1)(y0 + u y1) = x0 y0 + (2 + i) x1 y1 + u (x0 y1 + x1 y0); sums of products are reduced
-// once.
-__device__ __forceinline__ QM31 qmul(QM31 x, QM31 y) {
-    // The real and imaginary parts of x1 y1 (rr, ri), x0 y0 (pr, pi) and x0 y1 + x1 y0 (cr, ci).
-    u32 rr = msub(mmul(x.c, y.c), mmul(x.d, y.d));
-    u32 ri = mfold((u64)x.c * y.d + (u64)x.d * y.c);
-    u32 pr = msub(mmul(x.a, y.a), mmul(x.b, y.b));
-    u32 pi = mfold((u64)x.a * y.b + (u64)x.b * y.a);
-    u32 cr = msub(mfold((u64)x.a * y.c + (u64)x.c * y.a), mfold((u64)x.b * y.d + (u64)x.d * y.b));
-    u64 ci = (u64)mfold((u64)x.a * y.d + (u64)x.b * y.c) + mfold((u64)x.c * y.b + (u64)x.d * y.a);
-    return QM31{madd(pr, msub(madd(rr, rr), ri)), madd(pi, madd(madd(ri, ri), rr)), cr, mfold(ci)};
+// An element x prepared for multiplication. Multiplying by x is a linear map of the four
+// coordinates, and these are the distinct entries of its matrix: s + t i = (2 + i) (c + d i) comes
+// from u^2, and a negative entry is stored as p minus its magnitude. Prepare an element once if it
+// is a factor of several products, as a challenge is.
+struct QFactor { u32 a, b, c, d, s, t, minus_b, minus_d, minus_t; };
+
+__device__ __forceinline__ QFactor qfactor(QM31 x) {
+    u32 s = msub(madd(x.c, x.c), x.d), t = madd(madd(x.d, x.d), x.c);
+    return QFactor{x.a, x.b, x.c, x.d, s, t, P31 - x.b, P31 - x.d, P31 - t};
 }
 
+// A sum of products whose reduction is delayed. Each coordinate may be any 64-bit value.
+struct QSum { u64 a, b, c, d; };
+
+__device__ __forceinline__ QSum qsum(QM31 x) { return QSum{x.a, x.b, x.c, x.d}; }
+__device__ __forceinline__ QSum qease(QSum x) { return QSum{mease(x.a), mease(x.b), mease(x.c), mease(x.d)}; }
+__device__ __forceinline__ QM31 qfold(QSum x) { return QM31{mfold(x.a), mfold(x.b), mfold(x.c), mfold(x.d)}; }
+
+// Returns sum + x k. A sum that comes from qsum or qease has room for four such products.
+__device__ __forceinline__ QSum qwide(QM31 x, u32 k, QSum sum) {
+    return QSum{mwide(x.a, k, sum.a), mwide(x.b, k, sum.b), mwide(x.c, k, sum.c), mwide(x.d, k, sum.d)};
+}
+
+// Returns sum + x y. A sum that comes from qsum or qease has room for one such product.
+__device__ __forceinline__ QSum qwide(const QFactor& x, QM31 y, QSum sum) {
+    sum = qwide(QM31{x.a, x.b, x.c, x.d}, y.a, sum);
+    sum = qwide(QM31{x.minus_b, x.a, x.minus_d, x.c}, y.b, sum);
+    sum = qwide(QM31{x.s, x.t, x.a, x.b}, y.c, sum);
+    return qwide(QM31{x.minus_t, x.s, x.minus_b, x.a}, y.d, sum);
+}
+
+// Adds x y to any sum.
+__device__ __forceinline__ void qaccumulate(QSum& sum, const QFactor& x, QM31 y) { sum = qwide(x, y, qease(sum)); }
+__device__ __forceinline__ void qaccumulate(QSum& sum, QM31 x, QM31 y) { qaccumulate(sum, qfactor(x), y); }
+__device__ __forceinline__ void qaccumulate(QSum& sum, QM31 x, u32 y) { sum = qwide(x, y, qease(sum)); }
+
+// Returns x y + z, at the cost of the product alone.
+__device__ __forceinline__ QM31 qmuladd(const QFactor& x, QM31 y, QM31 z) { return qfold(qwide(x, y, qsum(z))); }
+__device__ __forceinline__ QM31 qmul(const QFactor& x, QM31 y) { return qmuladd(x, y, qzero()); }
+__device__ __forceinline__ QM31 qmul(QM31 x, QM31 y) { return qmul(qfactor(x), y); }
+
 // Returns even + r (odd - even).
-__device__ __forceinline__ QM31 qline(QM31 even, QM31 odd, QM31 r) { return qadd(even, qmul(r, qsub(odd, even))); }
+__device__ __forceinline__ QM31 qline(QM31 even, QM31 odd, const QFactor& r) { return qmuladd(r, qsub(odd, even), even); }
+__device__ __forceinline__ QM31 qline(QM31 even, QM31 odd, QM31 r) { return qline(even, odd, qfactor(r)); }
+__device__ __forceinline__ QM31 qline(u32 even, u32 odd, QM31 r) {
+    QM31 step = qscale(r, msub(odd, even));
+    return QM31{madd(even, step.a), step.b, step.c, step.d};
+}
 // Evaluates at 2 the line through even (at 0) and odd (at 1).
 __device__ __forceinline__ QM31 qtwo(QM31 even, QM31 odd) { return qsub(qadd(odd, odd), even); }
 

@@ -13,6 +13,7 @@ mod devices;
 mod driver_calls;
 mod emulator;
 mod end_to_end;
+mod field;
 mod generated;
 mod layers;
 #[cfg(target_os = "linux")]
@@ -51,6 +52,7 @@ macro_rules! checks {
 mod kernel_parity {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces, other_suites);
     checks!(ceilings: rates);
+    checks!(field: arithmetic);
     checks!(layers: int8_layers, encoders, int16_layers, compressed_upload);
     checks!(proof: layouts, vectors, products, matrices, forwards, lookups, chips, claims);
 }
