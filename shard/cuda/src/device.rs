@@ -200,8 +200,8 @@ impl DeviceInfo {
     }
 }
 
-/// Largest upload, in bytes, that is queued asynchronously. A larger upload waits for all earlier
-/// work.
+/// Largest upload, in bytes, that is queued asynchronously. A larger upload may wait for all
+/// earlier work.
 pub const QUEUED_BYTES: usize = 64 << 10;
 
 /// A device with the kernels of [`crate::source`] loaded. Operations execute in call order.
@@ -231,6 +231,34 @@ pub trait Device: Send + Sync + 'static {
     /// [`DeviceError::Failed`], including when the range exceeds the allocation.
     fn upload(&self, memory: &Self::Memory, offset: usize, bytes: &[u8])
     -> Result<(), DeviceError>;
+    /// Returns `true` if [`Self::upload_overlapped`] runs at the same time as kernels, so that it
+    /// pays to call it from a second thread.
+    fn has_copy_stream(&self) -> bool {
+        false
+    }
+    /// Like [`Self::allocate`], but returns memory that no queued work uses. An ordinary allocation
+    /// may reuse memory that was dropped while kernels that read it are still in the queue.
+    ///
+    /// # Errors
+    /// Same as [`Self::allocate`].
+    fn allocate_idle(&self, bytes: usize) -> Result<Self::Memory, DeviceError> {
+        self.allocate(bytes)
+    }
+    /// Like [`Self::upload`], but neither waits for queued work nor delays it. Work that is queued
+    /// after the call has returned sees the bytes.
+    ///
+    /// `memory` must come from [`Self::allocate_idle`], and no work may have used the range yet.
+    ///
+    /// # Errors
+    /// Same as [`Self::upload`].
+    fn upload_overlapped(
+        &self,
+        memory: &Self::Memory,
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<(), DeviceError> {
+        self.upload(memory, offset, bytes)
+    }
     /// Waits for all earlier work, then copies from byte `offset` of an allocation into `out`.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 #[doc(hidden)]
 pub use crate::compat::metered::*;
@@ -22,6 +23,14 @@ pub struct CallStats {
     pub count: usize,
     /// Bytes moved, for copies.
     pub bytes: usize,
+}
+
+impl CallStats {
+    fn add_call(&mut self, seconds: f64, bytes: usize) {
+        self.seconds += seconds;
+        self.count += 1;
+        self.bytes += bytes;
+    }
 }
 
 /// Statistics keyed by span name and kernel name. Copies appear as `upload` and `download`. Calls
@@ -86,11 +95,7 @@ impl<D: Device> Metered<D> {
         for call in std::mem::take(&mut meter.pending) {
             let seconds = self.device.seconds(&call.events[0], &call.events[1])?;
             let stats = meter.times.entry(call.key).or_default();
-            *stats = CallStats {
-                seconds: stats.seconds + seconds,
-                count: stats.count + 1,
-                bytes: stats.bytes + call.bytes,
-            };
+            stats.add_call(seconds, call.bytes);
         }
         Ok(())
     }
@@ -104,7 +109,7 @@ impl<D: Device> Metered<D> {
         if !self.is_enabled.load(Ordering::Relaxed) {
             return call();
         }
-        let span = tracing::Span::current().metadata().map_or("", |m| m.name());
+        let span = current_span();
         let from = self.device.mark()?;
         call()?;
         let marks = [from, self.device.mark()?];
@@ -120,6 +125,11 @@ impl<D: Device> Metered<D> {
             Ok(())
         }
     }
+}
+
+/// Returns the name of the calling thread's span, which is empty outside any span.
+fn current_span() -> &'static str {
+    tracing::Span::current().metadata().map_or("", |m| m.name())
 }
 
 impl<D: Device> Device for Metered<D> {
@@ -147,6 +157,32 @@ impl<D: Device> Device for Metered<D> {
         self.measure("upload", bytes.len(), || {
             self.device.upload(memory, offset, bytes)
         })
+    }
+
+    fn has_copy_stream(&self) -> bool {
+        self.device.has_copy_stream()
+    }
+
+    fn allocate_idle(&self, bytes: usize) -> Result<D::Memory, DeviceError> {
+        self.device.allocate_idle(bytes)
+    }
+
+    fn upload_overlapped(
+        &self,
+        memory: &D::Memory,
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<(), DeviceError> {
+        // Timing events are on the kernels' stream and would miss this copy. The call lasts as long
+        // as the copy, so the host's clock measures it.
+        let started = Instant::now();
+        self.device.upload_overlapped(memory, offset, bytes)?;
+        if self.is_enabled.load(Ordering::Relaxed) {
+            let mut meter = self.meter.lock().unwrap_or_else(PoisonError::into_inner);
+            let stats = meter.times.entry((current_span(), "upload")).or_default();
+            stats.add_call(started.elapsed().as_secs_f64(), bytes.len());
+        }
+        Ok(())
     }
 
     fn download(
