@@ -1,73 +1,73 @@
-// Matrix products of the forward pass: int8 weights times int16 activations, with wrapping 32-bit
-// sums as in the CPU executor.
+// Matrix products of the forward pass: weights times int16 activations, with wrapping 32-bit sums
+// as in the CPU executor.
 //
-// Weights are stored in the tile layout of their registration. A tile has 2^a inputs by 2^b
-// outputs, with the input index fastest. Tiles are ordered by output tile, then by input tile.
+// Weights are stored in the tile layout of their registration (see `TiledWeights`). Each has
+// `digits` signed base-256 digits. Digits of equal significance form a plane, and planes are
+// `plane` bytes apart.
 
-// Transposes the activations x[k][t], for input k and column t, and splits them into unsigned low
-// bytes low[t][k] and signed high bytes high[t][k].
-extern "C" __global__ void split_columns(const short* x, u64 inputs, u64 columns, unsigned char* low, signed char* high) {
+// Splits the activations x[k][t], for input k and column t, into bytes in the layout of `ByteRows`.
+// Every eight columns give 16 rows: their unsigned low bytes, then their signed high bytes. Columns
+// are padded with zeros to a multiple of eight, and each of the `n` iterations handles 16 inputs of
+// one column.
+extern "C" __global__ void split_columns(const short* x, u32 columns, u64 n, Piece* bytes) {
     u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < inputs * columns; i += step) {
-        i32 v = x[(i % inputs) * columns + i / inputs];
-        low[i] = (unsigned char)(v & 255);
-        high[i] = (signed char)(v >> 8);
+    u32 padded = (columns + 7) / 8 * 8;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        u64 column = i % padded;
+        const short* own = x + i / padded * 16 * columns + column;
+        Piece low = {{0, 0, 0, 0}}, high = {{0, 0, 0, 0}};
+        if (column < columns) {
+#pragma unroll
+            for (u32 k = 0; k < 16; k++) {
+                u32 v = (unsigned short)own[k * columns];
+                low.w[k / 4] |= (v & 255) << (8 * (k % 4));
+                high.w[k / 4] |= (v >> 8) << (8 * (k % 4));
+            }
+        }
+        bytes[i / 8 * 16 + i % 8] = low;
+        bytes[i / 8 * 16 + i % 8 + 8] = high;
     }
 }
 
-// Returns the offset of the weight for output n and input k.
-__device__ __forceinline__ u64 weight_at(u64 n, u64 k, u64 inputs, u32 a, u32 b) {
-    u64 tile = (n >> b) * (inputs >> a) + (k >> a);
-    return (tile << (a + b)) | ((n & ((1ull << b) - 1)) << a) | (k & ((1ull << a) - 1));
-}
-
-// Computes out[n][t] with one thread per element. Works for any tile size, and on GPUs without
-// tensor cores.
-extern "C" __global__ void multiply_each(const signed char* weights, const short* x, u64 inputs, u64 columns, u32 a, u32 b, u64 total, i32* out) {
+// Computes out[n][t] with one thread per element. Works for any tile size and alignment.
+extern "C" __global__ void multiply_each(const signed char* weights, u64 plane, u32 digits, const short* x, u32 inputs, u32 columns, u32 a, u32 b, u64 outputs, i32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < total; i += step) {
-        u64 n = i / columns, t = i % columns;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < outputs * columns; i += step) {
+        const signed char* row = weights + weight_at(i / columns, 0, inputs, a, b);
+        const short* column = x + i % columns;
         u32 sum = 0;
-        for (u64 k = 0; k < inputs; k++) sum += (u32)((i32)weights[weight_at(n, k, inputs, a, b)] * (i32)x[k * columns + t]);
+        for (u32 digit = digits; digit-- > 0;) {
+            sum <<= 8;
+            for (u32 k = 0; k < inputs; k++) sum += (u32)((i32)row[digit * plane + weight_at(0, k, inputs, a, b)] * (i32)column[(u64)k * columns]);
+        }
         out[i] = (i32)sum;
     }
 }
 
-// Like multiply_each, on tensor cores, for tiles of at least 32 inputs by 16 outputs. A warp
-// computes 16 outputs by 64 columns. Fragments are laid out as in `tensor.cuh`, with the weights as
-// the left matrix. Does nothing on GPUs without tensor cores.
-extern "C" __global__ void multiply_tiles(const signed char* weights, const unsigned char* low, const signed char* high, u64 inputs, u64 columns, u32 a, u32 b, u64 outputs, i32* out) {
-#if TENSOR_CORES
-    u32 lane = threadIdx.x % WARP, g = lane / 4, t = lane % 4;
-    u64 across = (columns + 63) / 64, warp = ((u64)blockIdx.x * blockDim.x + threadIdx.x) / WARP;
-    u64 n = 16 * (warp / across), column = 64 * (warp % across);
-    if (n >= outputs) return;
-    i32 lows[8][4], highs[8][4];
-    for (u32 p = 0; p < 8; p++)
-        for (u32 k = 0; k < 4; k++) lows[p][k] = highs[p][k] = 0;
-    for (u64 k = 0; k < inputs; k += 32) {
-        const signed char* rows = weights + weight_at(n + g, k, inputs, a, b) + 4 * t;
-        const signed char* below = rows + (8ull << a);
-        u32 left[4] = {*(const u32*)rows, *(const u32*)below, *(const u32*)(rows + 16), *(const u32*)(below + 16)};
+// Like multiply_each, for the output of split_columns and tiles of at least 16 inputs. A thread
+// block computes 128 outputs by 64 columns. The digits are joined by Horner's rule, so they share
+// one set of sums.
+extern "C" __global__ void multiply_tiles(const signed char* weights, u64 plane, u32 digits, const Piece* bytes, u32 inputs, u32 columns, u32 a, u32 b, u64 outputs, i32* out) {
+    SHARED(Piece, shared);
+    ByteRows right = {bytes, (columns + 7) / 8 * 16};
+    LaneSums sums = {};
+#pragma unroll 1
+    for (u32 digit = digits; digit-- > 0;) {
 #pragma unroll
-        for (u32 p = 0; p < 8; p++) {
-            u64 own = column + 8 * p + g, at = own * inputs + k + 4 * t;
-            u32 right[4] = {0, 0, 0, 0};
-            if (own < columns) {
-                right[0] = *(const u32*)(low + at);
-                right[1] = *(const u32*)(low + at + 16);
-                right[2] = *(const u32*)(high + at);
-                right[3] = *(const u32*)(high + at + 16);
-            }
-            tensor_add_unsigned(lows[p], left, right[0], right[1]);
-            tensor_add(highs[p], left, right[2], right[3]);
+        for (u32 s = 0; s < 64; s++) sums.at[s / 16][s / 4 % 4][s % 4] = (i32)((u32)sums.at[s / 16][s / 4 % 4][s % 4] << 8);
+        // The second and the fourth group of right rows hold high bytes.
+        add_product<0xa>(sums, TiledWeights{weights + digit * plane, outputs, inputs, a, b}, right, shared);
+    }
+    Corner corner = warp_corner(right.rows);
+    u32 g = threadIdx.x % WARP / 4, t = threadIdx.x % 4;
+#pragma unroll
+    for (u32 r = 0; r < 8; r++) {
+        u64 row = corner.left + 8 * r + g;
+        if (row >= outputs) break;
+#pragma unroll
+        for (u32 c = 0; c < 4; c++) {
+            u32 column = corner.right / 2 + 8 * (c / 2) + 2 * t + c % 2, j = c / 2 * 2, e = 2 * (r % 2) + c % 2;
+            if (column < columns) out[row * columns + column] = (i32)((u32)sums.at[r / 2][j][e] + ((u32)sums.at[r / 2][j + 1][e] << 8));
         }
     }
-#pragma unroll
-    for (u32 p = 0; p < 8; p++)
-        for (u32 k = 0; k < 4; k++) {
-            u64 row = n + g + 8 * (k / 2), own = column + 8 * p + 2 * t + k % 2;
-            if (own < columns) out[row * columns + own] = (i32)((u32)lows[p][k] + ((u32)highs[p][k] << 8));
-        }
-#endif
 }

@@ -100,39 +100,6 @@ extern "C" __global__ void dot_base(const u32* column, const QM31* weights, u64 
     block_sums<1>(sums, shared, partial + blockIdx.x);
 }
 
-// Evaluates the code's basis for rows of 2^h entries at a list of positions: basis[k * 2^h + i] is
-// the product of factors[k * h + bit] over the set bits of i, for position k. Each of the `n`
-// iterations of the outer loop computes the 2^top elements whose indices share their low `h - top`
-// bits. It derives each from an element whose index has one set bit fewer.
-extern "C" __global__ void basis_at(const u32* factors, u32 h, u32 top, u64 n, u32* basis) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    u32 low = h - top;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        const u32* f = factors + (i >> low) * h;
-        u32* own = basis + (i >> low << h) + (i & ((1ull << low) - 1));
-        u32 product = 1;
-        for (u32 bit = 0; bit < low; bit++)
-            if ((i >> bit) & 1) product = mmul(product, f[bit]);
-        own[0] = product;
-        for (u32 bit = 0; bit < top; bit++)
-            for (u64 k = 0; k < 1ull << bit; k++) own[(k | 1ull << bit) << low] = mmul(own[k << low], f[low + bit]);
-    }
-}
-
-// Computes codeword symbols of int8 rows at the positions whose basis is given, with one thread
-// block per row and position.
-extern "C" __global__ void symbols_int8(const signed char* rows, u32 h, u64 row_count, const u32* basis, u32* out) {
-    SHARED(QM31, shared);
-    u64 row = blockIdx.x % row_count, position = blockIdx.x / row_count;
-    i64 sum = 0;
-    for (u64 i = threadIdx.x; i < 1ull << h; i += blockDim.x) sum += wide(rows[(row << h) + i], basis[(position << h) + i]);
-    QM31 sums[1] = {qbase(msigned(sum))};
-    // Thread 0 both writes and reads `total`, so no barrier is needed.
-    QM31* total = shared + blockDim.x;
-    block_sums<1>(sums, shared, total);
-    if (threadIdx.x == 0) out[position * row_count + row] = total->a;
-}
-
 // Gathers Merkle leaves one after another: out[k] = words[row * n + positions[k / rows]], with
 // row = k mod rows.
 extern "C" __global__ void gather_leaves(const u32* words, u64 n, u64 rows, const u64* positions, u64 total, u32* out) {

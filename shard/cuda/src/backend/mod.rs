@@ -7,6 +7,7 @@
 mod check;
 mod chip;
 mod claim;
+mod codewords;
 mod commit;
 mod compressed_upload;
 mod constants;
@@ -25,11 +26,12 @@ mod proof;
 mod sources;
 mod streamed;
 mod sums;
+mod symbols;
 mod tree;
 
 pub use check::self_test;
 pub use chip::Chip;
-pub use commit::Words;
+pub use codewords::Words;
 pub(crate) use constants::MIN_CACHED_BYTES;
 pub use evaluator::evaluator_text;
 pub use gkr::{Fractions, Layer};

@@ -23,6 +23,7 @@ mod proof;
 mod rng;
 mod self_test;
 mod split;
+mod tiles;
 
 /// Defines two tests for each check: one on the CPU emulator and one on a GPU.
 macro_rules! checks {
@@ -54,5 +55,6 @@ mod kernel_parity {
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(layers: int8_layers, encoders, int16_layers, compressed_upload);
+    checks!(tiles: weight_products, weight_symbols);
     checks!(proof: layouts, vectors, products, matrices, forwards, lookups, chips, claims);
 }

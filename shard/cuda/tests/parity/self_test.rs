@@ -97,6 +97,7 @@ fn parity_tests_launch_every_kernel() {
         commit::masked,
         commit::int8_words,
         commit::combinations,
+        crate::tiles::weight_symbols,
     ] {
         check(&backend);
     }

@@ -3,7 +3,7 @@
 //! state is passed from GPU to GPU.
 
 use super::super::CudaBackend;
-use super::super::commit::Words;
+use super::super::codewords::Words;
 use super::super::launch::{Buffer, Column, Ext};
 use super::super::multiply::Matrices;
 use super::super::tree::{DIGEST_BYTES, Tree};

@@ -1,0 +1,90 @@
+// Computes the codeword symbols of int8 rows at a few positions, without encoding whole rows.
+//
+// A symbol is the inner product of a row with the code's basis at the position. Element i of that
+// basis is the product of one factor for each set bit of i, and `factors` holds h + 1 of them for
+// each position. The basis thus repeats in every chunk of 2^chunk_log entries, up to a scale. One
+// matrix product multiplies all chunks of all rows with the first chunk's basis at all positions,
+// and a second kernel scales and adds the chunks of each row.
+
+// Returns the product of factors[bit] over the set bits of `index`.
+__device__ __forceinline__ u32 basis_element(const u32* factors, u32 index) {
+    u32 product = 1;
+    for (; index != 0; index >>= 1, factors++)
+        if (index & 1) product = mmul(product, *factors);
+    return product;
+}
+
+// Writes the bytes of the first chunk's basis in the layout of `ByteRows`. Every eight positions
+// give 32 rows, lowest bytes first. `positions` must be a multiple of eight, and each of the `n`
+// iterations handles 16 elements at one position.
+extern "C" __global__ void basis_bytes(const u32* factors, u32 h, u32 positions, u32 n, Piece* bytes) {
+    for (u32 i = blockIdx.x * blockDim.x + threadIdx.x; i < n; i += gridDim.x * blockDim.x) {
+        const u32* own = factors + i % positions * (h + 1);
+        u32 basis[16];
+        basis[0] = basis_element(own + 4, i / positions);
+        // Each further element follows from the one whose index lacks its lowest set bit.
+#pragma unroll
+        for (u32 k = 1; k < 16; k++) basis[k] = mmul(basis[k & (k - 1)], own[k & 1 ? 0 : k & 2 ? 1 : k & 4 ? 2 : 3]);
+#pragma unroll
+        for (u32 byte = 0; byte < 4; byte++) {
+            Piece piece = {{0, 0, 0, 0}};
+#pragma unroll
+            for (u32 k = 0; k < 16; k++) piece.w[k / 4] |= (basis[k] >> (8 * byte) & 255) << (8 * (k % 4));
+            bytes[i / 8 * 32 + 8 * byte + i % 8] = piece;
+        }
+    }
+}
+
+// Computes sums[chunk][position], the inner product of a chunk with the output of basis_bytes. A
+// product of two bytes is below 2^15 in magnitude, so the sums of chunks of up to 2^16 entries do
+// not wrap.
+extern "C" __global__ void chunk_symbols(const signed char* rows, u32 chunk_log, u64 chunks, const Piece* bytes, u32 positions, u32* sums) {
+    SHARED(Piece, shared);
+    LaneSums own = {};
+    add_product<0>(own, TiledWeights{rows, chunks, 1u << chunk_log, chunk_log, 0}, ByteRows{bytes, 4 * positions}, shared);
+    Corner corner = warp_corner(4 * positions);
+    u32 g = threadIdx.x % WARP / 4, position = corner.right / 4 + 2 * (threadIdx.x % 4);
+    if (position >= positions) return;
+#pragma unroll
+    for (u32 r = 0; r < 8; r++) {
+        u64 chunk = corner.left + 8 * r + g;
+        if (chunk >= chunks) break;
+#pragma unroll
+        for (u32 c = 0; c < 2; c++) {
+            // The sum starts at a multiple of p that keeps it positive.
+            i64 sum = (i64)P31 << 25;
+#pragma unroll
+            for (u32 byte = 0; byte < 4; byte++) sum += (i64)own.at[r / 2][byte][2 * (r % 2) + c] * (1 << (8 * byte));
+            sums[chunk * positions + position + c] = mfold((u64)sum);
+        }
+    }
+}
+
+// Scales and adds the chunks of each row, and writes the symbols leaf by leaf. `sums` has `stride`
+// values for each chunk. If it is null, the chunks are the single entries of `rows`.
+extern "C" __global__ void join_symbols(const signed char* rows, const u32* sums, u32 stride, const u32* factors, u32 h, u32 chunk_log, u64 row_count, u32 positions, u32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < row_count * positions; i += step) {
+        u64 row = i / positions, position = i % positions, first = row << (h - chunk_log);
+        const u32* scales = factors + position * (h + 1) + chunk_log;
+        u32 symbol = 0;
+        for (u32 chunk = 0; chunk < 1u << (h - chunk_log); chunk++) {
+            u32 sum = sums ? sums[(first + chunk) * stride + position] : mbyte(rows[first + chunk]);
+            symbol = madd(symbol, mmul(sum, basis_element(scales, chunk)));
+        }
+        out[position * row_count + row] = symbol;
+    }
+}
+
+// Computes what the rows' tails add to their symbols, leaf by leaf. A tail has `tail` random
+// coefficients, which follow the row's 2^h entries.
+extern "C" __global__ void tail_symbols(const u32* tails, u32 tail, const u32* factors, u32 h, u64 row_count, u32 positions, u32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < row_count * positions; i += step) {
+        u64 row = i / positions, position = i % positions;
+        const u32* own = factors + position * (h + 1);
+        u32 symbol = 0;
+        for (u32 k = 0; k < tail; k++) symbol = madd(symbol, mmul(tails[row * tail + k], basis_element(own, k)));
+        out[position * row_count + row] = mmul(symbol, own[h]);
+    }
+}
