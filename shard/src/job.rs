@@ -7,6 +7,7 @@
 //! oracle is a committed stack of rows that can be opened, and tiles are the blocks in which weight
 //! matrices are committed.
 
+mod boundary;
 mod committed;
 mod offload;
 mod opening;
@@ -18,7 +19,7 @@ pub(crate) use opening::{open_in_fork, reduce_in_fork, replay_fork};
 pub use values::hidden_after;
 pub(crate) use values::witness_columns;
 
-use crate::hidden::{boundary, hidden_len};
+use crate::hidden::hidden_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
 use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
@@ -28,6 +29,7 @@ use crate::prover::final_sumcheck::Grinder;
 use crate::prover::segment;
 use crate::registration::{RegisterError, code_shape, matrix_rows, open_oracle};
 use crate::witness::WitnessError;
+use boundary::BoundaryValues;
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_model::infer::decoder::{
     self as decode, DecoderLayerTrace, HeadTrace, TokenEmbedTrace,
@@ -46,8 +48,7 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, SegmentBoundaries, StatementView, boundary_point, input_for_segment, oracle_claims,
-    segment_fork,
+    ForkSeeds, SegmentBoundaries, StatementView, input_for_segment, oracle_claims, segment_fork,
 };
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::opening::OracleClaim;
@@ -482,7 +483,7 @@ pub fn commit_with_callback<S: HashSuite, B: Backend>(
         TreeSource::New {
             max_codeword_bytes: MAX_RETAINED_CODEWORD_BYTES,
         },
-        |hidden, _| on_output(hidden),
+        |hidden, _| on_output(&hidden),
     )
 }
 
@@ -507,7 +508,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     segment: usize,
     input_state: &[i32],
     tree_source: TreeSource<B>,
-    on_output: impl FnOnce(&[i32], Option<DeviceState<B>>),
+    on_output: impl FnOnce(Arc<Vec<i32>>, Option<DeviceState<B>>),
 ) -> Result<Committed<B>, JobError> {
     if model.registered.epoch.is_some() {
         return Err(JobError::Epoch);
@@ -520,7 +521,8 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         output_state,
         device_state: state,
     } = compute_witness(backend, model, input, segment, input_state)?;
-    on_output(output_state.as_deref().unwrap_or_default(), state);
+    let output_state = output_state.map(Arc::new);
+    on_output(output_state.clone().unwrap_or_default(), state);
     let _span = tracing::info_span!("encode").entered();
     let code = code_shape(&model.registered.descriptor);
     let rows = value_rows(&circuit, code.h as usize);
@@ -544,7 +546,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     let bytes = ((4 * rows) << code.h) + extra_column_bytes + codeword_bytes + values.tree_bytes();
     let uses_function_tables = model.registered.tables.is_some()
         && claimed_functions(&for_opening(circuit)).next().is_some();
-    let input_state = input_state.to_vec();
+    let input_state = backend.own_memory().is_none().then(|| input_state.to_vec());
     Ok(Committed {
         columns,
         values,
@@ -637,8 +639,12 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     committed: &Committed<B>,
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let ForkSeeds { seed, start, .. } = &seeds;
-    let boundaries = boundaries(model, statement, seed, segment, committed);
     let circuit = statement.circuit(&model.registered, segment)?;
+    let BoundaryValues { before, after } = tracing::info_span!("boundary").in_scope(|| {
+        boundary::evaluate(
+            backend, model, statement, seed, segment, &circuit, committed,
+        )
+    })?;
     let input = input_for_segment::<S>(
         &model.registered,
         statement,
@@ -646,8 +652,8 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         segment,
         &circuit,
         SegmentBoundaries::default()
-            .with_incoming(&boundaries.0)
-            .with_outgoing(&boundaries.1),
+            .with_incoming(&before)
+            .with_outgoing(&after),
     );
     let mut transcript = segment_fork::<S>(start, statement, segment);
     let grinder = BackendGrinder(backend);
@@ -704,38 +710,13 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         proved.claims,
     );
     Ok((
-        SegmentClaims { boundaries, proof },
+        SegmentClaims {
+            boundaries: (before, after),
+            proof,
+        },
         Fork {
             transcript,
             oracle_claims: oracles,
         },
     ))
-}
-
-/// Evaluates the hidden states before and after a segment at their boundary points.
-fn boundaries<S: HashSuite, B: Backend>(
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seed: &Seed,
-    segment: usize,
-    committed: &Committed<B>,
-) -> (Vec<QM31>, Vec<QM31>) {
-    let descriptor = &model.registered.descriptor;
-    let tokens = statement.input().tokens();
-    let values = |boundary_index: usize, state: &[i32]| {
-        boundary(
-            descriptor,
-            tokens,
-            boundary_index,
-            state,
-            &boundary_point::<S>(seed, statement, &model.registered, boundary_index),
-        )
-    };
-    let before = segment
-        .checked_sub(1)
-        .map_or_else(Vec::new, |l| values(l, &committed.input_state));
-    let after = committed
-        .hidden()
-        .map_or_else(Vec::new, |x| values(segment, &x));
-    (before, after)
 }

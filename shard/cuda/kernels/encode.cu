@@ -1,63 +1,157 @@
-// Encodes rows with the circle FFT, computing several layers at a time in shared memory.
+// Encodes rows with the circle FFT.
 //
-// A message of 2^h symbols becomes a codeword of 2^log_n symbols. The layers above h only repeat
-// the message, so the first pass reads symbol `i mod 2^h`. A pass computes layers [low, low +
-// layers). Its tile holds 2^layers symbols at stride 2^low for each of 2^column adjacent positions,
-// so that reads and writes stay coalesced. Layer k has 2^(log_n - 1 - k) twiddles; they are stored
-// layer by layer, lowest first.
+// A message of 2^h words becomes a codeword of 2^log_n words. The layers above h only repeat the
+// message, so the first pass reads word `i mod 2^h`. A pass is one launch, in which each thread
+// block computes several layers on one tile. It does so in rounds: a thread takes 16 words,
+// computes up to four layers on them in registers, and hands them to the next round through shared
+// memory.
+//
+// Twiddles are in the base field, so the four coordinates of extension-field symbols are encoded
+// independently. Such a codeword is treated as words whose two lowest index bits have no layer.
+//
+// The twiddles are stored layer by layer, lowest first, and multiplied by two. The layer of index
+// bit k has 2^(log_n - 1 - k) of them.
+#define RADIX_LOG 4u
 
-// Runs the FFT layers [low, low + layers) on one tile in shared memory, highest layer first. `top`
-// holds the bits of the tile's codeword positions above those layers.
-template <typename F>
-__device__ __forceinline__ void butterflies(F* tile, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column, u64 top) {
-    u32 size = 1u << (layers + column);
-    for (u32 layer = layers; layer-- > 0;) {
-        __syncthreads();
-        // The layers below k hold 2^log_n - 2^(log_n - k) twiddles in total.
-        u32 k = low + layer;
-        const u32* t = twiddles + ((1ull << log_n) - (1ull << (log_n - k)));
-        for (u32 pair = threadIdx.x; pair < size / 2; pair += blockDim.x) {
-            u32 distance = 1u << (layer + column);
-            u32 first = ((pair >> (layer + column)) << (layer + column + 1)) | (pair & (distance - 1));
-            u64 block = (top << (layers - 1 - layer)) | (pair >> (layer + column));
-            F a = tile[first], b = fscale(tile[first + distance], t[block]);
-            tile[first] = fadd(a, b);
-            tile[first + distance] = fsub(a, b);
+// A pass computes the layers of the index bits [low, low + layers). Its tile holds 2^layers words
+// at stride 2^low for each of 2^column adjacent positions, so that reads and writes stay coalesced.
+// A symbol has 2^symbol_log words.
+struct FftPass { u32 log_n, symbol_log, low, layers, column; };
+
+// Returns the codeword index of word e of tile number `at`.
+__device__ __forceinline__ u32 tile_index(FftPass pass, u32 at, u32 e) {
+    u32 chunks_log = pass.low - pass.column, top = at >> chunks_log, chunk = at & ((1u << chunks_log) - 1);
+    return (top << (pass.low + pass.layers)) | (e >> pass.column << pass.low) | (chunk << pass.column) | (e & ((1u << pass.column) - 1));
+}
+
+// Returns the byte offset of a tile's word e in shared memory. Whichever four consecutive bits a
+// round works on, a warp's lanes then use 32 different banks. The map is linear over XOR.
+__device__ __forceinline__ u32 shared_offset(u32 e) { return 4 * (e ^ (e >> 4 & 31)); }
+
+// Computes the layer of bit BIT of the index into v, unless BIT is below `lowest`, and then the
+// layers below it. v[i] is word `index + (i << first_bit)` of the codeword.
+template <u32 BIT, u32 COUNT>
+__device__ __forceinline__ void butterflies(u32 (&v)[COUNT], const u32* twiddles, FftPass pass, u32 index, u32 first_bit, u32 lowest) {
+    if (BIT < lowest) return;
+    typedef WordRun<(COUNT >> (BIT + 1))> Twiddles;
+    u32 k = first_bit + BIT, start = (1u << (pass.log_n - pass.symbol_log)) - (1u << (pass.log_n - k));
+    Twiddles doubled = *(const Twiddles*)(twiddles + (start + (index >> (k + 1))));
+#pragma unroll
+    for (u32 i = 0; i < COUNT; i++) {
+        if (i >> BIT & 1) continue;
+        // With a doubled factor, the product's two words are already its parts above and below
+        // 2^31.
+        u64 product = (u64)v[i | 1u << BIT] * doubled.w[i >> (BIT + 1)];
+        u32 scaled = madd((u32)(product >> 32), (u32)product >> 1);
+        v[i | 1u << BIT] = msub(v[i], scaled);
+        v[i] = madd(v[i], scaled);
+    }
+    if constexpr (BIT > 0) butterflies<BIT - 1>(v, twiddles, pass, index, first_bit, lowest);
+}
+
+// Reads rows of words.
+struct WordReader {
+    const u32* words;
+    template <u32 COUNT>
+    __device__ __forceinline__ void read(u32 (&v)[COUNT], u64 first, u32 stride) const {
+#pragma unroll
+        for (u32 i = 0; i < COUNT; i++) v[i] = (words + first)[i * stride];
+    }
+};
+
+// Reads integers stored as `count` signed base-256 digits. Digits of equal significance form a
+// plane, and planes are `plane` bytes apart.
+struct DigitReader {
+    const signed char* lowest;
+    u64 plane;
+    u32 count;
+    template <u32 COUNT>
+    __device__ __forceinline__ void read(u32 (&v)[COUNT], u64 first, u32 stride) const {
+#pragma unroll
+        for (u32 i = 0; i < COUNT; i++) v[i] = 0;
+#pragma unroll 1
+        for (u32 d = count; d-- > 0;) {
+            const signed char* digits = lowest + d * plane + first;
+            // Multiplying by 256 modulo 2^31 - 1 rotates the 31 bits.
+#pragma unroll
+            for (u32 i = 0; i < COUNT; i++) v[i] = madd((v[i] << 8 & P31) | v[i] >> 23, mbyte(digits[i * stride]));
         }
     }
-    __syncthreads();
+};
+
+// Computes a block's tile in rounds of BITS layers, highest first. The pass must have at least BITS
+// layers; the first round computes fewer if they do not divide evenly. The input has rows of 2^h
+// words.
+template <u32 BITS, typename Reader>
+__device__ __forceinline__ void fft_rounds(Reader input, u32 h, u32* words, const u32* twiddles, FftPass pass, unsigned char* tile) {
+    constexpr u32 COUNT = 1u << BITS;
+    u32 tiles_log = pass.log_n - pass.layers - pass.column, at = blockIdx.x & ((1u << tiles_log) - 1);
+    u64 row = blockIdx.x >> tiles_log;
+#pragma unroll 1
+    for (u32 layers_left = pass.layers; layers_left > 0;) {
+        bool is_first = layers_left == pass.layers;
+        u32 bit = pass.column + layers_left - BITS, first_bit = pass.low + layers_left - BITS;
+        u32 skipped = (0 - layers_left) % BITS, stride = 1u << first_bit;
+        layers_left -= BITS - skipped;
+        if (!is_first) __syncthreads();
+#pragma unroll 1
+        for (u32 j = threadIdx.x; j < 1u << (pass.layers + pass.column - BITS); j += blockDim.x) {
+            u32 e = (j >> bit << (bit + BITS)) | (j & ((1u << bit) - 1)), index = tile_index(pass, at, e);
+            u32 v[COUNT], offsets[COUNT];
+            offsets[0] = shared_offset(e);
+#pragma unroll
+            for (u32 i = 1; i < COUNT; i++) offsets[i] = offsets[i & (i - 1)] ^ shared_offset((i & (0 - i)) << bit);
+            if (is_first) {
+                input.read(v, (row << h) + (index & ((1u << h) - 1)), stride);
+            } else {
+#pragma unroll
+                for (u32 i = 0; i < COUNT; i++) v[i] = *(const u32*)(tile + offsets[i]);
+            }
+            butterflies<BITS - 1>(v, twiddles, pass, index, first_bit, skipped);
+            u32* out = words + (row << pass.log_n) + index;
+            if (layers_left > 0) {
+#pragma unroll
+                for (u32 i = 0; i < COUNT; i++) *(u32*)(tile + offsets[i]) = v[i];
+            } else if (stride > 1) {
+#pragma unroll
+                for (u32 i = 0; i < COUNT; i++) out[i * stride] = v[i];
+            } else {
+                WordRun<COUNT> run;
+#pragma unroll
+                for (u32 i = 0; i < COUNT; i++) run.w[i] = v[i];
+                *(WordRun<COUNT>*)out = run;
+            }
+        }
+    }
 }
 
-// Returns the codeword position of symbol e of tile number `at`.
-__device__ __forceinline__ u64 tile_index(u64 at, u32 e, u32 low, u32 layers, u32 column) {
-    u32 chunks_log = low - column;
-    u64 top = at >> chunks_log, chunk = at & ((1ull << chunks_log) - 1);
-    return (top << (low + layers)) | ((u64)(e >> column) << low) | (chunk << column) | (e & ((1u << column) - 1));
+template <typename Reader>
+__device__ __forceinline__ void fft_pass(Reader input, u32 h, u32* words, const u32* twiddles, FftPass pass) {
+    SHARED(unsigned char, tile);
+    if (pass.layers >= RADIX_LOG) fft_rounds<RADIX_LOG>(input, h, words, twiddles, pass, tile);
+    else fft_rounds<1>(input, h, words, twiddles, pass, tile);
 }
 
-// Runs the first pass, which expands messages of 2^h symbols to codewords of 2^log_n. M is a
-// pointer to symbols, or a type that indexes like one.
-template <typename M, typename F>
-__device__ __forceinline__ void encode_first(M rows, F* words, F* tile, const u32* twiddles, u32 h, u32 log_n, u32 low, u32 layers, u32 column) {
-    u32 tiles_log = log_n - layers - column;
-    u64 row = (u64)blockIdx.x >> tiles_log, at = (u64)blockIdx.x & ((1ull << tiles_log) - 1);
-    M message = rows + (row << h);
-    for (u32 e = threadIdx.x; e < 1u << (layers + column); e += blockDim.x)
-        tile[e] = (F)lift(message[tile_index(at, e, low, layers, column) & ((1ull << h) - 1)]);
-    butterflies<F>(tile, twiddles, log_n, low, layers, column, at >> (low - column));
-    F* word = words + (row << log_n);
-    for (u32 e = threadIdx.x; e < 1u << (layers + column); e += blockDim.x) word[tile_index(at, e, low, layers, column)] = tile[e];
+// The first pass expands messages to codewords.
+extern "C" __global__ void encode_base_first(const u32* rows, u32 h, u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
+    fft_pass(WordReader{rows}, h, words, twiddles, FftPass{log_n, 0, low, layers, column});
 }
 
-// Runs a later pass, in place on the codewords.
-template <typename F>
-__device__ __forceinline__ void encode_next(F* words, F* tile, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    u32 tiles_log = log_n - layers - column;
-    u64 row = (u64)blockIdx.x >> tiles_log, at = (u64)blockIdx.x & ((1ull << tiles_log) - 1);
-    F* word = words + (row << log_n);
-    for (u32 e = threadIdx.x; e < 1u << (layers + column); e += blockDim.x) tile[e] = word[tile_index(at, e, low, layers, column)];
-    butterflies<F>(tile, twiddles, log_n, low, layers, column, at >> (low - column));
-    for (u32 e = threadIdx.x; e < 1u << (layers + column); e += blockDim.x) word[tile_index(at, e, low, layers, column)] = tile[e];
+extern "C" __global__ void encode_int8_first(const signed char* rows, u64 plane, u32 digits, u32 h, u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
+    fft_pass(DigitReader{rows, plane, digits}, h, words, twiddles, FftPass{log_n, 0, low, layers, column});
+}
+
+extern "C" __global__ void encode_ext_first(const u32* rows, u32 h, u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
+    fft_pass(WordReader{rows}, h, words, twiddles, FftPass{log_n, 2, low, layers, column});
+}
+
+// Later passes work in place on the codewords.
+extern "C" __global__ void encode_base_next(u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
+    fft_pass(WordReader{words}, log_n, words, twiddles, FftPass{log_n, 0, low, layers, column});
+}
+
+extern "C" __global__ void encode_ext_next(u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
+    fft_pass(WordReader{words}, log_n, words, twiddles, FftPass{log_n, 2, low, layers, column});
 }
 
 // Extends each row of `width` 32-bit words to twice its length by appending its tail (random
@@ -79,45 +173,6 @@ extern "C" __global__ void copy_words(const u32* from, u64 n, u32* to) {
 // A base-field element, wrapped so that `lift` leaves it in the base field.
 struct Symbol { u32 v; };
 __device__ __forceinline__ u32 lift(Symbol s) { return s.v; }
-
-// Reads integers stored as `count` signed base-256 digits. Digits of equal significance form a
-// plane, and planes are `plane` bytes apart.
-struct Digits {
-    const signed char* lowest;
-    u64 plane;
-    u32 count;
-    __device__ __forceinline__ Digits operator+(u64 at) const { return Digits{lowest + at, plane, count}; }
-    __device__ __forceinline__ Symbol operator[](u64 i) const {
-        i64 value = 0;
-        for (u32 d = count; d-- > 0;) value = 256 * value + lowest[d * plane + i];
-        return Symbol{msigned(value)};
-    }
-};
-
-extern "C" __global__ void encode_base_first(const Symbol* rows, u32* words, const u32* twiddles, u32 h, u32 log_n, u32 low, u32 layers, u32 column) {
-    SHARED(u32, tile);
-    encode_first<const Symbol*, u32>(rows, words, tile, twiddles, h, log_n, low, layers, column);
-}
-
-extern "C" __global__ void encode_int8_first(const signed char* rows, u64 plane, u32 digits, u32* words, const u32* twiddles, u32 h, u32 log_n, u32 low, u32 layers, u32 column) {
-    SHARED(u32, tile);
-    encode_first<Digits, u32>(Digits{rows, plane, digits}, words, tile, twiddles, h, log_n, low, layers, column);
-}
-
-extern "C" __global__ void encode_base_next(u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    SHARED(u32, tile);
-    encode_next<u32>(words, tile, twiddles, log_n, low, layers, column);
-}
-
-extern "C" __global__ void encode_ext_first(const QM31* rows, QM31* words, const u32* twiddles, u32 h, u32 log_n, u32 low, u32 layers, u32 column) {
-    SHARED(QM31, tile);
-    encode_first<const QM31*, QM31>(rows, words, tile, twiddles, h, log_n, low, layers, column);
-}
-
-extern "C" __global__ void encode_ext_next(QM31* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    SHARED(QM31, tile);
-    encode_next<QM31>(words, tile, twiddles, log_n, low, layers, column);
-}
 
 // Folds a codeword once with the challenge alpha: ((1 - alpha)(p + q) + alpha (p - q) / t) / 2 for
 // each pair (p, q) with twiddle t. `inverses` holds 1 / t, `even` is (1 - alpha) / 2 and `odd` is

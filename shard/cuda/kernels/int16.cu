@@ -135,27 +135,72 @@ extern "C" __global__ void turn_cells(const i32* y, const i32* cosines, const i3
     }
 }
 
-// Computes the scores of one block of queries against `keys` keys, indexed by block of heads, key,
-// head and query. `q` and `k` point to the first query's and the first key's row.
-extern "C" __global__ void block_scores(const i32* q, const i32* k, u64 rows, u32 token_log, u32 low_log, u32 part_log, u64 parts, u64 groups, u64 key_groups, u64 keys, u64 n, i32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 query = i & ((1ull << token_log) - 1), head = (i >> token_log) & ((1ull << low_log) - 1);
-        u64 key = (i >> (token_log + low_log)) % keys, group = (i >> (token_log + low_log)) / keys;
-        u32 sum = 0;
-        for (u64 part = 0; part < parts; part++) {
-            const i32* a = q + (((part * groups + group) << (part_log + low_log)) + head) * rows + query;
-            const i32* b = k + (((part * key_groups + group % key_groups) << (part_log + low_log)) + head) * rows + key;
-            for (u64 c = 0; c < 1ull << part_log; c++) sum += (u32)a[(c << low_log) * rows] * (u32)b[(c << low_log) * rows];
+// The shape of one block's attention. It has `keys` keys, and arrays have `rows` values per
+// channel.
+struct BlockShape {
+    u64 rows;
+    u32 token_log, low_log, part_log, groups, key_groups, keys;
+};
+
+// Computes the scores of SIDE consecutive queries against SIDE consecutive keys in registers, so
+// that every loaded value is used SIDE times. `i` numbers these squares like the scores.
+template <u32 SIDE>
+__device__ __forceinline__ void score_square(const u32* q, const u32* k, BlockShape s, u32 parts, u64 i, u32* out) {
+    typedef WordRun<SIDE> Side;
+    u32 query = (u32)(i * SIDE) & ((1u << s.token_log) - 1), head = (u32)(i * SIDE >> s.token_log) & ((1u << s.low_log) - 1);
+    u32 first = (u32)(i * SIDE >> (s.token_log + s.low_log)) * SIDE, key = first % s.keys, group = first / s.keys;
+    u64 stride = s.rows << s.low_log;
+    Side sums[SIDE] = {};
+#pragma unroll 1
+    for (u32 part = 0; part < parts; part++) {
+        const u32* a = q + (((part * s.groups + group) << (s.part_log + s.low_log)) + head) * s.rows + query;
+        const u32* b = k + (((part * s.key_groups + group % s.key_groups) << (s.part_log + s.low_log)) + head) * s.rows + key;
+        for (u32 c = 0; c < 1u << s.part_log; c++, a += stride, b += stride) {
+            Side queries = *(const Side*)a, keys = *(const Side*)b;
+#pragma unroll
+            for (u32 e = 0; e < SIDE * SIDE; e++) sums[e / SIDE].w[e % SIDE] += keys.w[e / SIDE] * queries.w[e % SIDE];
         }
-        out[i] = (i32)sum;
+    }
+#pragma unroll
+    for (u32 j = 0; j < SIDE; j++) *(Side*)(out + ((((u64)(first + j) << s.low_log) + head) << s.token_log) + query) = sums[j];
+}
+
+// Computes the scores of one block of queries against `keys` keys, indexed by block of heads, key,
+// head and query. `q` and `k` point to the first query's and the first key's row. Each of the `n`
+// iterations computes a square of `side` by `side` scores, where `side` is 1 or 4.
+extern "C" __global__ void block_scores(const u32* q, const u32* k, u64 rows, u32 token_log, u32 low_log, u32 groups, u32 key_groups, u32 keys, u32 side, u32 part_log, u32 parts, u64 n, u32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    BlockShape shape = {rows, token_log, low_log, part_log, groups, key_groups, keys};
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        if (side == 4) score_square<4>(q, k, shape, parts, i, out);
+        else score_square<1>(q, k, shape, parts, i, out);
     }
 }
 
 // The exponential tables have 2^WEIGHT_LOG rows, and WHOLE_MASS bounds the sum of a query's
 // weights.
 #define WEIGHT_LOG 14
-#define WHOLE_MASS (1ll << 15)
+#define WHOLE_MASS (1 << 15)
+// The number of softmax rows in a thread block. Their scores for one key are adjacent, and fill one
+// 32-byte sector of memory.
+#define SOFTMAX_ROWS 8u
+
+// Returns the maximum or the sum of v over the threads that share a softmax row. Every thread must
+// make the call, and `shared` must hold SOFTMAX_ROWS values for each warp.
+template <bool MAXIMUM>
+__device__ __forceinline__ i32 across_row(i32 v, i32* shared) {
+    auto join = [](i32 x, i32 y) { return MAXIMUM ? (x > y ? x : y) : x + y; };
+    for (u32 distance = SOFTMAX_ROWS; distance < WARP; distance *= 2) v = join(v, (i32)__shfl_xor_sync(ALL_LANES, (u32)v, distance));
+    if (blockDim.x == WARP) return v;
+    u32 row = threadIdx.x % SOFTMAX_ROWS;
+    if (threadIdx.x % WARP < SOFTMAX_ROWS) shared[threadIdx.x / WARP * SOFTMAX_ROWS + row] = v;
+    __syncthreads();
+    v = shared[row];
+#pragma unroll 1
+    for (u32 warp = 1; warp < blockDim.x / WARP; warp++) v = join(v, shared[warp * SOFTMAX_ROWS + row]);
+    __syncthreads();
+    return v;
+}
 
 // Computes the softmax witness of one block of queries, and overwrites the scores with their
 // weights p. For every score, it writes the columns index (lambda minus the shifted score), beyond
@@ -164,62 +209,100 @@ extern "C" __global__ void block_scores(const i32* q, const i32* k, u64 rows, u3
 // and sum before - WHOLE_MASS - 1.
 //
 // Lambda is the smallest value, at least the largest visible shifted score, for which the weights
-// sum to at most 2^15. One thread handles one query of one head. `visible` starts at the block's
-// first query, and `first_key` is the number of the block's first key.
-extern "C" __global__ void block_softmax(i32* scores, const i32* exp_at, const i32* exp_before, const u32* visible, u32 token_log, u32 low_log, u32 shift, u64 first_key, u64 keys, const u64* cells, const u64* sums, u64 n) {
-    u64 step = (u64)gridDim.x * blockDim.x, apart = 1ull << (token_log + low_log);
-    u32 log = 2 * token_log + low_log;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 query = i & ((1ull << token_log) - 1), base = i / apart * keys * apart + (i & (apart - 1));
-        u64 first = visible[2 * query] - first_key, end = visible[2 * query + 1] - first_key;
-        i64 low = scores[base + first * apart] >> shift;
-        for (u64 j = first; j < end; j++) {
-            i64 key = scores[base + j * apart] >> shift;
-            if (key > low) low = key;
-        }
-        for (i64 high = low + (1ll << WEIGHT_LOG); low < high;) {
-            i64 middle = (low + high) >> 1, mass = 0;
-            for (u64 j = first; j < end; j++) {
-                i64 index = middle - (scores[base + j * apart] >> shift);
-                mass += index >> WEIGHT_LOG ? 0 : exp_at[index];
-            }
-            if (mass <= WHOLE_MASS) high = middle;
-            else low = middle + 1;
-        }
-        i64 below = WHOLE_MASS, above = -WHOLE_MASS - 1;
-        for (u64 j = 0; j < keys; j++) {
-            u64 cell = base + j * apart;
-            bool seen = j >= first && j < end;
-            i64 index = seen ? low - (scores[cell] >> shift) : 0;
-            bool near = seen && index >> WEIGHT_LOG == 0;
-            i32 p = near ? exp_at[index] : 0, before = near ? exp_before[index] : 0;
-            put(cells, 5, 0, log, cell, index & ((1ll << WEIGHT_LOG) - 1));
-            put(cells, 5, 1, log, cell, seen && !near);
-            put(cells, 5, 2, log, cell, p);
-            put(cells, 5, 3, log, cell, before);
-            put(cells, 5, 4, log, cell, scores[cell]);
-            scores[cell] = p;
-            below -= p;
-            above += before;
-        }
-        put(sums, 4, 0, token_log + low_log, i, low & 65535);
-        put(sums, 4, 1, token_log + low_log, i, low >> 16);
-        put(sums, 4, 2, token_log + low_log, i, below);
-        put(sums, 4, 3, token_log + low_log, i, above);
+// sum to at most 2^15. A row is one query of one head, and there are `n` of them. Up to 32 threads
+// share a row's keys. `visible` starts at the block's first query, and `first_key` is the number of
+// the block's first key. `shift` is at least 1, so lambda and the indices fit in 32 bits.
+extern "C" __global__ void block_softmax(i32* scores, const i32* exp_at, const i32* exp_before, const u32* visible, u32 token_log, u32 low_log, u32 shift, u32 first_key, u32 keys, const u64* cells, const u64* sums, u64 n) {
+    SHARED(i32, shared);
+    u64 i = (u64)blockIdx.x * SOFTMAX_ROWS + threadIdx.x % SOFTMAX_ROWS;
+    u32 strand = threadIdx.x / SOFTMAX_ROWS, strands = blockDim.x / SOFTMAX_ROWS, row_log = token_log + low_log, apart = 1u << row_log;
+    u64 query = i & ((1ull << token_log) - 1), base = ((i >> row_log) * keys << row_log) + (i & (apart - 1));
+    // Threads beyond the last row have no keys, but take part in the shuffles and barriers.
+    u32 first = i < n ? visible[2 * query] - first_key : 0, end = i < n ? visible[2 * query + 1] - first_key : 0;
+    const i32* own = scores + base;
+    i32 lambda = -(1 << 30);
+    for (u32 j = first + strand; j < end; j += strands) {
+        i32 logit = own[(u64)j * apart] >> shift;
+        if (logit > lambda) lambda = logit;
     }
+    lambda = across_row<true>(lambda, shared);
+    // The mass falls as lambda grows, and is zero at the tables' last row, so a binary search over
+    // the rows finds lambda.
+#pragma unroll 1
+    for (u32 step = 1u << (WEIGHT_LOG - 1); step > 0; step /= 2) {
+        i32 mass = 0;
+        for (u32 j = first + strand; j < end; j += strands) {
+            u32 index = (u32)lambda + (step - 1) - (u32)(own[(u64)j * apart] >> shift);
+            if (index >> WEIGHT_LOG == 0) mass += exp_at[index];
+        }
+        // Capping each thread's share keeps the total from overflowing.
+        if (across_row<false>(mass > WHOLE_MASS ? WHOLE_MASS + 1 : mass, shared) > WHOLE_MASS) lambda += (i32)step;
+    }
+    // All threads have read the scores before any is overwritten.
+    __syncthreads();
+    i32 mass = 0, mass_before = 0;
+#pragma unroll 1
+    for (u32 j = strand; i < n && j < keys; j += strands) {
+        u64 cell = base + (u64)j * apart;
+        bool seen = j >= first && j < end;
+        i32 score = scores[cell];
+        u32 index = seen ? (u32)lambda - (u32)(score >> shift) : 0, log = row_log + token_log;
+        bool near = seen && index >> WEIGHT_LOG == 0;
+        i32 p = near ? exp_at[index] : 0, before = near ? exp_before[index] : 0;
+        put(cells, 5, 0, log, cell, index & ((1u << WEIGHT_LOG) - 1));
+        put(cells, 5, 1, log, cell, seen && !near);
+        put(cells, 5, 2, log, cell, p);
+        put(cells, 5, 3, log, cell, before);
+        put(cells, 5, 4, log, cell, score);
+        scores[cell] = p;
+        mass += p;
+        mass_before += before;
+    }
+    mass = across_row<false>(mass, shared);
+    mass_before = across_row<false>(mass_before, shared);
+    if (i >= n || strand != 0) return;
+    put(sums, 4, 0, row_log, i, lambda & 65535);
+    put(sums, 4, 1, row_log, i, lambda >> 16);
+    put(sums, 4, 2, row_log, i, WHOLE_MASS - mass);
+    put(sums, 4, 3, row_log, i, mass_before - WHOLE_MASS - 1);
+}
+
+// Computes the output of SIDE consecutive queries in SIDE consecutive channels of one head, in
+// registers. `i` numbers these squares like the output.
+template <u32 SIDE>
+__device__ __forceinline__ void mix_square(const u32* weights, const u32* v, BlockShape s, u64 i, u32* out) {
+    typedef WordRun<SIDE> Side;
+    u32 query = (u32)(i * SIDE) & ((1u << s.token_log) - 1), head = (u32)(i * SIDE >> s.token_log) & ((1u << s.low_log) - 1);
+    u32 first = (u32)(i * SIDE >> (s.token_log + s.low_log)) * SIDE, inside = first & ((1u << s.part_log) - 1);
+    u32 part = (first >> s.part_log) / s.groups, group = (first >> s.part_log) % s.groups, apart = 1u << (s.token_log + s.low_log);
+    u64 stride = s.rows << s.low_log;
+    const u32* p = weights + (u64)group * s.keys * apart + (head << s.token_log) + query;
+    const u32* own = v + (((part * s.key_groups + group % s.key_groups) << s.part_log) + inside) * stride + head * s.rows;
+    Side sums[SIDE] = {};
+#pragma unroll 2
+    for (u32 key = 0; key < s.keys; key += SIDE) {
+        Side values[SIDE];
+#pragma unroll
+        for (u32 c = 0; c < SIDE; c++) values[c] = *(const Side*)(own + c * stride + key);
+#pragma unroll
+        for (u32 j = 0; j < SIDE; j++, p += apart) {
+            Side queries = *(const Side*)p;
+#pragma unroll
+            for (u32 e = 0; e < SIDE * SIDE; e++) sums[e / SIDE].w[e % SIDE] += values[e / SIDE].w[j] * queries.w[e % SIDE];
+        }
+    }
+#pragma unroll
+    for (u32 c = 0; c < SIDE; c++) *(Side*)(out + (first + c) * stride + head * s.rows + query) = sums[c];
 }
 
 // Computes the attention output sum_j p v for one block of queries. `v` points to the first key's
-// row, and `out` to the first query's row.
-extern "C" __global__ void block_mix(const i32* weights, const i32* v, u64 rows, u32 token_log, u32 low_log, u32 part_log, u64 groups, u64 key_groups, u64 keys, u64 n, i32* out) {
+// row, and `out` to the first query's row. Each of the `n` iterations computes a square of `side`
+// by `side` outputs, where `side` is 1 or 4.
+extern "C" __global__ void block_mix(const u32* weights, const u32* v, u64 rows, u32 token_log, u32 low_log, u32 groups, u32 key_groups, u32 keys, u32 side, u32 part_log, u64 n, u32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
+    BlockShape shape = {rows, token_log, low_log, part_log, groups, key_groups, keys};
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 query = i & ((1ull << token_log) - 1), channel = i >> token_log, inside = channel & ((1ull << (part_log + low_log)) - 1);
-        u64 part = (channel >> (part_log + low_log)) / groups, group = (channel >> (part_log + low_log)) % groups;
-        const i32* p = weights + ((((group * keys) << low_log) + (inside & ((1ull << low_log) - 1))) << token_log) + query;
-        const i32* own = v + (((part * key_groups + group % key_groups) << (part_log + low_log)) + inside) * rows;
-        u32 sum = 0;
-        for (u64 j = 0; j < keys; j++) sum += (u32)p[j << (token_log + low_log)] * (u32)own[j];
-        out[channel * rows + query] = (i32)sum;
+        if (side == 4) mix_square<4>(weights, v, shape, i, out);
+        else mix_square<1>(weights, v, shape, i, out);
     }
 }

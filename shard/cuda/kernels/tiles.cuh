@@ -14,8 +14,12 @@
 // The number of pieces that one operand has in a stage.
 #define PRODUCT_PIECES (PRODUCT_SIDE * PRODUCT_DEPTH / 16)
 
+// N consecutive words, aligned so that they move in as few accesses as possible.
+template <u32 N>
+struct alignas(N < 4 ? 4 * N : 16) WordRun { u32 w[N]; };
+
 // Sixteen bytes that move together.
-struct __align__(16) Piece { u32 w[4]; };
+typedef WordRun<4> Piece;
 
 // The left operand: `rows` rows of `depth` weights, stored in tiles of 2^a inputs by 2^b rows with
 // the input index fastest. Tiles are ordered by row, then by input. The data must be aligned to 16

@@ -8,14 +8,15 @@ use crate::prover::commitment::{CommittedTree, CommittedValues};
 use obelysk_protocol::field::{QM31, ZERO};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::opening::Claim;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// A segment whose witness has been committed.
 pub struct Committed<B: Backend> {
     pub(super) columns: Vec<<B as ProofKernels>::Base>,
     pub(super) values: CommittedValues<B>,
-    pub(super) input_state: Vec<i32>,
-    pub(super) output_state: Option<Vec<i32>>,
+    /// The input hidden state, unless the boundary values are computed from the columns.
+    pub(super) input_state: Option<Vec<i32>>,
+    pub(super) output_state: Option<Arc<Vec<i32>>>,
     /// The approximate memory use.
     pub(super) bytes: usize,
     /// The parts of `bytes` taken by the codewords and by the columns.
@@ -62,7 +63,7 @@ impl<B: Backend> Committed<B> {
     /// Returns the hidden state for the next segment, or `None` for the head.
     #[must_use]
     pub fn hidden(&self) -> Option<Vec<i32>> {
-        self.output_state.clone()
+        self.output_state.as_deref().cloned()
     }
 
     /// Returns the weight tile evaluations saved during proving, if they were computed at this
@@ -103,8 +104,8 @@ pub enum CachedSegment<B: Backend> {
 pub struct CompactSegment<B: Backend> {
     compact: CompactWitness,
     tree: CommittedTree<B>,
-    input_state: Vec<i32>,
-    output_state: Option<Vec<i32>>,
+    input_state: Option<Vec<i32>>,
+    output_state: Option<Arc<Vec<i32>>>,
     uses_function_tables: bool,
     tile_evaluations: Mutex<Option<(Vec<QM31>, Vec<QM31>)>>,
     bytes: usize,

@@ -21,6 +21,7 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::TreeOpening;
 use obelysk_protocol::verifier::proof::SegmentProof;
 use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
@@ -57,13 +58,13 @@ pub(super) struct Pipeline<'a, S: HashSuite, B: Backend> {
 }
 
 /// A hidden state in host memory, with the copy on the backend that computed it, if there is one.
-type HiddenState<B> = (Vec<i32>, Option<DeviceState<B>>);
+type HiddenState<B> = (Arc<Vec<i32>>, Option<DeviceState<B>>);
 
 /// The state of one segment that is assigned to a device.
 struct AssignedSegment<B: Backend> {
     segment: usize,
     /// The segment's input hidden state.
-    input_state: Vec<i32>,
+    input_state: Arc<Vec<i32>>,
     /// A handle to the device's backend that has the input state in device memory.
     backend_with_input: Option<B>,
     /// The committed witness, unless it was evicted.
@@ -93,7 +94,7 @@ pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
 ) -> Vec<Pipeline<'a, S, B>> {
     let assign = |segment| AssignedSegment {
         segment,
-        input_state: Vec::new(),
+        input_state: Arc::default(),
         backend_with_input: None,
         cached: None,
         tree: None,
@@ -223,7 +224,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     state.and_then(|state| self.backend.receiving(&state));
             }
             // Ignore send errors, because the last segment has no receiver.
-            let send_output = |hidden: &[i32], state| drop(next.send((hidden.to_vec(), state)));
+            let send_output = |hidden, state| drop(next.send((hidden, state)));
             let backend = assigned.backend_with_input.as_ref().unwrap_or(self.backend);
             let model = self.model;
             let tree_source = TreeSource::New {

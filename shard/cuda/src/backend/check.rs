@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Code of the test commitment, with rows of `2^h` entries: large enough that encoding takes
 /// several passes.
 const CODE: CodeShape = CodeShape {
-    h: 13,
+    h: 14,
     blowup_log: 1,
 };
 /// Number of rows in the test commitment.

@@ -1,81 +1,80 @@
 //! Encodes messages with the circle FFT and folds codewords on the device. The FFT runs in passes:
-//! each thread block loads a tile of symbols into shared memory and applies several layers to it.
-//! This module also plans the passes and caches the twiddles.
+//! each thread block applies several layers to a tile of symbols; see `encode.cu`. This module also
+//! plans the passes and caches the twiddles.
 
 use super::CudaBackend;
-use super::launch::{Buffer, EXT_BYTES, Ext, WARP_SIZE, ext_arg};
+use super::launch::{Buffer, Ext, WARP_SIZE, ext_arg};
 use crate::device::{Arg, Device};
 use obelysk_protocol::field::{FieldExpOps, M31, ONE, QM31};
 use obelysk_protocol::verifier::code::{CodeDomain, double_x};
 use obelysk_shard::kernels::CodeShape;
 use std::sync::{Arc, PoisonError};
 
-/// log2 of the number of base-field symbols in a shared-memory tile (8 KiB).
-const BASE_TILE_LOG: u32 = 11;
-/// log2 of the number of extension-field symbols in a tile of the same size.
-const EXT_TILE_LOG: u32 = 9;
-/// log2 of the minimum number of adjacent symbols that a strided tile loads together: one cache
+/// log2 of the number of 32-bit words in a tile. A block's threads then have 16 words each.
+const TILE_LOG: u32 = 12;
+/// log2 of the number of words in a large tile (32 KiB), which is used if it saves a pass.
+const LARGE_TILE_LOG: u32 = 13;
+/// log2 of the minimum number of adjacent words that a strided tile loads together: half a cache
 /// line.
 const MIN_ADJACENT_LOG: u32 = 4;
+/// log2 of the number of words that a thread holds in registers, as in `encode.cu`.
+const RADIX_LOG: u32 = 4;
 /// Maximum number of threads per block of an encoding kernel.
 const ENCODE_THREADS: u32 = 256;
 
-/// The twiddles for one codeword length, layer by layer, and their inverses.
+/// The doubled twiddles for one codeword length, layer by layer, and the twiddles' inverses.
 pub(super) struct TwiddleTables<D: Device> {
     twiddles: Buffer<D>,
     inverses: Buffer<D>,
 }
 
-/// One kernel launch, which computes FFT layers `lowest_layer..lowest_layer + layers`.
+/// One kernel launch, which computes the FFT layers of bits `lowest_layer..lowest_layer + layers`
+/// of a word's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pass {
     lowest_layer: u32,
     layers: u32,
-    /// log2 of the number of adjacent symbols that a tile loads together.
+    /// log2 of the number of adjacent words that a tile loads together.
     adjacent_log: u32,
 }
 
-/// The kernels for one symbol type, with log2 of their tile size and the size of a symbol in bytes.
+/// The kernels for one symbol type.
 #[derive(Clone, Copy)]
 pub(super) struct EncodeKernels {
     first_pass: &'static str,
     later_passes: &'static str,
-    tile_log: u32,
-    symbol_bytes: usize,
+    /// log2 of the number of 32-bit words in a symbol.
+    symbol_log: u32,
 }
 
 /// Encodes base-field elements.
 pub(super) const BASE: EncodeKernels = EncodeKernels {
     first_pass: "encode_base_first",
     later_passes: "encode_base_next",
-    tile_log: BASE_TILE_LOG,
-    symbol_bytes: 4,
+    symbol_log: 0,
 };
 /// Encodes integers, stored as int8 digits, to base-field codewords.
 pub(super) const INT8: EncodeKernels = EncodeKernels {
     first_pass: "encode_int8_first",
     later_passes: "encode_base_next",
-    tile_log: BASE_TILE_LOG,
-    symbol_bytes: 4,
+    symbol_log: 0,
 };
 /// Encodes extension-field elements.
 pub(super) const EXTENSION: EncodeKernels = EncodeKernels {
     first_pass: "encode_ext_first",
     later_passes: "encode_ext_next",
-    tile_log: EXT_TILE_LOG,
-    symbol_bytes: EXT_BYTES,
+    symbol_log: 2,
 };
 
-/// Plans the passes over the lowest `message_log` layers, in execution order. All passes use full
-/// tiles: a pass with fewer layers loads more adjacent symbols.
-fn plan_passes(message_log: u32, tile_log: u32) -> Vec<Pass> {
-    let lowest = Pass {
-        lowest_layer: 0,
-        layers: message_log.min(tile_log),
-        adjacent_log: 0,
-    };
-    let mut out = vec![lowest];
-    let mut low = lowest.layers;
+/// Plans the passes over a message of `2^message_log` words, in execution order. All passes use
+/// full tiles: a pass with fewer layers loads more adjacent words.
+fn plan_passes(message_log: u32, symbol_log: u32, tile_log: u32) -> Vec<Pass> {
+    let mut low = message_log.min(tile_log);
+    let mut out = vec![Pass {
+        lowest_layer: symbol_log,
+        layers: low - symbol_log,
+        adjacent_log: symbol_log,
+    }];
     for passes_left in (1..=(message_log - low).div_ceil(tile_log - MIN_ADJACENT_LOG)).rev() {
         let layers = (message_log - low).div_ceil(passes_left);
         out.push(Pass {
@@ -124,8 +123,9 @@ impl<D: Device> CudaBackend<D> {
             }
             let twiddles = twiddles(log_n);
             let inverses = M31::batch_inverse(&twiddles);
+            let doubled: Vec<u32> = twiddles.iter().map(|twiddle| 2 * twiddle.0).collect();
             Arc::new(TwiddleTables {
-                twiddles: self.upload_base(&twiddles),
+                twiddles: self.upload(bytemuck::cast_slice(&doubled)),
                 inverses: self.upload_base(&inverses),
             })
         };
@@ -143,49 +143,38 @@ impl<D: Device> CudaBackend<D> {
         words: &Buffer<D>,
     ) {
         let tables = self.twiddle_tables(code.log_n());
-        let log_n = code.log_n();
-        for (i, pass) in plan_passes(code.h, kernels.tile_log)
-            .into_iter()
-            .enumerate()
-        {
-            let tile_log = pass.layers + pass.adjacent_log;
-            let blocks = (rows as u64) << (log_n - tile_log);
-            let threads = ((1u32 << tile_log) / 2).clamp(WARP_SIZE, ENCODE_THREADS);
-            let shared_bytes = kernels.symbol_bytes << tile_log;
-            let pass_args = [
+        let message_log = code.h + kernels.symbol_log;
+        let log_n = code.log_n() + kernels.symbol_log;
+        let [small, large] = [TILE_LOG, LARGE_TILE_LOG]
+            .map(|tile_log| plan_passes(message_log, kernels.symbol_log, tile_log));
+        let passes = if large.len() < small.len() {
+            large
+        } else {
+            small
+        };
+        let input = [from, &[Arg::U32(message_log)]].concat();
+        for (i, pass) in passes.into_iter().enumerate() {
+            let (kernel, input) = if i == 0 {
+                (kernels.first_pass, input.as_slice())
+            } else {
+                (kernels.later_passes, &[][..])
+            };
+            let args = [
+                words.arg(),
+                tables.twiddles.arg(),
                 Arg::U32(log_n),
                 Arg::U32(pass.lowest_layer),
                 Arg::U32(pass.layers),
                 Arg::U32(pass.adjacent_log),
             ];
-            if i == 0 {
-                let [n, low, layers, column] = pass_args;
-                let to = [
-                    words.arg(),
-                    tables.twiddles.arg(),
-                    Arg::U32(code.h),
-                    n,
-                    low,
-                    layers,
-                    column,
-                ];
-                self.launch_grid(
-                    kernels.first_pass,
-                    blocks,
-                    threads,
-                    shared_bytes,
-                    &[from, &to].concat(),
-                );
-            } else {
-                let [n, low, layers, column] = pass_args;
-                self.launch_grid(
-                    kernels.later_passes,
-                    blocks,
-                    threads,
-                    shared_bytes,
-                    &[words.arg(), tables.twiddles.arg(), n, low, layers, column],
-                );
-            }
+            let tile_log = pass.layers + pass.adjacent_log;
+            self.launch_grid(
+                kernel,
+                (rows as u64) << (log_n - tile_log),
+                (1u32 << tile_log >> RADIX_LOG).clamp(WARP_SIZE, ENCODE_THREADS),
+                4 << tile_log,
+                &[input, &args].concat(),
+            );
         }
     }
 
@@ -227,10 +216,10 @@ mod tests {
 
     #[test]
     fn passes_cover_each_layer_once_top_down_with_equal_tiles() {
-        for h in 0..28 {
-            for tile_log in [BASE_TILE_LOG, EXT_TILE_LOG] {
+        for (h, symbol_log) in (0..28).flat_map(|h| [(h, 0), (h + 2, 2)]) {
+            for tile_log in [TILE_LOG, LARGE_TILE_LOG] {
                 let mut below = h;
-                for pass in plan_passes(h, tile_log) {
+                for pass in plan_passes(h, symbol_log, tile_log) {
                     assert!(
                         pass.lowest_layer + pass.layers == below
                             && pass.lowest_layer >= pass.adjacent_log
@@ -239,7 +228,7 @@ mod tests {
                     );
                     below = pass.lowest_layer;
                 }
-                assert_eq!(below, 0);
+                assert_eq!(below, symbol_log);
             }
         }
     }

@@ -12,6 +12,7 @@ mod counts;
 mod devices;
 mod driver_calls;
 mod emulator;
+mod encoding;
 mod end_to_end;
 mod field;
 mod generated;
@@ -54,6 +55,7 @@ mod kernel_parity {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces, other_suites);
     checks!(ceilings: rates);
     checks!(field: arithmetic);
+    checks!(encoding: long_rows);
     checks!(layers: int8_layers, encoders, int16_layers, compressed_upload);
     checks!(tiles: weight_products, weight_symbols);
     checks!(proof: layouts, vectors, products, matrices, forwards, lookups, chips, claims);

@@ -3,14 +3,15 @@
 //! blocks of channels or heads. A cell is one array element. Steps and column names follow
 //! `obelysk_model::infer::int16` and `obelysk_shard::witness::int16`.
 
-use super::super::launch::Buffer;
+use super::super::launch::{Buffer, THREADS_PER_BLOCK, WARP_SIZE};
 use super::column_store::{ColumnTargets, block_names, column_names};
+use super::rope::cosines_and_sines;
 use super::{Cells, ForwardPass, STREAM_LIMBS};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::descriptor::{Int16Model, NormSpec, ResidualProjection};
-use obelysk_protocol::circuit::int16::{SIGMA, reciprocals, rope_tables, visible};
-use obelysk_protocol::circuit::segment::{MatrixShape, log2_ceil};
+use obelysk_protocol::circuit::int16::{SIGMA, reciprocals, visible};
+use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_shard::kernels::layer::Int16Input;
 
 /// Target number of threads for a norm's sums over channels, across all rows.
@@ -24,6 +25,14 @@ const SCORE_COLUMNS: [&str; 5] = [".index", ".beyond", ".p", ".before", ".sum"];
 const RESIDUAL_COLUMNS: [&str; 7] = [".x0", ".x1", ".x2", ".wrap", ".top", ".low", ".high"];
 /// Number of bits in the low limb of the attention output (`mix`).
 const MIX_LOW_BITS: u8 = 8;
+/// log2 of the side of the square of scores or attention outputs that a thread computes, if the
+/// blocks of rows and the parts of a head are that large.
+const SQUARE_LOG: usize = 2;
+/// Number of softmax rows in a thread block, as in `int16.cu`.
+const SOFTMAX_ROWS: usize = 8;
+/// Number of keys for which a thread block of the softmax gets one more warp. Each thread then has
+/// eight of them.
+const SOFTMAX_KEYS_PER_WARP: usize = 32;
 
 /// Returns the shapes of a layer's matrices as they are registered. The circuit splits some of them
 /// into several blocks.
@@ -283,17 +292,8 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let v = self.finish_projection("v", &acc.slice(queries + keys, keys), &[])?;
         drop(acc);
         if model.rotates() {
-            let rope_tables = rope_tables(
-                &model.frequencies,
-                self.input.positions,
-                log2_ceil(self.rows()),
-                log2_ceil(model.frequencies.len()),
-            );
-            let cos_sin = rope_tables
-                .first()?
-                .first()?
-                .each_ref()
-                .map(|values| self.pass.upload_integers(values));
+            let cos_sin = cosines_and_sines(&model.frequencies, self.input.positions)?
+                .map(|values| self.pass.upload_integers(&values));
             (q, k) = (
                 self.apply_rope("q.turn", &q, model.heads, &cos_sin)?,
                 self.apply_rope("k.turn", &k, model.kv_heads, &cos_sin)?,
@@ -380,34 +380,37 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         // Heads form blocks of `2^low_log`; `groups` counts the blocks of query heads.
         let groups = model.heads as usize >> order.low_log();
         let keys = (block + 1 - first) << token_log;
-        let rows = u64_arg(self.rows());
         let token = u32_arg(token_log);
         let low_log = u32_arg(order.low_log());
-        let [heads, key_heads] = [groups, order.blocks()].map(u64_arg);
+        let has_squares = token_log.min(order.part_log()) >= SQUARE_LOG;
+        let side = if has_squares { 1 << SQUARE_LOG } else { 1 };
+        let shape = [
+            u64_arg(self.rows()),
+            token,
+            low_log,
+            u32_arg(groups),
+            u32_arg(order.blocks()),
+            u32_arg(keys),
+            u32_arg(side),
+        ];
         // These offsets are in bytes, at four bytes per cell.
         let query_offset = (4 * block) << token_log;
         let key_offset = (4 * first) << token_log;
         let queries = groups << (token_log + order.low_log());
         let q = q.data.arg_at(query_offset);
         let k = k.data.arg_at(key_offset);
-        let part = u32_arg(model.qk_part_log());
-        let parts = u64_arg(model.qk_parts());
-        let scores = self.compute_cells(
-            "block_scores",
-            queries * keys,
-            &[
-                q,
-                k,
-                rows,
-                token,
-                low_log,
-                part,
-                parts,
-                heads,
-                key_heads,
-                u64_arg(keys),
-            ],
-        );
+        let scores = self.pass.allocate_cells(queries * keys);
+        let squares = scores.len / (side * side);
+        let other_args = [
+            u32_arg(model.qk_part_log()),
+            u32_arg(model.qk_parts()),
+            u64_arg(squares),
+            scores.arg(),
+        ];
+        let args = [&[q, k][..], &shape, &other_args].concat();
+        self.pass
+            .backend
+            .launch_over("block_scores", squares as u64, &args);
 
         let pairs = |group| {
             (first..=block).map(move |key_block| format!("score.{block}.{key_block}.{group}"))
@@ -449,35 +452,33 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             Arg::U32(shift.into()),
         ];
         let other_args = [
-            u64_arg(first << token_log),
-            u64_arg(keys),
+            u32_arg(first << token_log),
+            u32_arg(keys),
             score_columns.addresses.arg(),
             sums.addresses.arg(),
             u64_arg(queries),
         ];
-        self.pass.backend.launch_over(
+        let warps =
+            (keys.div_ceil(SOFTMAX_KEYS_PER_WARP) as u32).min(THREADS_PER_BLOCK / WARP_SIZE);
+        self.pass.backend.launch_grid(
             "block_softmax",
-            queries as u64,
+            queries.div_ceil(SOFTMAX_ROWS) as u64,
+            warps * WARP_SIZE,
+            4 * SOFTMAX_ROWS * warps as usize,
             &[tables.as_slice(), &other_args].concat(),
         );
 
-        let n = mix.len / self.token_blocks();
-        let v = v.data.arg_at(key_offset);
-        let out = mix.data.arg_at(query_offset);
-        let args = [
-            scores.arg(),
-            v,
-            rows,
-            token,
-            low_log,
+        let squares = mix.len / self.token_blocks() / (side * side);
+        let inputs = [scores.arg(), v.data.arg_at(key_offset)];
+        let other_args = [
             u32_arg(order.part_log()),
-            heads,
-            key_heads,
-            u64_arg(keys),
-            u64_arg(n),
-            out,
+            u64_arg(squares),
+            mix.data.arg_at(query_offset),
         ];
-        self.pass.backend.launch_over("block_mix", n as u64, &args);
+        let args = [&inputs[..], &shape, &other_args].concat();
+        self.pass
+            .backend
+            .launch_over("block_mix", squares as u64, &args);
         Some(())
     }
 

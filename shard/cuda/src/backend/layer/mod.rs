@@ -13,6 +13,7 @@ mod head;
 mod int16;
 mod multiplicities;
 mod norm;
+mod rope;
 
 use super::CudaBackend;
 use super::launch::{Buffer, Column};
