@@ -28,7 +28,7 @@ __device__ __forceinline__ void ext_lines(const Source* sources, const ExtTerm& 
 
 // Computes the sums of rest[i] sum_t coef_t prod sources(X, from + i) over i < n, at X = 0..3.
 // `rest` holds the eq weights of the variables after X. Every source must be in the base field.
-extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, QM31* partial) {
+extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, Total* totals) {
     SHARED(QM31, shared);
     QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
@@ -41,11 +41,11 @@ extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm*
         }
         for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], qmul(rest[i], row[x]));
     }
-    block_sums<4>(sums, shared, partial + 4ull * blockIdx.x);
+    add_block_totals<4>(sums, shared, totals);
 }
 
 // Like chip_round_base, for sources that may be in the extension field.
-extern "C" __global__ void chip_round_ext(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, QM31* partial) {
+extern "C" __global__ void chip_round_ext(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, Total* totals) {
     SHARED(QM31, shared);
     QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
@@ -58,7 +58,7 @@ extern "C" __global__ void chip_round_ext(const Source* sources, const ExtTerm* 
         }
         for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], qmul(rest[i], row[x]));
     }
-    block_sums<4>(sums, shared, partial + 4ull * blockIdx.x);
+    add_block_totals<4>(sums, shared, totals);
 }
 
 // Binds the lowest variable of several columns to r in one launch, with `per` thread blocks per
@@ -81,7 +81,7 @@ extern "C" __global__ void bind_all(const Binding* bindings, u32 per, QM31 r) {
 
 // Computes sum_t coef_t prod sources(0) after every variable is bound. Runs as a single thread
 // block.
-extern "C" __global__ void chip_value(const Source* sources, const ExtTerm* terms, u32 count, QM31* out) {
+extern "C" __global__ void chip_value(const Source* sources, const ExtTerm* terms, u32 count, Total* totals) {
     SHARED(QM31, shared);
     QM31 sums[1] = {qzero()};
     for (u32 t = threadIdx.x; t < count; t += blockDim.x) {
@@ -89,7 +89,7 @@ extern "C" __global__ void chip_value(const Source* sources, const ExtTerm* term
         for (u32 f = 0; f < terms[t].count; f++) product = qmul(product, ext_at(sources[terms[t].factors[f]], 0));
         sums[0] = qadd(sums[0], product);
     }
-    block_sums<1>(sums, shared, out);
+    add_block_totals<1>(sums, shared, totals);
 }
 
 // Helper for the claim kernels: moves bit k of i to position places[k].

@@ -79,9 +79,9 @@ template <typename F> __device__ __forceinline__ void times(Cubic& sum, Pair<F> 
 template <typename F> __device__ __forceinline__ void evaluate(const Source* s, const QM31* c, u64 i, Quadratic& q, Cubic& k);
 
 // Computes the sums of rest[i] * sum_t c_t * prod s(X, from + i) over i < n, at X = 0..3. `rest`
-// holds the eq weights of the variables after X. Each block writes four partial sums.
+// holds the eq weights of the variables after X.
 template <typename F, bool CUBIC>
-__device__ __forceinline__ void round_sums(const Source* s, const QM31* c, const QM31* rest, u64 from, u64 n, QM31* shared, QM31* partial) {
+__device__ __forceinline__ void round_sums(const Source* s, const QM31* c, const QM31* rest, u64 from, u64 n, QM31* shared, Total* totals) {
     Quadratic q = {qzero(), qzero(), qzero()};
     Cubic k = {qzero(), qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
@@ -104,5 +104,5 @@ __device__ __forceinline__ void round_sums(const Source* s, const QM31* c, const
     QM31 q3 = qadd(qsub(thrice(q.at1), twice(q.at0)), thrice(twice(q.high)));
     QM31 k3 = qadd(qadd(k.at0, thrice(qsub(k.at2, k.at1))), thrice(twice(k.high)));
     QM31 sums[4] = {qadd(q.at0, k.at0), qadd(q.at1, k.at1), qadd(at_two(q), k.at2), qadd(q3, k3)};
-    block_sums<4>(sums, shared, partial + 4ull * blockIdx.x);
+    add_block_totals<4>(sums, shared, totals);
 }

@@ -127,18 +127,18 @@ struct Weights {
 
 // Evaluates a layer's first sumcheck round. Each thread block writes the three sums of gkr_add.
 template <typename I>
-__device__ __forceinline__ void gkr_evaluate(const I& input, const Weights& weights, QM31 mu, u64 n, QM31* shared, QM31* partial) {
+__device__ __forceinline__ void gkr_evaluate(const I& input, const Weights& weights, QM31 mu, u64 n, QM31* shared, Total* totals) {
     QM31 sums[3] = {qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
         gkr_add(input.at(2 * i), input.at(2 * i + 1), weights.at(i), mu, sums);
-    block_sums<3>(sums, shared, partial + 3ull * blockIdx.x);
+    add_block_totals<3>(sums, shared, totals);
 }
 
 // Binds the lowest variable to r, stores the bound values, and evaluates the next round in the same
 // pass. `out` receives four vectors at stride `room`, with `kept` elements each.
 template <typename I>
-__device__ __forceinline__ void gkr_pass(const I& input, const Weights& weights, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, QM31* shared, QM31* partial) {
+__device__ __forceinline__ void gkr_pass(const I& input, const Weights& weights, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, QM31* shared, Total* totals) {
     QM31 sums[3] = {qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
@@ -149,30 +149,30 @@ __device__ __forceinline__ void gkr_pass(const I& input, const Weights& weights,
         }
         gkr_add(a, b, weights.at(i), mu, sums);
     }
-    block_sums<3>(sums, shared, partial + 3ull * blockIdx.x);
+    add_block_totals<3>(sums, shared, totals);
 }
 
-extern "C" __global__ void gkr_first_base(const Symbol* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, u64 n, QM31* partial) {
+extern "C" __global__ void gkr_first_base(const Symbol* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, u64 n, Total* totals) {
     SHARED(QM31, shared);
-    gkr_evaluate(LayerInput<Symbol>{num, den, stored}, Weights{low, high, low_log}, mu, n, shared, partial);
+    gkr_evaluate(LayerInput<Symbol>{num, den, stored}, Weights{low, high, low_log}, mu, n, shared, totals);
 }
 
-extern "C" __global__ void gkr_first_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, u64 n, QM31* partial) {
+extern "C" __global__ void gkr_first_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, u64 n, Total* totals) {
     SHARED(QM31, shared);
-    gkr_evaluate(LayerInput<QM31>{num, den, stored}, Weights{low, high, low_log}, mu, n, shared, partial);
+    gkr_evaluate(LayerInput<QM31>{num, den, stored}, Weights{low, high, low_log}, mu, n, shared, totals);
 }
 
-extern "C" __global__ void gkr_bind_base(const Symbol* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, QM31* partial) {
+extern "C" __global__ void gkr_bind_base(const Symbol* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, Total* totals) {
     SHARED(QM31, shared);
-    gkr_pass(LayerInput<Symbol>{num, den, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, partial);
+    gkr_pass(LayerInput<Symbol>{num, den, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, totals);
 }
 
-extern "C" __global__ void gkr_bind_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, QM31* partial) {
+extern "C" __global__ void gkr_bind_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, Total* totals) {
     SHARED(QM31, shared);
-    gkr_pass(LayerInput<QM31>{num, den, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, partial);
+    gkr_pass(LayerInput<QM31>{num, den, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, totals);
 }
 
-extern "C" __global__ void gkr_bind_parts(const QM31* parts, u64 in_room, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, QM31* partial) {
+extern "C" __global__ void gkr_bind_parts(const QM31* parts, u64 in_room, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, Total* totals) {
     SHARED(QM31, shared);
-    gkr_pass(PartsInput{parts, in_room, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, partial);
+    gkr_pass(PartsInput{parts, in_room, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, totals);
 }

@@ -28,3 +28,44 @@ __device__ __forceinline__ void block_sums(const QM31 (&v)[COUNT], QM31* shared,
         if (lane == 0) out[k] = sum;
     }
 }
+
+// Returns to every lane the sum over its group of `lanes` adjacent lanes, a power of two.
+__device__ __forceinline__ QM31 group_sum(QM31 v, u32 lanes) {
+    for (u32 step = lanes / 2; step > 0; step >>= 1) {
+        QM31 other = QM31{__shfl_xor_sync(ALL_LANES, v.a, step), __shfl_xor_sync(ALL_LANES, v.b, step),
+                          __shfl_xor_sync(ALL_LANES, v.c, step), __shfl_xor_sync(ALL_LANES, v.d, step)};
+        v = qadd(v, other);
+    }
+    return v;
+}
+
+// A sum to which any warp of any launch may add. It starts at zero, and has room for 2^33 elements
+// because its coordinates are not reduced; the host reduces them. Integer addition gives the same
+// result in any order.
+struct Total { u64 coordinates[4]; };
+
+// Adds COUNT warp-wide sums, at most 8, to `totals`. Each lane adds one coordinate.
+template <int COUNT>
+__device__ __forceinline__ void add_warp_totals(const QM31 (&v)[COUNT], Total* totals) {
+    u32 lane = threadIdx.x % WARP;
+    QM31 own = qzero();
+#pragma unroll
+    for (u32 k = 0; k < COUNT; k++) {
+        QM31 sum = group_sum(v[k], WARP);
+        if (lane / 4 == k) own = sum;
+    }
+    u32 coordinate = lane % 4 == 0 ? own.a : lane % 4 == 1 ? own.b : lane % 4 == 2 ? own.c : own.d;
+    if (lane < 4 * COUNT) atomicAdd(&totals[lane / 4].coordinates[lane % 4], (u64)coordinate);
+}
+
+// Adds COUNT block-wide sums to `totals`. The requirements are those of block_sums.
+template <int COUNT>
+__device__ __forceinline__ void add_block_totals(const QM31 (&v)[COUNT], QM31* shared, Total* totals) {
+    for (int k = 0; k < COUNT; k++) shared[k * blockDim.x + threadIdx.x] = v[k];
+    __syncthreads();
+    for (u32 k = threadIdx.x / WARP; k < COUNT; k += blockDim.x / WARP) {
+        QM31 sum[1] = {qzero()};
+        for (u32 i = threadIdx.x % WARP; i < blockDim.x; i += WARP) sum[0] = qadd(sum[0], shared[k * blockDim.x + i]);
+        add_warp_totals<1>(sum, totals + k);
+    }
+}

@@ -91,15 +91,6 @@ extern "C" __global__ void dots_ext(const QM31* data, u64 length, const QM31* we
     block_sums<1>(sums, shared, out + blockIdx.x);
 }
 
-// Computes the inner product of one long column, as one partial sum per thread block.
-extern "C" __global__ void dot_base(const u32* column, const QM31* weights, u64 n, QM31* partial) {
-    SHARED(QM31, shared);
-    QM31 sums[1] = {qzero()};
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) sums[0] = qadd(sums[0], qscale(weights[i], column[i]));
-    block_sums<1>(sums, shared, partial + blockIdx.x);
-}
-
 // Gathers Merkle leaves one after another: out[k] = words[row * n + positions[k / rows]], with
 // row = k mod rows.
 extern "C" __global__ void gather_leaves(const u32* words, u64 n, u64 rows, const u64* positions, u64 total, u32* out) {

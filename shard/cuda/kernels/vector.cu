@@ -47,8 +47,8 @@ extern "C" __global__ void drop_low(const QM31* v, u64 n, QM31* out) {
 }
 
 // Computes the sums of f(X, i) k(X, i) over i < n at X = 0, 1, 2. X is the lowest variable: f(X, i)
-// is the line through f[2i] and f[2i+1]. Each thread block writes three partial sums.
-extern "C" __global__ void pair_round(const QM31* f, const QM31* k, u64 n, QM31* partial) {
+// is the line through f[2i] and f[2i+1].
+extern "C" __global__ void pair_round(const QM31* f, const QM31* k, u64 n, Total* totals) {
     SHARED(QM31, shared);
     QM31 sums[3] = {qzero(), qzero(), qzero()};
     u64 step = (u64)gridDim.x * blockDim.x;
@@ -58,48 +58,5 @@ extern "C" __global__ void pair_round(const QM31* f, const QM31* k, u64 n, QM31*
         sums[1] = qadd(sums[1], qmul(f1, k1));
         sums[2] = qadd(sums[2], qmul(qtwo(f0, f1), qtwo(k0, k1)));
     }
-    block_sums<3>(sums, shared, partial + 3ull * blockIdx.x);
-}
-
-// Computes the sums over i < n of the product of up to four linear factors, at X = 0..3. Each
-// thread block writes four partial sums.
-extern "C" __global__ void product_round(const QM31* f0, const QM31* f1, const QM31* f2, const QM31* f3, u32 count, u64 n, QM31* partial) {
-    SHARED(QM31, shared);
-    QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        QM31 product[4];
-        for (u32 k = 0; k < count; k++) {
-            const QM31* f = k == 0 ? f0 : k == 1 ? f1 : k == 2 ? f2 : f3;
-            QM31 v = f[2 * i], d = qsub(f[2 * i + 1], v);
-            for (u32 x = 0; x < 4; x++) {
-                product[x] = k == 0 ? v : qmul(product[x], v);
-                v = qadd(v, d);
-            }
-        }
-        for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], product[x]);
-    }
-    block_sums<4>(sums, shared, partial + 4ull * blockIdx.x);
-}
-
-// Computes the sums of rest[i] l(X, i) over i < n at X = 0, 1, where `rest` holds the eq weights of
-// the variables after X. Each thread block writes two partial sums.
-extern "C" __global__ void linear_round(const QM31* rest, const QM31* l, u64 n, QM31* partial) {
-    SHARED(QM31, shared);
-    QM31 sums[2] = {qzero(), qzero()};
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        QM31 e = rest[i];
-        sums[0] = qadd(sums[0], qmul(e, l[2 * i]));
-        sums[1] = qadd(sums[1], qmul(e, l[2 * i + 1]));
-    }
-    block_sums<2>(sums, shared, partial + 2ull * blockIdx.x);
-}
-
-// Computes out[k] = sum_b partial[b * count + k] over b < `blocks`, with one thread block per k.
-extern "C" __global__ void sum_partials(const QM31* partial, u32 blocks, u32 count, QM31* out) {
-    SHARED(QM31, shared);
-    QM31 sums[1] = {qzero()};
-    for (u32 b = threadIdx.x; b < blocks; b += blockDim.x) sums[0] = qadd(sums[0], partial[(u64)b * count + blockIdx.x]);
-    block_sums<1>(sums, shared, out + blockIdx.x);
+    add_block_totals<3>(sums, shared, totals);
 }

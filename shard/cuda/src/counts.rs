@@ -152,17 +152,24 @@ pub fn prove_counted_by_gpu(
     input: &PublicInput,
 ) -> Result<(Proof, Vec<SegmentCounts>, Vec<GpuCounts>), JobError> {
     let descriptor = &model.registered.descriptor;
-    let reset_counts = |device: &Host| {
-        device.take_counts();
-        vec![Counts::default(); segment_count(descriptor)]
+    // A device sees only the allocations of the memory pool, so the backend counts the buffers.
+    let take_counts = || {
+        let counts = |(device, allocated_bytes): (&Host, usize)| Counts {
+            allocated_bytes,
+            ..device.take_counts()
+        };
+        backend
+            .devices()
+            .zip(backend.take_requested_bytes())
+            .map(counts)
     };
-    let per_device = Mutex::new(backend.devices().map(reset_counts).collect::<Vec<_>>());
+    let no_counts = |_| vec![Counts::default(); segment_count(descriptor)];
+    let per_device = Mutex::new(take_counts().map(no_counts).collect::<Vec<_>>());
     let progress = |_, done: usize, _| {
         let mut per_device = per_device.lock().unwrap_or_else(PoisonError::into_inner);
-        per_device
-            .iter_mut()
-            .zip(backend.devices())
-            .for_each(|(counts, device)| counts[done - 1].add(&device.take_counts()));
+        for (segments, counts) in per_device.iter_mut().zip(take_counts()) {
+            segments[done - 1].add(&counts);
+        }
     };
     let (proof, _) = prove_with_mode(backend, model, input, Mode::Forked, &progress)?;
     let per_device = per_device

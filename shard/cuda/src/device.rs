@@ -223,6 +223,11 @@ pub trait Device: Send + Sync + 'static {
     /// [`DeviceError::Full`] if the memory does not fit; [`DeviceError::Failed`] if the driver
     /// fails.
     fn allocate(&self, bytes: usize) -> Result<Self::Memory, DeviceError>;
+    /// Returns `true` if the device checks that kernels stay inside their allocations. The backend
+    /// then gives each buffer an allocation of its own, instead of pooling memory.
+    fn checks_accesses(&self) -> bool {
+        false
+    }
     /// Returns the device address of an allocation, for use as a kernel argument.
     fn address(&self, memory: &Self::Memory) -> u64;
     /// Copies `bytes` from the host into an allocation, starting at byte `offset`.

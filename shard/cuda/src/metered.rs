@@ -149,6 +149,10 @@ impl<D: Device> Device for Metered<D> {
         self.device.allocate(bytes)
     }
 
+    fn checks_accesses(&self) -> bool {
+        self.device.checks_accesses()
+    }
+
     fn address(&self, memory: &D::Memory) -> u64 {
         self.device.address(memory)
     }

@@ -5,7 +5,7 @@ use super::CudaBackend;
 use super::codewords::{Rows, Words};
 use super::encode::EXTENSION;
 use super::fold::{EntryType, Matrix};
-use super::launch::{Buffer, Column, Ext, THREADS_PER_BLOCK, or_abort};
+use super::launch::{Buffer, Column, Ext, THREADS_PER_BLOCK};
 use super::multi_gpu::GpuGroup;
 use super::tree::{Tree, is_device_suite};
 use crate::device::{Arg, Device};
@@ -107,8 +107,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         values.to_host()
     }
 
-    fn fetched(&self, from: &Self, values: &Ext<D>) -> Ext<D> {
-        or_abort(from.device.synchronise());
+    fn fetched(&self, _from: &Self, values: &Ext<D>) -> Ext<D> {
         self.fetch_direct(&values.data).map_or_else(
             || self.ext(values.to_host()),
             |data| Ext {

@@ -38,7 +38,7 @@ impl<D: Device> Default for ConstantCache<D> {
 impl<D: Device> CudaBackend<D> {
     /// Returns a read-only device buffer with these bytes, from the cache if possible.
     pub(super) fn constant(&self, bytes: &[u8]) -> Buffer<D> {
-        let capacity = (self.device.facts().budget / BUDGET_DIVISOR).min(MAX_GENERATION_BYTES);
+        let capacity = (self.memory.budget / BUDGET_DIVISOR).min(MAX_GENERATION_BYTES);
         if !(MIN_CACHED_BYTES..=capacity).contains(&bytes.len()) {
             return self.upload(bytes);
         }

@@ -184,8 +184,8 @@ fn generate_source(terms: &[Vec<u32>]) -> String {
         let _ = writeln!(
             out,
             "extern \"C\" __global__ void {name}(const Source* s, const QM31* c, const QM31* \
-             rest, u64 from, u64 n, QM31* partial) {{ SHARED(QM31, shared); round_sums<{field}, \
-             {is_cubic}>(s, c, rest, from, n, shared, partial); }}"
+             rest, u64 from, u64 n, Total* totals) {{ SHARED(QM31, shared); round_sums<{field}, \
+             {is_cubic}>(s, c, rest, from, n, shared, totals); }}"
         );
     }
     out

@@ -1,8 +1,10 @@
-//! Manages device buffers and launches kernels. No other module of the backend starts a kernel
+//! Defines device buffers and launches kernels. No other module of the backend starts a kernel
 //! directly.
 
 use super::CudaBackend;
 use super::evaluator::Evaluator;
+use super::memory::DeviceMemory;
+use super::pool::Block;
 use crate::device::{Arg, Device, DeviceError, LaunchShape, abort_step};
 use crate::source;
 use bytemuck::{cast_slice, cast_slice_mut};
@@ -15,7 +17,7 @@ pub(super) const THREADS_PER_BLOCK: u32 = 256;
 /// Number of threads per warp, which is also the minimum block size.
 pub(super) const WARP_SIZE: u32 = 32;
 /// Maximum number of blocks in a launch whose threads each process several elements. It saturates
-/// any GPU, yet a single block can add up the partial sums.
+/// any GPU.
 const MAX_BLOCKS: u64 = 2048;
 /// Number of elements that a thread sums before the block-wide reduction. With fewer, the reduction
 /// costs more than the reads.
@@ -31,9 +33,10 @@ pub(super) const EXT_BYTES: usize = 16;
 /// A view into a device allocation. The allocation is freed when its last view is dropped.
 pub(super) struct Buffer<D: Device> {
     pub(super) device: Arc<D>,
-    pub(super) memory: Arc<D::Memory>,
+    owner: Arc<DeviceMemory<D>>,
+    block: Arc<Block<D>>,
     /// Byte offset of this view in the allocation.
-    pub(super) start: usize,
+    start: usize,
     bytes: usize,
     pub(super) placement: Placement<D>,
 }
@@ -58,7 +61,8 @@ impl<D: Device> Clone for Buffer<D> {
         };
         Self {
             device: self.device.clone(),
-            memory: self.memory.clone(),
+            owner: self.owner.clone(),
+            block: self.block.clone(),
             placement,
             ..*self
         }
@@ -66,6 +70,23 @@ impl<D: Device> Clone for Buffer<D> {
 }
 
 impl<D: Device> Buffer<D> {
+    /// Creates a view of `bytes` bytes at `offset` in a block.
+    pub(super) fn new(
+        owner: Arc<DeviceMemory<D>>,
+        block: Arc<Block<D>>,
+        offset: usize,
+        bytes: usize,
+    ) -> Self {
+        Self {
+            device: owner.device.clone(),
+            owner,
+            start: block.start + offset,
+            block,
+            bytes,
+            placement: Placement::Single,
+        }
+    }
+
     /// Creates a sharded buffer. There must be at least one shard.
     pub(super) fn from_shards(shards: Vec<Self>) -> Self {
         let first = shards[0].clone();
@@ -130,7 +151,7 @@ impl<D: Device> Buffer<D> {
     }
 
     pub(super) fn address(&self) -> u64 {
-        self.device.address(&self.memory) + self.checked_start() as u64
+        self.device.address(&self.block.memory) + self.checked_start() as u64
     }
 
     /// Returns a view of `bytes` bytes starting at `offset`, without copying.
@@ -138,7 +159,8 @@ impl<D: Device> Buffer<D> {
         debug_assert!(offset + bytes <= self.bytes, "slice exceeds its buffer");
         Self {
             device: self.device.clone(),
-            memory: self.memory.clone(),
+            owner: self.owner.clone(),
+            block: self.block.clone(),
             start: self.checked_start() + offset,
             bytes,
             placement: Placement::Single,
@@ -155,14 +177,54 @@ impl<D: Device> Buffer<D> {
         (self.address()..self.address() + self.bytes as u64).contains(&address)
     }
 
+    /// Returns the allocation and this buffer's offset in it, for a call of the device.
+    pub(super) fn location(&self) -> (&D::Memory, usize) {
+        self.owner.flush();
+        (&self.block.memory, self.checked_start())
+    }
+
+    /// Waits for all work on this buffer's device.
+    pub(super) fn synchronise(&self) {
+        self.owner.flush();
+        or_abort(self.device.synchronise());
+    }
+
+    /// Fills the start of a new buffer. No gathered upload can be meant for it, so those may wait.
+    pub(super) fn initialise(&self, bytes: &[u8]) {
+        or_abort(self.device.upload(&self.block.memory, self.start, bytes));
+    }
+
+    /// Uploads bytes to `offset` in this buffer.
+    pub(super) fn write(&self, offset: usize, bytes: &[u8]) {
+        debug_assert!(
+            offset + bytes.len() <= self.bytes,
+            "write exceeds its buffer"
+        );
+        let (memory, start) = self.location();
+        or_abort(self.device.upload(memory, start + offset, bytes));
+    }
+
+    /// Copies a buffer of another GPU to `offset` in this one, once that GPU has finished its work.
+    /// Returns `false` if the two have no direct link.
+    pub(super) fn fetch_from(&self, offset: usize, from: &Self) -> bool {
+        debug_assert!(offset + from.bytes <= self.bytes, "copy exceeds its buffer");
+        from.synchronise();
+        let (memory, start) = self.location();
+        let source = (&*from.device, &*from.block.memory);
+        or_abort(self.device.fetch_to(
+            (memory, start + offset),
+            source,
+            from.checked_start(),
+            from.bytes,
+        ))
+    }
+
     pub(super) fn read(&self, offset: usize, out: &mut [u8]) {
         let mut bytes_read = 0;
         for slice in self.slices(&(offset..offset + out.len())) {
-            or_abort(slice.device.download(
-                &slice.memory,
-                slice.start,
-                &mut out[bytes_read..bytes_read + slice.bytes],
-            ));
+            let (memory, start) = slice.location();
+            let out = &mut out[bytes_read..bytes_read + slice.bytes];
+            or_abort(slice.device.download(memory, start, out));
             bytes_read += slice.bytes;
         }
         debug_assert_eq!(bytes_read, out.len(), "read exceeds its buffer");
@@ -241,30 +303,9 @@ pub(super) fn or_abort<T>(result: Result<T, DeviceError>) -> T {
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// Allocates uninitialised memory. If the device is full, clears the constant cache and retries
-    /// once.
-    pub(super) fn buffer(&self, bytes: usize) -> Buffer<D> {
-        // Devices reject zero-size allocations.
-        let bytes = bytes.max(EXT_BYTES);
-        let mut memory = self.device.allocate(bytes);
-        if memory.as_ref().is_err_and(DeviceError::is_full) {
-            self.clear_constants();
-            memory = self.device.allocate(bytes);
-        }
-        let memory = Arc::new(or_abort(memory));
-        Buffer {
-            memory,
-            device: self.device.clone(),
-            start: 0,
-            bytes,
-            placement: Placement::Single,
-        }
-    }
-
-    /// Allocates `count` 32-bit words and sets them to zero.
-    pub(super) fn zeros(&self, count: usize) -> Buffer<D> {
-        let out = self.buffer(4 * count);
-        let count = count as u64;
+    /// Sets a buffer of whole 32-bit words to zero.
+    pub(super) fn clear(&self, out: &Buffer<D>) {
+        let count = (out.bytes / 4) as u64;
         let blocks = count
             .div_ceil(u64::from(THREADS_PER_BLOCK) * CLEARED_PER_THREAD)
             .min(8 * MAX_BLOCKS);
@@ -275,29 +316,16 @@ impl<D: Device> CudaBackend<D> {
             0,
             &[out.arg(), Arg::U64(count)],
         );
-        out
-    }
-
-    pub(super) fn upload(&self, bytes: &[u8]) -> Buffer<D> {
-        let buffer = self.buffer(bytes.len());
-        or_abort(self.device.upload(&buffer.memory, 0, bytes));
-        buffer
     }
 
     /// Returns `from` as a buffer on this device, or `None` if that would need a copy through the
-    /// host. The kernels that wrote `from` must have finished.
+    /// host.
     pub(super) fn fetch_direct(&self, from: &Buffer<D>) -> Option<Buffer<D>> {
         if Arc::ptr_eq(&self.device, &from.device) {
             return Some(from.clone());
         }
         let to = self.buffer(from.bytes);
-        or_abort(self.device.fetch(
-            &to.memory,
-            (&from.device, &from.memory),
-            from.start,
-            from.bytes,
-        ))
-        .then_some(to)
+        to.fetch_from(0, from).then_some(to)
     }
 
     /// Copies within the device.
@@ -308,13 +336,8 @@ impl<D: Device> CudaBackend<D> {
 
     /// Downloads the 32-bit words of all buffers, concatenated, in one transfer.
     pub(super) fn read_all(&self, buffers: &[Buffer<D>]) -> Vec<u32> {
-        let combined = self.buffer(buffers.iter().map(Buffer::len).sum());
-        let mut offset = 0;
-        for buffer in buffers {
-            self.copy(buffer, combined.arg_at(offset));
-            offset += buffer.bytes;
-        }
-        combined.read_words(0, offset / 4)
+        let bytes: usize = buffers.iter().map(Buffer::len).sum();
+        self.concatenate_local(buffers).read_words(0, bytes / 4)
     }
 
     pub(super) fn upload_u64(&self, values: &[u64]) -> Buffer<D> {
@@ -397,8 +420,9 @@ impl<D: Device> CudaBackend<D> {
             reason: format!("{blocks} blocks are too many"),
         };
         let shape = or_abort(grid().ok_or_else(too_many));
+        self.memory.flush();
         // SAFETY: the arguments were just checked against the kernel's signature. Addresses come
-        // from buffers that the caller borrows, and a buffer's memory is freed only after
+        // from buffers that the caller borrows, and a buffer's memory is freed or reused only after
         // previously queued work. The parity tests, which run every kernel with guard regions
         // around its buffers, check that lengths fit the buffers.
         or_abort(unsafe {
@@ -407,8 +431,8 @@ impl<D: Device> CudaBackend<D> {
         });
     }
 
-    /// Launches a kernel that computes `sum_count` sums over `n` elements and writes them to `out`.
-    /// This function appends the kernel's last argument, the output address.
+    /// Launches a kernel that computes `sum_count` sums over `n` elements and adds them to the
+    /// totals at `out`. This function appends the kernel's last argument, that address.
     pub(super) fn launch_reduction(
         &self,
         kernel: &'static str,
@@ -435,9 +459,7 @@ impl<D: Device> CudaBackend<D> {
         let blocks = n
             .div_ceil(u64::from(threads) * ELEMENTS_PER_THREAD)
             .clamp(1, MAX_BLOCKS);
-        let partial_sums =
-            (blocks > 1).then(|| self.buffer(EXT_BYTES * sum_count * blocks as usize));
-        let full_args = [args, &[partial_sums.as_ref().map_or(out, Buffer::arg)]].concat();
+        let full_args = [args, &[out]].concat();
         self.launch_grid_in(
             evaluator,
             kernel,
@@ -446,22 +468,6 @@ impl<D: Device> CudaBackend<D> {
             sum_count * threads as usize * EXT_BYTES,
             &full_args,
         );
-        if let Some(partial) = partial_sums {
-            let args = [
-                partial.arg(),
-                Arg::U32(blocks as u32),
-                Arg::U32(sum_count as u32),
-                out,
-            ];
-            let threads = threads_for(blocks);
-            self.launch_grid(
-                "sum_partials",
-                sum_count as u64,
-                threads,
-                threads as usize * EXT_BYTES,
-                &args,
-            );
-        }
     }
 
     /// Computes the outer product `low[i mod len] * high[i / len]`, where `len` is the length of

@@ -15,13 +15,16 @@ mod encode;
 mod evaluator;
 mod fold;
 mod gkr;
+mod jobs;
 mod launch;
 mod layer;
 mod layout;
 mod leaves;
+mod memory;
 mod microbenchmarks;
 mod multi_gpu;
 mod multiply;
+mod pool;
 mod proof;
 mod sources;
 mod streamed;
@@ -45,6 +48,7 @@ use constants::ConstantCache;
 use encode::TwiddleTables;
 use evaluator::{EvaluatorCache, MIN_COMPILED_ROWS_LOG};
 use launch::Buffer;
+use memory::DeviceMemory;
 use multi_gpu::{GpuGroup, SHARD_MIN_LOG};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -57,6 +61,7 @@ pub use crate::compat::backend::*;
 /// generated and compiled for one chip (the sub-circuit of one operation).
 pub struct CudaBackend<D: Device> {
     device: Arc<D>,
+    memory: Arc<DeviceMemory<D>>,
     twiddle_cache: Arc<Mutex<BTreeMap<u32, Arc<TwiddleTables<D>>>>>,
     evaluators: Arc<EvaluatorCache<D>>,
     constants: Arc<Mutex<ConstantCache<D>>>,
@@ -85,6 +90,7 @@ impl<D: Device> Clone for CudaBackend<D> {
         let input_state = self.input_state.clone();
         Self {
             device,
+            memory: self.memory.clone(),
             twiddle_cache: tables,
             evaluators,
             constants,
@@ -100,12 +106,13 @@ impl<D: Device> CudaBackend<D> {
     /// Creates a backend on this device.
     #[must_use]
     pub fn new(device: D) -> Self {
-        Self::from_shared_device(Arc::new(device), MIN_COMPILED_ROWS_LOG)
+        Self::from_shared_device(Arc::new(DeviceMemory::new(device)), MIN_COMPILED_ROWS_LOG)
     }
 
-    fn from_shared_device(device: Arc<D>, evaluator_min_log: usize) -> Self {
+    fn from_shared_device(memory: Arc<DeviceMemory<D>>, evaluator_min_log: usize) -> Self {
         Self {
-            device,
+            device: memory.device.clone(),
+            memory,
             twiddle_cache: Arc::default(),
             evaluators: Arc::default(),
             constants: Arc::default(),
@@ -137,18 +144,14 @@ impl<D: Device> CudaBackend<D> {
     fn reconfigured(&self, memory_limit: usize, evaluator_min_log: usize) -> Self {
         let gpu = |gpu: &Self| Self {
             memory_limit,
-            ..Self::from_shared_device(gpu.device.clone(), evaluator_min_log)
+            ..Self::from_shared_device(gpu.memory.clone(), evaluator_min_log)
         };
         Self::from_gpus(self.gpus().iter().map(gpu).collect(), self.shard_min_log)
     }
 
     /// Returns the number of free bytes on the device, capped by the memory limit.
     fn free_bytes(&self) -> usize {
-        self.device
-            .facts()
-            .budget
-            .saturating_sub(self.device.used())
-            .min(self.memory_limit)
+        self.memory.free_bytes().min(self.memory_limit)
     }
 
     /// Returns the device, or the first device of a group.

@@ -107,11 +107,9 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn round_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
-        let on_one_gpu =
-            || self.launch_batch_and_read(sums.iter(), |sum, out| self.launch_sum(sum, out));
         self.group
             .as_ref()
-            .map_or_else(on_one_gpu, |group| group.round_sums(sums))
+            .map_or_else(|| self.local_sums(sums), |group| group.round_sums(sums))
     }
 
     fn leaves(

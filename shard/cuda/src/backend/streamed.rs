@@ -164,7 +164,8 @@ impl<D: Device> CudaBackend<D> {
         let fits = remaining * BYTES_PER_BOUND_CHILD <= layer.budget / 2
             || rounds + 1 == layer.spare_variables();
         let resident = (rounds > 0 && fits).then(|| self.buffer(BYTES_PER_BOUND_CHILD * remaining));
-        // The sums of a tile's last round overwrite those of its earlier rounds.
+        // Only the sums of a tile's last round are needed.
+        let ignored = self.totals(3);
         let tile_sums: Vec<[QM31; 3]> =
             self.launch_batch_and_read(0..layer.tile_count(), |tile, sums| {
                 // Offset of this tile in a vector that has `variables - round` variables per tile.
@@ -176,6 +177,11 @@ impl<D: Device> CudaBackend<D> {
                 for (round, &r) in challenges.iter().enumerate() {
                     let weights = weights[round + 1].args(tile_offset(round + 2));
                     let stored = parts.stored_len().div_ceil(2);
+                    let sums = if round + 1 == rounds {
+                        sums
+                    } else {
+                        ignored.arg()
+                    };
                     match &resident {
                         Some(buffer) if round + 1 == rounds => {
                             let out = buffer.arg_at(EXT_BYTES * tile_offset(rounds));

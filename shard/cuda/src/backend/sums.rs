@@ -1,39 +1,138 @@
-//! Computes the sums of a sumcheck round. All sums are launched into one shared buffer before any
-//! is read, so the host waits for the device only once.
+//! Computes the sums of a sumcheck round. Kernels add them to *totals*: zeroed 64-bit counters, one
+//! for each coordinate, which the host reduces. All totals of a round share a buffer, so the host
+//! waits for the device only once.
 
 use super::CudaBackend;
-use super::launch::{EXT_BYTES, Ext};
+use super::jobs::Jobs;
+use super::launch::{Buffer, Ext};
 use crate::device::{Arg, Device};
-use obelysk_protocol::field::QM31;
+use bytemuck::{Pod, Zeroable, cast_slice_mut};
+use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_shard::kernels::proof::{Evals, ProofKernels as _, Sum};
 
+/// Size in bytes of the total of one extension field element (`Total` in `reduce.cuh`).
+pub(super) const TOTAL_BYTES: usize = 32;
+/// The modulus of the base field.
+const MODULUS: u64 = (1 << 31) - 1;
 /// Maximum number of factors in a product.
 const MAX_FACTORS: usize = 4;
+/// Approximate numbers of instructions: for one element of a column, one pair of a linear sum, and
+/// one pair of one factor of a product.
+const COLUMN_COST: usize = 24;
+const LINEAR_COST: usize = 80;
+const FACTOR_COST: usize = 200;
+
+/// The kinds of sums that the `round_sums` kernel computes.
+#[derive(Clone, Copy)]
+enum SumKind {
+    First = 0,
+    Column = 1,
+    Linear = 2,
+    Product = 3,
+}
+
+/// One sum over `n` items, as `sums.cu` reads it.
+#[derive(Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+struct SumJob {
+    inputs: [u64; MAX_FACTORS],
+    totals: u64,
+    n: u64,
+    kind: u32,
+    input_count: u32,
+}
+
+/// Adds the job that computes a sum into the totals at address `totals`. Chips have their own
+/// kernels, and get no job.
+fn push_job<D: Device>(jobs: &mut Jobs<SumJob>, sum: &Sum<'_, CudaBackend<D>>, totals: u64) {
+    let mut push = |kind: SumKind, inputs: &[u64], n: usize, item_cost: usize| {
+        let job = SumJob {
+            inputs: std::array::from_fn(|k| inputs.get(k).copied().unwrap_or(0)),
+            totals,
+            n: n as u64,
+            kind: kind as u32,
+            input_count: inputs.len() as u32,
+        };
+        jobs.push(job, n, item_cost);
+    };
+    match sum {
+        Sum::First(v) => push(SumKind::First, &[v.data.address()], 1, 1),
+        Sum::Column(column, eq) => {
+            let inputs = [eq.data.address(), column.data.address()];
+            push(
+                SumKind::Column,
+                &inputs,
+                column.len.min(eq.len),
+                COLUMN_COST,
+            );
+        }
+        Sum::Linear(eq_weights, vector) => {
+            let inputs = [eq_weights.data.address(), vector.data.address()];
+            push(SumKind::Linear, &inputs, vector.len / 2, LINEAR_COST);
+        }
+        Sum::Product(factors, _) => {
+            let count = factors.len().min(MAX_FACTORS);
+            let inputs: [u64; MAX_FACTORS] =
+                std::array::from_fn(|k| factors.get(k).map_or(0, |f| f.data.address()));
+            let pairs = factors.first().map_or(0, |f| f.len / 2);
+            push(
+                SumKind::Product,
+                &inputs[..count],
+                pairs,
+                count * FACTOR_COST,
+            );
+        }
+        Sum::Chip(..) | Sum::ChipValue(_) => {}
+    }
+}
+
+/// Returns the number of values that a sum has.
+fn value_count<D: Device>(sum: &Sum<'_, CudaBackend<D>>) -> usize {
+    match sum {
+        Sum::First(_) | Sum::Column(..) | Sum::ChipValue(_) => 1,
+        Sum::Linear(..) => 2,
+        Sum::Product(..) | Sum::Chip(..) => 4,
+    }
+}
+
+impl<D: Device> Buffer<D> {
+    /// Downloads and reduces the first `count` totals.
+    pub(super) fn read_totals(&self, count: usize) -> Vec<QM31> {
+        let mut totals = vec![[0u64; 4]; count];
+        self.read(0, cast_slice_mut(&mut totals));
+        let reduce = |coordinate: u64| M31::from_u32_unchecked((coordinate % MODULUS) as u32);
+        totals
+            .iter()
+            .map(|total| QM31::from_m31_array(total.map(reduce)))
+            .collect()
+    }
+}
 
 impl<D: Device> CudaBackend<D> {
-    /// Calls `launch` for each item with an output address for `K` values, then downloads all
-    /// values at once.
+    /// Allocates `count` totals, which start at zero.
+    pub(super) fn totals(&self, count: usize) -> Buffer<D> {
+        self.zeros(count * TOTAL_BYTES / 4)
+    }
+
+    /// Calls `launch` for each item with the address of `K` totals, then downloads all at once.
     pub(super) fn launch_batch_and_read<T, const K: usize>(
         &self,
         items: impl ExactSizeIterator<Item = T>,
         launch: impl Fn(T, Arg),
     ) -> Vec<[QM31; K]> {
-        // Zeroed, because some launches write fewer than `K` values.
-        let out = Ext {
-            data: self.zeros(4 * K * items.len()),
-            len: K * items.len(),
-        };
+        let count = K * items.len();
+        let totals = self.totals(count);
         items
             .enumerate()
-            .for_each(|(i, item)| launch(item, out.data.arg_at(EXT_BYTES * K * i)));
-        out.to_host().as_chunks().0.to_vec()
+            .for_each(|(i, item)| launch(item, totals.arg_at(TOTAL_BYTES * K * i)));
+        totals.read_totals(count).as_chunks().0.to_vec()
     }
 
-    /// Calls `launch` with an output address for `K` values, then downloads them.
+    /// Calls `launch` with the address of `K` totals, then downloads them.
     pub(super) fn launch_and_read<const K: usize>(&self, launch: impl FnOnce(Arg)) -> [QM31; K] {
-        let out = self.empty_ext(K);
-        launch(out.data.arg());
-        let values = out.to_host();
+        let totals = self.totals(K);
+        launch(totals.arg());
+        let values = totals.read_totals(K);
         std::array::from_fn(|k| values[k])
     }
 
@@ -42,65 +141,48 @@ impl<D: Device> CudaBackend<D> {
         self.round_sums(&[sum])[0]
     }
 
-    /// Launches the kernel that writes a sum's values to `out`.
-    pub(super) fn launch_sum(&self, sum: &Sum<'_, Self>, out: Arg) {
-        match sum {
-            Sum::First(v) => self.copy(&v.data.slice(0, EXT_BYTES), out),
-            Sum::Column(column, eq) => {
-                let n = column.len.min(eq.len) as u64;
-                self.launch_reduction(
-                    "dot_base",
-                    n,
-                    &[column.data.arg(), eq.data.arg(), Arg::U64(n)],
-                    1,
-                    out,
-                );
-            }
-            Sum::Linear(eq_weights, vector) => {
-                let n = (vector.len / 2) as u64;
-                self.launch_reduction(
-                    "linear_round",
-                    n,
-                    &[eq_weights.data.arg(), vector.data.arg(), Arg::U64(n)],
-                    2,
-                    out,
-                );
-            }
-            Sum::Product(factors, _) => {
-                let Some(first) = factors.first() else { return };
-                let n = (first.len / 2) as u64;
-                let factor = |k: usize| factors.get(k).unwrap_or(first).data.arg();
-                let count = Arg::U32(factors.len().min(MAX_FACTORS) as u32);
-                self.launch_reduction(
-                    "product_round",
-                    n,
-                    &[
-                        factor(0),
-                        factor(1),
-                        factor(2),
-                        factor(3),
-                        count,
-                        Arg::U64(n),
-                    ],
-                    4,
-                    out,
-                );
-            }
-            Sum::Chip(chip, eq_weights) => self.chip_sums(chip, eq_weights, out),
-            Sum::ChipValue(chip) => self.chip_final_value(chip, out),
+    /// Computes sums whose operands are all on this GPU.
+    pub(super) fn local_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
+        if sums.is_empty() {
+            return Vec::new();
         }
+        let count = sums.iter().map(value_count).sum();
+        let totals = self.totals(count);
+        self.launch_sums(sums, totals.address());
+        let mut values = totals.read_totals(count).into_iter();
+        let evals = |sum| {
+            let mut own = values.by_ref().take(value_count(sum));
+            std::array::from_fn(|_| own.next().unwrap_or(ZERO))
+        };
+        sums.iter().map(evals).collect()
     }
 
-    /// Launches the kernel that writes `sum_i f(X, i) k(X, i)` at X = 0, 1, 2 to `out`. `X` is the
+    /// Launches the kernels that add the values of the sums to consecutive totals.
+    fn launch_sums(&self, sums: &[Sum<'_, Self>], mut totals: u64) {
+        let mut jobs = Jobs::default();
+        for sum in sums {
+            match sum {
+                Sum::Chip(chip, eq_weights) => {
+                    self.chip_sums(chip, eq_weights, Arg::Address(totals))
+                }
+                Sum::ChipValue(chip) => self.chip_final_value(chip, Arg::Address(totals)),
+                _ => push_job(&mut jobs, sum, totals),
+            }
+            totals += (TOTAL_BYTES * value_count(sum)) as u64;
+        }
+        self.launch_jobs("round_sums", &jobs, &[]);
+    }
+
+    /// Launches the kernel that adds `sum_i f(X, i) k(X, i)` at X = 0, 1, 2 to `totals`. `X` is the
     /// lowest variable of the multilinear vectors `f` and `k`, and `i` ranges over the others.
-    pub(super) fn launch_product_round(&self, f: &Ext<D>, k: &Ext<D>, out: Arg) {
+    pub(super) fn launch_product_round(&self, f: &Ext<D>, k: &Ext<D>, totals: Arg) {
         let n = (f.len / 2) as u64;
         self.launch_reduction(
             "pair_round",
             n,
             &[f.data.arg(), k.data.arg(), Arg::U64(n)],
             3,
-            out,
+            totals,
         );
     }
 }

@@ -346,6 +346,10 @@ impl Device for Host {
         })
     }
 
+    fn checks_accesses(&self) -> bool {
+        self.kernels.is_some()
+    }
+
     fn address(&self, memory: &HostMemory) -> u64 {
         memory.data() as u64
     }

@@ -76,7 +76,7 @@ const SEQUENCE_LENGTHS: (u32, u32) = (15, 2);
 const FAILING_COPY: usize = 25;
 
 /// Returns groups of one to four devices: with a working link, without a link, and with a link that
-/// fails.
+/// fails. The first and the third pool their memory, as GPUs do.
 fn groups(host: &Host) -> Vec<CudaBackend<Host>> {
     let groups = [
         (2, LINK_NEVER_FAILS),
@@ -86,12 +86,12 @@ fn groups(host: &Host) -> Vec<CudaBackend<Host>> {
         (3, LINK_NEVER_FAILS),
         (4, 0),
     ];
-    groups
-        .map(|(count, failing_copy)| {
-            group(&host.with_thread_order(3), count, failing_copy)
-                .with_evaluator_threshold(usize::MAX)
-        })
-        .into()
+    let groups = groups.map(|(count, failing_copy)| {
+        group(&host.with_thread_order(3), count, failing_copy).with_evaluator_threshold(usize::MAX)
+    });
+    groups[0].enable_memory_pool();
+    groups[2].enable_memory_pool();
+    groups.into()
 }
 
 /// Asserts that the link of the fourth of [`groups`] failed in the middle of the proof, and that
@@ -117,7 +117,7 @@ fn assert_links_and_devices_used(groups: &[CudaBackend<Host>], kernel: &str) {
             "absorb_rows",
             "gkr_bind_base",
             "claim_wide",
-            "product_round",
+            "round_sums",
             "chip_round_ext",
         ];
         assert!(

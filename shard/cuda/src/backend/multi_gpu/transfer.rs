@@ -2,7 +2,7 @@
 //! copies and all others go through the host.
 
 use super::super::CudaBackend;
-use super::super::launch::{Buffer, Column, Placement, THREADS_PER_BLOCK, or_abort};
+use super::super::launch::{Buffer, Column, Placement, THREADS_PER_BLOCK};
 use super::GpuGroup;
 use crate::device::{Arg, Device};
 use obelysk_shard::kernels::layer::WitnessBuffers;
@@ -43,33 +43,24 @@ impl<D: Device> CudaBackend<D> {
     /// Copies `from`, which is on this or another single GPU, into `to` at byte `offset`.
     pub(in super::super) fn copy_into(&self, from: &Buffer<D>, to: &Buffer<D>, offset: usize) {
         let bytes = from.len();
-        let start = to.start + offset;
         if self.is_local(from) {
-            if [bytes, start, from.start]
+            if [bytes as u64, to.address() + offset as u64, from.address()]
                 .iter()
-                .all(|n| n.is_multiple_of(WORD_BYTES))
+                .all(|n| n.is_multiple_of(WORD_BYTES as u64))
             {
                 return self.copy(from, to.arg_at(offset));
             }
-        } else if bytes >> self.shard_min_log > 0 && self.device.reaches(&from.device) {
-            or_abort(from.device.synchronise());
-            if or_abort(self.device.fetch_to(
-                (&to.memory, start),
-                (&from.device, &from.memory),
-                from.start,
-                bytes,
-            )) {
-                return;
-            }
+        } else if bytes >> self.shard_min_log > 0
+            && self.device.reaches(&from.device)
+            && to.fetch_from(offset, from)
+        {
+            return;
         }
         let mut staged = vec![0; bytes.min(MAX_STAGING_BYTES)];
         for offset_in_copy in (0..bytes).step_by(MAX_STAGING_BYTES) {
             let staged = &mut staged[..MAX_STAGING_BYTES.min(bytes - offset_in_copy)];
             from.read(offset_in_copy, staged);
-            or_abort(
-                self.device
-                    .upload(&to.memory, start + offset_in_copy, staged),
-            );
+            to.write(offset + offset_in_copy, staged);
         }
     }
 
@@ -105,7 +96,7 @@ impl<D: Device> CudaBackend<D> {
 
     /// Like [`Self::concatenate`], but in one launch. The buffers must be on this GPU and consist
     /// of whole words.
-    fn concatenate_local(&self, slices: &[Buffer<D>]) -> Buffer<D> {
+    pub(in super::super) fn concatenate_local(&self, slices: &[Buffer<D>]) -> Buffer<D> {
         let out = self.buffer(slices.iter().map(Buffer::len).sum());
         let mut offset = 0;
         let mut runs = Vec::new();

@@ -121,14 +121,17 @@ impl<D: Device> GpuGroup<D> {
             let assigned: Vec<usize> = (0..sums.len())
                 .filter(|&s| i == 0 || self.is_sharded_sum(&sums[s]))
                 .collect();
-            let launch = |&s: &usize, out| {
-                self.launch_sum_part(self.is_sharded_sum(&sums[s]).then_some(i), &sums[s], out)
-            };
-            let values: Vec<Evals> = if assigned.is_empty() {
-                Vec::new()
-            } else {
-                gpu.launch_batch_and_read(assigned.iter(), launch)
-            };
+            let shard = |s: usize| self.is_sharded_sum(&sums[s]).then_some(i);
+            let operands: Vec<_> = assigned
+                .iter()
+                .map(|&s| self.operands(shard(s), &sums[s]))
+                .collect();
+            let parts: Vec<_> = assigned
+                .iter()
+                .zip(&operands)
+                .map(|(&s, operands)| operands.part_of(shard(s), &sums[s]))
+                .collect();
+            let values = gpu.local_sums(&parts);
             assigned.into_iter().zip(values).collect::<Vec<_>>()
         });
         let mut totals = vec![Evals::default(); sums.len()];
@@ -141,33 +144,60 @@ impl<D: Device> GpuGroup<D> {
         totals
     }
 
-    /// Launches one GPU's part of a sum, or the entire sum on the first GPU if `shard` is `None`.
-    fn launch_sum_part(&self, shard: Option<usize>, sum: &Sum<'_, CudaBackend<D>>, out: Arg) {
-        let gpu = &self.gpus[shard.unwrap_or(0)];
+    /// Returns one GPU's shards of a sum's operands, or the entire operands on the first GPU if
+    /// `shard` is `None`.
+    fn operands(&self, shard: Option<usize>, sum: &Sum<'_, CudaBackend<D>>) -> Operands<D> {
+        let first = &self.gpus[0];
         let local =
-            |v: &Ext<D>| shard.map_or_else(|| gpu.to_local_ext(v), |i| self.vector_shard(i, v));
-        match sum {
-            Sum::First(v) => gpu.copy_first_element(v, out),
+            |v: &Ext<D>| shard.map_or_else(|| first.to_local_ext(v), |i| self.vector_shard(i, v));
+        let mut local_column = None;
+        let vectors = match sum {
+            Sum::First(v) => vec![Ext {
+                data: first.local_range(&v.data, 0..EXT_BYTES),
+                len: 1,
+            }],
             Sum::Column(column, eq) => {
-                let column = shard.map_or_else(
-                    || gpu.to_local_column(column),
+                local_column = Some(shard.map_or_else(
+                    || first.to_local_column(column),
                     |i| self.column_shard(i, column),
-                );
-                gpu.launch_sum(&Sum::Column(&column, &local(eq)), out);
+                ));
+                vec![local(eq)]
             }
-            Sum::Linear(eq_weights, vector) => {
-                gpu.launch_sum(&Sum::Linear(&local(eq_weights), &local(vector)), out)
+            Sum::Linear(eq_weights, vector) => vec![local(eq_weights), local(vector)],
+            Sum::Product(factors, _) => factors.iter().map(|f| local(f)).collect(),
+            Sum::Chip(_, eq_weights) => vec![local(eq_weights)],
+            Sum::ChipValue(_) => Vec::new(),
+        };
+        Operands {
+            vectors,
+            column: local_column,
+        }
+    }
+}
+
+/// The vectors and the column that a sum reads on one GPU.
+struct Operands<D: Device> {
+    vectors: Vec<Ext<D>>,
+    column: Option<Column<D>>,
+}
+
+impl<D: Device> Operands<D> {
+    /// Returns the part of `sum` that reads these operands.
+    fn part_of<'a>(
+        &'a self,
+        shard: Option<usize>,
+        sum: &Sum<'a, CudaBackend<D>>,
+    ) -> Sum<'a, CudaBackend<D>> {
+        let vectors = &self.vectors;
+        match *sum {
+            Sum::First(_) => Sum::First(&vectors[0]),
+            Sum::Column(column, _) => {
+                Sum::Column(self.column.as_ref().unwrap_or(column), &vectors[0])
             }
-            Sum::Product(factors, _) => {
-                let factors: Vec<Ext<D>> = factors.iter().map(|f| local(f)).collect();
-                gpu.launch_sum(&Sum::Product(factors.iter().collect(), None), out);
-            }
-            Sum::Chip(chip, eq_weights) => gpu.chip_sums(
-                shard.map_or(chip, |i| &chip.shards[i]),
-                &local(eq_weights),
-                out,
-            ),
-            Sum::ChipValue(chip) => gpu.chip_final_value(chip, out),
+            Sum::Linear(..) => Sum::Linear(&vectors[0], &vectors[1]),
+            Sum::Product(..) => Sum::Product(vectors.iter().collect(), None),
+            Sum::Chip(chip, _) => Sum::Chip(shard.map_or(chip, |i| &chip.shards[i]), &vectors[0]),
+            Sum::ChipValue(chip) => Sum::ChipValue(chip),
         }
     }
 }
@@ -185,10 +215,6 @@ impl<D: Device> CudaBackend<D> {
             data: self.to_local(&column.data),
             len: column.len,
         }
-    }
-
-    fn copy_first_element(&self, v: &Ext<D>, out: Arg) {
-        self.copy(&self.local_range(&v.data, 0..EXT_BYTES), out);
     }
 
     /// Shards a vector from this GPU over the group, if the vector is long enough.
