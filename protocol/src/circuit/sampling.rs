@@ -148,6 +148,20 @@ impl Noise {
         }
     }
 
+    /// Returns all that determines the noise, for provers that compute it on a GPU: the scale, the
+    /// two words of the Philox key, the position, and the two words of the prompt's hash.
+    #[must_use]
+    pub const fn parameters(&self) -> [u32; 6] {
+        [
+            self.scale as u32,
+            self.key[0],
+            self.key[1],
+            self.position,
+            self.prompt_hash[0],
+            self.prompt_hash[1],
+        ]
+    }
+
     /// Returns the uniform random words of the four tokens starting at `4 * group`.
     fn random_words(&self, group: u32) -> [u32; 4] {
         philox(
@@ -257,11 +271,18 @@ fn philox(mut counter: [u32; 4], mut key: [u32; 2]) -> [u32; 4] {
     counter
 }
 
+/// Returns the tables between whose nodes Gumbel samples are interpolated, for the lower and the
+/// upper half of the unit interval.
+#[must_use]
+pub fn gumbel_tables() -> &'static [Vec<i32>; 2] {
+    static TABLES: OnceLock<[Vec<i32>; 2]> = OnceLock::new();
+    TABLES.get_or_init(|| [false, true].map(gumbel_table))
+}
+
 /// Maps a uniform `u` to the Gumbel sample `-ln(-ln((u + 1/2) / 2^32))`, with
 /// [`GUMBEL_FRACTION_BITS`] fractional bits.
 fn gumbel(u: u32) -> i32 {
-    static TABLES: OnceLock<[Vec<i32>; 2]> = OnceLock::new();
-    let tables = TABLES.get_or_init(|| [false, true].map(gumbel_table));
+    let tables = gumbel_tables();
     // `x` counts half steps from the nearer end of the interval, because both tails need full
     // precision.
     let is_upper_half = u >> 31 == 1;
