@@ -203,7 +203,7 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
             };
             self.handle_failure(&error);
             if self.gpu_only {
-                return Err(EngineError::Resources(format!("GPU resources ({error})")));
+                return Err(engine_error(&error));
             }
             let subject = if self.is_lost() {
                 "the GPU is lost, so all further items are"
@@ -213,9 +213,7 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
             tracing::error!(%error, segment = request.segment, "{subject} run on the CPU");
             reporter.start_retry();
         } else if self.gpu_only {
-            return Err(EngineError::Resources(format!(
-                "GPU resources ({GPU_LOST_MESSAGE})"
-            )));
+            return Err(EngineError::Internal(GPU_LOST_MESSAGE.to_owned()));
         }
         self.cpu
             .run(request, inputs, &|permille| reporter.report(permille))
@@ -269,6 +267,15 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
     }
 }
 
+/// Describes a GPU's failure to the coordinator. Only a full GPU lacks a resource.
+fn engine_error(error: &DeviceError) -> EngineError {
+    if error.is_full() {
+        EngineError::Resources(format!("GPU memory ({error})"))
+    } else {
+        EngineError::Internal(format!("the GPU is faulty ({error})"))
+    }
+}
+
 /// Reports the progress of an item that may be retried. A retry continues from the value where the
 /// previous attempt ended, because only an increasing value renews a lease.
 struct MonotonicProgress<'a> {
@@ -306,7 +313,7 @@ impl<'a> MonotonicProgress<'a> {
 mod tests {
     use super::*;
     use crate::{NodeSuite, WorkKind};
-    use obelysk_cuda::host::Host;
+    use obelysk_cuda::host::{Host, UNOPTIMISED};
     use std::cell::RefCell;
     use std::path::Path;
 
@@ -411,10 +418,12 @@ mod tests {
                     reports.is_sorted_by(|a, b| a < b) && reports.len() >= 3,
                     "progress must increase to renew a lease: {reports:?}"
                 );
-                assert!(matches!(
-                    gpu_only_engine.run(&item, &[], &|_| ()),
-                    Err(EngineError::Resources(_))
-                ));
+                let error = gpu_only_engine
+                    .run(&item, &[], &|_| ())
+                    .expect_err("no fallback");
+                let is_full = lost_after == u32::MAX;
+                assert_eq!(matches!(error, EngineError::Resources(_)), is_full);
+                assert!(error.to_string().contains("GPU"), "{error}");
                 assert_eq!(gpu_engine(&fallback_engine).is_lost(), round >= lost_after);
                 assert_eq!(gpu_only_engine.lost().is_some(), round >= lost_after);
                 assert_eq!(
@@ -433,6 +442,43 @@ mod tests {
         let cpu_engine = engine::<Host>(None, false, &model);
         cpu_engine.adopt(model.clone());
         assert_eq!(cpu_engine.models(), [model.id]);
+    }
+
+    #[test]
+    fn a_gpu_that_miscalculates_a_forward_pass_fails_and_is_lost() {
+        let temp_dir = tempfile::tempdir().expect("folder");
+        let model =
+            calibration::open_or_create(&temp_dir.path().join("calibration")).expect("made");
+        // With this bug, the embedding's values are in no lookup table.
+        let sound = obelysk_cuda::source::text();
+        let faulty = sound.replace(
+            "sum += terms[k].factor * (u32)(i32)weights[at - first];",
+            "sum = 0x12345678u;",
+        );
+        assert_ne!(faulty, sound);
+        let Some(device) = emulated_device(temp_dir.path(), &[UNOPTIMISED, &faulty].concat())
+        else {
+            return;
+        };
+        let item = request(&model, WorkKind::Forward, 0);
+        let run = |engine: &DeviceEngine<NodeSuite, Host>| {
+            engine.run(&item, &[], &|_| ()).map(|done| done.blob)
+        };
+        let expected = run(&engine(None, false, &model));
+        let error =
+            run(&engine(Some(device.with_thread_order(0)), true, &model)).expect_err("no fallback");
+        assert!(
+            error.to_string().contains("differently from the CPU"),
+            "{error}"
+        );
+        let fallback_engine = engine(Some(device), false, &model);
+        for round in 1..=MAX_CONSECUTIVE_FAILURES {
+            assert_eq!(run(&fallback_engine), expected);
+            assert_eq!(
+                gpu_engine(&fallback_engine).is_lost(),
+                round == MAX_CONSECUTIVE_FAILURES
+            );
+        }
     }
 
     #[test]

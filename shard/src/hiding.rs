@@ -16,14 +16,15 @@ mod keys;
 mod link;
 mod pad_capacity;
 mod weights;
+mod witness;
 
 pub use keys::{EdgeKeys, ProofKeys, Secret, SegmentKeys, SegmentSecret, SharedKeys};
 pub use link::link;
 pub use weights::{commit_weights, register_hidden};
 
-use crate::job::{Backend, BackendGrinder, JobError, forward, witness_columns};
+use crate::job::{Backend, BackendGrinder, JobError, SegmentRun};
 use crate::kernels::layer::WitnessBuffers;
-use crate::kernels::proof::ProofKernels;
+use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
 use crate::kernels::{CodeShape, CommitKernels, Masks};
 use crate::local::{Phases, Progress, draw_seed, witness_cache_bytes};
 use crate::prover::blinder::Blinder;
@@ -35,7 +36,7 @@ use crate::registration::{code_shape, matrix_rows};
 use keys::{padded_boundary, qm31_from_cells};
 use obelysk_model::WeightSource;
 use obelysk_protocol::PROTOCOL_VERSION;
-use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
+use obelysk_protocol::circuit::{Circuit, PublicInput, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
@@ -126,14 +127,23 @@ pub fn random_rows(
 ) -> Vec<Vec<M31>> {
     // Row 0 is the unread column. The `FRESH_ROWS` rows after it are the pad row and the four
     // coordinates.
-    let mut rows: Vec<Vec<M31>> = (0..=FRESH_ROWS as u32)
-        .map(|row| backend.random(key, Stream::Cells(row), 1 << row_log))
-        .collect();
-    rows[1]
-        .iter_mut()
+    let row = |row| match row {
+        PAD_ROW => pad_row(backend, key, row_log, shared),
+        _ => backend.random(key, Stream::Cells(row), 1 << row_log),
+    };
+    (0..=FRESH_ROWS as u32).map(row).collect()
+}
+
+/// The index of the pad row among the random rows.
+const PAD_ROW: u32 = 1;
+
+/// Generates the pad row of [`random_rows`].
+fn pad_row(backend: &impl CommitKernels, key: &Key, row_log: u32, shared: &[M31]) -> Vec<M31> {
+    let mut row = backend.random(key, Stream::Cells(PAD_ROW), 1 << row_log);
+    row.iter_mut()
         .zip(shared)
         .for_each(|(cell, &shared)| *cell = shared);
-    rows
+    row
 }
 
 impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
@@ -180,10 +190,14 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         keys: &SegmentKeys,
     ) -> Result<Vec<i32>, JobError> {
         let input = keys.edges.input(self.registered, public_input, segment)?;
-        Ok(forward(self.model, &input, segment, input_state)
-            .map_err(redact)?
-            .hidden()
-            .unwrap_or_default())
+        let run = SegmentRun {
+            model: self.model,
+            public_input,
+            input: &input,
+            segment,
+            input_state,
+        };
+        Ok(self.output_state(&run).map_err(redact)?.unwrap_or_default())
     }
 
     /// Computes a segment's witness and commits to it. `keys` supplies all randomness and any
@@ -213,38 +227,15 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         input_state: &[i32],
         keys: &SegmentKeys,
     ) -> Result<MaskedSegment<B>, JobError> {
-        let SegmentKeys {
-            own: private_key,
-            edges,
-        } = keys;
-        let registered = self.registered;
-        let descriptor = &self.registered.descriptor;
-        let input = edges.input(registered, public_input, segment)?;
-        let trace = forward(self.model, &input, segment, input_state).map_err(redact)?;
-        let circuit = circuit::build(descriptor, &exp_tables(), public_input, segment)?;
-        let columns = witness_columns(descriptor, &circuit, &input, segment, input_state, &trace)
-            .map_err(redact)?;
-
-        let random = random_rows(
-            self.backend,
-            private_key,
-            code_shape(descriptor).h,
-            &edges.pads(registered, input.tokens(), segment),
-        );
-        let input_state = if segment == 0 {
-            edges.text_state()
-        } else {
-            input_state.to_vec()
-        };
-        let output_state = trace.hidden().unwrap_or_else(|| edges.text_state());
-        Ok(self.commit_columns::<S>(
-            circuit,
-            columns,
-            private_key,
-            random,
+        let input = keys.edges.input(self.registered, public_input, segment)?;
+        let run = SegmentRun {
+            model: self.model,
+            public_input,
+            input: &input,
+            segment,
             input_state,
-            output_state,
-        ))
+        };
+        self.commit_run::<S>(&run, keys).map_err(redact)
     }
 
     /// Commits to the witness columns and the random rows. The input and output hidden states are
@@ -358,8 +349,23 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let fork = || segment_fork::<S>(start, statement, segment);
 
         // Prove the claims, masking every value sent with a pad.
+        // A backend that folds resident weights reads those that it opens below.
+        let resident_oracle = if backend.folds_kept() {
+            self.weight_oracle::<S>(segment)?
+        } else {
+            None
+        };
         let weights = self.model.segment(segment).map_err(JobError::Store)?;
         let matrices = matrix_rows(&circuit, &weights.matrices);
+        let matrices = resident_oracle
+            .as_ref()
+            .map_or(Weights::Rows(&matrices), |oracle| {
+                Weights::Kept(ResidentWeights {
+                    weights: oracle.values(),
+                    digits: oracle.digits(),
+                    plane: oracle.plane(),
+                })
+            });
         let segment_input = input_for_segment::<S>(
             registered,
             statement,
@@ -377,7 +383,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             backend,
             &segment_input,
             &committed.columns,
-            &matrices,
+            matrices,
             &BackendGrinder(backend),
         )?;
         let inverse = masked_inverse(&claims, &pads[first_private_pad..]);
@@ -394,7 +400,10 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             &claims,
             inverse,
         )?;
-        let weight_oracle = self.weight_oracle::<S>(segment)?;
+        let weight_oracle = match resident_oracle {
+            Some(oracle) => Some(oracle),
+            None => self.weight_oracle::<S>(segment)?,
+        };
         let weights = weight_oracle.iter().map(|tree| tree as &dyn Oracle<B>);
         let oracles: Vec<&dyn Oracle<B>> = weights
             .chain([&committed.values as &dyn Oracle<B>])

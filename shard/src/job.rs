@@ -9,15 +9,15 @@
 
 mod boundary;
 mod committed;
-mod offload;
 mod opening;
+mod run;
 mod values;
 
 pub use committed::{CachedSegment, Committed};
 pub use opening::{Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims};
 pub(crate) use opening::{open_in_fork, reduce_in_fork, replay_fork};
+pub(crate) use run::{CpuWitness, SegmentRun};
 pub use values::hidden_after;
-pub(crate) use values::witness_columns;
 
 use crate::hidden::hidden_len;
 use crate::kernels::CommitKernels;

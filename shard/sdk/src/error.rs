@@ -487,4 +487,16 @@ pub enum ProofFault {
     /// The proof is valid, but not for the job.
     #[error("the proof is for another input; do not use the coordinator or GPU that made it")]
     OtherInput,
+    /// The proof is invalid, and was made on GPUs.
+    #[error(
+        "the proof made on {gpus} is invalid ({cause}): the GPU probably computes wrongly; check \
+         its driver and memory with `obelysk node doctor --device DEVICE --full`, or remove \
+         --device to prove on the CPU"
+    )]
+    Gpu {
+        /// The names of the GPUs.
+        gpus: String,
+        /// The check that the proof failed.
+        cause: String,
+    },
 }

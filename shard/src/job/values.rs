@@ -1,23 +1,19 @@
 //! Computes a segment's witness values, either from a trace of the forward pass or directly on a
 //! backend that supports it.
 
-use super::offload::forward_on_backend;
+use super::run::{CpuWitness, SegmentRun};
 use super::{Backend, DeviceState, JobError, LoadedModel, SegmentTrace, narrow_to_i16};
-use crate::hidden::hidden_len;
 use crate::kernels::CommitKernels;
-use crate::kernels::layer::{
-    EncoderInput, HeadInput, Int16Input, LayerInput, LayerValues, WitnessBuffers,
-};
+use crate::kernels::layer::{LayerValues, NoWitness, WitnessBuffers};
 use crate::kernels::proof::ProofKernels;
+use crate::prover::commitment::RegisteredOracle;
 use crate::witness::{self, decoder, encoder};
-use obelysk_model::infer::decoder::{check_rows, positions_of};
+use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::{self, padded_rows};
-use obelysk_model::infer::{InferError, padded_length};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables};
+use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
-use obelysk_protocol::verifier::aggregate::check_input;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 
 /// A segment's witness in the backend's memory.
@@ -44,40 +40,34 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     segment: usize,
     input_state: &[i32],
 ) -> Result<SegmentWitness<B>, JobError> {
-    if let Some((circuit, layer_values)) =
-        compute_on_backend(backend, model, input, segment, input_state)
-    {
-        let LayerValues {
-            columns,
-            stacked,
-            beside: extra_column_bytes,
-            x,
-            state,
-        } = layer_values;
-        return Ok(SegmentWitness {
-            circuit,
-            columns,
-            stacked,
-            extra_column_bytes,
-            output_state: x,
-            device_state: state,
-        });
+    let run = SegmentRun {
+        model: &*model.model,
+        public_input: input,
+        input,
+        segment,
+        input_state,
+    };
+    let mut missed = None;
+    if let Some(circuit) = run.circuit_for(backend) {
+        match compute_on_backend(backend, model, &run, &circuit)? {
+            Ok(values) => {
+                return Ok(SegmentWitness {
+                    circuit,
+                    columns: values.columns,
+                    stacked: values.stacked,
+                    extra_column_bytes: values.beside,
+                    output_state: values.x,
+                    device_state: values.state,
+                });
+            }
+            Err(reason) => missed = Some(reason),
+        }
     }
-    let trace = tracing::info_span!("forward")
-        .in_scope(|| forward_on_backend(backend, model, input, segment, input_state))?;
-    let circuit = circuit::build(&model.registered.descriptor, &exp_tables(), input, segment)?;
-    let columns = tracing::info_span!("witness").in_scope(|| {
-        witness_columns(
-            &model.registered.descriptor,
-            &circuit,
-            input,
-            segment,
-            input_state,
-            &trace,
-        )
-    })?;
-    let output_state = trace.hidden();
-    drop(trace);
+    let CpuWitness {
+        circuit,
+        columns,
+        output_state,
+    } = run.on_cpu(backend, missed)?;
     let _span = tracing::info_span!("encode").entered();
     let row_log = usize::from(model.registered.descriptor.row_log());
     let WitnessBuffers {
@@ -113,105 +103,38 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
     segment: usize,
     input_state: &[i32],
 ) -> Result<Option<Vec<i32>>, JobError> {
-    match compute_on_backend(backend, model, input, segment, input_state) {
-        Some((_, layer_values)) => Ok(layer_values.x),
-        None => Ok(forward_on_backend(backend, model, input, segment, input_state)?.hidden()),
+    let run = SegmentRun {
+        model: &*model.model,
+        public_input: input,
+        input,
+        segment,
+        input_state,
+    };
+    let Some(circuit) = run.circuit_for(backend) else {
+        return run.state_on_cpu(backend, None);
+    };
+    match compute_on_backend(backend, model, &run, &circuit)? {
+        Ok(values) => Ok(values.x),
+        Err(reason) => run.state_on_cpu(backend, Some(reason)),
     }
 }
 
-/// Computes a layer, or an int8 decoder's head, entirely on the backend and returns it with its
-/// circuit. Returns `None` on any failure, so that the CPU fallback reports the error.
+/// Computes a segment's witness on the backend, from its resident weights. The outer error means
+/// that the weights cannot be loaded.
 fn compute_on_backend<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    input: &PublicInput,
-    segment: usize,
-    input_state: &[i32],
-) -> Option<(Circuit, LayerValues<B>)> {
-    let descriptor = &model.registered.descriptor;
-    let layer = segment.checked_sub(1)?;
-    // An encoder's last segment computes nothing, and an int16 decoder's head runs on the CPU.
-    if layer >= descriptor.layer_count() && !matches!(descriptor, Descriptor::Decoder(_)) {
-        return None;
-    }
-    // A backend without a multiplier (a handle that runs matrix products on its resident weights)
-    // does not use the registered weights in the forward pass, so avoid loading them.
-    backend.multiplier()?;
+    run: &SegmentRun<'_>,
+    circuit: &Circuit,
+) -> Result<Result<LayerValues<B>, NoWitness>, JobError> {
     let _span = tracing::info_span!("forward").entered();
-    let rows = input.rows();
-    let padded_tokens = padded_length(input.tokens());
-    let rows_fit = match descriptor {
-        Descriptor::Encoder(_) => true,
-        Descriptor::Language(_) => check_input(descriptor, input).is_ok(),
-        Descriptor::Decoder(d) => check_rows(d, &rows, padded_tokens).is_ok(),
-    };
-    let is_input_valid = rows_fit && input_state.len() == hidden_len(descriptor, input);
-    let tables = exp_tables();
-    let circuit = is_input_valid
-        .then(|| circuit::build(descriptor, &tables, input, segment).ok())
-        .flatten()?;
-    let oracle = model.oracle(backend, segment).ok()?;
-    let weights = oracle.as_ref().as_ref()?.values();
-    let c = &circuit;
-    let tables = &tables;
-    let x = input_state;
-    let layer_values = match descriptor {
-        Descriptor::Encoder(encoder) => backend.encoder_layer(
-            EncoderInput {
-                encoder,
-                spec: encoder.layers.get(layer)?,
-                circuit: c,
-                tables,
-                x,
-            },
-            weights,
-        )?,
-        Descriptor::Decoder(decoder) => match decoder.layers.get(layer) {
-            Some(spec) => {
-                let positions = &positions_of(&rows, padded_tokens);
-                backend.layer(
-                    LayerInput {
-                        decoder,
-                        spec,
-                        circuit: c,
-                        tables,
-                        positions,
-                        x,
-                    },
-                    weights,
-                )?
-            }
-            None => backend.head(
-                HeadInput {
-                    decoder,
-                    circuit: c,
-                    checked: &input.checked(),
-                    x,
-                },
-                weights,
-            )?,
-        },
-        Descriptor::Language(model) => {
-            let positions = &int16::positions_of(input);
-            backend.language_layer(
-                Int16Input {
-                    model,
-                    layer,
-                    input,
-                    circuit: c,
-                    tables,
-                    positions,
-                    x,
-                },
-                weights,
-            )?
-        }
-    };
-    Some((circuit, layer_values))
+    let oracle = model.oracle(backend, run.segment)?;
+    let weights = oracle.as_ref().as_ref().map(RegisteredOracle::values);
+    Ok(run.on_backend(backend, circuit, weights, None))
 }
 
 /// Builds the circuit's witness columns from a trace.
-pub(crate) fn witness_columns(
+pub(super) fn witness_columns(
     descriptor: &Descriptor,
     circuit: &Circuit,
     input: &PublicInput,

@@ -1,5 +1,5 @@
-//! Defines the optional kernels that compute a whole layer, or a decoder's head, on the backend
-//! that holds its weights: from the input hidden state to the witness columns.
+//! Defines the optional kernels that compute a whole segment on the backend that holds its
+//! weights: from the tokens or the input hidden state to the witness columns.
 
 use super::CommitKernels;
 use super::compact::CompactWitness;
@@ -12,6 +12,7 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::{M31, signed};
+use obelysk_protocol::masks::Key;
 
 #[doc(hidden)]
 pub use crate::compat::kernels_layer::*;
@@ -81,7 +82,77 @@ pub struct Int16Input<'a> {
     pub x: &'a [i32],
 }
 
-/// The witness of a layer or head, in the backend's memory.
+/// The inputs of any segment of any kind of model. The token ids must be inside the vocabulary, and
+/// include those that the circuit hides.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum WitnessInput<'a> {
+    /// An encoder's embedding.
+    EncoderEmbedding {
+        /// The model's dimensions and parameters.
+        encoder: &'a Encoder,
+        /// The embedding's circuit.
+        circuit: &'a Circuit,
+        /// The text.
+        input: &'a PublicInput,
+    },
+    /// An encoder's layer.
+    EncoderLayer(EncoderInput<'a>),
+    /// An encoder's head, whose only witness is its input.
+    EncoderHead {
+        /// The model's dimensions and parameters.
+        encoder: &'a Encoder,
+        /// The head's circuit.
+        circuit: &'a Circuit,
+        /// The input hidden state.
+        x: &'a [i32],
+    },
+    /// An int8 decoder's embedding.
+    Int8Embedding {
+        /// The model's dimensions and parameters.
+        decoder: &'a Decoder,
+        /// The embedding's circuit.
+        circuit: &'a Circuit,
+        /// The token sequences.
+        input: &'a PublicInput,
+    },
+    /// An int8 decoder's layer.
+    Int8Layer(LayerInput<'a>),
+    /// An int8 decoder's head.
+    Int8Head(HeadInput<'a>),
+    /// An int16 decoder's embedding. The layer index and the residual stream are not read.
+    Int16Embedding(Int16Input<'a>),
+    /// An int16 decoder's layer.
+    Int16Layer(Int16Input<'a>),
+    /// An int16 decoder's head. The layer index is not read.
+    Int16Head(Int16Input<'a>),
+}
+
+/// The source of the random rows that are committed with the witness of hidden weights; see
+/// [`crate::hiding::random_rows`]. The first is the circuit's last column, and the others follow
+/// the stacked rows.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct RandomRows<'a> {
+    /// The key whose streams of cells fill the rows.
+    pub key: &'a Key,
+    /// The cells that replace the start of the second row: the pads shared with the neighbouring
+    /// segments.
+    pub shared_pads: &'a [M31],
+}
+
+/// The reason why a backend returns no witness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NoWitness {
+    /// The backend has no kernels for this segment or its shape.
+    Unsupported,
+    /// The computed values contradict the circuit or the claimed tokens. Either the input has no
+    /// witness, or the backend miscalculated.
+    Impossible,
+}
+
+/// The witness of a segment, in the backend's memory.
 pub struct LayerValues<K: LayerKernels + ?Sized> {
     /// All columns in circuit order, followed by the rows of the circuit's sums, which are
     /// uncommitted columns that the product sumcheck proves.
@@ -107,7 +178,7 @@ pub struct WitnessBuffers<K: LayerKernels + ?Sized> {
     pub beside: usize,
 }
 
-/// Optional kernels with which a backend computes whole layers and a decoder's head.
+/// Optional kernels with which a backend computes whole segments.
 pub trait LayerKernels: CommitKernels + ProofKernels {
     /// Loads columns into the backend's memory. The first `offsets.len()` columns are also stacked,
     /// at those offsets, into a buffer of `len` values.
@@ -157,11 +228,40 @@ pub trait LayerKernels: CommitKernels + ProofKernels {
         None
     }
 
+    /// Computes a segment's witness from its registered `weights`, which only an encoder's head
+    /// lacks. The result equals that of the CPU's executor and [`crate::witness`]. By default, it
+    /// comes from the methods below that compute one kind of segment each.
+    ///
+    /// # Errors
+    /// [`NoWitness`], after which the caller repeats the segment on the CPU.
+    fn segment_witness(
+        &self,
+        input: WitnessInput<'_>,
+        weights: Option<&<Self as CommitKernels>::Int8>,
+        random_rows: Option<RandomRows<'_>>,
+    ) -> Result<LayerValues<Self>, NoWitness> {
+        let compute = |weights| match input {
+            WitnessInput::EncoderLayer(input) => self.encoder_layer(input, weights),
+            WitnessInput::Int8Layer(input) => self.layer(input, weights),
+            WitnessInput::Int8Head(input) => self.head(input, weights),
+            WitnessInput::Int16Layer(input) => self.language_layer(input, weights),
+            _ => None,
+        };
+        weights
+            .filter(|_| random_rows.is_none())
+            .and_then(compute)
+            .ok_or(NoWitness::Unsupported)
+    }
+
+    /// Reports that the CPU has computed a segment for which [`Self::segment_witness`] failed with
+    /// `reason`. If this returns, the CPU's result is used. A GPU aborts the step instead, so that
+    /// the user learns of the fault and decides whether the CPU may take over.
+    fn report_missed_witness(&self, _reason: NoWitness) {}
+
     /// Computes an int8 decoder layer from the registered `weights`. The result equals that of
     /// `obelysk_model::infer::decoder::layer` followed by [`crate::witness::decoder::columns`].
     ///
-    /// Returns `None` if this backend does not compute layers or if no valid witness exists. In the
-    /// latter case, the CPU fallback reports the reason.
+    /// Returns `None` if this backend does not compute layers or if no valid witness exists.
     fn layer(
         &self,
         _input: LayerInput<'_>,

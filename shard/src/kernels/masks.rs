@@ -4,7 +4,7 @@
 
 use super::{CodeShape, CommitKernels};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::field::{M31, QM31, ZERO};
+use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::verifier::code::{CodeDomain, double_x};
 
@@ -32,14 +32,7 @@ impl Masks {
     /// rows.
     #[must_use]
     pub fn combined_tail(&self, backend: &impl CommitKernels, coefficients: &[QM31]) -> Vec<QM31> {
-        let mut out = vec![ZERO; self.tail as usize];
-        for (row, &c) in coefficients.iter().enumerate() {
-            let tail = backend.random(&self.key, Stream::Tail(row as u32), self.tail as usize);
-            out.iter_mut()
-                .zip(tail)
-                .for_each(|(out, symbol)| *out += c * symbol);
-        }
-        out
+        backend.combine_tails(self, coefficients)
     }
 
     /// Turns unmasked leaves at `positions` into masked leaves by adding the tails' contributions

@@ -123,6 +123,17 @@ pub trait CommitKernels: Send + Sync {
     fn random(&self, key: &Key, stream: Stream, count: usize) -> Vec<M31> {
         key.symbols(stream, 0, count)
     }
+    /// Returns `sum_row coefficients[row] · tail(row)` for the random tails of these masks.
+    fn combine_tails(&self, masks: &Masks, coefficients: &[QM31]) -> Vec<QM31> {
+        let mut out = vec![QM31::default(); masks.tail as usize];
+        for (row, &c) in coefficients.iter().enumerate() {
+            let tail = self.random(&masks.key, Stream::Tail(row as u32), masks.tail as usize);
+            out.iter_mut()
+                .zip(tail)
+                .for_each(|(out, symbol)| *out += c * symbol);
+        }
+        out
+    }
     /// Returns the codeword symbols at `positions`, one leaf after another.
     fn words_at(&self, words: &Self::Words, code: CodeShape, positions: &[usize]) -> Vec<M31>;
     /// Like [`Self::words_at`], but without stored codewords. The rows are re-encoded a few at a

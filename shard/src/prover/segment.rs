@@ -6,6 +6,7 @@ use super::blinder::Blinder;
 use super::final_sumcheck::{self, Grinder};
 use super::{logup, product};
 use crate::kernels::proof::{ProofKernels, Weights};
+use obelysk_protocol::circuit::segment::{Circuit, PublicColumn};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
@@ -16,6 +17,8 @@ use obelysk_protocol::verifier::segment::{
     ClaimsProof, OpeningClaims, SegmentInput, collect_plan_input, extend_rho, join_tiles, open_fork,
 };
 use obelysk_protocol::verifier::tables;
+use std::borrow::Cow;
+use std::sync::Arc;
 
 #[doc(hidden)]
 pub use crate::compat::prover_segment::*;
@@ -105,7 +108,7 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     let _span = tracing::info_span!("final").entered();
     let lambda = transcript.draw("final.lambda");
     let plan = plan(
-        circuit,
+        &without_noise(circuit),
         &points,
         &collect_plan_input(
             (alpha, beta),
@@ -151,4 +154,18 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
         },
         PendingOpening { claims, partials },
     ))
+}
+
+/// Returns the circuit with its sampling noise set to zero. A plan evaluates the noise of every
+/// logit, but only for its claimed sum, which the prover does not read.
+fn without_noise(circuit: &Circuit) -> Cow<'_, Circuit> {
+    let mut out = Cow::Borrowed(circuit);
+    for (i, column) in circuit.public.iter().enumerate() {
+        if let PublicColumn::Noise(noise) = column {
+            let mut greedy = noise.clone();
+            greedy.rows = Arc::new(vec![None; noise.rows.len()]);
+            out.to_mut().public[i] = PublicColumn::Noise(greedy);
+        }
+    }
+    out
 }

@@ -7,6 +7,7 @@ use super::commit::MAX_HOST_GRIND_BITS;
 use crate::device::{Device, DeviceError, attempt};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::simd::Simd;
@@ -28,6 +29,8 @@ const MATRIX: MatrixShape = MatrixShape {
 };
 /// Number of variables of the vectors whose sumcheck rounds are compared.
 const VARIABLES: u32 = 12;
+/// Number of random symbols that are compared: more than one thread block generates.
+const MASK_SYMBOLS: usize = 2100;
 
 /// Runs the self-test, and returns the device if its results match the CPU's.
 ///
@@ -70,6 +73,13 @@ impl<D: Device> CudaBackend<D> {
         let host = Simd::default();
         if commitment_results(self) != commitment_results(&host) {
             return Some("a commitment");
+        }
+        // Masks that are wrong but consistent would give valid proofs that leak hidden weights.
+        let key = Key::new(std::array::from_fn(|i| i as u8));
+        if self.random(&key, Stream::Tail(1), MASK_SYMBOLS)
+            != host.random(&key, Stream::Tail(1), MASK_SYMBOLS)
+        {
+            return Some("random masks");
         }
         (sumcheck_results(self) != sumcheck_results(&host)).then_some("rounds of a sumcheck")
     }

@@ -10,9 +10,7 @@ use super::encode::{BASE, EncodeKernels, INT8};
 use super::launch::{Buffer, Column};
 use crate::device::{Arg, Device};
 use obelysk_protocol::field::M31;
-use obelysk_protocol::masks::Stream;
 use obelysk_shard::kernels::{CodeShape, Masks};
-use rayon::prelude::*;
 
 /// Number of rows encoded per batch before hashing. It is a multiple of the 16 symbols in a Blake2s
 /// block.
@@ -87,19 +85,11 @@ impl<D: Device> CudaBackend<D> {
         let n = 1usize << code.log_n();
         let row_count = rows.len >> code.h;
         let rows = &self.to_local_column(rows);
-        let tails: Vec<M31> = (0..row_count)
-            .into_par_iter()
-            .flat_map_iter(|row| masks.tail(row))
-            .collect();
-        let salts: Vec<M31> = (0..masks.salt)
-            .into_par_iter()
-            .flat_map_iter(|i| masks.key.symbols(Stream::Salt(i), 0, n))
-            .collect();
         let tail_len = masks.tail as usize;
         let salt_count = masks.salt as usize;
         let masked = DeviceMasks {
-            tails: (self.upload_base(&tails), tail_len),
-            salts: (self.upload_base(&salts), salt_count),
+            tails: (self.tails(masks, row_count), tail_len),
+            salts: (self.salts(masks, n), salt_count),
         };
         let codeword_count = row_count + salt_count;
         let resident = (4 * codeword_count * n <= self.free_bytes() / CODEWORD_MEMORY_DIVISOR)

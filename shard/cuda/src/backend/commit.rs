@@ -11,6 +11,7 @@ use super::tree::{Tree, is_device_suite};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, pow_ok};
 use obelysk_shard::kernels::{CodeShape, CommitKernels, Hasher, Masks};
 use rayon::prelude::*;
@@ -119,6 +120,14 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
 
     fn encode_base(&self, rows: &Column<D>, code: CodeShape) -> Words<D> {
         self.codewords(rows, code)
+    }
+
+    fn random(&self, key: &Key, stream: Stream, count: usize) -> Vec<M31> {
+        self.key_symbols(key, stream, 0, count)
+    }
+
+    fn combine_tails(&self, masks: &Masks, coefficients: &[QM31]) -> Vec<QM31> {
+        self.combined_tail(masks, coefficients)
     }
 
     fn encode_masked(&self, rows: &Column<D>, code: CodeShape, masks: &Masks) -> Words<D> {

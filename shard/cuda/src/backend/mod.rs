@@ -16,6 +16,7 @@ mod evaluator;
 mod fold;
 mod gkr;
 mod jobs;
+mod key_stream;
 mod launch;
 mod layer;
 mod layout;

@@ -9,7 +9,6 @@ use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Stream;
 use obelysk_protocol::verifier::code::{CodeDomain, double_x};
 use obelysk_shard::kernels::{CodeShape, CommitKernels as _, Masks};
-use rayon::prelude::*;
 
 /// log2 of the maximum number of entries in a chunk. The basis of 240 positions then takes 15 MiB,
 /// which fits in the L2 cache. The 32-bit sums would allow 16.
@@ -82,11 +81,7 @@ impl<D: Device> CudaBackend<D> {
         positions: &[usize],
     ) -> Vec<M31> {
         let row_count = (rows.len / digits) >> code.h;
-        let tails: Vec<M31> = (0..row_count)
-            .into_par_iter()
-            .flat_map_iter(|row| masks.tail(row))
-            .collect();
-        let tails = self.upload_base(&tails);
+        let tails = self.tails(masks, row_count);
         let factors = self.basis_factors(code, positions);
         let len = row_count * positions.len();
         let data = self.buffer(SYMBOL_BYTES * len);

@@ -5,6 +5,7 @@ use crate::circuits::{
     decoders, default_input, input_with_lengths, int16_decoders, with_long_rows,
 };
 use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
+use crate::hidden::assert_no_cpu_columns;
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::toy::{self, Int16Toy};
@@ -111,6 +112,10 @@ fn assert_links_and_devices_used(groups: &[CudaBackend<Host>], kernel: &str) {
         sends(&groups[0]) > FAILING_COPY && groups[3].device().launched().contains(kernel),
         "the link should carry copies, and layers should run on the device"
     );
+    groups
+        .iter()
+        .flat_map(CudaBackend::devices)
+        .for_each(assert_no_cpu_columns);
     for device in groups[3..5].iter().flat_map(CudaBackend::devices) {
         let main_kernels = [
             "multiply_each",
@@ -169,8 +174,7 @@ fn assert_toys_match_cpu<D: Device>(backends: &[CudaBackend<D>]) {
     }
 }
 
-/// The same check for int16 decoders. Their embedding and head are computed on the CPU, with matrix
-/// products on the device; everything else runs on the device.
+/// The same check for int16 decoders.
 fn assert_int16_decoders_match_cpu<D: Device>(backends: &[CudaBackend<D>]) {
     let mut backends = backends.iter().cycle();
     let mut next_backend = || backends.next().unwrap();
@@ -309,7 +313,9 @@ fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>) {
 #[test]
 fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
     if let Some(host) = host() {
-        assert_hidden_weights_match_cpu(&CudaBackend::new(host.with_thread_order(3)));
+        let backend = CudaBackend::new(host.with_thread_order(3));
+        assert_hidden_weights_match_cpu(&backend);
+        assert_no_cpu_columns(backend.device());
     }
 }
 

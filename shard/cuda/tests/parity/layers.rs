@@ -463,7 +463,7 @@ fn check_head<D: Device>(
 
 /// Asserts that the device's columns equal the expected columns, or that both are absent. Returns
 /// whether there is a witness.
-fn assert_same_columns<D: Device>(
+pub fn assert_same_columns<D: Device>(
     actual: &Option<LayerValues<CudaBackend<D>>>,
     expected: Option<Vec<Vec<M31>>>,
     row_log: u8,

@@ -14,14 +14,17 @@ mod driver_calls;
 mod emulator;
 mod encoding;
 mod end_to_end;
+mod faults;
 mod field;
 mod generated;
+mod hidden;
 mod layers;
 #[cfg(target_os = "linux")]
 mod nccl;
 mod pocket;
 mod proof;
 mod rng;
+mod segments;
 mod self_test;
 mod split;
 mod tiles;
@@ -53,6 +56,7 @@ macro_rules! checks {
 
 mod kernel_parity {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces, other_suites);
+    checks!(segments: int16_ends, int8_ends, hidden_weights, key_streams);
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(encoding: long_rows);

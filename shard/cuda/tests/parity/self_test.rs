@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 
 /// Bugs to inject into the kernels: original text, replacement, and the self-test check that must
 /// detect the bug.
-const MUTATIONS: [(&str, &str, &str); 3] = [
+const MUTATIONS: [(&str, &str, &str); 4] = [
     (
         "u32 low_mask, shift, high_mask",
         "u32 shift, low_mask, high_mask",
         "the layout of structs",
     ),
     ("0xa54ff53au", "0xa54ff53bu", "a commitment"),
+    ("0x6b73616du", "0x6b73616eu", "random masks"),
     (
         "rest = (rest - digit) >> 8;",
         "rest = rest >> 8;",
@@ -113,6 +114,7 @@ fn parity_tests_launch_every_kernel() {
     for check in [
         proof::matrices,
         proof::forwards,
+        crate::segments::hidden_weights,
         ceilings::rates,
         layers::int8_layers,
         layers::encoders,

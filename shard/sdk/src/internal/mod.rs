@@ -7,6 +7,7 @@ mod compat;
 pub mod detokenizer;
 pub mod device;
 pub mod generate;
+mod gpu_fault;
 pub mod hidden;
 pub mod hidden_text;
 pub mod home;

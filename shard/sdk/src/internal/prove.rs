@@ -11,10 +11,10 @@ use super::host::Host;
 use super::job_bytes::JobSpec;
 use super::model_files::ModelFiles;
 use super::model_folder::ModelFolder;
-use super::{hidden, local_prover};
+use super::{gpu_fault, hidden, local_prover};
 use crate::error::{ClusterError, Error, ProofFault, RequestError};
 use obelysk_cuda::gpu::Gpu;
-use obelysk_cuda::{DeviceError, attempt};
+use obelysk_cuda::{Device as _, DeviceError, attempt};
 use obelysk_model::import::ImportError;
 use obelysk_model::infer::InferError;
 use obelysk_net::engine::CheckError;
@@ -219,23 +219,31 @@ pub fn prove_in_process(
     if devices.gpus.is_empty() {
         return on_cpu();
     }
-    let on_gpus = attempt(|| prove_on(host, model, spec, devices.gpus, devices.gpus_per_segment));
+    let mut names: Vec<String> = devices.gpus.iter().map(|gpu| gpu.facts().name).collect();
+    names.dedup();
+    let diagnose = |error| {
+        gpu_fault::diagnose(error, &names.join(" or "), || {
+            gpu_fault::forward_on_cpu(model, spec)
+        })
+    };
+    let on_gpus = attempt(|| {
+        prove_on(host, model, spec, devices.gpus, devices.gpus_per_segment).map_err(diagnose)
+    });
     or_fall_back(on_gpus, devices.gpu_only, |error| {
         host.note(&format!("the GPU failed, proving on the CPU: {error}"));
         on_cpu()
     })
 }
 
-/// Returns the GPUs' result, or else that of `fallback`. Any error leads to the fallback, because a
-/// GPU that miscomputes shows it only by an invalid proof. If the input is at fault, the fallback
-/// fails in the same way.
+/// Returns the GPUs' result, or else that of `fallback`. Any error leads to the fallback, unless
+/// it rejects the input, which the CPU has then already confirmed.
 fn or_fall_back<T>(
     on_gpus: Result<Result<T, Error>, DeviceError>,
     gpu_only: bool,
     fallback: impl FnOnce(Error) -> Result<T, Error>,
 ) -> Result<T, Error> {
     match on_gpus.unwrap_or_else(|error| Err(Error::GpuFailed(error))) {
-        Err(error) if !gpu_only => fallback(error),
+        Err(error) if !gpu_only && !gpu_fault::rejects_input(&error) => fallback(error),
         result => result,
     }
 }

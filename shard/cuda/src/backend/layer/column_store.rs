@@ -36,9 +36,14 @@ impl<D: Device> ColumnTargets<D> {
 
 impl<'a, D: Device> ColumnStore<'a, D> {
     /// Allocates zeroed rows of `2^row_log` elements each, and lays the circuit's columns out in
-    /// them.
-    pub(super) fn new(backend: &'a CudaBackend<D>, circuit: &'a Circuit, row_log: usize) -> Self {
-        let len = value_rows(circuit, row_log) << row_log;
+    /// them. `spare_rows` more rows follow them.
+    pub(super) fn new(
+        backend: &'a CudaBackend<D>,
+        circuit: &'a Circuit,
+        row_log: usize,
+        spare_rows: usize,
+    ) -> Self {
+        let len = (value_rows(circuit, row_log) + spare_rows) << row_log;
         let stacked = Column {
             data: backend.zeros(len),
             len,

@@ -39,17 +39,25 @@ impl HeadLayout {
 }
 
 impl<D: Device> ForwardPass<'_, D> {
+    /// Loads the input hidden state, whose values must have 16 bits, and writes its columns.
+    pub(super) fn load_encoder_input(&mut self, x: &[i32]) -> Option<Cells<D>> {
+        let fits_i16 = x.iter().all(|&v| i16::try_from(v).is_ok());
+        if !fits_i16 || x.len() != self.layout.width << self.token_log() {
+            return None;
+        }
+        let hidden = self.input_state(x);
+        self.write_column(&hidden, &self.stream_blocks("input"), "")?;
+        Some(hidden)
+    }
+
     pub(super) fn encoder_layer(&mut self, input: &EncoderInput<'_>) -> Option<Cells<D>> {
         let spec = input.spec;
         let rows = 1usize << self.token_log();
-        let width = self.layout.width;
         let heads = HeadLayout::for_encoder(input.encoder)?;
-        let fits_i16 = input.x.iter().all(|&v| i16::try_from(v).is_ok());
-        if !fits_i16 || input.x.len() != width * rows || self.circuit.visible.len() != rows {
+        if self.circuit.visible.len() != rows {
             return None;
         }
-        let hidden = self.input_state(input.x);
-        self.write_column(&hidden, &self.stream_blocks("input"), "")?;
+        let hidden = self.load_encoder_input(input.x)?;
         let acc = self.multiply_next(3, &self.matrix_inputs(&hidden, 1), rows)?;
         if acc.len != 3 * hidden.len {
             return None;
@@ -107,7 +115,6 @@ impl<D: Device> ForwardPass<'_, D> {
     ) -> Option<Cells<D>> {
         let names = self.stream_blocks(name);
         let width = self.layout.width;
-        let rows = 1usize << self.token_log();
         if [&residual.gain, &residual.mult, &residual.bias]
             .iter()
             .any(|v| v.len() != width)
@@ -146,10 +153,18 @@ impl<D: Device> ForwardPass<'_, D> {
         self.backend
             .launch_over("residual_cells", hidden.len as u64, &args);
 
-        // Subtract each row's mean, rounded to the nearest integer.
+        self.layer_norm(name, &x, residual.norm.eps)
+    }
+
+    /// Subtracts each row's mean, rounded to the nearest integer, and returns the norm of the rest.
+    pub(super) fn layer_norm(&mut self, name: &str, x: &Cells<D>, eps: u64) -> Option<Cells<D>> {
+        let names = self.stream_blocks(name);
+        let width = self.layout.width;
+        let rows = 1usize << self.token_log();
+        let token = self.token_arg();
         let divisor = width as i64;
         let mean: Vec<i32> = self
-            .limb_sums(&x, 1)
+            .limb_sums(x, 1)
             .iter()
             .map(|sum| (sum + divisor / 2).div_euclid(divisor) as i32)
             .collect();
@@ -196,13 +211,7 @@ impl<D: Device> ForwardPass<'_, D> {
             channels: width,
             parts: 1,
         };
-        self.norm(
-            &centred,
-            &layout,
-            &names,
-            &[format!("{name}.row")],
-            residual.norm.eps,
-        )
+        self.norm(&centred, &layout, &names, &[format!("{name}.row")], eps)
     }
 
     /// Sums each limb over the channels of each row. The result lists all rows of the first limb,

@@ -149,6 +149,6 @@ impl<D: Device> ForwardPass<'_, D> {
         ];
         self.backend
             .launch_over("gap_columns", unscaled_logits.len as u64, &args);
-        (mismatch.read_words(0, 1)[0] == 0).then_some(())
+        self.require_unset(&mismatch)
     }
 }

@@ -9,9 +9,8 @@ use super::rope::cosines_and_sines;
 use super::{Cells, ForwardPass, STREAM_LIMBS};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
-use obelysk_protocol::circuit::descriptor::{Int16Model, NormSpec, ResidualProjection};
+use obelysk_protocol::circuit::descriptor::{NormSpec, ResidualProjection};
 use obelysk_protocol::circuit::int16::{SIGMA, reciprocals, visible};
-use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_shard::kernels::layer::Int16Input;
 
 /// Target number of threads for a norm's sums over channels, across all rows.
@@ -33,33 +32,6 @@ const SOFTMAX_ROWS: usize = 8;
 /// Number of keys for which a thread block of the softmax gets one more warp. Each thread then has
 /// eight of them.
 const SOFTMAX_KEYS_PER_WARP: usize = 32;
-
-/// Returns the shapes of a layer's matrices as they are registered. The circuit splits some of them
-/// into several blocks.
-pub(super) fn matrix_shapes(model: &Int16Model, layer: usize) -> Option<Vec<MatrixShape>> {
-    let [width, ffn, heads, keys] = [
-        model.width,
-        model.ffn,
-        model.heads * model.head_dim,
-        model.kv_heads * model.head_dim,
-    ]
-    .map(|n| n as usize);
-    let mut shapes = vec![
-        (width, heads),
-        (width, keys),
-        (width, keys),
-        (heads, width),
-        (width, ffn),
-    ];
-    shapes.extend(model.layers.get(layer)?.gated.map(|_| (width, ffn)));
-    shapes.push((ffn, width));
-    Some(
-        shapes
-            .into_iter()
-            .map(|(inputs, outputs)| MatrixShape { inputs, outputs })
-            .collect(),
-    )
-}
 
 /// Returns the suffixes of a norm's per-row columns, in the order in which the `scale_rows` kernel
 /// writes them. `g` are the 32 base-4 digits of the row's sum of squares. That sum is divided by
@@ -94,7 +66,7 @@ fn u32_arg(n: usize) -> Arg {
 /// The forward pass of an int16 decoder layer, together with its input.
 pub(super) struct Int16Pass<'r, 'a, D: Device> {
     pub(super) pass: &'r mut ForwardPass<'a, D>,
-    pub(super) input: Int16Input<'a>,
+    pub(super) input: Int16Input<'r>,
 }
 
 impl<D: Device> Int16Pass<'_, '_, D> {
@@ -125,7 +97,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
 
     /// Returns the block names `{name}.0`, `{name}.1`, … for as long as the circuit has a column
     /// with this suffix in the block.
-    fn existing_blocks(&self, name: &str, suffix: &str) -> Vec<String> {
+    pub(super) fn existing_blocks(&self, name: &str, suffix: &str) -> Vec<String> {
         (0..)
             .map(|i| format!("{name}.{i}"))
             .take_while(|block| self.pass.store.contains(&format!("{block}{suffix}")))
@@ -141,12 +113,12 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             .collect()
     }
 
-    fn write_column(&mut self, x: &Cells<D>, name: &str, suffix: &str) -> Option<()> {
+    pub(super) fn write_column(&mut self, x: &Cells<D>, name: &str, suffix: &str) -> Option<()> {
         self.write_limbs(x, &self.existing_blocks(name, suffix), &[suffix], 0)
     }
 
     /// Splits `x` into limbs of `bits` bits and writes one column per suffix.
-    fn write_limbs(
+    pub(super) fn write_limbs(
         &mut self,
         x: &Cells<D>,
         blocks: &[String],
@@ -194,7 +166,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Computes a norm and writes its columns.
-    fn norm(&mut self, name: &str, x: &Cells<D>, spec: &NormSpec) -> Option<Cells<D>> {
+    pub(super) fn norm(&mut self, name: &str, x: &Cells<D>, spec: &NormSpec) -> Option<Cells<D>> {
         let suffixes = norm_row_suffixes();
         let targets = self.pass.store.take_targets(
             &column_names(&block_names(name, self.token_blocks()), &suffixes),
@@ -212,7 +184,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Computes a norm. Writes its per-row columns only if `targets` is given.
-    fn normalise(
+    pub(super) fn normalise(
         &self,
         x: &Cells<D>,
         spec: &NormSpec,

@@ -1,34 +1,39 @@
-//! Runs the forward pass of a model layer or a decoder's head on the GPU, and writes each array's
-//! witness columns as soon as the array is computed.
+//! Runs the forward pass of a segment (an embedding, a layer or a head) on the GPU, and writes each
+//! array's witness columns as soon as the array is computed.
 //!
 //! Steps and column names follow `obelysk_model::infer` and `obelysk_shard::witness`, which define
-//! the values. A step returns `None` if the circuit does not have the expected shape; the segment's
-//! witness is then computed on the CPU.
+//! the values. A step returns `None` if the circuit does not have the expected shape, or if the
+//! values contradict it.
 
 mod attention;
 mod column_store;
 mod elementwise;
+mod embedding;
 mod encoder;
+mod gather;
 mod head;
+mod hidden_text;
 mod int16;
+mod int16_head;
 mod multiplicities;
 mod norm;
 mod rope;
+mod segment;
 
 use super::CudaBackend;
 use super::launch::{Buffer, Column};
 use super::multiply::Matrices;
-use crate::device::{Arg, Device};
-use bytemuck::cast_vec;
+use crate::device::{Arg, Device, DeviceError, abort_step};
 use column_store::{ColumnStore, block_names};
-use int16::Int16Pass;
+use gather::HiddenBias;
+use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encoder, Int16Model};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::shape::Blocks;
-use obelysk_protocol::circuit::{Circuit, TokenBlocks};
 use obelysk_protocol::field::{M31, signed};
 use obelysk_shard::kernels::layer::{
-    EncoderInput, HeadInput, Int16Input, LayerInput, LayerKernels, LayerValues, WitnessBuffers,
+    EncoderInput, HeadInput, Int16Input, LayerInput, LayerKernels, LayerValues, NoWitness,
+    RandomRows, WitnessBuffers, WitnessInput,
 };
 
 /// Number of limbs in a value of the residual stream.
@@ -111,11 +116,16 @@ struct ForwardPass<'a, D: Device> {
     backend: &'a CudaBackend<D>,
     layout: ModelLayout,
     circuit: &'a Circuit,
+    /// log2 of the number of rows in a block of the arrays that are being written.
+    token_log: usize,
     weights: &'a Column<D>,
     /// Matrices not used yet, with their offsets in the weights. Matrices are registered in the
     /// order in which they are used.
     matrices: Vec<(MatrixShape, usize)>,
+    hidden_biases: Vec<HiddenBias<D>>,
     store: ColumnStore<'a, D>,
+    /// Whether the pass ended because its values contradict the claimed tokens.
+    is_refuted: bool,
 }
 
 impl<D: Device> LayerKernels for CudaBackend<D> {
@@ -165,22 +175,32 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
         })
     }
 
+    fn segment_witness(
+        &self,
+        input: WitnessInput<'_>,
+        weights: Option<&Column<D>>,
+        random_rows: Option<RandomRows<'_>>,
+    ) -> Result<LayerValues<Self>, NoWitness> {
+        self.compute_segment(input, weights, random_rows)
+    }
+
+    fn report_missed_witness(&self, reason: NoWitness) {
+        abort_step(match reason {
+            NoWitness::Impossible => DeviceError::Differs {
+                name: self.device.facts().name,
+                what: "a segment's forward pass",
+            },
+            _ => DeviceError::Kernel {
+                kernel: "of the forward pass".to_owned(),
+                reason: "it does not support the shape of this model, which only the CPU can prove"
+                    .to_owned(),
+            },
+        })
+    }
+
     fn layer(&self, input: LayerInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
-        let rows = 1usize << input.circuit.token_log;
-        if input.x.len() != input.decoder.width as usize * rows
-            || input.circuit.visible.len() != rows
-        {
-            return None;
-        }
-        let mut pass = ForwardPass::new(
-            self,
-            input.decoder.into(),
-            input.circuit,
-            &input.circuit.matrices,
-            weights,
-        )?;
-        let x = pass.layer(&input)?;
-        pass.finish(Some(&x))
+        self.compute_segment(WitnessInput::Int8Layer(input), Some(weights), None)
+            .ok()
     }
 
     fn language_layer(
@@ -188,39 +208,13 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
         input: Int16Input<'_>,
         weights: &Column<D>,
     ) -> Option<LayerValues<Self>> {
-        let model = input.model;
-        let tokens = TokenBlocks::blocks(input.input.tokens());
-        let fits = input.positions.len() == tokens.rows()
-            && input.x.len() == model.width as usize * tokens.rows();
-        // Hidden biases are supported only on the CPU.
-        if !fits || input.circuit.token_log != tokens.log || model.hidden_bias_bits() != 0 {
-            return None;
-        }
-        let mut pass = ForwardPass::new(
-            self,
-            model.into(),
-            input.circuit,
-            &int16::matrix_shapes(model, input.layer)?,
-            weights,
-        )?;
-        let x = Int16Pass {
-            pass: &mut pass,
-            input,
-        }
-        .layer()?;
-        pass.finish(Some(&x))
+        self.compute_segment(WitnessInput::Int16Layer(input), Some(weights), None)
+            .ok()
     }
 
     fn head(&self, input: HeadInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
-        let mut pass = ForwardPass::new(
-            self,
-            input.decoder.into(),
-            input.circuit,
-            &input.circuit.matrices,
-            weights,
-        )?;
-        pass.head(&input)?;
-        pass.finish(None)
+        self.compute_segment(WitnessInput::Int8Head(input), Some(weights), None)
+            .ok()
     }
 
     fn encoder_layer(
@@ -228,78 +222,27 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
         input: EncoderInput<'_>,
         weights: &Column<D>,
     ) -> Option<LayerValues<Self>> {
-        let mut pass = ForwardPass::new(
-            self,
-            input.encoder.into(),
-            input.circuit,
-            &input.circuit.matrices,
-            weights,
-        )?;
-        let output = pass.encoder_layer(&input)?;
-        pass.finish(Some(&output))
+        self.compute_segment(WitnessInput::EncoderLayer(input), Some(weights), None)
+            .ok()
     }
 }
 
-impl<'a, D: Device> ForwardPass<'a, D> {
-    /// Starts a pass. Returns `None` if `weights` is too short for the matrices.
-    fn new(
-        backend: &'a CudaBackend<D>,
-        layout: ModelLayout,
-        circuit: &'a Circuit,
-        matrices: &[MatrixShape],
-        weights: &'a Column<D>,
-    ) -> Option<Self> {
-        let mut end = 0;
-        let with_offset = |shape: &MatrixShape| {
-            end += shape.inputs * shape.outputs;
-            (*shape, end - shape.inputs * shape.outputs)
-        };
-        let matrices = matrices.iter().map(with_offset).collect();
-        let store = ColumnStore::new(backend, circuit, layout.row_log);
-        (end * layout.weight_digits <= weights.len).then_some(Self {
-            backend,
-            layout,
-            circuit,
-            weights,
-            matrices,
-            store,
-        })
-    }
-
-    /// Counts the lookup multiplicities and returns all columns.
-    fn finish(self, x: Option<&Cells<D>>) -> Option<LayerValues<CudaBackend<D>>> {
-        let (columns, stacked) = self.store.finish()?;
-        self.backend.count_multiplicities(self.circuit, &columns)?;
-        let state = x.map(|x| Column {
-            data: x.data.clone(),
-            len: x.len,
-        });
-        let beside = self.circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
-        let WitnessBuffers {
-            columns,
-            rows: stacked,
-            beside,
-        } = self.backend.distribute(
-            WitnessBuffers {
-                columns,
-                rows: stacked,
-                beside,
-            },
-            Some(self.layout.row_log),
-        );
-        Some(LayerValues {
-            columns,
-            stacked,
-            beside,
-            x: x.map(|x| cast_vec(x.data.read_words(0, x.len))),
-            state,
-        })
+impl<D: Device> ForwardPass<'_, D> {
+    /// Ends the pass if a kernel has set `flag`, which means that the model does not produce the
+    /// claimed tokens.
+    fn require_unset(&mut self, flag: &Buffer<D>) -> Option<()> {
+        self.is_refuted = flag.read_words(0, 1)[0] != 0;
+        (!self.is_refuted).then_some(())
     }
 
     /// Runs an int8 decoder layer and returns the residual stream after it.
     fn layer(&mut self, input: &LayerInput<'_>) -> Option<Cells<D>> {
         let decoder = input.decoder;
         let spec = input.spec;
+        let rows = 1usize << self.token_log();
+        if input.x.len() != self.layout.width * rows || self.circuit.visible.len() != rows {
+            return None;
+        }
         let x = self.load_input(input.x)?;
         let normed = self.stream_norm("attn_norm", &x, spec.attn_norm.eps)?;
         let mix = self.attention(input, &normed)?;
@@ -325,7 +268,7 @@ impl<'a, D: Device> ForwardPass<'a, D> {
     }
 
     fn token_log(&self) -> usize {
-        self.circuit.token_log
+        self.token_log
     }
 
     fn token_arg(&self) -> Arg {
@@ -333,7 +276,7 @@ impl<'a, D: Device> ForwardPass<'a, D> {
     }
 
     /// Multiplies the next `count` matrices by the same input `x`, a matrix of 16-bit values with
-    /// `columns` columns.
+    /// `columns` columns, and adds any hidden biases.
     fn multiply_next(&mut self, count: usize, x: &Buffer<D>, columns: usize) -> Option<Cells<D>> {
         let next_matrices: Vec<_> = self
             .matrices
@@ -354,12 +297,19 @@ impl<'a, D: Device> ForwardPass<'a, D> {
         };
         let digits = self.layout.weight_digits;
         let digit_stride = self.weights.len / digits;
-        Some(Cells {
+        let acc = Cells {
             data: self
                 .backend
                 .multiply_all_digits(&matrices, digits, digit_stride, x, columns),
             len,
-        })
+        };
+        let mut first = 0;
+        for (shape, offset) in next_matrices {
+            let len = shape.outputs * columns;
+            self.add_hidden_biases(offset, &acc.slice(first, len), columns)?;
+            first += len;
+        }
+        Some(acc)
     }
 
     /// Multiplies `x`, split into limbs, by a matrix stored in `parts` parts along its input

@@ -1,0 +1,206 @@
+//! Computes an int16 decoder's head on the GPU: selects the checked rows (those whose next token
+//! the proof states), computes their logits with biases and sampling noise, and writes each logit's
+//! gap to that of the claimed token. The host handles only data of single rows.
+
+use super::super::launch::Buffer;
+use super::column_store::{block_names, column_names};
+use super::gather::NO_INDEX;
+use super::int16::Int16Pass;
+use super::{Cells, ForwardPass};
+use crate::device::{Arg, Device};
+use bytemuck::{Pod, Zeroable, cast_slice};
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::input::CheckedRow;
+use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, best_offset, padding_token};
+use obelysk_protocol::circuit::sampling::gumbel_tables;
+use obelysk_shard::kernels::layer::Int16Input;
+
+// `logits.cu` repeats these constants.
+const _: () = assert!(ABSENT == -(1 << 29) && GAP_LOGS[0] == 16 && GAP_LOGS[1] == 14);
+
+/// Column suffixes for the two limbs of the claimed token's logit.
+const BEST_COLUMNS: [&str; 2] = [".0", ".1"];
+/// Column suffixes for a logit: the two limbs of its gap, and its accumulator.
+const GAP_COLUMNS: [&str; 3] = [".0", ".1", ".sum"];
+/// Number of consecutive tokens whose noise comes from one call of the random generator.
+const TOKENS_PER_THREAD: usize = 4;
+
+/// One row of the head, as `logits.cu` reads it.
+#[derive(Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+struct HeadRow {
+    /// The row in the residual stream, or [`NO_INDEX`] for padding.
+    source: u32,
+    /// The claimed token.
+    target: u32,
+    /// The amount that is subtracted from the target's logit before it is committed.
+    best_offset: u32,
+    /// The parameters of the sampling noise, which are zero for a greedy row.
+    noise: [u32; 6],
+}
+
+impl HeadRow {
+    fn is_sampled(&self) -> bool {
+        self.noise[0] != 0
+    }
+}
+
+/// Returns the checked rows, padded to whole blocks.
+fn head_rows(model: &Int16Model, checked: &[CheckedRow], blocks: TokenBlocks) -> Vec<HeadRow> {
+    let padding = HeadRow {
+        source: NO_INDEX,
+        target: padding_token(model),
+        ..HeadRow::zeroed()
+    };
+    let row = |row: &CheckedRow| {
+        let noise = row
+            .draws
+            .and_then(|source| source.noise(model.head.fraction?, row.position));
+        HeadRow {
+            source: row.row,
+            target: row.target,
+            noise: noise.map(|noise| noise.parameters()).unwrap_or_default(),
+            ..padding
+        }
+    };
+    let mut rows: Vec<HeadRow> = checked.iter().map(row).collect();
+    rows.resize(blocks.rows(), padding);
+    for block in rows.chunks_mut(1 << blocks.log) {
+        let offset = best_offset(block.iter().any(HeadRow::is_sampled)) as u32;
+        block.iter_mut().for_each(|row| row.best_offset = offset);
+    }
+    rows
+}
+
+impl<D: Device> Int16Pass<'_, '_, D> {
+    /// Returns the norm of the incoming residual stream, and writes the columns of both.
+    fn final_norm(&mut self) -> Option<Cells<D>> {
+        let x = self.pass.input_state(self.input.x);
+        self.write_column(&x, "input.x", "")?;
+        let normed = self.normalise(&x, &self.input.model.head.norm, None);
+        self.write_column(&normed, "input.u", "")?;
+        Some(normed)
+    }
+
+    /// Writes the checked rows, both as columns and as the sums that prove their selection.
+    fn write_selected(&mut self, selected: &Cells<D>) -> Option<()> {
+        self.write_column(selected, "selected", "")?;
+        self.write_column(selected, "selected", ".sum")
+    }
+}
+
+impl<D: Device> ForwardPass<'_, D> {
+    /// Runs the head.
+    pub(super) fn int16_head(&mut self, input: Int16Input<'_>) -> Option<()> {
+        let model = input.model;
+        let checked = input.input.checked();
+        let blocks = TokenBlocks::blocks(checked.len());
+        let source_rows = input.positions.len();
+        let is_in_range =
+            |row: &CheckedRow| (row.row as usize) < source_rows && row.target < model.vocab;
+        if blocks.log != self.token_log() || !checked.iter().all(is_in_range) {
+            return None;
+        }
+        let rows = head_rows(model, &checked, blocks);
+        let targets: Vec<u32> = rows.iter().map(|row| row.target).collect();
+        self.write_hidden_tokens(input.input)?;
+        self.write_hidden_targets(model, &targets)?;
+        // Padding rows get no hidden biases, because their target would reveal the largest one.
+        self.load_hidden_biases(model, model.layers.len() + 1, checked.len())?;
+
+        // The incoming stream is split into the blocks of all rows, and everything else into those
+        // of the checked rows.
+        self.token_log = TokenBlocks::blocks(input.input.tokens()).log;
+        let normed = Int16Pass { pass: self, input }.final_norm()?;
+        self.token_log = blocks.log;
+
+        // The targets may be hidden, so they stay out of the cache of constants.
+        let row_table = self.backend.upload(cast_slice(&rows));
+        let selected = self.allocate_cells(self.layout.width * rows.len());
+        let args = [
+            normed.arg(),
+            Arg::U64(source_rows as u64),
+            row_table.arg(),
+            Arg::U64(rows.len() as u64),
+            selected.len_arg(),
+            selected.arg(),
+        ];
+        self.backend
+            .launch_over("select_rows", selected.len as u64, &args);
+        let mut positions: Vec<u32> = checked.iter().map(|row| row.position).collect();
+        positions.resize(rows.len(), 0);
+        Int16Pass {
+            pass: self,
+            input: Int16Input {
+                positions: &positions,
+                ..input
+            },
+        }
+        .write_selected(&selected)?;
+        let inputs = self.limb_inputs(&selected, rows.len(), 1, 0);
+        let acc = self.multiply_next(1, &inputs, rows.len())?;
+        self.write_logit_gaps(model, &acc, &rows, &row_table)
+    }
+
+    /// Writes the columns of the claimed tokens' logits and of all gaps. `row_table` holds `rows`.
+    fn write_logit_gaps(
+        &mut self,
+        model: &Int16Model,
+        acc: &Cells<D>,
+        rows: &[HeadRow],
+        row_table: &Buffer<D>,
+    ) -> Option<()> {
+        let tokens = model.head_outputs();
+        let bias = &model.head.bias;
+        if acc.len != tokens * rows.len()
+            || !(bias.is_empty() || bias.len() == model.vocab as usize)
+        {
+            return None;
+        }
+        let row_blocks = rows.len() >> self.token_log();
+        let best_names = column_names(&block_names("best", row_blocks), &BEST_COLUMNS);
+        let best_targets = self
+            .store
+            .take_targets(&best_names, BEST_COLUMNS.len(), rows.len())?;
+        let gap_blocks = block_names("gap", row_blocks * (tokens >> model.logit_log()));
+        let gap_targets = self.store.take_targets(
+            &column_names(&gap_blocks, &GAP_COLUMNS),
+            GAP_COLUMNS.len(),
+            acc.len,
+        )?;
+        let bias = (!bias.is_empty()).then(|| self.upload_integers(bias));
+        let gumbel = rows
+            .iter()
+            .any(HeadRow::is_sampled)
+            .then(|| self.upload_integers(&gumbel_tables().concat()));
+        let or_null =
+            |buffer: &Option<Buffer<D>>| buffer.as_ref().map_or(Arg::Address(0), Buffer::arg);
+        let logits = [
+            acc.arg(),
+            or_null(&bias),
+            or_null(&gumbel),
+            row_table.arg(),
+            Arg::U64(rows.len() as u64),
+        ];
+
+        let best = self.backend.buffer(size_of::<i64>() * rows.len());
+        let args = [&logits[..], &best_targets.args(), &[best.arg()]].concat();
+        self.backend
+            .launch_over("target_logits", rows.len() as u64, &args);
+
+        let wrong = self.backend.zeros(1);
+        let n = (tokens.div_ceil(TOKENS_PER_THREAD) * rows.len()) as u64;
+        let sizes = [
+            best.arg(),
+            self.token_arg(),
+            Arg::U64(model.vocab.into()),
+            Arg::U64(tokens as u64),
+            Arg::U64(n),
+            wrong.arg(),
+        ];
+        let args = [&logits[..], &gap_targets.args(), &sizes].concat();
+        self.backend.launch_over("logit_gaps", n, &args);
+        self.require_unset(&wrong)
+    }
+}

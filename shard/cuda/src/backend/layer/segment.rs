@@ -1,0 +1,274 @@
+//! Starts the forward pass of any segment, and finishes its witness: the multiplicities, the random
+//! rows of hidden weights, and the distribution over a group of GPUs.
+
+use super::super::CudaBackend;
+use super::super::key_stream::Streams;
+use super::super::launch::Column;
+use super::column_store::ColumnStore;
+use super::int16::Int16Pass;
+use super::{Cells, ForwardPass, ModelLayout};
+use crate::device::Device;
+use bytemuck::cast_vec;
+use obelysk_model::weights::{EmbedAxis, decoder_embed_shapes, int16_segment_shapes};
+use obelysk_protocol::circuit::segment::MatrixShape;
+use obelysk_protocol::circuit::{Circuit, TokenBlocks};
+use obelysk_protocol::field::M31;
+use obelysk_protocol::masks::Stream;
+use obelysk_protocol::verifier::opening::FRESH_ROWS;
+use obelysk_shard::kernels::layer::{
+    Int16Input, LayerValues, NoWitness, RandomRows, WitnessBuffers, WitnessInput,
+};
+
+/// The sizes that a forward pass needs before it starts.
+struct SegmentShape<'a> {
+    layout: ModelLayout,
+    circuit: &'a Circuit,
+    /// The matrices in the order of the registered weights.
+    matrices: Vec<MatrixShape>,
+}
+
+impl<'a> SegmentShape<'a> {
+    /// Returns `None` for a kind of segment that has no kernels.
+    fn of(input: WitnessInput<'a>) -> Option<Self> {
+        let of_circuit = |layout, circuit: &'a Circuit| Self {
+            layout,
+            circuit,
+            matrices: circuit.matrices.clone(),
+        };
+        // These circuits split some registered matrices into blocks of outputs.
+        let of_weights = |layout, circuit, shapes: Vec<(String, usize, usize)>| Self {
+            layout,
+            circuit,
+            matrices: shapes
+                .into_iter()
+                .map(|(_, inputs, outputs)| MatrixShape { inputs, outputs })
+                .collect(),
+        };
+        let int16 = |input: Int16Input<'a>, segment| {
+            of_weights(
+                input.model.into(),
+                input.circuit,
+                int16_segment_shapes(input.model, segment),
+            )
+        };
+        Some(match input {
+            WitnessInput::EncoderEmbedding {
+                encoder, circuit, ..
+            } => Self {
+                layout: encoder.into(),
+                circuit,
+                matrices: vec![MatrixShape {
+                    inputs: EmbedAxis::new(encoder).rows,
+                    outputs: encoder.width as usize,
+                }],
+            },
+            WitnessInput::EncoderLayer(input) => of_circuit(input.encoder.into(), input.circuit),
+            WitnessInput::EncoderHead {
+                encoder, circuit, ..
+            } => of_circuit(encoder.into(), circuit),
+            WitnessInput::Int8Embedding {
+                decoder, circuit, ..
+            } => of_weights(decoder.into(), circuit, decoder_embed_shapes(decoder)),
+            WitnessInput::Int8Layer(input) => of_circuit(input.decoder.into(), input.circuit),
+            WitnessInput::Int8Head(input) => of_circuit(input.decoder.into(), input.circuit),
+            WitnessInput::Int16Embedding(input) => int16(input, 0),
+            WitnessInput::Int16Layer(input) => int16(input, input.layer + 1),
+            WitnessInput::Int16Head(input) => int16(input, input.model.layers.len() + 1),
+            _ => return None,
+        })
+    }
+}
+
+/// The result of a forward pass.
+enum Output<D: Device> {
+    /// The hidden state for the next segment.
+    State(Cells<D>),
+    /// A head passes nothing on.
+    End,
+}
+
+impl<D: Device> CudaBackend<D> {
+    /// Computes the witness of a segment.
+    pub(super) fn compute_segment(
+        &self,
+        input: WitnessInput<'_>,
+        weights: Option<&Column<D>>,
+        random_rows: Option<RandomRows<'_>>,
+    ) -> Result<LayerValues<Self>, NoWitness> {
+        let no_weights;
+        let weights = match weights {
+            Some(weights) => weights,
+            None => {
+                no_weights = Column {
+                    data: self.buffer(0),
+                    len: 0,
+                };
+                &no_weights
+            }
+        };
+        let spare_rows = random_rows.map_or(0, |_| FRESH_ROWS);
+        let mut pass = SegmentShape::of(input)
+            .and_then(|shape| ForwardPass::new(self, shape, weights, spare_rows))
+            .ok_or(NoWitness::Unsupported)?;
+        match pass.run(input) {
+            Some(output) => pass.finish(output, random_rows),
+            None if pass.is_refuted => Err(NoWitness::Impossible),
+            None => Err(NoWitness::Unsupported),
+        }
+    }
+}
+
+impl<'a, D: Device> ForwardPass<'a, D> {
+    /// Starts a pass whose stacked rows are followed by `spare_rows` more. Returns `None` if
+    /// `weights` is too short for the matrices.
+    fn new(
+        backend: &'a CudaBackend<D>,
+        shape: SegmentShape<'a>,
+        weights: &'a Column<D>,
+        spare_rows: usize,
+    ) -> Option<Self> {
+        let SegmentShape {
+            layout,
+            circuit,
+            matrices,
+        } = shape;
+        let mut end = 0;
+        let with_offset = |shape: MatrixShape| {
+            end += shape.inputs * shape.outputs;
+            (shape, end - shape.inputs * shape.outputs)
+        };
+        let matrices = matrices.into_iter().map(with_offset).collect();
+        (end * layout.weight_digits <= weights.len).then(|| Self {
+            backend,
+            store: ColumnStore::new(backend, circuit, layout.row_log, spare_rows),
+            layout,
+            circuit,
+            token_log: circuit.token_log,
+            weights,
+            matrices,
+            hidden_biases: Vec::new(),
+            is_refuted: false,
+        })
+    }
+
+    /// Runs the segment and writes all its columns but the multiplicities.
+    fn run(&mut self, input: WitnessInput<'_>) -> Option<Output<D>> {
+        match input {
+            WitnessInput::EncoderEmbedding { encoder, input, .. } => {
+                self.encoder_embedding(encoder, input).map(Output::State)
+            }
+            WitnessInput::EncoderLayer(input) => self.encoder_layer(&input).map(Output::State),
+            WitnessInput::EncoderHead { x, .. } => self.load_encoder_input(x).map(|_| Output::End),
+            WitnessInput::Int8Embedding { decoder, input, .. } => {
+                self.int8_embedding(decoder, input).map(Output::State)
+            }
+            WitnessInput::Int8Layer(input) => self.layer(&input).map(Output::State),
+            WitnessInput::Int8Head(input) => self.head(&input).map(|()| Output::End),
+            WitnessInput::Int16Embedding(input) if self.has_blocks_of(&input) => {
+                Int16Pass { pass: self, input }
+                    .embedding()
+                    .map(Output::State)
+            }
+            WitnessInput::Int16Layer(input)
+                if self.has_blocks_of(&input) && has_whole_stream(&input) =>
+            {
+                self.load_hidden_biases(input.model, input.layer + 1, input.positions.len())?;
+                Int16Pass { pass: self, input }.layer().map(Output::State)
+            }
+            WitnessInput::Int16Head(input) if has_whole_stream(&input) => {
+                self.int16_head(input).map(|()| Output::End)
+            }
+            _ => None,
+        }
+    }
+
+    /// Checks that the circuit and the positions are those of the input's blocks of rows.
+    fn has_blocks_of(&self, input: &Int16Input<'_>) -> bool {
+        let blocks = TokenBlocks::blocks(input.input.tokens());
+        self.token_log == blocks.log && input.positions.len() == blocks.rows()
+    }
+
+    /// Adds the random rows, counts the lookup multiplicities and returns all columns.
+    fn finish(
+        mut self,
+        output: Output<D>,
+        random_rows: Option<RandomRows<'_>>,
+    ) -> Result<LayerValues<CudaBackend<D>>, NoWitness> {
+        let backend = self.backend;
+        let row_log = self.layout.row_log;
+        if let Some(random) = random_rows {
+            self.write_mask_column(random)
+                .ok_or(NoWitness::Unsupported)?;
+        }
+        let (columns, rows) = self.store.finish().ok_or(NoWitness::Unsupported)?;
+        if let Some(random) = random_rows {
+            write_fresh_rows(backend, random, &rows, row_log).ok_or(NoWitness::Unsupported)?;
+        }
+        backend
+            .count_multiplicities(self.circuit, &columns)
+            .ok_or(NoWitness::Impossible)?;
+        let beside = self.circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
+        let witness = backend.distribute(
+            WitnessBuffers {
+                columns,
+                rows,
+                beside,
+            },
+            Some(row_log),
+        );
+        let state = match output {
+            Output::State(Cells { data, len }) => Some(Column { data, len }),
+            Output::End => None,
+        };
+        Ok(LayerValues {
+            columns: witness.columns,
+            stacked: witness.rows,
+            beside: witness.beside,
+            x: state
+                .as_ref()
+                .map(|x| cast_vec(x.data.read_words(0, x.len))),
+            state,
+        })
+    }
+
+    /// Fills the circuit's last column, which no constraint reads, with the first random row.
+    fn write_mask_column(&mut self, random: RandomRows<'_>) -> Option<()> {
+        let len = 1 << self.layout.row_log;
+        let data =
+            self.backend
+                .generate_streams(Streams::new(random.key, Stream::Cells(0), 1, len));
+        let name = self.circuit.columns.last()?.name.clone();
+        self.write_column(&Cells { data, len }, &[name], "")
+    }
+}
+
+/// Checks that the input has the residual stream and the position of every row.
+fn has_whole_stream(input: &Int16Input<'_>) -> bool {
+    let rows = TokenBlocks::blocks(input.input.tokens()).rows();
+    input.positions.len() == rows && input.x.len() == input.model.width as usize * rows
+}
+
+/// Fills the last of `rows` with the random rows that are not columns of the circuit. Returns
+/// `None` if the shared pads do not fit in a row.
+fn write_fresh_rows<D: Device>(
+    backend: &CudaBackend<D>,
+    random: RandomRows<'_>,
+    rows: &Column<D>,
+    row_log: usize,
+) -> Option<()> {
+    let row_len = 1 << row_log;
+    let pad_row = rows
+        .data
+        .arg_at(size_of::<M31>() * (rows.len - FRESH_ROWS * row_len));
+    backend.write_streams(
+        Streams::new(random.key, Stream::Cells(1), FRESH_ROWS, row_len),
+        pad_row,
+    );
+    let shared = random.shared_pads;
+    (shared.len() <= row_len).then(|| {
+        backend.copy(
+            &backend.upload_base(shared).slice(0, size_of_val(shared)),
+            pad_row,
+        )
+    })
+}

@@ -1,0 +1,213 @@
+//! Runs one segment on a backend that computes witnesses, or else on the CPU.
+//!
+//! A backend that finds no witness cannot tell a false claim from its own miscalculation, so the
+//! CPU then repeats the segment without it. If the CPU fails too, its error describes the input. If
+//! it succeeds, the backend is at fault, and its `report_missed_witness` is called.
+
+use super::values::witness_columns;
+use super::{Backend, JobError, SegmentTrace, forward};
+use crate::hidden::hidden_len;
+use crate::kernels::CommitKernels;
+use crate::kernels::layer::{
+    EncoderInput, HeadInput, Int16Input, LayerInput, LayerValues, NoWitness, RandomRows,
+    WitnessInput,
+};
+use obelysk_model::WeightSource;
+use obelysk_model::infer::decoder::{check_rows, positions_of};
+use obelysk_model::infer::{int16, padded_length};
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
+use obelysk_protocol::field::M31;
+use obelysk_protocol::verifier::aggregate::check_input;
+
+/// One segment of a job, with everything that it is computed from.
+pub(crate) struct SegmentRun<'a> {
+    pub model: &'a dyn WeightSource,
+    /// The input as the statement shows it, from which the circuit is built.
+    pub public_input: &'a PublicInput,
+    /// The input that the model runs on, which includes any hidden tokens.
+    pub input: &'a PublicInput,
+    pub segment: usize,
+    /// The previous segment's hidden state, which is empty for segment 0.
+    pub input_state: &'a [i32],
+}
+
+/// A segment's witness in host memory.
+pub(crate) struct CpuWitness {
+    pub circuit: Circuit,
+    /// The committed columns, followed by the rows of the circuit's sums.
+    pub columns: Vec<Vec<M31>>,
+    /// The hidden state for the next segment, or `None` for the head.
+    pub output_state: Option<Vec<i32>>,
+}
+
+impl SegmentRun<'_> {
+    /// Returns the segment's circuit if the backend computes witnesses and the input is valid.
+    /// Otherwise the segment is for the CPU, which also explains what is wrong with an input.
+    pub fn circuit_for<B: Backend>(&self, backend: &B) -> Option<Circuit> {
+        // Only a backend with a multiplier reads the registered weights in the forward pass.
+        backend.multiplier()?;
+        self.is_input_valid().then(|| self.circuit().ok())?
+    }
+
+    fn circuit(&self) -> Result<Circuit, JobError> {
+        let descriptor = self.model.descriptor();
+        Ok(circuit::build(
+            descriptor,
+            &exp_tables(),
+            self.public_input,
+            self.segment,
+        )?)
+    }
+
+    /// Checks all that kernels rely on when they index weights and states.
+    fn is_input_valid(&self) -> bool {
+        let descriptor = self.model.descriptor();
+        let input = self.input;
+        let state_len = if self.segment == 0 {
+            0
+        } else {
+            hidden_len(descriptor, input)
+        };
+        let rows_fit = || match descriptor {
+            Descriptor::Decoder(decoder) => {
+                check_rows(decoder, &input.rows(), padded_length(input.tokens())).is_ok()
+            }
+            Descriptor::Encoder(_) | Descriptor::Language(_) => true,
+        };
+        check_input(descriptor, input).is_ok()
+            && input.hidden_tokens() == 0
+            && self.segment < segment_count(descriptor)
+            && self.input_state.len() == state_len
+            && rows_fit()
+    }
+
+    /// Computes the witness on the backend. `circuit` comes from [`Self::circuit_for`], and has the
+    /// mask column if there are random rows.
+    pub fn on_backend<B: Backend>(
+        &self,
+        backend: &B,
+        circuit: &Circuit,
+        weights: Option<&<B as CommitKernels>::Int8>,
+        random_rows: Option<RandomRows<'_>>,
+    ) -> Result<LayerValues<B>, NoWitness> {
+        let compute =
+            |input: WitnessInput<'_>| backend.segment_witness(input, weights, random_rows);
+        let input = self.input;
+        let tables = &exp_tables();
+        let x = self.input_state;
+        let layer = self.segment.checked_sub(1);
+        match self.model.descriptor() {
+            Descriptor::Encoder(encoder) => compute(match layer.map(|l| encoder.layers.get(l)) {
+                None => WitnessInput::EncoderEmbedding {
+                    encoder,
+                    circuit,
+                    input,
+                },
+                Some(Some(spec)) => WitnessInput::EncoderLayer(EncoderInput {
+                    encoder,
+                    spec,
+                    circuit,
+                    tables,
+                    x,
+                }),
+                Some(None) => WitnessInput::EncoderHead {
+                    encoder,
+                    circuit,
+                    x,
+                },
+            }),
+            Descriptor::Decoder(decoder) => match layer.map(|l| decoder.layers.get(l)) {
+                None => compute(WitnessInput::Int8Embedding {
+                    decoder,
+                    circuit,
+                    input,
+                }),
+                Some(Some(spec)) => compute(WitnessInput::Int8Layer(LayerInput {
+                    decoder,
+                    spec,
+                    circuit,
+                    tables,
+                    positions: &positions_of(&input.rows(), padded_length(input.tokens())),
+                    x,
+                })),
+                Some(None) => compute(WitnessInput::Int8Head(HeadInput {
+                    decoder,
+                    circuit,
+                    checked: &input.checked(),
+                    x,
+                })),
+            },
+            Descriptor::Language(model) => {
+                let input = Int16Input {
+                    model,
+                    layer: layer.unwrap_or(0),
+                    input,
+                    circuit,
+                    tables,
+                    positions: &int16::positions_of(input),
+                    x,
+                };
+                compute(match layer {
+                    None => WitnessInput::Int16Embedding(input),
+                    Some(layer) if layer < model.layers.len() => WitnessInput::Int16Layer(input),
+                    Some(_) => WitnessInput::Int16Head(input),
+                })
+            }
+        }
+    }
+
+    /// Computes the witness on the CPU. `missed` is the reason why the backend gave none, if it was
+    /// asked.
+    pub fn on_cpu<B: Backend>(
+        &self,
+        backend: &B,
+        missed: Option<NoWitness>,
+    ) -> Result<CpuWitness, JobError> {
+        let trace = tracing::info_span!("forward").in_scope(|| self.trace())?;
+        let witness = self.witness_of(&trace)?;
+        if let Some(reason) = missed {
+            backend.report_missed_witness(reason);
+        }
+        Ok(witness)
+    }
+
+    /// Like [`Self::on_cpu`], but returns only the hidden state for the next segment, which exists
+    /// even if the witness does not.
+    pub fn state_on_cpu<B: Backend>(
+        &self,
+        backend: &B,
+        missed: Option<NoWitness>,
+    ) -> Result<Option<Vec<i32>>, JobError> {
+        let trace = self.trace()?;
+        let was_backend_right =
+            |reason| reason == NoWitness::Impossible && self.witness_of(&trace).is_err();
+        if let Some(reason) = missed.filter(|&reason| !was_backend_right(reason)) {
+            backend.report_missed_witness(reason);
+        }
+        Ok(trace.hidden())
+    }
+
+    fn trace(&self) -> Result<SegmentTrace, JobError> {
+        forward(self.model, self.input, self.segment, self.input_state)
+    }
+
+    fn witness_of(&self, trace: &SegmentTrace) -> Result<CpuWitness, JobError> {
+        let circuit = self.circuit()?;
+        let _span = tracing::info_span!("witness").entered();
+        let descriptor = self.model.descriptor();
+        let columns = witness_columns(
+            descriptor,
+            &circuit,
+            self.input,
+            self.segment,
+            self.input_state,
+            trace,
+        )?;
+        Ok(CpuWitness {
+            circuit,
+            columns,
+            output_state: trace.hidden(),
+        })
+    }
+}
