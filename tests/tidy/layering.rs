@@ -23,6 +23,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-model",
         "obelysk-endpoint",
         "obelysk-shard",
+        "obelysk-ptx",
         "obelysk-cuda",
         "obelysk-sdk",
         "obelysk-node",
