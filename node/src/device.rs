@@ -104,7 +104,6 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
         if let Some(Err(error)) = outcome {
             tracing::warn!(error, "the GPU failed its warm-up calibration");
         }
-        backend.compile_in_background();
     }
 
     /// Returns an engine for another hash suite, without any models, that shares this engine's

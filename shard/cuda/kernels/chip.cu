@@ -1,95 +1,135 @@
 // Sumcheck kernels for chips: sub-circuits whose constraints are sums of monomials over source
 // columns (see `circuit.cuh`). Sources are in the base field until the first variable is bound.
+//
+// The monomials are interpreted. Those that share all factors but one form a group, which is summed
+// as a linear combination before it is multiplied (see `backend/monomials.rs`).
 
-// Evaluates a term's product of linear factors at X = 0..3 for row pair i, without the term's
-// coefficient. X is the lowest bit of the row index, which the current round binds.
-__device__ __forceinline__ void base_lines(const Source* sources, const ExtTerm& term, u64 i, u32 (&product)[4]) {
-    for (u32 f = 0; f < term.count; f++) {
-        const Source& s = sources[term.factors[f]];
-        u32 v = base_at(s, 2 * i), d = msub(base_at(s, 2 * i + 1), v);
-        for (u32 x = 0; x < 4; x++) {
-            product[x] = f == 0 ? v : mmul(product[x], v);
-            v = madd(v, d);
-        }
+// One chip's part of a round. Shared with `chip.rs`.
+struct ChipJob {
+    const Source* sources;
+    const TermGroup* groups;
+    // The coefficient and the source of each term of the groups' linear combinations.
+    const QM31* coefs;
+    const u32* factors;
+    // The eq weight of each pair of rows, or null for a weight of 1.
+    const QM31* weights;
+    Total* totals;
+    u32 first_pair, pairs;
+    // The work is divided into items: item i covers pair i mod 2^pairs_log, and slice
+    // i >> pairs_log of the groups.
+    u32 pairs_log, group_count, groups_per_slice;
+    // The sums are computed at X below this number: 4 for a cubic, 3 for a quadratic, whose value
+    // at 3 follows, and 1 for the chip's final value.
+    u32 points;
+};
+
+// A linear function of X, the lowest bit of the row, which the current round binds.
+template <typename F>
+struct Line {
+    F value, slope;
+    __device__ __forceinline__ void advance() { value = fadd(value, slope); }
+};
+
+// Reads rows 2 i and 2 i + 1 of a source.
+__device__ __forceinline__ void read_pair(const Source* sources, u32 source, u32 i, u32 (&pair)[2]) {
+    pair[0] = pair[1] = 1;
+    if (source == NO_SOURCE) return;
+    const Source s = sources[source];
+    for (u32 x = 0; x < 2; x++) pair[x] = base_at(s, 2 * i + x);
+}
+__device__ __forceinline__ void read_pair(const Source* sources, u32 source, u32 i, QM31 (&pair)[2]) {
+    pair[0] = pair[1] = qone();
+    if (source == NO_SOURCE) return;
+    const Source s = sources[source];
+    for (u32 x = 0; x < 2; x++) pair[x] = ext_at(s, 2 * i + x);
+}
+
+template <typename F>
+__device__ __forceinline__ Line<F> read_line(const Source* sources, u32 source, u32 i) {
+    F pair[2];
+    read_pair(sources, source, i, pair);
+    return {pair[0], fsub(pair[1], pair[0])};
+}
+
+__device__ __forceinline__ u32 line_product(const Line<u32>& f, const Line<u32>& g) { return mmul(f.value, g.value); }
+__device__ __forceinline__ QM31 line_product(const Line<QM31>& f, const Line<QM31>& g) { return qmul(f.value, g.value); }
+
+// Adds a group's values for pair i of rows to the sums at X = 0..3.
+template <typename F>
+__device__ __forceinline__ void add_group(const ChipJob& job, const TermGroup group, u32 i, QSum (&sums)[4]) {
+    QSum combined[2] = {};
+#pragma unroll 1
+    for (u32 t = group.first; t < group.end; t++) {
+        F pair[2];
+        read_pair(job.sources, job.factors[t], i, pair);
+        const QM31 coef = job.coefs[t];
+        for (u32 x = 0; x < 2; x++) qaccumulate(combined[x], coef, pair[x]);
+    }
+    QM31 at0 = qfold(combined[0]);
+    Line<QM31> line = {at0, qsub(qfold(combined[1]), at0)};
+    Line<F> f = read_line<F>(job.sources, group.common[0], i);
+    if (group.common[1] == NO_SOURCE) {
+#pragma unroll
+        for (u32 x = 0; x < 4; x++, line.advance(), f.advance())
+            if (x < job.points) qaccumulate(sums[x], line.value, f.value);
+    } else {
+        Line<F> g = read_line<F>(job.sources, group.common[1], i);
+#pragma unroll
+        for (u32 x = 0; x < 4; x++, line.advance(), f.advance(), g.advance())
+            if (x < job.points) qaccumulate(sums[x], line.value, line_product(f, g));
     }
 }
 
-// Like base_lines, for sources that may be in the extension field.
-__device__ __forceinline__ void ext_lines(const Source* sources, const ExtTerm& term, u64 i, QM31 (&product)[4]) {
-    for (u32 f = 0; f < term.count; f++) {
-        const Source& s = sources[term.factors[f]];
-        QM31 v = ext_at(s, 2 * i), d = qsub(ext_at(s, 2 * i + 1), v);
-        for (u32 x = 0; x < 4; x++) {
-            product[x] = f == 0 ? v : qmul(product[x], v);
-            v = qadd(v, d);
-        }
+// Computes, for each chip, the sums of weights[i] sum_t coef_t prod sources(X, first_pair + i) over
+// its pairs i, at X = 0..3.
+template <typename F>
+__device__ __forceinline__ void chip_rounds(const ChipJob* jobs, const u32* starts, u32 count) {
+    Task task = find_task(starts, count);
+    if (task.job == count) return;
+    const ChipJob job = jobs[task.job];
+    QM31 sums[4] = {};
+#pragma unroll 1
+    for (u64 item = task.thread;; item += task.threads) {
+        u64 first = (item >> job.pairs_log) * job.groups_per_slice;
+        if (first >= job.group_count) break;
+        u32 i = (u32)item & ((1u << job.pairs_log) - 1), end = smaller((u32)first + job.groups_per_slice, job.group_count);
+        if (i >= job.pairs) continue;
+        QSum values[4] = {};
+#pragma unroll 1
+        for (u32 g = (u32)first; g < end; g++) add_group<F>(job, job.groups[g], job.first_pair + i, values);
+        const QFactor weight = qfactor(job.weights ? job.weights[i] : qone());
+#pragma unroll
+        for (u32 x = 0; x < 4; x++)
+            if (x < job.points) sums[x] = qmuladd(weight, qfold(values[x]), sums[x]);
     }
+    if (job.points == 1) return add_warp_totals<1>({sums[0]}, job.totals);
+    if (job.points == 3) sums[3] = qadd(sums[0], qscale(qsub(sums[2], sums[1]), 3));
+    add_warp_totals<4>(sums, job.totals);
 }
 
-// Computes the sums of rest[i] sum_t coef_t prod sources(X, from + i) over i < n, at X = 0..3.
-// `rest` holds the eq weights of the variables after X. Every source must be in the base field.
-extern "C" __global__ void chip_round_base(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, Total* totals) {
-    SHARED(QM31, shared);
-    QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        QM31 row[4] = {qzero(), qzero(), qzero(), qzero()};
-        for (u32 t = 0; t < count; t++) {
-            u32 product[4] = {1, 1, 1, 1};
-            base_lines(sources, terms[t], from + i, product);
-            for (u32 x = 0; x < 4; x++) row[x] = qadd(row[x], qscale(terms[t].coef, product[x]));
-        }
-        for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], qmul(rest[i], row[x]));
-    }
-    add_block_totals<4>(sums, shared, totals);
-}
+// Runs a round of chips whose sources are all in the base field.
+extern "C" __global__ void chip_round_base(const ChipJob* jobs, const u32* starts, u32 count) { chip_rounds<u32>(jobs, starts, count); }
 
-// Like chip_round_base, for sources that may be in the extension field.
-extern "C" __global__ void chip_round_ext(const Source* sources, const ExtTerm* terms, u32 count, const QM31* rest, u64 from, u64 n, Total* totals) {
-    SHARED(QM31, shared);
-    QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        QM31 row[4] = {qzero(), qzero(), qzero(), qzero()};
-        for (u32 t = 0; t < count; t++) {
-            QM31 product[4] = {qone(), qone(), qone(), qone()};
-            ext_lines(sources, terms[t], from + i, product);
-            for (u32 x = 0; x < 4; x++) row[x] = qadd(row[x], qmul(terms[t].coef, product[x]));
-        }
-        for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], qmul(rest[i], row[x]));
-    }
-    add_block_totals<4>(sums, shared, totals);
-}
+// Runs a round of chips with sources in either field.
+extern "C" __global__ void chip_round_ext(const ChipJob* jobs, const u32* starts, u32 count) { chip_rounds<QM31>(jobs, starts, count); }
 
-// Binds the lowest variable of several columns to r in one launch, with `per` thread blocks per
-// column.
-extern "C" __global__ void bind_all(const Binding* bindings, u32 per, QM31 r) {
-    const Binding b = bindings[blockIdx.x / per];
+// Binds the lowest variable of columns to r.
+extern "C" __global__ void bind_all(const Binding* jobs, const u32* starts, u32 count, QM31 r) {
+    Task task = find_task(starts, count);
+    if (task.job == count) return;
+    const Binding b = jobs[task.job];
+    const QFactor challenge = qfactor(r);
     QM31* out = (QM31*)b.to;
-    u64 step = (u64)per * blockDim.x;
-    for (u64 i = (u64)(blockIdx.x % per) * blockDim.x + threadIdx.x; i < b.length; i += step) {
+#pragma unroll 1
+    for (u64 i = task.thread; i < b.length; i += task.threads) {
         if (b.is_ext) {
             const QM31* in = (const QM31*)b.from;
-            out[i] = qline(in[2 * i], in[2 * i + 1], r);
+            out[i] = qline(in[2 * i], in[2 * i + 1], challenge);
         } else {
             const u32* in = (const u32*)b.from;
-            u32 even = in[2 * i];
-            out[i] = qadd(qbase(even), qscale(r, msub(in[2 * i + 1], even)));
+            out[i] = qline(in[2 * i], in[2 * i + 1], r);
         }
     }
-}
-
-// Computes sum_t coef_t prod sources(0) after every variable is bound. Runs as a single thread
-// block.
-extern "C" __global__ void chip_value(const Source* sources, const ExtTerm* terms, u32 count, Total* totals) {
-    SHARED(QM31, shared);
-    QM31 sums[1] = {qzero()};
-    for (u32 t = threadIdx.x; t < count; t += blockDim.x) {
-        QM31 product = terms[t].coef;
-        for (u32 f = 0; f < terms[t].count; f++) product = qmul(product, ext_at(sources[terms[t].factors[f]], 0));
-        sums[0] = qadd(sums[0], product);
-    }
-    add_block_totals<1>(sums, shared, totals);
 }
 
 // Helper for the claim kernels: moves bit k of i to position places[k].
@@ -137,7 +177,7 @@ extern "C" __global__ void layout(u32* out) {
     if (blockIdx.x != 0 || threadIdx.x != 0) return;
     Source s;
     BaseTerm b;
-    ExtTerm e;
+    TermGroup e;
     Binding d;
     u32 k = 0;
     out[k++] = sizeof(QM31);
@@ -146,8 +186,8 @@ extern "C" __global__ void layout(u32* out) {
     out[k++] = (u32)((char*)&s.is_ext - (char*)&s);
     out[k++] = sizeof(BaseTerm);
     out[k++] = (u32)((char*)&b.factors - (char*)&b);
-    out[k++] = sizeof(ExtTerm);
-    out[k++] = (u32)((char*)&e.count - (char*)&e);
+    out[k++] = sizeof(TermGroup);
+    out[k++] = (u32)((char*)&e.common - (char*)&e);
     out[k++] = sizeof(Binding);
     out[k++] = (u32)((char*)&d.length - (char*)&d);
     out[k++] = (u32)((char*)&d.is_ext - (char*)&d);

@@ -4,7 +4,7 @@
 // Describes how a column is read: row i maps to element (i & low_mask) | ((i >> shift & high_mask)
 // << place). This lets shorter columns repeat, parameters be indexed by channel, and public tables
 // by token and channel.
-struct Source {
+struct __align__(16) Source {
     u64 data;
     u32 low_mask, shift, high_mask, place;
     // Whether the elements are in the extension field.
@@ -14,18 +14,24 @@ struct Source {
     u32 first;
 };
 
-// A monomial: coef times the product of up to three sources.
-struct BaseTerm { u32 coef, count, factors[3], unused[3]; };
-struct ExtTerm { QM31 coef; u32 count, factors[3]; };
+// Marks an absent factor, which counts as 1.
+#define NO_SOURCE 0xffffffffu
+
+// A monomial: coef times the product of up to three sources. Absent factors come last.
+struct __align__(16) BaseTerm { u32 coef, factors[3]; };
+
+// Monomials of a chip that differ in one factor only: the product of up to two `common` sources
+// with the linear combination that the chip's terms [first, end) form.
+struct __align__(16) TermGroup { u32 first, end, common[2]; };
 
 // A column whose lowest variable is bound to the challenge r: out[j] = in[2j] + r (in[2j+1] -
 // in[2j]). `from` and `to` are the device addresses of in and out, and `length` is that of out.
 struct Binding { u64 from, to, length; u32 is_ext, unused; };
 
-__device__ __forceinline__ u64 source_index(const Source& s, u64 i) {
+__device__ __forceinline__ u32 source_index(const Source& s, u32 i) {
     return ((i & s.low_mask) | (((i >> s.shift) & s.high_mask) << s.place)) - s.first;
 }
-__device__ __forceinline__ u32 base_at(const Source& s, u64 i) { return ((const u32*)s.data)[source_index(s, i)]; }
-__device__ __forceinline__ QM31 ext_at(const Source& s, u64 i) {
+__device__ __forceinline__ u32 base_at(const Source& s, u32 i) { return ((const u32*)s.data)[source_index(s, i)]; }
+__device__ __forceinline__ QM31 ext_at(const Source& s, u32 i) {
     return s.is_ext ? ((const QM31*)s.data)[source_index(s, i)] : qbase(base_at(s, i));
 }

@@ -13,14 +13,3 @@ __device__ __forceinline__ i32 limb_of(i32 v, u32 l, u32 limbs) { return part_of
 
 // Saturates v to the range of a signed 16-bit integer.
 __device__ __forceinline__ i32 clip16(i64 v) { return v < -32768 ? -32768 : v > 32767 ? 32767 : (i32)v; }
-
-// Returns the sum of terms [from, to) at row i.
-__device__ __forceinline__ u32 sum_at(const Source* sources, const BaseTerm* terms, u32 from, u32 to, u64 i) {
-    u32 sum = 0;
-    for (u32 t = from; t < to; t++) {
-        u32 product = terms[t].coef;
-        for (u32 f = 0; f < terms[t].count; f++) product = mmul(product, base_at(sources[terms[t].factors[f]], i));
-        sum = madd(sum, product);
-    }
-    return sum;
-}

@@ -34,8 +34,8 @@ __device__ __forceinline__ i64 row_of(const i64* rule, i64 first, i64 second) {
 __device__ __forceinline__ i64 fields_of(const i64*& rule, i64 entry) {
     i64 rest = entry - rule[0], count = rule[1], row = 0;
     for (rule += 2; count > 0; count--, rule += 3) {
-        i64 digit = rest / rule[2], most = (1ll << rule[1]) - 1;
-        digit = digit < 0 ? 0 : digit > most ? most : digit;
+        // In a tuple of the table, `rest` fits in 32 bits, whose division is much cheaper.
+        i64 digit = rest < rule[2] ? 0 : smaller((u32)rest / (u32)rule[2], (1u << rule[1]) - 1);
         rest -= digit * rule[2];
         row += digit << rule[0];
     }
@@ -45,40 +45,98 @@ __device__ __forceinline__ i64 fields_of(const i64*& rule, i64 entry) {
 // Returns the representative in (-p/2, p/2].
 __device__ __forceinline__ i64 centred(u32 v) { return v > P31 / 2 ? (i64)v - P31 : v; }
 
-// Maximum number of entries in a looked-up tuple.
-#define MOST_ENTRIES 5
+// A table whose lookups are counted. Shared with `multiplicities.rs`.
+struct __align__(16) CountedTable {
+    // The columns, one after the other, and the multiplicities.
+    const u32* values;
+    u32* counts;
+    // The index at which the table's rule starts among the rules.
+    u32 rule;
+    u32 rows;
+    // The number of first entries of a tuple that match whenever the rule finds a row.
+    u32 implied;
+    u32 unused;
+};
 
-// Counts the tuples of a lookup per table row. If `masked`, rows where source `mask` is 0 are
-// skipped. `table` is column-major. Sets `missing` if a tuple is not in the table. If `near`, each
-// thread block first counts in shared memory, because many lookups into a short table would contend
-// for the same few global counters.
-extern "C" __global__ void count_rows(const Source* sources, const BaseTerm* terms, const u32* starts, u32 inputs, u32 masked, u32 mask, const u32* table, u64 table_rows, const i64* rule, u32 near, u64 n, u32* counts, u32* missing) {
-    SHARED(u32, own);
-    if (near) {
-        for (u64 k = threadIdx.x; k < table_rows; k += blockDim.x) own[k] = 0;
-        __syncthreads();
-    }
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        if (masked && base_at(sources[mask], i) == 0) continue;
-        u32 tuple[MOST_ENTRIES];
-#pragma unroll
-        for (u32 k = 0; k < MOST_ENTRIES; k++) tuple[k] = k < inputs ? sum_at(sources, terms, starts[k], starts[k + 1], i) : 0;
-        i64 row = rule[0] == FIELDS ? 0 : row_of(rule, centred(tuple[0]), centred(tuple[1]));
+// Returns the row of the table that holds a tuple, or -1. The tuple's entries are `stride` apart.
+__device__ __forceinline__ i64 find_row(const CountedTable& table, const i64* rule, const u32* tuple, u32 stride, u32 entries) {
+    i64 row = 0;
+    if (rule[0] == FIELDS) {
         const i64* fields = rule + 2;
-#pragma unroll
-        for (u32 k = 0; k < MOST_ENTRIES; k++)
-            if (rule[0] == FIELDS && k < rule[1]) row += fields_of(fields, centred(tuple[k]));
-        bool found = row >= 0 && row < (i64)table_rows;
-#pragma unroll
-        for (u32 k = 0; k < MOST_ENTRIES; k++) found = found && (k >= inputs || table[k * table_rows + row] == tuple[k]);
-        if (!found) *missing = 1;
-        else if (near) atomicAdd(own + row, 1u);
-        else atomicAdd(counts + row, 1u);
+#pragma unroll 1
+        for (u32 k = 0; k < entries && k < rule[1]; k++) row += fields_of(fields, centred(tuple[k * stride]));
+    } else {
+        row = row_of(rule, entries > 0 ? centred(tuple[0]) : 0, entries > 1 ? centred(tuple[stride]) : 0);
     }
-    if (near) {
-        __syncthreads();
-        for (u64 k = threadIdx.x; k < table_rows; k += blockDim.x)
-            if (own[k] > 0) atomicAdd(counts + k, own[k]);
+    if ((u64)row >= table.rows) return -1;
+#pragma unroll 1
+    for (u32 k = table.implied; k < entries; k++)
+        if (table.values[(u64)k * table.rows + row] != tuple[k * stride]) return -1;
+    return row;
+}
+
+// Counters in shared memory for the rows that a thread block meets first. Atomic additions to one
+// address in global memory run one after the other, and most lookups may hit a few rows, such as the
+// row of zeros. A frequent row almost surely takes its slot before a rare one does, and every row
+// of a short table has its own slot. The number of slots must match `multiplicities.rs`.
+#define COUNTER_SLOTS 2048u
+#define FREE_SLOT 0xffffffffu
+struct NearCounters {
+    u32 rows[COUNTER_SLOTS], counts[COUNTER_SLOTS];
+
+    // Counts a row, unless another row has its slot.
+    __device__ __forceinline__ bool count(u32 row) {
+        u32 slot = (row ^ row / COUNTER_SLOTS) % COUNTER_SLOTS, owner = atomicCAS(rows + slot, FREE_SLOT, row);
+        if (owner != FREE_SLOT && owner != row) return false;
+        atomicAdd(counts + slot, 1u);
+        return true;
     }
+};
+
+// Counts the tuples of all lookups by table row, except where a lookup's mask is 0, and sets
+// `missing` if a tuple is not in its table. The blocks of rows are sorted by table, start at
+// multiples of four, and end at position n. Each thread takes four rows `steps` times.
+//
+// Shared memory holds NearCounters for the thread block's first table, followed by the tuples of
+// each thread's four rows.
+extern "C" __global__ void count_rows(const Source* sources, const BaseTerm* terms, const u32* ends, const RowBlock* blocks, u32 block_count, const CountedTable* tables, const i64* rules, u32 steps, u64 n, u32* missing) {
+    SHARED(NearCounters, near);
+    u32* tuples = (u32*)(near + 1) + threadIdx.x;
+    for (u32 slot = threadIdx.x; slot < COUNTER_SLOTS; slot += blockDim.x) {
+        near->rows[slot] = FREE_SLOT;
+        near->counts[slot] = 0;
+    }
+    __syncthreads();
+    const Program program{sources, terms, ends};
+    u32 stride = 4 * blockDim.x;
+    u64 from = (u64)blockIdx.x * steps * stride, to = from + steps * stride < n ? from + steps * stride : n;
+    u32 b = find_block(blocks, block_count, from), near_table = blocks[b].table;
+    bool is_missing = false;
+#pragma unroll 1
+    for (u64 position = from + 4 * threadIdx.x; position < to; position += stride) {
+        while (b + 1 < block_count && blocks[b + 1].start <= position) b++;
+        const RowBlock block = blocks[b];
+        const CountedTable table = tables[block.table];
+        QuadRows rows = quad_rows(block, position);
+#pragma unroll 1
+        for (u32 k = 0; k < block.inputs; k++) {
+            Quad entries = program.evaluate(block.first_input + k, rows);
+            for (u32 j = 0; j < 4; j++) tuples[k * stride + j * blockDim.x] = entries.v[j];
+        }
+        Quad mask = program.numerators(block, rows);
+        u32 looked_up = 0;
+        for (u32 j = 0; j < 4; j++) looked_up |= (u32)(mask.v[j] != 0) << j;
+#pragma unroll 1
+        for (u32 j = 0; j < rows.count; j++) {
+            if (!(looked_up >> j & 1)) continue;
+            i64 row = find_row(table, rules + table.rule, tuples + j * blockDim.x, stride, block.inputs);
+            if (row < 0) is_missing = true;
+            else if (block.table != near_table || !near->count((u32)row)) atomicAdd(table.counts + row, 1u);
+        }
+    }
+    if (is_missing) atomicAdd(missing, 1u);
+    __syncthreads();
+    u32* counts = tables[near_table].counts;
+    for (u32 slot = threadIdx.x; slot < COUNTER_SLOTS; slot += blockDim.x)
+        if (near->counts[slot] > 0) atomicAdd(counts + near->rows[slot], near->counts[slot]);
 }

@@ -170,10 +170,6 @@ extern "C" __global__ void copy_words(const u32* from, u64 n, u32* to) {
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) to[i] = from[i];
 }
 
-// A base-field element, wrapped so that `lift` leaves it in the base field.
-struct Symbol { u32 v; };
-__device__ __forceinline__ u32 lift(Symbol s) { return s.v; }
-
 // Folds a codeword once with the challenge alpha: ((1 - alpha)(p + q) + alpha (p - q) / t) / 2 for
 // each pair (p, q) with twiddle t. `inverses` holds 1 / t, `even` is (1 - alpha) / 2 and `odd` is
 // alpha / 2.

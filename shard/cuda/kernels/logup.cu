@@ -1,27 +1,5 @@
-// LogUp kernels: they compute the leaves from expressions, build the layers of fractions, and run
-// each layer's sumcheck.
-//
-// Only the first `stored` fractions of a layer are in memory; the rest are implicitly 0/1.
-
-// The kinds of numerator in leaf_block.
-#define ONES 0u
-#define COLUMN 1u
-#define MINUS_COLUMN 2u
-
-// Computes the leaves of a block, starting at row `from`. Depending on `kind`, the numerator is 1,
-// source `numerator` or its negation. The denominator is first - sum_k alphas[k] input_k, where
-// input_k is the sum of terms[starts[k]..starts[k+1]].
-extern "C" __global__ void leaf_block(const Source* sources, const BaseTerm* terms, const u32* starts, const QM31* alphas, u32 inputs,
-                                      QM31 first, u32 kind, u32 numerator, u64 from, u64 n, u32* num, QM31* den) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 row = from + i;
-        QM31 d = first;
-        for (u32 k = 0; k < inputs; k++) d = qsub(d, qscale(alphas[k], sum_at(sources, terms, starts[k], starts[k + 1], row)));
-        den[i] = d;
-        num[i] = kind == ONES ? 1 : kind == COLUMN ? base_at(sources[numerator], row) : mneg(base_at(sources[numerator], row));
-    }
-}
+// Kernels that build the LogUp tree: tables and masks, the leaves, and the layers of fractions above
+// them. A thread holds four adjacent fractions, so one pass writes two more layers.
 
 // Writes the attention mask as a column over (i, head, j): 1 if row i may attend to key j.
 // `visible` holds the key range [first, end) of each row.
@@ -41,138 +19,115 @@ extern "C" __global__ void below_column(const u32* thresholds, u32 token_log, u6
         out[i] = (i >> token_log) < thresholds[i & ((1ull << token_log) - 1)];
 }
 
-__device__ __forceinline__ QM31 extended(Symbol s) { return qbase(s.v); }
-__device__ __forceinline__ QM31 extended(QM31 v) { return v; }
-template <typename N>
-__device__ __forceinline__ QM31 numerator_at(const N* num, u64 stored, u64 i) { return i < stored ? extended(num[i]) : qzero(); }
-__device__ __forceinline__ QM31 denominator_at(const QM31* den, u64 stored, u64 i) { return i < stored ? den[i] : qone(); }
+// A column of a table. Its value in a row is the sum of `offset`, of scale ((row >> from) & mask)
+// for each field, and of listed[row] if the list is that long. Shared with `tables.rs`.
+#define MAX_TABLE_FIELDS 2
+struct TableField { u32 from, mask, scale; };
+struct TableColumn {
+    u32* out;
+    const i32* listed;
+    u32 rows, listed_rows, offset, unused;
+    TableField fields[MAX_TABLE_FIELDS];
+};
 
-// Computes n fractions of the layer above, each the sum of two adjacent fractions.
-template <typename N>
-__device__ __forceinline__ void add_pairs(const N* num, const QM31* den, u64 stored, u64 n, QM31* up_num, QM31* up_den) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        QM31 n0 = numerator_at<N>(num, stored, 2 * i), n1 = numerator_at<N>(num, stored, 2 * i + 1);
-        QM31 d0 = denominator_at(den, stored, 2 * i), d1 = denominator_at(den, stored, 2 * i + 1);
-        up_num[i] = qadd(qmul(n0, d1), qmul(n1, d0));
-        up_den[i] = qmul(d0, d1);
+// Writes the columns of tables.
+extern "C" __global__ void table_columns(const TableColumn* jobs, const u32* starts, u32 count) {
+    Task task = find_task(starts, count);
+    if (task.job == count) return;
+    const TableColumn column = jobs[task.job];
+    for (u32 row = task.thread; row < column.rows; row += task.threads) {
+        u32 value = madd(column.offset, row < column.listed_rows ? msigned(column.listed[row]) : 0);
+        for (const TableField& field : column.fields) value = madd(value, mmul(field.scale, (row >> field.from) & field.mask));
+        column.out[row] = value;
     }
 }
 
-extern "C" __global__ void layer_base(const Symbol* num, const QM31* den, u64 stored, u64 n, QM31* up_num, QM31* up_den) {
-    add_pairs<Symbol>(num, den, stored, n, up_num, up_den);
-}
+// A fraction whose numerator is in the field N: the base field in the leaves, and else the
+// extension field.
+template <typename N> struct Fraction { N num; QM31 den; };
 
-extern "C" __global__ void layer_ext(const QM31* num, const QM31* den, u64 stored, u64 n, QM31* up_num, QM31* up_den) {
-    add_pairs<QM31>(num, den, stored, n, up_num, up_den);
-}
+template <typename N> __device__ __forceinline__ Fraction<N> zero_fraction() { return {N{}, qone()}; }
 
-// The values of the four child polynomials at one point: the numerators n0 and n1 and the
-// denominators d0 and d1 of the even and the odd child.
-struct Four { QM31 v[4]; };
-
-// Reads the even and odd children directly from a layer of fractions.
+// A layer of the tree. Only its first `stored` fractions are in memory; the rest are 0/1.
 template <typename N>
-struct LayerInput {
+struct FractionLayer {
     const N* num;
     const QM31* den;
     u64 stored;
-    __device__ __forceinline__ Four at(u64 i) const {
-        return Four{{numerator_at<N>(num, stored, 2 * i), numerator_at<N>(num, stored, 2 * i + 1), denominator_at(den, stored, 2 * i),
-                     denominator_at(den, stored, 2 * i + 1)}};
+    __device__ __forceinline__ Fraction<N> at(u64 i) const { return i < stored ? Fraction<N>{num[i], den[i]} : zero_fraction<N>(); }
+};
+
+// Where to write a layer. The pointers are null if the layer is not wanted.
+template <typename N>
+struct LayerOutput {
+    N* num;
+    QM31* den;
+    __device__ __forceinline__ void put(u64 i, const Fraction<N>& f) const {
+        if (!num) return;
+        num[i] = f.num;
+        den[i] = f.den;
     }
 };
 
-// Reads children after at least one binding: four vectors at stride `room`, with `stored` valid
-// elements each.
-struct PartsInput {
-    const QM31* parts;
-    u64 room, stored;
-    __device__ __forceinline__ Four at(u64 i) const {
-        if (i >= stored) return Four{{qzero(), qzero(), qone(), qone()}};
-        return Four{{parts[i], parts[room + i], parts[2 * room + i], parts[3 * room + i]}};
-    }
-};
-
-// Interpolates each of the four values between `even` and `odd` at r.
-__device__ __forceinline__ Four four_line(const Four& even, const Four& odd, QM31 r) {
-    Four out;
-    for (u32 k = 0; k < 4; k++) out.v[k] = qline(even.v[k], odd.v[k], r);
-    return out;
+// Returns x.num y.den + y.num x.den over x.den y.den.
+__device__ __forceinline__ Fraction<QM31> add_fractions(const Fraction<u32>& x, const Fraction<u32>& y) {
+    return {qfold(qwide(y.den, x.num, qwide(x.den, y.num, QSum{}))), qmul(x.den, y.den)};
+}
+__device__ __forceinline__ Fraction<QM31> add_fractions(const Fraction<QM31>& x, const Fraction<QM31>& y) {
+    QFactor den = qfactor(x.den);
+    QSum num = qwide(den, y.num, QSum{});
+    qaccumulate(num, y.den, x.num);
+    return {qfold(num), qmul(den, y.den)};
 }
 
-// Returns n0 d1 + n1 d0 + mu d0 d1: the parent's numerator and denominator, batched with the
-// challenge mu.
-__device__ __forceinline__ QM31 gkr_value(const Four& f, QM31 mu) {
-    return qadd(qmul(f.v[0], f.v[3]), qmul(qadd(f.v[1], qmul(mu, f.v[3])), f.v[2]));
+// Writes the parents and the grandparent of fractions [4 i, 4 i + 4) of a layer with `stored`
+// fractions.
+template <typename N>
+__device__ __forceinline__ void add_four(const Fraction<N> (&f)[4], u64 i, u64 stored, LayerOutput<QM31> parents, LayerOutput<QM31> grandparents) {
+    if (!parents.num && !grandparents.num) return;
+    Fraction<QM31> even = add_fractions(f[0], f[1]), odd = add_fractions(f[2], f[3]);
+    parents.put(2 * i, even);
+    if (4 * i + 2 < stored) parents.put(2 * i + 1, odd);
+    if (grandparents.num) grandparents.put(i, add_fractions(even, odd));
 }
 
-// Adds e q(0), e q(2) and e to the sums, where q is gkr_value along the line through the adjacent
-// entries a and b, and e is their eq weight.
-__device__ __forceinline__ void gkr_add(const Four& a, const Four& b, QM31 e, QM31 mu, QM31 (&sums)[3]) {
-    Four two;
-    for (u32 k = 0; k < 4; k++) two.v[k] = qtwo(a.v[k], b.v[k]);
-    sums[0] = qadd(sums[0], qmul(e, gkr_value(a, mu)));
-    sums[1] = qadd(sums[1], qmul(e, gkr_value(two, mu)));
-    sums[2] = qadd(sums[2], e);
+// Computes the two layers above a layer, with one thread for every four fractions.
+extern "C" __global__ void logup_layers(const QM31* num, const QM31* den, u64 stored, QM31* num1, QM31* den1, QM31* num2, QM31* den2) {
+    u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
+    if (4 * i >= stored) return;
+    FractionLayer<QM31> layer{num, den, stored};
+    const Fraction<QM31> f[4] = {layer.at(4 * i), layer.at(4 * i + 1), layer.at(4 * i + 2), layer.at(4 * i + 3)};
+    add_four(f, i, stored, {num1, den1}, {num2, den2});
 }
 
-// The eq weights of the variables after the current one, stored as an outer product: low[i mod
-// 2^low_log] high[i >> low_log].
-struct Weights {
-    const QM31 *low, *high;
-    u32 low_log;
-    __device__ __forceinline__ QM31 at(u64 i) const { return qmul(low[i & ((1ull << low_log) - 1)], high[i >> low_log]); }
-};
-
-// Evaluates a layer's first sumcheck round. Each thread block writes the three sums of gkr_add.
-template <typename I>
-__device__ __forceinline__ void gkr_evaluate(const I& input, const Weights& weights, QM31 mu, u64 n, QM31* shared, Total* totals) {
-    QM31 sums[3] = {qzero(), qzero(), qzero()};
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
-        gkr_add(input.at(2 * i), input.at(2 * i + 1), weights.at(i), mu, sums);
-    add_block_totals<3>(sums, shared, totals);
-}
-
-// Binds the lowest variable to r, stores the bound values, and evaluates the next round in the same
-// pass. `out` receives four vectors at stride `room`, with `kept` elements each.
-template <typename I>
-__device__ __forceinline__ void gkr_pass(const I& input, const Weights& weights, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, QM31* shared, Total* totals) {
-    QM31 sums[3] = {qzero(), qzero(), qzero()};
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        Four a = four_line(input.at(4 * i), input.at(4 * i + 1), r), b = four_line(input.at(4 * i + 2), input.at(4 * i + 3), r);
-        for (u32 k = 0; k < 4; k++) {
-            out[k * room + 2 * i] = a.v[k];
-            if (2 * i + 1 < kept) out[k * room + 2 * i + 1] = b.v[k];
+// Computes leaves [from, from + n) and the two layers above them, with one thread for every four
+// leaves. `from` is a multiple of four. A leaf's denominator is constants[table] + sum_k
+// weights[k] input_k.
+extern "C" __global__ void logup_leaves(const Source* sources, const BaseTerm* terms, const u32* ends, const RowBlock* blocks, u32 block_count, const QM31* constants, const QM31* weights, u64 from, u64 n, u32* num, QM31* den, QM31* num1, QM31* den1, QM31* num2, QM31* den2) {
+    u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
+    if (4 * i >= n) return;
+    const Program program{sources, terms, ends};
+    u64 position = from + 4 * i;
+    u32 wanted = n - 4 * i < 4 ? (u32)(n - 4 * i) : 4;
+    Fraction<u32> leaves[4] = {zero_fraction<u32>(), zero_fraction<u32>(), zero_fraction<u32>(), zero_fraction<u32>()};
+    // The leaves come from several blocks only where blocks have one or two rows. Such a block is
+    // aligned to its length and repeats within a Quad, so leaf j is always at index j.
+    for (u32 b = find_block(blocks, block_count, position), done = 0; done < wanted; b++) {
+        const RowBlock block = blocks[b];
+        QuadRows rows = quad_rows(block, position + done);
+        QSum sums[4];
+        for (u32 j = 0; j < 4; j++) sums[j] = qsum(constants[block.table]);
+#pragma unroll 1
+        for (u32 k = 0; k < block.inputs; k++) {
+            Quad input = program.evaluate(block.first_input + k, rows);
+            for (u32 j = 0; j < 4; j++) qaccumulate(sums[j], weights[k], input.v[j]);
         }
-        gkr_add(a, b, weights.at(i), mu, sums);
+        Quad numerators = program.numerators(block, rows);
+        for (u32 j = 0; j < 4; j++)
+            if (j - done < rows.count) leaves[j] = {numerators.v[j], qfold(sums[j])};
+        done += rows.count;
     }
-    add_block_totals<3>(sums, shared, totals);
-}
-
-extern "C" __global__ void gkr_first_base(const Symbol* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, u64 n, Total* totals) {
-    SHARED(QM31, shared);
-    gkr_evaluate(LayerInput<Symbol>{num, den, stored}, Weights{low, high, low_log}, mu, n, shared, totals);
-}
-
-extern "C" __global__ void gkr_first_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, u64 n, Total* totals) {
-    SHARED(QM31, shared);
-    gkr_evaluate(LayerInput<QM31>{num, den, stored}, Weights{low, high, low_log}, mu, n, shared, totals);
-}
-
-extern "C" __global__ void gkr_bind_base(const Symbol* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, Total* totals) {
-    SHARED(QM31, shared);
-    gkr_pass(LayerInput<Symbol>{num, den, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, totals);
-}
-
-extern "C" __global__ void gkr_bind_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, Total* totals) {
-    SHARED(QM31, shared);
-    gkr_pass(LayerInput<QM31>{num, den, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, totals);
-}
-
-extern "C" __global__ void gkr_bind_parts(const QM31* parts, u64 in_room, u64 stored, const QM31* low, const QM31* high, u32 low_log, QM31 mu, QM31 r, u64 n, QM31* out, u64 room, u64 kept, Total* totals) {
-    SHARED(QM31, shared);
-    gkr_pass(PartsInput{parts, in_room, stored}, Weights{low, high, low_log}, mu, r, n, out, room, kept, shared, totals);
+    for (u32 j = 0; j < 4; j++)
+        if (j < wanted) LayerOutput<u32>{num, den}.put(4 * i + j, leaves[j]);
+    add_four(leaves, i, n, {num1, den1}, {num2, den2});
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod root {
     pub use crate::BenchmarkSize as Effort;
+    pub use crate::backend::evaluator_text;
     pub use crate::gpu as card;
     pub use crate::is_responsive as answers;
     pub use crate::self_test as compared;
@@ -11,6 +12,14 @@ pub(crate) mod root {
 pub(crate) mod backend {
     pub use crate::backend::BenchmarkSize as Effort;
     pub use crate::backend::self_test as compared;
+    use obelysk_protocol::circuit::expr::Source;
+    use obelysk_protocol::field::QM31;
+
+    /// Returns the CUDA source that evaluates a chip. The built-in kernels evaluate every chip.
+    #[must_use]
+    pub fn evaluator_text(_terms: &[(QM31, Vec<Source>)]) -> String {
+        crate::source::text().to_owned()
+    }
 }
 
 pub(crate) mod gpu_cache {
@@ -63,8 +72,26 @@ pub(crate) mod source {
 }
 
 impl<D: crate::Device> crate::CudaBackend<D> {
+    /// Returns a backend on the same devices. The built-in kernels evaluate chips of every size.
     #[doc(hidden)]
-    pub fn compile_beside(&self) {
+    #[must_use]
+    pub fn with_evaluator_threshold(&self, _log: usize) -> Self {
+        self.clone()
+    }
+
+    /// Ensures that no work waits for a chip to compile, which holds for every backend.
+    #[doc(hidden)]
+    pub const fn compile_in_background(&self) {}
+
+    /// Returns the number of chips that are being compiled. No chip needs compiling.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn compiling(&self) -> usize {
+        0
+    }
+
+    #[doc(hidden)]
+    pub const fn compile_beside(&self) {
         Self::compile_in_background(self)
     }
 

@@ -26,7 +26,7 @@ pub mod host;
 pub mod metered;
 pub mod source;
 
-pub use backend::{BenchmarkSize, CudaBackend, evaluator_text, self_test};
+pub use backend::{BenchmarkSize, CudaBackend, self_test};
 pub use device::{Device, DeviceError, attempt, is_responsive};
 
 #[doc(hidden)]

@@ -35,19 +35,12 @@ const FILES: &[&str] = &[
     include_str!("../kernels/gather.cu"),
     include_str!("../kernels/logits.cu"),
     include_str!("../kernels/key_stream.cu"),
+    include_str!("../kernels/program.cuh"),
     include_str!("../kernels/count.cu"),
     include_str!("../kernels/logup.cu"),
+    include_str!("../kernels/gkr.cu"),
     include_str!("../kernels/chip.cu"),
     include_str!("../kernels/ceilings.cu"),
-];
-
-/// Headers that are prepended to every evaluator: the kernels generated for one chip's constraints.
-const EVALUATOR_HEADERS: [&str; 5] = [
-    include_str!("../kernels/prelude.cuh"),
-    include_str!("../kernels/field.cuh"),
-    include_str!("../kernels/reduce.cuh"),
-    include_str!("../kernels/circuit.cuh"),
-    include_str!("../kernels/evaluator.cuh"),
 ];
 
 /// Prefix of every kernel declaration.
@@ -96,11 +89,6 @@ impl ParamKind {
 pub fn text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
     TEXT.get_or_init(|| FILES.join("\n"))
-}
-
-/// Returns the source of a generated evaluator, preceded by the headers that it needs.
-pub(crate) fn with_evaluator(generated: &str) -> String {
-    format!("{}\n{generated}", EVALUATOR_HEADERS.join("\n"))
 }
 
 /// Returns the signature of every built-in kernel, by name.

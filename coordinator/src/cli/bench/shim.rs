@@ -169,9 +169,7 @@ fn count_operations(
     model: &LoadedModel<NodeSuite, CudaBackend<Host>>,
     input: &PublicInput,
 ) -> Result<(Vec<u8>, Row), Failure> {
-    // Interpret the chips (the sub-circuits of single operations), which needs the same number of
-    // launches. Compiling their specialised code would take the C++ compiler minutes.
-    let backend = form_groups(devices, usize::MAX)[0].with_evaluator_threshold(usize::MAX);
+    let backend = form_groups(devices, usize::MAX).swap_remove(0);
     let spinner = out.spinner(format!("counting {} tokens", input.tokens()));
     let outcome = attempt(|| prove_counted_by_gpu(&backend, model, input));
     spinner.finish_and_clear();

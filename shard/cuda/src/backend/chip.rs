@@ -6,37 +6,73 @@
 //! row's lowest bit. Columns that repeat or are indexed by channel are therefore never expanded.
 
 use super::CudaBackend;
-use super::evaluator::{Evaluator, shape};
-use super::launch::{Buffer, Column, EXT_BYTES, Ext, THREADS_PER_BLOCK, ext_arg};
-use super::layout::{Binding, ExtTerm, Source as SourceAccess};
-use super::sources::RowShard;
-use crate::device::{Arg, Device};
-use bytemuck::cast_slice;
-use obelysk_protocol::circuit::expr::Source;
-use obelysk_protocol::circuit::segment::Circuit;
+use super::jobs::Jobs;
+use super::launch::{Buffer, Column, EXT_BYTES, Ext, ext_arg};
+use super::layout::{Binding, NO_SOURCE, Source as SourceAccess};
+use super::monomials::{GroupedMonomials, Monomial};
+use super::sources::{RowShard, SourceList};
+use crate::device::Device;
+use bytemuck::{Pod, Zeroable, cast_slice};
+use obelysk_protocol::circuit::expr::{MAX_DEGREE, Source};
+use obelysk_protocol::circuit::segment::{Circuit, log2_ceil};
 use obelysk_protocol::field::QM31;
-use std::sync::Arc;
 
-/// Maximum number of thread blocks that bind one column.
-const MAX_BINDING_BLOCKS: u64 = 256;
+/// Number of work items that a chip's round is divided into if possible, about as many as a large
+/// GPU runs threads at once. A chip with fewer pairs of rows is also divided by its monomials.
+const MIN_ITEMS: usize = 1 << 16;
+/// Approximate number of instructions that bind one pair of rows.
+const BINDING_COST: usize = 64;
 
 /// The state of a chip group during its sumcheck.
 pub struct Chip<D: Device> {
     pub(super) sources: Vec<SourceAccess>,
-    /// The monomials, as an array of `ExtTerm`.
-    terms: Buffer<D>,
-    term_count: u32,
-    /// The kernel that was generated and compiled for this chip's shape (the factors of its
-    /// monomials), if available, and its coefficients.
-    evaluator: Option<(Arc<Evaluator<D>>, Buffer<D>)>,
-    /// The buffers that `sources` point into, held to keep them alive.
-    buffers: Vec<Buffer<D>>,
+    /// The buffer that each source points into, held to keep it alive.
+    pub(super) buffers: Vec<Buffer<D>>,
+    terms: Terms<D>,
     /// The rows that remain after the bindings so far.
     pub(super) rows: RowShard,
     /// Sorted indices of the sources of which this GPU holds only its own rows.
     pub(super) sharded_sources: Vec<usize>,
     /// If the chip is split across a GPU group: each GPU's chip. The other fields are then unused.
     pub(super) shards: Vec<Self>,
+}
+
+/// A chip's [`GroupedMonomials`] in device memory.
+struct Terms<D: Device> {
+    groups: Buffer<D>,
+    coefs: Buffer<D>,
+    factors: Buffer<D>,
+    group_count: usize,
+    group_cost: usize,
+    is_cubic: bool,
+}
+
+/// A chip whose sums a round needs.
+pub(super) struct ChipSum<'a, D: Device> {
+    pub(super) chip: &'a Chip<D>,
+    /// One weight for each pair of rows. `None` asks for the chip's value, once all variables are
+    /// bound.
+    pub(super) eq_weights: Option<&'a Ext<D>>,
+    /// The address of the totals for the round polynomial's values at 0 to 3, or for the value.
+    pub(super) totals: u64,
+}
+
+/// One chip's part of a round. `ChipJob` in `chip.cu` must match, and describes the fields.
+#[derive(Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+struct ChipJob {
+    sources: u64,
+    groups: u64,
+    coefs: u64,
+    factors: u64,
+    weights: u64,
+    totals: u64,
+    first_pair: u32,
+    pairs: u32,
+    pairs_log: u32,
+    group_count: u32,
+    groups_per_slice: u32,
+    points: u32,
 }
 
 impl<D: Device> CudaBackend<D> {
@@ -48,183 +84,141 @@ impl<D: Device> CudaBackend<D> {
         terms: &[(QM31, Vec<Source>)],
         columns: &[Column<D>],
     ) -> Chip<D> {
-        let (distinct_sources, shape) = shape(terms);
-        let mut sources = Vec::new();
-        let mut buffers = Vec::new();
-        for &source in &distinct_sources {
-            let prepared = self.prepare_source(circuit, source, columns, &rows);
-            sources.push(prepared.access);
-            buffers.push(prepared.buffer);
-        }
-        let term = |((coef, _), factors): (&(QM31, Vec<Source>), &Vec<u32>)| {
-            let mut factor_indices = [0; 3];
-            factor_indices
-                .iter_mut()
-                .zip(factors)
-                .for_each(|(slot, &f)| *slot = f);
-            let coef = coef.to_m31_array().map(|v| v.0);
-            ExtTerm {
-                coef,
-                count: factors.len() as u32,
-                factors: factor_indices,
+        let mut sources = SourceList::new(self, circuit, columns);
+        let monomial = |(coef, term_sources): &(QM31, Vec<Source>)| {
+            let mut factors = [NO_SOURCE; MAX_DEGREE];
+            for (slot, &source) in factors.iter_mut().zip(term_sources) {
+                *slot = sources.index_of(source, &rows);
+            }
+            Monomial {
+                coef: *coef,
+                factors,
             }
         };
-        let program: Vec<ExtTerm> = terms.iter().zip(&shape).map(term).collect();
-        let evaluator = (rows.total.ilog2() as usize >= self.evaluator_min_log)
-            .then(|| self.evaluator(&shape))
-            .flatten();
-        let coefficients = || self.upload_ext(&terms.iter().map(|t| t.0).collect::<Vec<_>>());
-        let evaluator = evaluator.map(|e| (e, coefficients()));
-        let sharded_sources = (0..distinct_sources.len())
-            .filter(|&i| {
-                circuit
-                    .witness_index(distinct_sources[i])
-                    .is_some_and(|at| rows.reads_shard_of(&columns[at]))
-            })
-            .collect();
-        let term_count = terms.len() as u32;
-        let terms = self.constant(cast_slice(&program));
+        let monomials = terms.iter().map(monomial).collect();
+        let grouped = GroupedMonomials::new(monomials, sources.accesses.len());
         Chip {
-            sources,
-            terms,
-            term_count,
-            evaluator,
-            buffers,
+            sources: sources.accesses,
+            buffers: sources.buffers,
+            terms: Terms {
+                groups: self.constant(cast_slice(&grouped.groups)),
+                coefs: self.upload_ext(&grouped.coefs),
+                factors: self.constant(cast_slice(&grouped.factors)),
+                group_count: grouped.groups.len(),
+                group_cost: grouped.group_cost(),
+                is_cubic: grouped.is_cubic(),
+            },
             rows,
-            sharded_sources,
+            sharded_sources: sources.sharded,
             shards: Vec::new(),
         }
     }
 
-    /// Launches the kernel that writes a round's four sums, its polynomial's values at 0 to 3, to
-    /// `out`. `eq_weights` has one weight per pair of rows.
-    pub(super) fn chip_sums(&self, chip: &Chip<D>, eq_weights: &Ext<D>, out: Arg) {
-        let is_ext = chip.sources.iter().any(|s| s.is_ext != 0);
-        let sources = self.upload(cast_slice(&chip.sources));
-        let n = eq_weights.len as u64;
-        let from = Arg::U64(chip.rows.range.start as u64 / 2);
-        if let Some((evaluator, coefficients)) = &chip.evaluator {
-            let kernel = if is_ext { "chip_ext" } else { "chip_base" };
-            let args = [
-                sources.arg(),
-                coefficients.arg(),
-                eq_weights.data.arg(),
-                from,
-                Arg::U64(n),
-            ];
-            return self.launch_reduction_in(Some(evaluator), kernel, n, &args, 4, out);
+    /// Adds the sums of all these chips to their totals, in one launch.
+    pub(super) fn launch_chip_sums(&self, sums: &[ChipSum<'_, D>]) {
+        if sums.is_empty() {
+            return;
         }
-        let kernel = if is_ext {
+        let sources: Vec<SourceAccess> = sums
+            .iter()
+            .flat_map(|sum| sum.chip.sources.iter().copied())
+            .collect();
+        let uploaded = self.upload(cast_slice(&sources));
+        let mut next_sources = uploaded.address();
+        let mut jobs = Jobs::default();
+        for sum in sums {
+            let terms = &sum.chip.terms;
+            let pairs = sum.eq_weights.map_or(1, |weights| weights.len);
+            let pairs_log = log2_ceil(pairs);
+            let groups_per_slice =
+                (terms.group_count * pairs / MIN_ITEMS).clamp(1, terms.group_count.max(1));
+            let job = ChipJob {
+                sources: next_sources,
+                groups: terms.groups.address(),
+                coefs: terms.coefs.address(),
+                factors: terms.factors.address(),
+                weights: sum.eq_weights.map_or(0, |weights| weights.data.address()),
+                totals: sum.totals,
+                first_pair: (sum.chip.rows.range.start / 2) as u32,
+                pairs: pairs as u32,
+                pairs_log: pairs_log as u32,
+                group_count: terms.group_count as u32,
+                groups_per_slice: groups_per_slice as u32,
+                points: sum.eq_weights.map_or(1, |_| 3 + u32::from(terms.is_cubic)),
+            };
+            let items = terms.group_count.div_ceil(groups_per_slice) << pairs_log;
+            jobs.push(job, items, terms.group_cost * groups_per_slice);
+            next_sources += size_of_val(sum.chip.sources.as_slice()) as u64;
+        }
+        let kernel = if sources.iter().any(|source| source.is_ext != 0) {
             "chip_round_ext"
         } else {
             "chip_round_base"
         };
-        let args = [
-            sources.arg(),
-            chip.terms.arg(),
-            Arg::U32(chip.term_count),
-            eq_weights.data.arg(),
-            from,
-            Arg::U64(n),
-        ];
-        self.launch_reduction(kernel, n, &args, 4, out);
+        self.launch_jobs(kernel, &jobs, &[]);
     }
 
     /// Binds the lowest row variable to the challenge `r`, which halves the number of rows.
     pub(super) fn bind_chip(&self, chip: &mut Chip<D>, r: QM31) {
-        let mut bindings = Vec::new();
-        let mut offsets = Vec::new();
-        let mut total = 0;
-        let RowShard {
-            range: local_rows,
-            total: total_rows,
-        } = chip.rows.clone();
+        let local_rows = chip.rows.range.len() as u64;
         chip.rows = RowShard {
-            range: local_rows.start / 2..local_rows.end / 2,
-            total: total_rows / 2,
+            range: chip.rows.range.start / 2..chip.rows.range.end / 2,
+            total: chip.rows.total / 2,
         };
+        let mut bindings = Vec::new();
+        let mut total = 0;
         for (i, source) in chip.sources.iter_mut().enumerate() {
-            let from = source.data;
             // A column ends at the largest index that its source can read.
             let length = if chip.sharded_sources.binary_search(&i).is_ok() {
-                local_rows.len() as u64
+                local_rows
             } else {
                 source.element_count()
             } / 2;
-            let is_ext = source.is_ext;
             source.first /= 2;
             if source.bind_lowest_bit() {
-                bindings.push(Binding {
-                    from,
-                    to: 0,
+                let binding = Binding {
+                    from: source.data,
+                    to: EXT_BYTES as u64 * total,
                     length,
-                    is_ext,
+                    is_ext: source.is_ext,
                     unused: 0,
-                });
-                offsets.push((i, total));
-                total += length as usize;
+                };
+                bindings.push((i, binding));
+                total += length;
             }
         }
         if bindings.is_empty() {
             return;
         }
-        let out = self.buffer(EXT_BYTES * total);
-        for (binding, &(i, offset)) in bindings.iter_mut().zip(&offsets) {
-            binding.to = out.address() + (EXT_BYTES * offset) as u64;
+        let out = self.buffer(EXT_BYTES * total as usize);
+        let mut jobs = Jobs::default();
+        for (_, binding) in &mut bindings {
+            binding.to += out.address();
+            jobs.push(*binding, binding.length as usize, BINDING_COST);
+        }
+        self.launch_jobs("bind_all", &jobs, &[ext_arg(r)]);
+        for (i, binding) in bindings {
             chip.sources[i].data = binding.to;
             chip.sources[i].is_ext = 1;
+            chip.buffers[i] = out.clone();
         }
-        let longest = bindings.iter().map(|b| b.length).max().unwrap_or(1);
-        let blocks_per_column = longest
-            .div_ceil(u64::from(THREADS_PER_BLOCK))
-            .clamp(1, MAX_BINDING_BLOCKS);
-        let program = self.upload(cast_slice(&bindings));
-        let args = [
-            program.arg(),
-            Arg::U32(blocks_per_column as u32),
-            ext_arg(r),
-        ];
-        self.launch_grid(
-            "bind_all",
-            blocks_per_column * bindings.len() as u64,
-            THREADS_PER_BLOCK,
-            0,
-            &args,
-        );
-        chip.retain_buffer(out);
-    }
-
-    /// Launches the kernel that writes the chip's value to `out`, once all variables are bound.
-    pub(super) fn chip_final_value(&self, chip: &Chip<D>, out: Arg) {
-        let sources = self.upload(cast_slice(&chip.sources));
-        let args = [
-            sources.arg(),
-            chip.terms.arg(),
-            Arg::U32(chip.term_count),
-            out,
-        ];
-        self.launch_grid(
-            "chip_value",
-            1,
-            THREADS_PER_BLOCK,
-            THREADS_PER_BLOCK as usize * EXT_BYTES,
-            &args,
-        );
     }
 }
 
 impl<D: Device> Chip<D> {
     /// Combines the chips of a group's GPUs. `shards` must not be empty.
     pub(super) fn from_shards(shards: Vec<Self>) -> Self {
-        let terms = shards[0].terms.clone();
-        let rows = RowShard::default();
+        let terms = &shards[0].terms;
         Self {
             sources: Vec::new(),
-            terms,
-            term_count: 0,
-            evaluator: None,
             buffers: Vec::new(),
-            rows,
+            terms: Terms {
+                groups: terms.groups.clone(),
+                coefs: terms.coefs.clone(),
+                factors: terms.factors.clone(),
+                ..*terms
+            },
+            rows: RowShard::default(),
             sharded_sources: Vec::new(),
             shards,
         }
@@ -233,11 +227,7 @@ impl<D: Device> Chip<D> {
     /// Returns the remaining values of every sharded source. One download suffices, because they
     /// were all bound into the same buffer.
     pub(super) fn sharded_values(&self) -> Vec<Vec<u8>> {
-        let Some(bound) = self
-            .buffers
-            .last()
-            .filter(|_| !self.sharded_sources.is_empty())
-        else {
+        let Some(bound) = self.sharded_sources.first().map(|&i| &self.buffers[i]) else {
             return Vec::new();
         };
         let mut bytes = vec![0; bound.len()];
@@ -248,14 +238,6 @@ impl<D: Device> Chip<D> {
                 .to_vec()
         };
         self.sharded_sources.iter().map(values).collect()
-    }
-
-    /// Retains a buffer, and releases the buffers that no source reads any more.
-    pub(super) fn retain_buffer(&mut self, buffer: Buffer<D>) {
-        self.buffers.push(buffer);
-        let sources = &self.sources;
-        self.buffers
-            .retain(|b| sources.iter().any(|s| b.contains_address(s.data)));
     }
 }
 

@@ -172,11 +172,6 @@ impl<D: Device> Buffer<D> {
         self.bytes
     }
 
-    /// Checks whether a device address points into this buffer.
-    pub(super) fn contains_address(&self, address: u64) -> bool {
-        (self.address()..self.address() + self.bytes as u64).contains(&address)
-    }
-
     /// Returns the allocation and this buffer's offset in it, for a call of the device.
     pub(super) fn location(&self) -> (&D::Memory, usize) {
         self.owner.flush();
@@ -334,12 +329,6 @@ impl<D: Device> CudaBackend<D> {
         self.launch_over("copy_words", n, &[from.arg(), Arg::U64(n), to]);
     }
 
-    /// Downloads the 32-bit words of all buffers, concatenated, in one transfer.
-    pub(super) fn read_all(&self, buffers: &[Buffer<D>]) -> Vec<u32> {
-        let bytes: usize = buffers.iter().map(Buffer::len).sum();
-        self.concatenate_local(buffers).read_words(0, bytes / 4)
-    }
-
     pub(super) fn upload_u64(&self, values: &[u64]) -> Buffer<D> {
         self.upload(cast_slice(values))
     }
@@ -391,8 +380,8 @@ impl<D: Device> CudaBackend<D> {
         self.launch_grid_in(None, kernel, block_count, threads, shared_bytes, args);
     }
 
-    /// Like [`Self::launch_grid`], but takes the kernel from an evaluator (a module generated for
-    /// one chip's constraints) if one is given.
+    /// Like [`Self::launch_grid`], but takes the kernel from a separately compiled module if one
+    /// is given.
     fn launch_grid_in(
         &self,
         evaluator: Option<&Evaluator<D>>,
@@ -441,27 +430,12 @@ impl<D: Device> CudaBackend<D> {
         sum_count: usize,
         out: Arg,
     ) {
-        self.launch_reduction_in(None, kernel, n, args, sum_count, out);
-    }
-
-    /// Like [`Self::launch_reduction`], but takes the kernel from a generated evaluator if one is
-    /// given.
-    pub(super) fn launch_reduction_in(
-        &self,
-        evaluator: Option<&Evaluator<D>>,
-        kernel: &'static str,
-        n: u64,
-        args: &[Arg],
-        sum_count: usize,
-        out: Arg,
-    ) {
         let threads = threads_for(n);
         let blocks = n
             .div_ceil(u64::from(threads) * ELEMENTS_PER_THREAD)
             .clamp(1, MAX_BLOCKS);
         let full_args = [args, &[out]].concat();
-        self.launch_grid_in(
-            evaluator,
+        self.launch_grid(
             kernel,
             blocks,
             threads,

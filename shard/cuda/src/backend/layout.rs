@@ -24,23 +24,25 @@ pub(super) struct Source {
     pub(super) first: u32,
 }
 
-/// `coef` times the product of `count` sources, in the base field.
-#[derive(Clone, Copy, Debug, Default, Pod, Zeroable)]
+/// Marks an absent factor, which counts as 1.
+pub(super) const NO_SOURCE: u32 = u32::MAX;
+
+/// `coef` times the product of up to three sources, in the base field. Absent factors come last.
+#[derive(Clone, Copy, Debug, Pod, Zeroable)]
 #[repr(C)]
 pub(super) struct BaseTerm {
     pub(super) coef: u32,
-    pub(super) count: u32,
     pub(super) factors: [u32; 3],
-    pub(super) unused: [u32; 3],
 }
 
-/// Like [`BaseTerm`], with a coefficient in the extension field.
-#[derive(Clone, Copy, Debug, Default, Pod, Zeroable)]
-#[repr(C, align(16))]
-pub(super) struct ExtTerm {
-    pub(super) coef: [u32; 4],
-    pub(super) count: u32,
-    pub(super) factors: [u32; 3],
+/// Monomials of a chip that differ in one factor only: the product of up to two `common` sources
+/// with the linear combination that the chip's terms `first..end` form.
+#[derive(Clone, Copy, Debug, Pod, Zeroable)]
+#[repr(C)]
+pub(super) struct TermGroup {
+    pub(super) first: u32,
+    pub(super) end: u32,
+    pub(super) common: [u32; 2],
 }
 
 /// A column whose lowest variable is to be bound to a sumcheck challenge.
@@ -67,8 +69,8 @@ fn sizes_and_offsets() -> [usize; 11] {
         offset_of!(Source, is_ext),
         size_of::<BaseTerm>(),
         offset_of!(BaseTerm, factors),
-        size_of::<ExtTerm>(),
-        offset_of!(ExtTerm, count),
+        size_of::<TermGroup>(),
+        offset_of!(TermGroup, common),
         size_of::<Binding>(),
         offset_of!(Binding, length),
         offset_of!(Binding, is_ext),

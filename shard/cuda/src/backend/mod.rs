@@ -14,6 +14,7 @@ mod constants;
 mod encode;
 mod evaluator;
 mod fold;
+mod fractions;
 mod gkr;
 mod jobs;
 mod key_stream;
@@ -23,22 +24,25 @@ mod layout;
 mod leaves;
 mod memory;
 mod microbenchmarks;
+mod monomials;
 mod multi_gpu;
 mod multiply;
 mod pool;
+mod program;
 mod proof;
 mod sources;
 mod streamed;
 mod sums;
 mod symbols;
+mod tables;
 mod tree;
 
 pub use check::self_test;
 pub use chip::Chip;
 pub use codewords::Words;
 pub(crate) use constants::MIN_CACHED_BYTES;
-pub use evaluator::evaluator_text;
-pub use gkr::{Fractions, Layer};
+pub use fractions::Fractions;
+pub use gkr::Layer;
 pub use launch::{Column, Ext};
 pub use microbenchmarks::BenchmarkSize;
 pub(crate) use streamed::BYTES_PER_LEAF as LEAF_BYTES;
@@ -47,7 +51,6 @@ pub use tree::Tree;
 use crate::device::Device;
 use constants::ConstantCache;
 use encode::TwiddleTables;
-use evaluator::{EvaluatorCache, MIN_COMPILED_ROWS_LOG};
 use launch::Buffer;
 use memory::DeviceMemory;
 use multi_gpu::{GpuGroup, SHARD_MIN_LOG};
@@ -58,18 +61,14 @@ use std::sync::{Arc, Mutex};
 pub use crate::compat::backend::*;
 
 /// Runs all prover kernels on one device or on [several](Self::with_peers). Caches the twiddle
-/// factors of each codeword length used so far, lookup tables, parameters and evaluators: kernels
-/// generated and compiled for one chip (the sub-circuit of one operation).
+/// factors of each codeword length used so far, lookup tables and parameters.
 pub struct CudaBackend<D: Device> {
     device: Arc<D>,
     memory: Arc<DeviceMemory<D>>,
     twiddle_cache: Arc<Mutex<BTreeMap<u32, Arc<TwiddleTables<D>>>>>,
-    evaluators: Arc<EvaluatorCache<D>>,
     constants: Arc<Mutex<ConstantCache<D>>>,
     /// The resident input hidden state, if this backend was created for one particular segment.
     input_state: Option<Buffer<D>>,
-    /// log2 of the minimum row count at which a chip uses a generated evaluator.
-    evaluator_min_log: usize,
     /// Upper bound, in bytes, on the device memory that is treated as free.
     memory_limit: usize,
     /// The GPU group, if this backend is the group's first GPU and acts for the whole group.
@@ -86,14 +85,12 @@ impl<D: Device> Clone for CudaBackend<D> {
     fn clone(&self) -> Self {
         let device = self.device.clone();
         let tables = self.twiddle_cache.clone();
-        let evaluators = self.evaluators.clone();
         let constants = self.constants.clone();
         let input_state = self.input_state.clone();
         Self {
             device,
             memory: self.memory.clone(),
             twiddle_cache: tables,
-            evaluators,
             constants,
             input_state,
             group: self.group.clone(),
@@ -107,18 +104,16 @@ impl<D: Device> CudaBackend<D> {
     /// Creates a backend on this device.
     #[must_use]
     pub fn new(device: D) -> Self {
-        Self::from_shared_device(Arc::new(DeviceMemory::new(device)), MIN_COMPILED_ROWS_LOG)
+        Self::from_shared_device(Arc::new(DeviceMemory::new(device)))
     }
 
-    fn from_shared_device(memory: Arc<DeviceMemory<D>>, evaluator_min_log: usize) -> Self {
+    fn from_shared_device(memory: Arc<DeviceMemory<D>>) -> Self {
         Self {
             device: memory.device.clone(),
             memory,
             twiddle_cache: Arc::default(),
-            evaluators: Arc::default(),
             constants: Arc::default(),
             input_state: None,
-            evaluator_min_log,
             memory_limit: usize::MAX,
             group: None,
             first_gpu: None,
@@ -126,26 +121,14 @@ impl<D: Device> CudaBackend<D> {
         }
     }
 
-    /// Returns a backend on the same device that uses generated code for chips of at least `2^log`
-    /// rows and interprets shorter chips. Results do not change. The default threshold is the size
-    /// at which compilation pays off.
-    #[must_use]
-    pub fn with_evaluator_threshold(&self, log: usize) -> Self {
-        self.reconfigured(self.memory_limit, log)
-    }
-
     /// Returns a backend on the same device that stores at most `memory_limit` bytes of data that
-    /// can be recomputed. Results do not change. The default limit is the device's free memory.
+    /// can be recomputed. Results do not change. The default limit is the device's free memory. The
+    /// new backend starts with empty caches.
     #[must_use]
     pub fn with_memory_limit(&self, memory_limit: usize) -> Self {
-        self.reconfigured(memory_limit, self.evaluator_min_log)
-    }
-
-    /// Returns a backend on the same devices with these settings and empty caches.
-    fn reconfigured(&self, memory_limit: usize, evaluator_min_log: usize) -> Self {
         let gpu = |gpu: &Self| Self {
             memory_limit,
-            ..Self::from_shared_device(gpu.memory.clone(), evaluator_min_log)
+            ..Self::from_shared_device(gpu.memory.clone())
         };
         Self::from_gpus(self.gpus().iter().map(gpu).collect(), self.shard_min_log)
     }

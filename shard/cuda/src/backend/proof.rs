@@ -4,7 +4,8 @@
 
 use super::chip::Chip;
 use super::fold::{EntryType, Matrix};
-use super::gkr::{Fractions, Layer};
+use super::fractions::Fractions;
+use super::gkr::Layer;
 use super::launch::{Column, Ext};
 use super::leaves::LeafRange;
 use super::sources::RowShard;
@@ -147,7 +148,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn gkr_start(&self, fractions: Fractions<D>, point: &[QM31], mu: QM31) -> Layer<D> {
-        self.start_layer(fractions, point, mu)
+        Self::start_layer(fractions, point, mu)
     }
 
     fn gkr_round(&self, layer: &mut Layer<D>, challenge: Option<QM31>) -> [QM31; 2] {
@@ -155,7 +156,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn gkr_end(&self, layer: Layer<D>, challenge: QM31) -> [QM31; 4] {
-        self.layer_final_values(&layer, challenge)
+        self.layer_final_values(layer, challenge)
     }
 
     fn claim_vector(

@@ -8,6 +8,7 @@ use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, PublicColumn};
 use obelysk_protocol::field::{M31, signed};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The rows of a lookup or chip (the sub-circuit of one operation) that are assigned to one GPU:
@@ -37,6 +38,69 @@ impl RowShard {
 pub(super) struct PreparedSource<D: Device> {
     pub(super) access: SourceAccess,
     pub(super) buffer: Buffer<D>,
+}
+
+/// The distinct sources that a kernel reads, each prepared once.
+pub(super) struct SourceList<'a, D: Device> {
+    backend: &'a CudaBackend<D>,
+    circuit: &'a Circuit,
+    columns: &'a [Column<D>],
+    /// The index of each column among the sources: when it is read in full, and when only this
+    /// GPU's shard is read.
+    column_indices: Vec<[Option<u32>; 2]>,
+    public_indices: BTreeMap<Source, u32>,
+    pub(super) accesses: Vec<SourceAccess>,
+    /// The buffer that each source points into.
+    pub(super) buffers: Vec<Buffer<D>>,
+    /// Sorted indices of the sources of which this GPU holds only its own rows.
+    pub(super) sharded: Vec<usize>,
+}
+
+impl<'a, D: Device> SourceList<'a, D> {
+    pub(super) fn new(
+        backend: &'a CudaBackend<D>,
+        circuit: &'a Circuit,
+        columns: &'a [Column<D>],
+    ) -> Self {
+        Self {
+            backend,
+            circuit,
+            columns,
+            column_indices: vec![[None; 2]; columns.len()],
+            public_indices: BTreeMap::new(),
+            accesses: Vec::new(),
+            buffers: Vec::new(),
+            sharded: Vec::new(),
+        }
+    }
+
+    /// Returns the index of a source for reading in these rows, and prepares it if it is new.
+    pub(super) fn index_of(&mut self, source: Source, rows: &RowShard) -> u32 {
+        let next = self.accesses.len() as u32;
+        let column = self.circuit.witness_index(source);
+        let is_sharded = column.is_some_and(|column| rows.reads_shard_of(&self.columns[column]));
+        let index = match column {
+            Some(i) => *self.column_indices[i][usize::from(is_sharded)].get_or_insert(next),
+            None => *self.public_indices.entry(source).or_insert(next),
+        };
+        if index == next {
+            let prepared = self
+                .backend
+                .prepare_source(self.circuit, source, self.columns, rows);
+            self.accesses.push(prepared.access);
+            self.buffers.push(prepared.buffer);
+            self.sharded.extend(is_sharded.then_some(index as usize));
+        }
+        index
+    }
+
+    /// Adds a column that is not part of the circuit, and returns its index.
+    pub(super) fn push_column(&mut self, column: Buffer<D>) -> u32 {
+        self.accesses
+            .push(cyclic_access(column.address(), column.len() / 4));
+        self.buffers.push(column);
+        self.accesses.len() as u32 - 1
+    }
 }
 
 /// Returns a descriptor that reads a column of `len` elements cyclically.

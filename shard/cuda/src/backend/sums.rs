@@ -3,6 +3,7 @@
 //! waits for the device only once.
 
 use super::CudaBackend;
+use super::chip::ChipSum;
 use super::jobs::Jobs;
 use super::launch::{Buffer, Ext};
 use crate::device::{Arg, Device};
@@ -160,16 +161,21 @@ impl<D: Device> CudaBackend<D> {
     /// Launches the kernels that add the values of the sums to consecutive totals.
     fn launch_sums(&self, sums: &[Sum<'_, Self>], mut totals: u64) {
         let mut jobs = Jobs::default();
+        let mut chips = Vec::new();
         for sum in sums {
-            match sum {
-                Sum::Chip(chip, eq_weights) => {
-                    self.chip_sums(chip, eq_weights, Arg::Address(totals))
-                }
-                Sum::ChipValue(chip) => self.chip_final_value(chip, Arg::Address(totals)),
+            let chip_sum = |chip, eq_weights| ChipSum {
+                chip,
+                eq_weights,
+                totals,
+            };
+            match *sum {
+                Sum::Chip(chip, eq_weights) => chips.push(chip_sum(chip, Some(eq_weights))),
+                Sum::ChipValue(chip) => chips.push(chip_sum(chip, None)),
                 _ => push_job(&mut jobs, sum, totals),
             }
             totals += (TOTAL_BYTES * value_count(sum)) as u64;
         }
+        self.launch_chip_sums(&chips);
         self.launch_jobs("round_sums", &jobs, &[]);
     }
 

@@ -279,3 +279,7 @@ static inline T atomicMin(T* at, T value) {
 }
 template <typename T>
 static inline T atomicAdd(T* at, T value) { return __atomic_fetch_add(at, value, __ATOMIC_RELAXED); }
+static inline uint32_t atomicCAS(uint32_t* at, uint32_t expected, uint32_t value) {
+    __atomic_compare_exchange_n(at, &expected, value, false, __ATOMIC_RELAXED, __ATOMIC_RELAXED);
+    return expected;
+}

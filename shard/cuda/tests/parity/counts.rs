@@ -25,7 +25,7 @@ fn prove_and_count(
     security: SecurityParams,
 ) -> (Vec<u8>, Vec<SegmentCounts>) {
     let dir = tempfile::tempdir().unwrap();
-    let backend = CudaBackend::new(device).with_evaluator_threshold(usize::MAX);
+    let backend = CudaBackend::new(device);
     let registered = register::<Blake2s, _>(
         &CudaBackend::new(backend.device().with_thread_order(0)),
         &model,

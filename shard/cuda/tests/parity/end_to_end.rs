@@ -87,9 +87,8 @@ fn groups(host: &Host) -> Vec<CudaBackend<Host>> {
         (3, LINK_NEVER_FAILS),
         (4, 0),
     ];
-    let groups = groups.map(|(count, failing_copy)| {
-        group(&host.with_thread_order(3), count, failing_copy).with_evaluator_threshold(usize::MAX)
-    });
+    let groups =
+        groups.map(|(count, failing_copy)| group(&host.with_thread_order(3), count, failing_copy));
     groups[0].enable_memory_pool();
     groups[2].enable_memory_pool();
     groups.into()

@@ -5,6 +5,7 @@
 //! With `REQUIRE_KERNELS=1`, a missing C++ compiler fails the tests instead of skipping them.
 //! `REQUIRE_GPU=1` does the same for a missing GPU.
 
+mod awkward_circuits;
 mod ceilings;
 mod circuits;
 mod commit;
@@ -16,7 +17,6 @@ mod encoding;
 mod end_to_end;
 mod faults;
 mod field;
-mod generated;
 mod hidden;
 mod layers;
 #[cfg(target_os = "linux")]
@@ -57,6 +57,7 @@ macro_rules! checks {
 mod kernel_parity {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces, other_suites);
     checks!(segments: int16_ends, int8_ends, hidden_weights, key_streams);
+    checks!(awkward_circuits: ragged_trees, long_tree, wide_chip, long_chip);
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(encoding: long_rows);

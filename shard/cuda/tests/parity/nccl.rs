@@ -185,7 +185,7 @@ fn run_with_mock_libraries() {
     assert!(received == sent[8..]);
 
     set_fault(SUCCEED);
-    let gpus = gpus.map(|gpu| CudaBackend::new(gpu).with_evaluator_threshold(usize::MAX));
+    let gpus = gpus.map(CudaBackend::new);
     assert_eq!(
         assert_matches_cpu(&gpus, 2),
         set_fault(FAIL_LATER),

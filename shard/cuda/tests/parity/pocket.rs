@@ -80,13 +80,7 @@ fn assert_matches_cpu<D: Device>(backend: &CudaBackend<D>) {
 #[test]
 fn pocket_decoder_proof_on_the_emulator_matches_the_cpu() {
     if let Some(host) = host() {
-        // A C++ compiler needs minutes for the evaluators of real chips, so they are interpreted
-        // here. NVRTC and the chip tests cover generated evaluators.
-        assert_matches_cpu(
-            &group(&host, 2, LINK_NEVER_FAILS)
-                .with_shard_threshold(11)
-                .with_evaluator_threshold(usize::MAX),
-        );
+        assert_matches_cpu(&group(&host, 2, LINK_NEVER_FAILS).with_shard_threshold(11));
     }
 }
 

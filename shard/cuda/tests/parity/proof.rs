@@ -13,8 +13,6 @@ use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::reference::Reference;
 use std::collections::{BTreeMap, BTreeSet};
-use std::thread;
-use std::time::Duration;
 
 /// log2 of the longest column tested. Circuit columns can be long, and the reference backend
 /// expands each into an extension field vector.
@@ -216,7 +214,7 @@ pub fn to_tiles(shape: MatrixShape, data: &[i8], a: usize, b: usize) -> Vec<i8> 
 }
 
 /// Returns random values for a circuit's columns, followed by its sum columns.
-fn random_columns<D: Device>(
+pub fn random_columns<D: Device>(
     backend: &CudaBackend<D>,
     circuit: &Circuit,
     rng: &mut Rng,
@@ -232,7 +230,7 @@ fn random_columns<D: Device>(
 }
 
 /// Checks every layer of the lookup tree, with all its sumcheck rounds.
-fn check_tree<D: Device>(backend: &CudaBackend<D>, circuit: &Circuit, rng: &mut Rng) {
+pub fn check_tree<D: Device>(backend: &CudaBackend<D>, circuit: &Circuit, rng: &mut Rng) {
     let (host, device) = random_columns(backend, circuit, rng);
     let alpha = rng.felt();
     let beta = rng.felt();
@@ -276,7 +274,7 @@ fn check_tree<D: Device>(backend: &CudaBackend<D>, circuit: &Circuit, rng: &mut 
 }
 
 /// A memory limit in bytes that no toy's tree fits in, so most layers are computed in tiles.
-const LOW_MEMORY_LIMIT: usize = 1 << 14;
+pub const LOW_MEMORY_LIMIT: usize = 1 << 14;
 
 /// Checks the LogUp trees of the toy circuits, with ample and with scarce memory.
 pub fn lookups<D: Device>(backend: &CudaBackend<D>) {
@@ -324,23 +322,39 @@ fn without_large_tables(circuit: &Circuit) -> Option<Circuit> {
     (!circuit.tables.is_empty()).then_some(circuit)
 }
 
-/// Number of evaluators to compile, and maximum number of monomials in each. For the emulator, a
-/// C++ compiler takes seconds for one evaluator of this size.
-const EVALUATOR_COUNT: usize = 4;
-const MAX_MONOMIALS: usize = 40;
+/// Checks every round of a chip's sumcheck over `2^log` rows, and its final value.
+pub fn check_chip<D: Device>(
+    backend: &CudaBackend<D>,
+    circuit: &Circuit,
+    log: usize,
+    terms: &[(QM31, Vec<Source>)],
+    columns: &ColumnPair<D>,
+    rng: &mut Rng,
+) {
+    let (host, device) = columns;
+    let mut chip = backend.chip(circuit, log, terms, device);
+    let mut expected = Reference.chip(circuit, log, terms, host);
+    for round in (0..log).rev() {
+        let eq_weights = rng.felts(1 << round);
+        assert_eq!(
+            backend.chip_round(&chip, &backend.vector(&eq_weights)),
+            Reference.chip_round(&expected, &eq_weights),
+            "{} {log} {round}",
+            circuit.name
+        );
+        let r = rng.felt();
+        backend.chip_fold(&mut chip, r);
+        Reference.chip_fold(&mut expected, r);
+    }
+    assert_eq!(backend.chip_value(&chip), Reference.chip_value(&expected));
+}
 
-/// Checks the sumchecks of chips (sub-circuits), both interpreted and with generated kernels
-/// (evaluators).
+/// Checks the sumchecks of the toy circuits' chips (sub-circuits).
 pub fn chips<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(12);
     let mut source_kinds = BTreeSet::new();
-    let mut generated = 0;
-    // Three strategies: interpreted, generated code, and interpreted until the generated code is
-    // compiled.
-    let strategies = [usize::MAX, 0, 0].map(|from| backend.with_evaluator_threshold(from));
-    strategies[2].compile_in_background();
     for circuit in &circuits() {
-        let (host, device) = random_columns(backend, circuit, &mut rng);
+        let columns = random_columns(backend, circuit, &mut rng);
         let mut groups: BTreeMap<usize, Vec<(QM31, Vec<Source>)>> = BTreeMap::new();
         let exprs = circuit.constraints.iter().map(|x| (&x.expr, x.log_size));
         let inputs = circuit
@@ -368,47 +382,9 @@ pub fn chips<D: Device>(backend: &CudaBackend<D>) {
                     .map(std::mem::discriminant)
                     .map(|d| format!("{d:?}")),
             );
-            // The first evaluator's chip must be long enough to be sharded over several devices.
-            let uses_evaluator = generated < EVALUATOR_COUNT
-                && (2..=MAX_MONOMIALS).contains(&terms.len())
-                && (generated > 0 || log >= 5);
-            generated += usize::from(uses_evaluator);
-            let used = &strategies[..if uses_evaluator { 3 } else { 1 }];
-            let mut chips: Vec<_> = used
-                .iter()
-                .map(|backend| backend.chip(circuit, log, &terms, &device))
-                .collect();
-            if uses_evaluator {
-                while strategies[2].compiling() > 0 {
-                    thread::sleep(Duration::from_millis(5));
-                }
-                chips.push(strategies[2].chip(circuit, log, &terms, &device));
-            }
-            let mut expected = Reference.chip(circuit, log, &terms, &host);
-            for round in (0..log).rev() {
-                let eq_weights = rng.felts(1 << round);
-                let r = rng.felt();
-                let sums = Reference.chip_round(&expected, &eq_weights);
-                for chip in &mut chips {
-                    assert_eq!(
-                        backend.chip_round(chip, &backend.vector(&eq_weights)),
-                        sums,
-                        "{} {log} {round}",
-                        circuit.name
-                    );
-                    backend.chip_fold(chip, r);
-                }
-                Reference.chip_fold(&mut expected, r);
-            }
-            for chip in &chips {
-                assert_eq!(backend.chip_value(chip), Reference.chip_value(&expected));
-            }
+            check_chip(backend, circuit, log, &terms, &columns, &mut rng);
         }
     }
-    assert_eq!(
-        generated, EVALUATOR_COUNT,
-        "the toy models should have enough chips of this size"
-    );
     assert_eq!(
         source_kinds.len(),
         5,
@@ -418,7 +394,7 @@ pub fn chips<D: Device>(backend: &CudaBackend<D>) {
 }
 
 /// A circuit's columns, on the host and on the device.
-type ColumnPair<D> = (Vec<Vec<M31>>, Vec<Column<D>>);
+pub type ColumnPair<D> = (Vec<Vec<M31>>, Vec<Column<D>>);
 
 fn compare_claim<D: Device>(
     backend: &CudaBackend<D>,

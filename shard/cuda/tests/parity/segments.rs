@@ -433,7 +433,6 @@ fn embedding_and_head_copy_nothing_for_each_logit() {
         let counts = backend.device().take_counts();
         let calls = backend.device().take_driver_calls();
         println!("segment {segment}: {counts:?} {calls:?}");
-        let multiplicities = calls.launches.get("count_rows").unwrap_or(&0);
-        assert!(counts.launches - multiplicities <= 20 && counts.copied_bytes() <= 8 << 20);
+        assert!(counts.launches <= 22 && counts.copied_bytes() <= 8 << 20);
     }
 }

@@ -130,19 +130,17 @@ fn parity_tests_launch_every_kernel() {
     ] {
         check(&gpu_pair);
     }
-    let generated = ["chip_base", "chip_ext"];
-    let all: BTreeSet<&str> = source::kernels().keys().copied().chain(generated).collect();
+    let all: BTreeSet<&str> = source::kernels().keys().copied().collect();
     assert_eq!(
         &backend.device().launched() | &gpu_pair.device().launched(),
         all
     );
     let sharded_kernels = [
-        "chip_base",
-        "chip_ext",
+        "chip_round_base",
         "chip_round_ext",
         "claim_wide",
         "claim_deep",
-        "gkr_bind_parts",
+        "gkr_bind_ext",
     ];
     for launched in gpu_pair.devices().map(Host::launched) {
         assert!(

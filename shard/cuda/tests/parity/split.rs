@@ -42,8 +42,8 @@ fn eight_gpus_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
                 .with_budget(budget)
                 .linked_devices(count, LINK_NEVER_FAILS),
             count,
-        )[0]
-        .with_evaluator_threshold(usize::MAX);
+        )
+        .swap_remove(0);
         let (_, segments, gpus) = prove_counted_by_gpu(&backend, &loaded, &input).unwrap();
         (segments[1], gpus)
     };

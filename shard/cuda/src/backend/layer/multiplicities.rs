@@ -2,23 +2,45 @@
 //! stores the columns.
 
 use super::super::CudaBackend;
-use super::super::launch::{Column, threads_for};
-use super::super::leaves::ProgramBuilder;
+use super::super::launch::{Column, THREADS_PER_BLOCK};
+use super::super::program::{ProgramBuilder, ROWS_PER_THREAD};
+use super::super::sources::RowShard;
 use crate::device::{Arg, Device};
-use bytemuck::cast_slice;
+use bytemuck::{Pod, Zeroable, cast_slice};
 use obelysk_protocol::circuit::Circuit;
-use obelysk_protocol::circuit::table::RowIndex;
+use obelysk_protocol::circuit::table::{MAX_TUPLE, RowIndex, Table, TableColumn};
 
-/// log2 of the row count of the largest table whose counters fit in a thread block's shared memory
-/// (16 KiB).
-const SHARED_COUNTERS_LOG: usize = 12;
-/// Number of lookups that a thread counts before its block adds its counters to the totals.
-const LOOKUPS_PER_THREAD: u64 = 32;
-/// Maximum number of thread blocks per launch, enough to saturate any GPU.
-const MAX_BLOCKS: u64 = 1 << 14;
+/// Size in bytes of a thread block's own counters: 2,048 slots of a row and its count. Must match
+/// `count.cu`.
+const NEAR_COUNTER_BYTES: usize = 2048 * 8;
+/// Number of times that a thread takes rows before its block adds its counters to the totals. A
+/// block then counts sixteen lookups for each slot that it clears and adds.
+const STEPS_PER_THREAD: usize = 32;
 
-/// Maximum number of entries in a lookup tuple. Must match `count.cu`.
-const MAX_ENTRIES: usize = 5;
+/// A table whose lookups are counted. Must match `count.cu`.
+#[derive(Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+struct CountedTable {
+    values: u64,
+    counts: u64,
+    /// The index at which the table's rule starts among all rules.
+    rule: u32,
+    rows: u32,
+    /// See [`implied_entries`].
+    implied: u32,
+    unused: u32,
+}
+
+/// Returns the number of first entries of a tuple that need no comparison with the table, because
+/// they match whenever the rule finds a row. This spares range checks a random read.
+fn implied_entries(table: &Table) -> u32 {
+    match (&table.index, table.columns.first()) {
+        (RowIndex::First { offset }, Some(TableColumn::Identity { offset: first })) => {
+            u32::from(offset == first)
+        }
+        _ => 0,
+    }
+}
 
 /// Encodes the rule that maps a tuple to its table row, in the format that `count.cu` reads: a
 /// number that identifies the kind of rule, followed by its parameters.
@@ -60,59 +82,49 @@ impl<D: Device> CudaBackend<D> {
         circuit: &Circuit,
         columns: &[Column<D>],
     ) -> Option<()> {
-        if circuit.tuple_len() > MAX_ENTRIES {
+        let tuple_len = circuit.tuple_len();
+        if tuple_len > MAX_TUPLE {
             return None;
         }
-        // A program is a lookup's expressions, encoded for a kernel to evaluate.
+        let values = self.build_tables(&circuit.tables.iter().collect::<Vec<_>>());
         let mut builder = ProgramBuilder::new(self, circuit, columns);
-        let missing = self.zeros(1);
+        let mut tables = Vec::new();
+        let mut rules = Vec::new();
         for (i, table) in circuit.tables.iter().enumerate() {
-            let values = self.upload_table(table);
-            let rule = self.constant(cast_slice(&encode_row_rule(&table.index)));
-            let uses_shared_counters = table.log_size <= SHARED_COUNTERS_LOG;
-            let shared_bytes = if uses_shared_counters {
-                4 << table.log_size
-            } else {
-                0
-            };
-            let counts = &columns[table.multiplicity as usize].data;
-            for lookup in circuit.lookups.iter().filter(|l| l.table == i) {
-                let program = builder.lookup(lookup);
-                let sources = self.constant(cast_slice(&program.sources));
-                let terms = self.constant(cast_slice(&program.terms));
-                let starts = self.constant(cast_slice(&program.starts));
-                let n = 1u64 << lookup.log_size;
-                let args = [
-                    sources.arg(),
-                    terms.arg(),
-                    starts.arg(),
-                    Arg::U32(lookup.inputs.len() as u32),
-                    Arg::U32(lookup.masked.is_some().into()),
-                    Arg::U32(program.numerator),
-                    values.arg(),
-                    Arg::U64(1 << table.log_size),
-                    rule.arg(),
-                    Arg::U32(uses_shared_counters.into()),
-                    Arg::U64(n),
-                    counts.arg(),
-                    missing.arg(),
-                ];
-                let threads = threads_for(n);
-                let per_block = u64::from(threads)
-                    * if uses_shared_counters {
-                        LOOKUPS_PER_THREAD
-                    } else {
-                        1
-                    };
-                self.launch_grid(
-                    "count_rows",
-                    n.div_ceil(per_block).min(MAX_BLOCKS),
-                    threads,
-                    shared_bytes,
-                    &args,
-                );
+            tables.push(CountedTable {
+                values: values[i].address(),
+                counts: columns[table.multiplicity as usize].data.address(),
+                rule: rules.len() as u32,
+                rows: 1 << table.log_size,
+                implied: implied_entries(table),
+                unused: 0,
+            });
+            rules.extend(encode_row_rule(&table.index));
+            for lookup in circuit.lookups.iter().filter(|lookup| lookup.table == i) {
+                builder.push_lookup(lookup, &RowShard::full(lookup.log_size));
+                builder.align();
             }
         }
+        let program = builder.finish();
+        let tables = self.constant(cast_slice(&tables));
+        let rules = self.constant(cast_slice(&rules));
+        let missing = self.zeros(1);
+        let mut args = program.args().to_vec();
+        args.extend([
+            tables.arg(),
+            rules.arg(),
+            Arg::U32(STEPS_PER_THREAD as u32),
+            Arg::U64(program.len as u64),
+            missing.arg(),
+        ]);
+        let rows_per_step = ROWS_PER_THREAD * THREADS_PER_BLOCK as usize;
+        self.launch_grid(
+            "count_rows",
+            program.len.div_ceil(rows_per_step * STEPS_PER_THREAD) as u64,
+            THREADS_PER_BLOCK,
+            NEAR_COUNTER_BYTES + 4 * tuple_len * rows_per_step,
+            &args,
+        );
         (missing.read_words(0, 1)[0] == 0).then_some(())
     }
 }

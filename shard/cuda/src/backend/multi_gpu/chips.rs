@@ -1,6 +1,5 @@
 //! Shards the sumcheck of a chip (the sub-circuit of one operation) over a GPU group. Every GPU
-//! evaluates the same monomials on its own rows, and therefore uses the same generated kernel
-//! (evaluator).
+//! evaluates the same monomials on its own rows.
 
 use super::super::CudaBackend;
 use super::super::chip::Chip;
@@ -13,8 +12,7 @@ use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::QM31;
 
 impl<D: Device> GpuGroup<D> {
-    /// Sets up the chip on one GPU at a time, so that the others reuse the evaluator that the first
-    /// GPU compiled.
+    /// Sets up the chip on every GPU.
     pub(in super::super) fn new_chip(
         &self,
         circuit: &Circuit,
@@ -60,9 +58,9 @@ impl<D: Device> CudaBackend<D> {
         let merged = self.upload(&bytes);
         for (k, source) in sharded_sources.into_iter().enumerate() {
             chip.sources[source].data = merged.address() + (k * EXT_BYTES * chip.rows.total) as u64;
+            chip.buffers[source] = merged.clone();
         }
         chip.rows.range = 0..chip.rows.total;
-        chip.retain_buffer(merged);
         chip
     }
 }

@@ -5,13 +5,11 @@
 //! fractions nor a layer's first sumcheck rounds cross a tile boundary. Once only a few fractions
 //! per tile remain, they move to the first GPU.
 
-use super::super::gkr::{
-    BoundChildren, ChildStorage, EqWeights, Fractions, Layer, LayerStorage, Numerators,
-    ResidentFractions,
-};
+use super::super::fractions::{Fractions, LayerStorage, NumeratorField};
+use super::super::gkr::{EqWeights, SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
 use super::super::launch::{Buffer, Column, EXT_BYTES};
 use super::super::leaves::LeafRange;
-use super::{GpuGroup, MIN_TILE_LOG};
+use super::GpuGroup;
 use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{QM31, ZERO};
@@ -24,7 +22,8 @@ struct Tiles<D: Device> {
     indices: [Buffer<D>; 2],
 }
 
-/// A tree layer that is sharded over a GPU group.
+/// A tree layer that is sharded over a GPU group. Each tile holds at least one square of its
+/// sumcheck.
 pub(in super::super) struct ShardedFractions<D: Device> {
     pub(in super::super) group: Arc<GpuGroup<D>>,
     pub(in super::super) shards: Vec<Fractions<D>>,
@@ -37,14 +36,45 @@ pub(in super::super) struct ShardedFractions<D: Device> {
     stored_len: usize,
 }
 
-/// A sharded tree layer during its sumcheck.
-pub(in super::super) struct ShardedLayer<D: Device> {
-    shards: Vec<Layer<D>>,
-    tiles: Arc<Vec<Tiles<D>>>,
-    /// Number of variables of the children within a tile, before the first round.
-    tile_variables: usize,
-    /// Number of children in memory before the first round.
-    stored_len: usize,
+impl<D: Device> ShardedFractions<D> {
+    /// Returns each GPU's eq weights of its squares, whose variables have the coordinates `point`.
+    pub(in super::super) fn eq_weights(&self, point: &[QM31]) -> Vec<EqWeights<D>> {
+        let (low, high) = point.split_at(self.tile_log - SQUARE_LOG);
+        self.group.map_parallel(|i, gpu| {
+            // A tile's weight is the eq weight of its index.
+            let tiles = &self.tiles[i];
+            let all_weights = gpu.local_eq(high);
+            let table = gpu.buffer(EXT_BYTES * tiles.count);
+            let words = 4 * tiles.count as u64;
+            let args = [
+                all_weights.data.arg(),
+                Arg::U64(4),
+                tiles.indices[0].arg(),
+                Arg::U64(words),
+                table.arg(),
+            ];
+            gpu.launch_over("gather_blocks", words, &args);
+            gpu.eq_weights(low, table)
+        })
+    }
+
+    /// Sums the squares of all GPUs. The challenge `mu` combines the claims on numerators and
+    /// denominators.
+    pub(in super::super) fn sum_squares(
+        &self,
+        weights: &[EqWeights<D>],
+        mu: QM31,
+    ) -> [QM31; SUM_COUNT] {
+        let sums = self.group.map_parallel(|i, gpu| {
+            let sum = SquareSum {
+                weights: &weights[i],
+                low_log: self.tile_log - SQUARE_LOG,
+                mu,
+            };
+            gpu.sum_squares(&self.shards[i], &sum)
+        });
+        std::array::from_fn(|k| sums.iter().fold(ZERO, |sum, gpu_sums| sum + gpu_sums[k]))
+    }
 }
 
 impl<D: Device> GpuGroup<D> {
@@ -118,49 +148,53 @@ impl<D: Device> GpuGroup<D> {
         })))
     }
 
-    /// Computes the layer above this one, and moves it to the first GPU once the tiles are too
-    /// small.
+    /// Computes the layer above this one.
     pub(in super::super) fn parent_layer(&self, fractions: &ShardedFractions<D>) -> Fractions<D> {
-        let shards = self.map_parallel(|i, gpu| gpu.parent_layer(&fractions.shards[i]));
-        let tile_log = fractions.tile_log - 1;
-        let log = fractions.log_size - 1;
-        let stored = fractions.stored_len.div_ceil(2);
-        if tile_log >= MIN_TILE_LOG {
-            return Fractions(LayerStorage::Sharded(ShardedFractions {
-                group: fractions.group.clone(),
-                shards,
-                tiles: fractions.tiles.clone(),
-                tile_log,
-                log_size: log,
-                stored_len: stored,
-            }));
+        self.merge_if_small(ShardedFractions {
+            group: fractions.group.clone(),
+            shards: self.map_parallel(|i, gpu| gpu.parent_in_place(&fractions.shards[i])),
+            tiles: fractions.tiles.clone(),
+            tile_log: fractions.tile_log - 1,
+            log_size: fractions.log_size - 1,
+            stored_len: fractions.stored_len.div_ceil(2),
+        })
+    }
+
+    /// Binds the variables of two rounds of the layer's sumcheck.
+    pub(in super::super) fn bind_squares(
+        &self,
+        fractions: &ShardedFractions<D>,
+        challenges: [QM31; 2],
+    ) -> Fractions<D> {
+        self.merge_if_small(ShardedFractions {
+            group: fractions.group.clone(),
+            shards: self.map_parallel(|i, gpu| gpu.bind_squares(&fractions.shards[i], challenges)),
+            tiles: fractions.tiles.clone(),
+            tile_log: fractions.tile_log - 2,
+            log_size: fractions.log_size - 2,
+            stored_len: bound_len(fractions.stored_len),
+        })
+    }
+
+    /// Moves a layer above the leaves to the first GPU if its tiles are smaller than a square.
+    fn merge_if_small(&self, layer: ShardedFractions<D>) -> Fractions<D> {
+        if layer.tile_log >= SQUARE_LOG {
+            return Fractions(LayerStorage::Sharded(layer));
         }
         let first = &self.gpus[0];
-        let num = first.buffer(EXT_BYTES * stored);
-        let den = first.buffer(EXT_BYTES * stored);
-        for (shard, tiles) in shards.iter().zip(&*fractions.tiles) {
-            let layer = shard.resident();
-            let (Numerators::Base(numerators) | Numerators::Ext(numerators)) = &layer.num;
-            for (from, to) in [(numerators, &num), (&layer.den, &den)] {
-                self.scatter_tiles(
-                    tiles,
-                    first.to_local(from).slice(0, EXT_BYTES * layer.stored_len),
-                    tile_log,
-                    to.arg(),
-                );
-            }
+        let merged = first.empty_fractions(NumeratorField::Ext, layer.stored_len, layer.log_size);
+        let output = merged.output(0);
+        for (shard, tiles) in layer.shards.iter().zip(&*layer.tiles) {
+            let shard = shard.resident().copied_to(first);
+            self.scatter_tiles(tiles, &shard.numerators(), layer.tile_log, output.num);
+            self.scatter_tiles(tiles, &shard.denominators(), layer.tile_log, output.den);
         }
-        Fractions(LayerStorage::Resident(ResidentFractions {
-            num: Numerators::Ext(num),
-            den,
-            stored_len: stored,
-            log_size: log,
-        }))
+        merged.into()
     }
 
     /// Scatters the elements of one GPU's tiles, `2^log` per tile, to their positions in the
     /// complete layer. `from` must already be on the first GPU.
-    fn scatter_tiles(&self, tiles: &Tiles<D>, from: Buffer<D>, log: usize, to: Arg) {
+    fn scatter_tiles(&self, tiles: &Tiles<D>, from: &Buffer<D>, log: usize, to: Arg) {
         let n = (from.len() / EXT_BYTES) as u64;
         self.gpus[0].launch_over(
             "place_tiles",
@@ -173,103 +207,5 @@ impl<D: Device> GpuGroup<D> {
                 to,
             ],
         );
-    }
-
-    /// Starts the sumcheck of a sharded layer at `point`. The challenge `mu` combines the claims on
-    /// numerators and denominators.
-    pub(in super::super) fn start_layer(
-        &self,
-        fractions: ShardedFractions<D>,
-        point: &[QM31],
-        mu: QM31,
-    ) -> Layer<D> {
-        let variables = fractions.tile_log - 1;
-        let shards = self.map_parallel_with(fractions.shards, |i, gpu, shard| {
-            // A tile's weight is the eq weight of its index.
-            let tiles = &fractions.tiles[i];
-            let tile_weights = gpu.local_eq(&point[variables..]);
-            let high = gpu.empty_ext(tiles.count);
-            let words = 4 * tiles.count as u64;
-            gpu.launch_over(
-                "gather_blocks",
-                words,
-                &[
-                    tile_weights.data.arg(),
-                    Arg::U64(4),
-                    tiles.indices[0].arg(),
-                    Arg::U64(words),
-                    high.data.arg(),
-                ],
-            );
-            Layer::new(
-                shard,
-                EqWeights::new(gpu.local_eq(&point[1..variables]), high),
-                point,
-                mu,
-            )
-        });
-        let sharded = ShardedLayer {
-            shards,
-            tiles: fractions.tiles,
-            tile_variables: variables,
-            stored_len: fractions.stored_len.div_ceil(2),
-        };
-        Layer {
-            children: ChildStorage::Sharded(sharded),
-            weights: Vec::new(),
-            challenges: Vec::new(),
-            point: point.to_vec(),
-            mu,
-        }
-    }
-
-    /// Returns a round's sums if the round stays within the tiles. Otherwise moves the layer to the
-    /// first GPU and returns `None`.
-    pub(in super::super) fn sharded_round(
-        &self,
-        layer: &mut Layer<D>,
-        challenge: Option<QM31>,
-    ) -> Option<[QM31; 3]> {
-        let ChildStorage::Sharded(sharded) = &mut layer.children else {
-            return None;
-        };
-        if layer.challenges.len() + 1 < sharded.tile_variables {
-            layer.challenges.extend(challenge);
-            let sums = self
-                .map_parallel_with(sharded.shards.iter_mut().collect(), |_, gpu, shard| {
-                    gpu.device_round(shard, challenge)
-                });
-            return Some(std::array::from_fn(|k| {
-                sums.iter().fold(ZERO, |sum, gpu_sums| sum + gpu_sums[k])
-            }));
-        }
-        let first = &self.gpus[0];
-        let stored = sharded.stored_len.div_ceil(1 << layer.challenges.len());
-        let merged = first.buffer(4 * EXT_BYTES * stored);
-        for (shard, tiles) in sharded.shards.iter().zip(&*sharded.tiles) {
-            let BoundChildren {
-                data,
-                stride,
-                stored: shard_len,
-            } = shard.children.bound_children();
-            let data = first.to_local(data);
-            // Two children per tile remain, stored in four vectors: the numerators and denominators
-            // of the even and the odd children.
-            (0..4).for_each(|k| {
-                self.scatter_tiles(
-                    tiles,
-                    data.slice(EXT_BYTES * k * stride, EXT_BYTES * shard_len),
-                    1,
-                    merged.arg_at(EXT_BYTES * k * stored),
-                )
-            });
-        }
-        layer.weights = vec![first.eq_weights(&layer.point[layer.challenges.len() + 1..])];
-        layer.children = ChildStorage::Bound {
-            data: merged,
-            stride: stored,
-            stored,
-        };
-        None
     }
 }

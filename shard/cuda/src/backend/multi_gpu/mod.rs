@@ -13,7 +13,7 @@ mod rows;
 mod transfer;
 mod vectors;
 
-pub(super) use lookups::{ShardedFractions, ShardedLayer};
+pub(super) use lookups::ShardedFractions;
 
 use super::CudaBackend;
 use super::launch::Buffer;
@@ -28,7 +28,7 @@ pub(super) const SHARD_MIN_LOG: usize = 16;
 /// log2 of the length below which a vector's shards are merged again (4 KiB).
 const MERGE_LOG: usize = 8;
 /// log2 of the number of leaves in the smallest lookup tile.
-const MIN_TILE_LOG: usize = 3;
+const MIN_TILE_LOG: usize = super::gkr::SQUARE_LOG;
 
 /// The GPUs of a group, each with its own single-GPU backend.
 pub(super) struct GpuGroup<D: Device> {

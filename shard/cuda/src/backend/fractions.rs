@@ -1,0 +1,285 @@
+//! Stores the layers of the LogUp tree, which adds up the lookups' fractions in pairs, and computes
+//! each layer from the one below. The constant padding leaves after the last table are not stored.
+//! One launch computes two layers, and the host computes the few layers below the root.
+
+use super::CudaBackend;
+use super::launch::{Buffer, EXT_BYTES, ext_from_words, threads_for};
+use super::multi_gpu::ShardedFractions;
+use super::streamed::StreamedLayer;
+use crate::device::{Arg, Device, DeviceError, abort_step};
+use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
+use std::sync::Arc;
+
+/// log2 of the number of fractions in the largest layer that the host handles. Its sumcheck takes
+/// under two thousand multiplications, about as long as one more wait for the device.
+pub(super) const MAX_HOST_LOG: usize = 8;
+
+/// The numerators, then the denominators, of an even and an odd fraction.
+pub(super) type Children = [QM31; 4];
+
+/// One layer of the tree.
+pub struct Fractions<D: Device>(pub(super) LayerStorage<D>);
+
+/// The way in which a layer's fractions are stored.
+pub(super) enum LayerStorage<D: Device> {
+    /// In device memory.
+    Resident(ResidentFractions<D>),
+    /// Not stored, but recomputed from the columns on every read, one tile (a range of fractions)
+    /// at a time.
+    Streamed(StreamedLayer<D>),
+    /// Split across the GPUs of a group.
+    Sharded(ShardedFractions<D>),
+    /// In host memory, including the constant fractions.
+    Host(Vec<Children>),
+}
+
+/// The field of a layer's numerators: the base field for the leaves, and else the extension field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NumeratorField {
+    Base,
+    Ext,
+}
+
+impl NumeratorField {
+    const fn bytes(self) -> usize {
+        match self {
+            Self::Base => size_of::<M31>(),
+            Self::Ext => EXT_BYTES,
+        }
+    }
+}
+
+/// The first `stored_len` of `2^log_size` fractions. The rest are implicitly 0/1.
+pub(super) struct ResidentFractions<D: Device> {
+    /// The denominators, followed by the numerators.
+    data: Buffer<D>,
+    pub(super) field: NumeratorField,
+    pub(super) stored_len: usize,
+    pub(super) log_size: usize,
+    /// The layer above, if the launch that computed this layer computed it too.
+    parent: Option<Arc<Self>>,
+}
+
+/// The addresses to which a kernel writes a layer's fractions.
+#[derive(Clone, Copy)]
+pub(super) struct LayerOutput {
+    pub(super) num: Arg,
+    pub(super) den: Arg,
+}
+
+impl LayerOutput {
+    /// Tells a kernel not to write the layer.
+    pub(super) const NONE: Self = Self {
+        num: Arg::Address(0),
+        den: Arg::Address(0),
+    };
+
+    pub(super) const fn args(&self) -> [Arg; 2] {
+        [self.num, self.den]
+    }
+}
+
+impl<D: Device> Clone for ResidentFractions<D> {
+    /// Returns another view of the same memory.
+    fn clone(&self) -> Self {
+        Self {
+            data: self.data.clone(),
+            parent: self.parent.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<D: Device> ResidentFractions<D> {
+    pub(super) fn with_parent(self, parent: Self) -> Self {
+        Self {
+            parent: Some(Arc::new(parent)),
+            ..self
+        }
+    }
+
+    /// Returns the layer in the memory of this GPU.
+    pub(super) fn copied_to(&self, gpu: &CudaBackend<D>) -> Self {
+        Self {
+            data: gpu.to_local(&self.data),
+            parent: None,
+            ..*self
+        }
+    }
+
+    pub(super) fn denominators(&self) -> Buffer<D> {
+        self.data.slice(0, EXT_BYTES * self.stored_len)
+    }
+
+    pub(super) fn numerators(&self) -> Buffer<D> {
+        let bytes = self.field.bytes() * self.stored_len;
+        self.data.slice(EXT_BYTES * self.stored_len, bytes)
+    }
+
+    /// Returns the addresses of the fractions from number `first` on.
+    pub(super) fn output(&self, first: usize) -> LayerOutput {
+        let numerators = EXT_BYTES * self.stored_len;
+        LayerOutput {
+            num: self.data.arg_at(numerators + self.field.bytes() * first),
+            den: self.data.arg_at(EXT_BYTES * first),
+        }
+    }
+
+    /// Returns the first arguments of a kernel that reads the layer.
+    pub(super) fn args(&self) -> [Arg; 3] {
+        let LayerOutput { num, den } = self.output(0);
+        [num, den, Arg::U64(self.stored_len as u64)]
+    }
+
+    /// Downloads the first `count` pairs of fractions. All fractions take only one transfer.
+    fn download_pairs(&self, count: usize) -> Vec<Children> {
+        let stored = self.stored_len.min(2 * count);
+        let den_words = EXT_BYTES / 4 * stored;
+        let num_words = self.field.bytes() / 4 * stored;
+        let words = if stored == self.stored_len {
+            self.data.read_words(0, den_words + num_words)
+        } else {
+            let den = self.data.read_words(0, den_words);
+            [den, self.numerators().read_words(0, num_words)].concat()
+        };
+        let (den, num) = words.split_at(den_words);
+        let mut num = match self.field {
+            NumeratorField::Base => num
+                .iter()
+                .map(|&word| M31::from_u32_unchecked(word).into())
+                .collect(),
+            NumeratorField::Ext => ext_from_words(num),
+        };
+        let mut den = ext_from_words(den);
+        num.resize(2 * count, ZERO);
+        den.resize(2 * count, ONE);
+        num.chunks_exact(2)
+            .zip(den.chunks_exact(2))
+            .map(|(n, d)| [n[0], n[1], d[0], d[1]])
+            .collect()
+    }
+}
+
+/// Aborts with an internal error when a step finds a layer in a storage that it cannot read.
+pub(super) fn abort_misplaced(operation: &str) -> ! {
+    abort_step(DeviceError::Kernel {
+        kernel: operation.to_owned(),
+        reason: "the LogUp layer is not resident on this device".to_owned(),
+    })
+}
+
+impl<D: Device> Fractions<D> {
+    pub(super) fn resident(&self) -> &ResidentFractions<D> {
+        let LayerStorage::Resident(fractions) = &self.0 else {
+            abort_misplaced("fractions")
+        };
+        fractions
+    }
+
+    /// Downloads the layer if it is in device memory and small enough for the host.
+    pub(super) fn download_if_small(&self) -> Option<Vec<Children>> {
+        match &self.0 {
+            LayerStorage::Resident(layer) if layer.log_size <= MAX_HOST_LOG => {
+                Some(layer.download_pairs(1 << layer.log_size.saturating_sub(1)))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl<D: Device> From<ResidentFractions<D>> for Fractions<D> {
+    fn from(layer: ResidentFractions<D>) -> Self {
+        Self(LayerStorage::Resident(layer))
+    }
+}
+
+impl<D: Device> CudaBackend<D> {
+    /// Allocates a layer of `2^log_size` fractions, of which `stored_len` are stored.
+    pub(super) fn empty_fractions(
+        &self,
+        field: NumeratorField,
+        stored_len: usize,
+        log_size: usize,
+    ) -> ResidentFractions<D> {
+        ResidentFractions {
+            data: self.buffer((EXT_BYTES + field.bytes()) * stored_len),
+            field,
+            stored_len,
+            log_size,
+            parent: None,
+        }
+    }
+
+    /// Allocates the layer above this one.
+    pub(super) fn empty_parent(&self, layer: &ResidentFractions<D>) -> ResidentFractions<D> {
+        self.empty_fractions(
+            NumeratorField::Ext,
+            layer.stored_len.div_ceil(2),
+            layer.log_size.saturating_sub(1),
+        )
+    }
+
+    /// Computes the layer above this one, by adding adjacent pairs of fractions.
+    pub(super) fn parent_layer(&self, fractions: &Fractions<D>) -> Fractions<D> {
+        fractions.download_if_small().map_or_else(
+            || self.parent_in_place(fractions),
+            |children| Fractions(LayerStorage::Host(host_parents(&children))),
+        )
+    }
+
+    /// Like [`Self::parent_layer`], but never moves a layer to the host.
+    pub(super) fn parent_in_place(&self, fractions: &Fractions<D>) -> Fractions<D> {
+        match &fractions.0 {
+            LayerStorage::Resident(layer) => self.resident_parent_layer(layer).into(),
+            LayerStorage::Streamed(layer) => self.streamed_parent_layer(layer),
+            LayerStorage::Sharded(layer) => layer.group.parent_layer(layer),
+            LayerStorage::Host(children) => Fractions(LayerStorage::Host(host_parents(children))),
+        }
+    }
+
+    fn resident_parent_layer(&self, layer: &ResidentFractions<D>) -> ResidentFractions<D> {
+        if let Some(parent) = &layer.parent {
+            return ResidentFractions::clone(parent);
+        }
+        let parent = self.empty_parent(layer);
+        let grandparent = self.empty_parent(&parent);
+        self.launch_layers(layer, [parent.output(0), grandparent.output(0)]);
+        parent.with_parent(grandparent)
+    }
+
+    /// Writes the parents and the grandparents of a layer's fractions to `outputs`. The layer must
+    /// be above the leaves, whose own launch computes theirs.
+    pub(super) fn launch_layers(&self, layer: &ResidentFractions<D>, outputs: [LayerOutput; 2]) {
+        let mut args = layer.args().to_vec();
+        args.extend(outputs.iter().flat_map(LayerOutput::args));
+        self.launch_over_quads("logup_layers", layer.stored_len, &args);
+    }
+
+    /// Launches a kernel with one thread for every four of `count` fractions.
+    pub(super) fn launch_over_quads(&self, kernel: &'static str, count: usize, args: &[Arg]) {
+        let quads = count.div_ceil(4) as u64;
+        let threads = threads_for(quads);
+        self.launch_grid(kernel, quads.div_ceil(threads.into()), threads, 0, args);
+    }
+
+    /// Returns the layer's first two fractions, which in the top layer are the root's children.
+    pub(super) fn root_children(&self, fractions: &Fractions<D>) -> Children {
+        match &fractions.0 {
+            LayerStorage::Resident(layer) => layer.download_pairs(1)[0],
+            LayerStorage::Streamed(layer) => self.compute_tile(layer, 0).download_pairs(1)[0],
+            LayerStorage::Sharded(layer) => self.root_children(&layer.shards[0]),
+            LayerStorage::Host(children) => children[0],
+        }
+    }
+}
+
+/// Adds each pair of fractions, and pairs up the sums.
+fn host_parents(children: &[Children]) -> Vec<Children> {
+    let add = |[n0, n1, d0, d1]: Children| [n0 * d1 + n1 * d0, d0 * d1];
+    let pair_up = |pairs: &[Children]| {
+        let [n0, d0] = add(pairs[0]);
+        let [n1, d1] = pairs.get(1).map_or([ZERO, ONE], |&odd| add(odd));
+        [n0, n1, d0, d1]
+    };
+    children.chunks(2).map(pair_up).collect()
+}
