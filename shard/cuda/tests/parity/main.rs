@@ -17,6 +17,7 @@ mod encoding;
 mod end_to_end;
 mod faults;
 mod field;
+mod generation;
 mod hidden;
 mod layers;
 #[cfg(target_os = "linux")]

@@ -6,16 +6,19 @@
 //! context length.
 
 use super::InferError;
+use super::int16::accelerator::{GenerationError, Offload, TokenRequest};
+use super::offloaded::OffloadedSequences;
 use super::sequences::{InputToken, Sequences};
 use super::source::Source;
 use super::{decoder, int16};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::sampling::{Noise, NoiseSource, Sampling};
+use obelysk_protocol::circuit::segment_count;
 use std::collections::BTreeMap;
 
 /// Maximum number of rows (tokens) per step. This bounds the memory used to prefill long prompts
 /// and does not affect results.
-const MAX_ROWS_PER_STEP: usize = 512;
+pub(super) const MAX_ROWS_PER_STEP: usize = 512;
 
 /// The part of generation that differs between int8 and int16 decoders: their arithmetic. Limits,
 /// batching and stop conditions are shared.
@@ -50,7 +53,8 @@ pub struct NextToken {
 /// Generates tokens for a changing batch of sequences.
 pub struct BatchGenerator<'d> {
     session: Box<dyn Session + 'd>,
-
+    /// The accelerator, if there is one. While it holds the KV caches, `session` has only lengths.
+    offloaded: Option<OffloadedSequences<'d>>,
     /// Fractional bits of the logits, or `None` if the model does not support sampling.
     logit_fraction: Option<u8>,
     /// Noise source of each sequence that is sampled.
@@ -80,10 +84,31 @@ impl<'d> BatchGenerator<'d> {
         }
     }
 
+    /// Like [`Self::new`], but generates on the accelerator of `offload` if there is one. Call
+    /// [`Self::try_step`] to tell the accelerator's errors from others.
+    ///
+    /// # Errors
+    /// Same as [`Self::new`]. With an accelerator, the model must be an int16 decoder.
+    pub fn with_offload(
+        descriptor: &'d Descriptor,
+        offload: Option<Offload<'d>>,
+    ) -> Result<Self, InferError> {
+        if offload.is_some() && descriptor.int16().is_none() {
+            let name = descriptor.name().to_owned();
+            return Err(InferError::Kind(name, "an int16 decoder"));
+        }
+        let segments = segment_count(descriptor);
+        Ok(Self {
+            offloaded: offload.map(|offload| OffloadedSequences::new(offload, segments)),
+            ..Self::new(descriptor)?
+        })
+    }
+
     /// Wraps an empty session. `logit_fraction` is `None` if the model does not support sampling.
     pub(super) fn from_session(session: impl Session + 'd, logit_fraction: Option<u8>) -> Self {
         Self {
             session: Box::new(session),
+            offloaded: None,
             logit_fraction,
             noise_sources: BTreeMap::new(),
             pending: Vec::new(),
@@ -143,6 +168,10 @@ impl<'d> BatchGenerator<'d> {
         self.pending.retain(|(other, _)| *other != sequence);
         self.noise_sources.remove(&sequence);
         self.session.sequences().leave(sequence);
+        if let Some(offloaded) = &mut self.offloaded {
+            offloaded.leave(sequence);
+            offloaded.is_on_cpu &= !self.pending.is_empty();
+        }
     }
 
     /// Runs one forward pass over the latest token of each decoding sequence, plus as many prompt
@@ -151,6 +180,18 @@ impl<'d> BatchGenerator<'d> {
     /// # Errors
     /// Fails if weights cannot be loaded. All sequences are then unusable.
     pub fn step<S: Source + ?Sized>(&mut self, source: &S) -> Result<Vec<NextToken>, InferError> {
+        self.try_step(source)
+            .map_err(GenerationError::into_infer_error)
+    }
+
+    /// Like [`Self::step`], with an error type that covers the accelerator.
+    ///
+    /// # Errors
+    /// Same as [`Self::step`]. Also fails if the accelerator fails and the CPU may not take over.
+    pub fn try_step<S: Source + ?Sized>(
+        &mut self,
+        source: &S,
+    ) -> Result<Vec<NextToken>, GenerationError> {
         let source: &dyn Source = &source;
         // Decoding sequences go first: each needs only one row, and a client is waiting for its
         // token.
@@ -171,26 +212,7 @@ impl<'d> BatchGenerator<'d> {
         if tokens.is_empty() {
             return Ok(Vec::new());
         }
-        // Run on a pool thread, which distributes work to the other threads much faster than an
-        // outside thread does.
-        let session = &mut self.session;
-        let noise_sources = &self.noise_sources;
-        let fraction = self.logit_fraction;
-        let ids = rayon::scope(|_| {
-            let x = session.feed(source, &tokens)?;
-            if output_rows.is_empty() {
-                return Ok(Vec::new());
-            }
-            let noise = |&row: &u32| {
-                let sequence = tokens[row as usize].sequence;
-                let last_position = session.sequences().length(sequence) as u32 - 1;
-                noise_sources
-                    .get(&sequence)?
-                    .noise(fraction?, last_position)
-            };
-            let noise: Vec<Option<Noise>> = output_rows.iter().map(noise).collect();
-            session.next_tokens(source, &x, &output_rows, &noise, tokens.len())
-        })?;
+        let ids = self.forward(source, &tokens, &output_rows)?;
         let mut next = Vec::with_capacity(ids.len());
         for (&row, id) in output_rows.iter().zip(ids) {
             let sequence = tokens[row as usize].sequence;
@@ -208,6 +230,54 @@ impl<'d> BatchGenerator<'d> {
             pending.into_iter().for_each(|(_, ids)| ids.push(token.id));
         }
         Ok(next)
+    }
+
+    /// Appends `tokens` to their sequences, and returns the token that follows each of
+    /// `output_rows`.
+    fn forward(
+        &mut self,
+        source: &dyn Source,
+        tokens: &[InputToken],
+        output_rows: &[u32],
+    ) -> Result<Vec<u32>, GenerationError> {
+        let positions = self.session.sequences().next_positions(tokens)?;
+        let noise = |&row: &u32| {
+            self.noise_sources
+                .get(&tokens[row as usize].sequence)?
+                .noise(self.logit_fraction?, positions[row as usize])
+        };
+        let noise: Vec<Option<Noise>> = output_rows.iter().map(noise).collect();
+        let session = &mut self.session;
+        let mut lost_tokens = Vec::new();
+        if let Some(offloaded) = &mut self.offloaded
+            && !offloaded.is_on_cpu
+        {
+            let requests: Vec<TokenRequest> = output_rows
+                .iter()
+                .zip(&noise)
+                .map(|(&row, &noise)| TokenRequest { row, noise })
+                .collect();
+            match offloaded.step(source, tokens, &positions, &requests) {
+                Ok(ids) => {
+                    session.sequences().advance_lengths(tokens);
+                    return Ok(ids);
+                }
+                Err(error) => lost_tokens = offloaded.fall_back(error)?,
+            }
+            session.sequences().rewind();
+        }
+        // Run on a pool thread, which distributes work to the other threads much faster than an
+        // outside thread does.
+        rayon::scope(|_| {
+            for lost_tokens in lost_tokens.chunks(MAX_ROWS_PER_STEP) {
+                session.feed(source, lost_tokens)?;
+            }
+            let x = session.feed(source, tokens)?;
+            if output_rows.is_empty() {
+                return Ok(Vec::new());
+            }
+            Ok(session.next_tokens(source, &x, output_rows, &noise, tokens.len())?)
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::InferError;
 use super::batching::BatchGenerator;
+use super::int16::accelerator::{GenerationError, Offload};
 use super::source::Source;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -46,18 +47,48 @@ pub fn sample_batch<S: Source + ?Sized>(
     )
 }
 
-/// Adds all prompts to `generator`, then steps until every completion has finished.
+/// Like [`sample_batch`], but generates on the accelerator of `offload` if there is one.
+///
+/// # Errors
+/// Same as [`sample_batch`]. Also fails if the accelerator fails and the CPU may not take over.
+pub fn sample_batch_with<S: Source + ?Sized>(
+    descriptor: &Descriptor,
+    source: &S,
+    offload: Option<Offload<'_>>,
+    prompts: &[&[u32]],
+    sampling: Option<Sampling>,
+    max_tokens: usize,
+    eos: &[u32],
+) -> Result<Vec<Vec<u32>>, GenerationError> {
+    let generator = BatchGenerator::with_offload(descriptor, offload)?;
+    complete(generator, source, prompts, sampling, max_tokens, eos)
+}
+
+/// Calls [`complete`] for a generator on the CPU.
 pub(super) fn run_to_completion<S: Source + ?Sized>(
-    mut generator: BatchGenerator<'_>,
+    generator: BatchGenerator<'_>,
     source: &S,
     prompts: &[&[u32]],
     sampling: Option<Sampling>,
     max_tokens: usize,
     eos: &[u32],
 ) -> Result<Vec<Vec<u32>>, InferError> {
+    complete(generator, source, prompts, sampling, max_tokens, eos)
+        .map_err(GenerationError::into_infer_error)
+}
+
+/// Adds all prompts to `generator`, then steps until every completion has finished.
+fn complete<S: Source + ?Sized>(
+    mut generator: BatchGenerator<'_>,
+    source: &S,
+    prompts: &[&[u32]],
+    sampling: Option<Sampling>,
+    max_tokens: usize,
+    eos: &[u32],
+) -> Result<Vec<Vec<u32>>, GenerationError> {
     let mut completions = vec![Vec::new(); prompts.len()];
     if prompts.iter().any(|p| p.is_empty()) {
-        return Err(InferError::Empty);
+        return Err(InferError::Empty.into());
     }
     if max_tokens == 0 {
         return Ok(completions);
@@ -68,7 +99,7 @@ pub(super) fn run_to_completion<S: Source + ?Sized>(
         .iter()
         .try_for_each(|prompt| generator.join_sampled(prompt, sampling).map(|_| ()))?;
     while !generator.is_empty() {
-        for next in generator.step(source)? {
+        for next in generator.try_step(source)? {
             let completion = &mut completions[next.sequence];
             completion.push(next.id);
             if next.last || completion.len() >= max_tokens || eos.contains(&next.id) {

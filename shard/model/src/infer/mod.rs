@@ -22,12 +22,13 @@ mod generate;
 pub mod int16;
 mod kernel;
 pub mod multiplier;
+mod offloaded;
 pub mod reference;
 mod sequences;
 mod source;
 
 pub use batching::{BatchGenerator, NextToken};
-pub use generate::{generate_batch, sample_batch};
+pub use generate::{generate_batch, sample_batch, sample_batch_with};
 
 use crate::tables;
 use crate::weights::{EmbedAxis, IntegerModel, Matrix, SegmentWeights, layer_shapes};

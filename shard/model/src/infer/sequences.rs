@@ -123,6 +123,15 @@ impl Sequences {
         }
     }
 
+    /// Sets the length of every sequence to zero. Call this only while the KV caches are empty,
+    /// because an accelerator holds them.
+    pub fn rewind(&mut self) {
+        self.lengths
+            .iter_mut()
+            .flatten()
+            .for_each(|length| *length = 0);
+    }
+
     /// Returns a layer's KV caches, indexed by sequence and KV head.
     pub fn layer_caches(&mut self, layer: usize) -> &mut [Vec<KvHeadCache>] {
         &mut self.caches[layer]

@@ -205,6 +205,56 @@ pub(super) fn next_tokens(
         .collect())
 }
 
+/// Returns the index in proof order (the circuits' channel layout) of each channel of the queries,
+/// keys, values and attention output. Query heads are grouped by their KV head, and each head's
+/// channels are in the model's original order.
+#[must_use]
+pub fn channel_orders(descriptor: &Int16Model) -> [Vec<usize>; 4] {
+    let dim = descriptor.head_dim as usize;
+    let kv_heads = descriptor.kv_heads as usize;
+    let order = |heads: u32, part_log: usize| -> Vec<usize> {
+        let group = heads as usize / kv_heads.max(1);
+        // Map a head's index in the model to its index in proof order, where the KV head varies
+        // fastest.
+        let head = |i: usize| i % group * kv_heads + i / group;
+        let index = |i: usize| {
+            descriptor
+                .order()
+                .proof_index(part_log, heads as usize, head(i / dim), i % dim)
+        };
+        (0..heads as usize * dim).map(index).collect()
+    };
+    let qk_part_log = descriptor.qk_part_log();
+    let value_part_log = descriptor.order().part_log();
+    [
+        (descriptor.heads, qk_part_log),
+        (descriptor.kv_heads, qk_part_log),
+        (descriptor.kv_heads, value_part_log),
+        (descriptor.heads, value_part_log),
+    ]
+    .map(|(h, log)| order(h, log))
+}
+
+/// Returns the rotary cosine and sine of every channel pair, for each of `rotary_positions`.
+#[must_use]
+pub fn rotations(descriptor: &Int16Model, rotary_positions: &[u32]) -> Vec<[i32; 2]> {
+    // The angle is the position `p` times the frequency `f`. Its cosine and sine get 14
+    // fractional bits.
+    let rotation = |(&p, &f): (&u32, &u64)| {
+        let (cos, sin) = cos_sin(u64::from(p).wrapping_mul(f));
+        [cos, sin].map(|v| coefficients(1 << 14, v))
+    };
+    let pairs: Vec<(&u32, &u64)> = rotary_positions
+        .iter()
+        .flat_map(|p| descriptor.frequencies.iter().map(move |f| (p, f)))
+        .collect();
+    pairs
+        .into_par_iter()
+        .with_min_len(1 << 10)
+        .map(rotation)
+        .collect()
+}
+
 /// Data about a batch of rows that all layers share in one forward pass.
 ///
 /// Activations are stored row by row, whereas accumulators have one column per row. Query heads are
@@ -229,49 +279,12 @@ impl<'a> ForwardPass<'a> {
         positions: &'a [u32],
         rotary_positions: &[u32],
     ) -> Self {
-        let dim = descriptor.head_dim as usize;
-        let kv_heads = descriptor.kv_heads as usize;
-        let order = |heads: u32, part_log: usize| -> Vec<usize> {
-            let group = heads as usize / kv_heads.max(1);
-            // Map a head's index in the model to its index in proof order, where the KV head varies
-            // fastest.
-            let head = |i: usize| i % group * kv_heads + i / group;
-            let index = |i: usize| {
-                descriptor
-                    .order()
-                    .proof_index(part_log, heads as usize, head(i / dim), i % dim)
-            };
-            (0..heads as usize * dim).map(index).collect()
-        };
-        let qk_part_log = descriptor.qk_part_log();
-        let value_part_log = descriptor.order().part_log();
-        let orders = [
-            (descriptor.heads, qk_part_log),
-            (descriptor.kv_heads, qk_part_log),
-            (descriptor.kv_heads, value_part_log),
-            (descriptor.heads, value_part_log),
-        ]
-        .map(|(h, log)| order(h, log));
-        // The angle is the position `p` times the frequency `f`. Its cosine and sine get 14
-        // fractional bits.
-        let rotation = |(&p, &f): (&u32, &u64)| {
-            let (cos, sin) = cos_sin(u64::from(p).wrapping_mul(f));
-            [cos, sin].map(|v| coefficients(1 << 14, v))
-        };
-        let pairs: Vec<(&u32, &u64)> = rotary_positions
-            .iter()
-            .flat_map(|p| descriptor.frequencies.iter().map(move |f| (p, f)))
-            .collect();
         Self {
             descriptor,
             tokens,
             positions,
-            channel_orders: orders,
-            rotations: pairs
-                .into_par_iter()
-                .with_min_len(1 << 10)
-                .map(rotation)
-                .collect(),
+            channel_orders: channel_orders(descriptor),
+            rotations: rotations(descriptor, rotary_positions),
         }
     }
 

@@ -8,6 +8,7 @@
 //! All functions expect a model that passed [`crate::check::check`]. They reject wrong shapes
 //! themselves, but only that check rules out overflow.
 
+pub mod accelerator;
 mod attention;
 pub mod decode;
 mod forward;

@@ -8,9 +8,13 @@
 //! sequences. Second, the saved rows are the hidden states that proving starts from, once the
 //! [padding](Chunk::padding) has also gone through the pipeline.
 
+use super::super::batching::MAX_ROWS_PER_STEP;
 use super::super::sequences::{InputToken, KvHeadCache};
 use super::super::source::Source;
 use super::super::{InferError, check_size, check_vocabulary};
+use super::accelerator::{
+    Accelerator, AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row, TokenRequest,
+};
 use super::decode::{ForwardPass, next_tokens};
 use super::forward::embed_tokens;
 use super::shape;
@@ -87,14 +91,26 @@ impl<'a> Chunk<'a> {
 #[derive(Debug)]
 struct SequenceState {
     rows: usize,
-    /// Number of KV cache positions before row 0. Non-zero only for padding.
-    cache_offset: usize,
-    is_padding: bool,
+    /// The rows that precede row 0 in the KV cache, if the sequence is padding.
+    padding_after: Option<Prefix>,
     /// The stage's input, followed by the output of each of its segments except the head. All are
     /// stored row by row.
     boundaries: Vec<Vec<i32>>,
-    /// The KV cache, indexed by layer and KV head.
+    /// The KV cache on the CPU, indexed by layer and KV head.
     cache: Vec<Vec<KvHeadCache>>,
+    /// The KV cache on the accelerator. If it exists, those on the CPU are empty.
+    accelerator_cache: Option<AcceleratorCache>,
+}
+
+impl SequenceState {
+    const fn is_padding(&self) -> bool {
+        self.padding_after.is_some()
+    }
+
+    /// Returns the number of KV cache positions before row 0.
+    fn cache_offset(&self) -> usize {
+        self.padding_after.map_or(0, |prefix| prefix.rows)
+    }
 }
 
 /// A pipeline stage that runs a range of segments. Segment 0 is the embedding, followed by the
@@ -103,6 +119,9 @@ struct SequenceState {
 pub struct Stage {
     segments: Range<usize>,
     sequences: BTreeMap<u64, SequenceState>,
+    offload: Option<Offload<'static>>,
+    /// Whether the CPU has taken over the current sequences from the accelerator.
+    has_fallen_back: bool,
 }
 
 impl Stage {
@@ -117,7 +136,30 @@ impl Stage {
         Ok(Self {
             segments,
             sequences: BTreeMap::new(),
+            offload: None,
+            has_fallen_back: false,
         })
+    }
+
+    /// Like [`Self::new`], but runs on the accelerator of `offload` if there is one. Call
+    /// [`Self::try_run`] to tell the accelerator's errors from others.
+    ///
+    /// # Errors
+    /// Same as [`Self::new`].
+    pub fn with_offload(
+        descriptor: &Int16Model,
+        segments: Range<usize>,
+        offload: Option<Offload<'static>>,
+    ) -> Result<Self, InferError> {
+        Ok(Self {
+            offload,
+            ..Self::new(descriptor, segments)?
+        })
+    }
+
+    /// Returns the accelerator that holds the current sequences, if any does.
+    fn active_offload(&self) -> Option<&Offload<'static>> {
+        self.offload.as_ref().filter(|_| !self.has_fallen_back)
     }
 
     /// Returns the stage's range of segments.
@@ -174,12 +216,80 @@ impl Stage {
         chunks: &[Chunk<'_>],
         progress: &dyn Fn(),
     ) -> Result<Vec<i32>, InferError> {
+        self.try_run(descriptor, source, chunks, progress)
+            .map_err(GenerationError::into_infer_error)
+    }
+
+    /// Like [`Self::run`], with an error type that covers the accelerator.
+    ///
+    /// # Errors
+    /// Same as [`Self::run`]. Also fails if the accelerator fails and the CPU may not take over.
+    /// The stage has then dropped all sequences.
+    pub fn try_run(
+        &mut self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        chunks: &[Chunk<'_>],
+        progress: &dyn Fn(),
+    ) -> Result<Vec<i32>, GenerationError> {
+        self.has_fallen_back &= !self.is_empty();
+        let outcome = self.run_chunks(descriptor, source, chunks, progress);
+        match (outcome, &self.offload) {
+            (Err(error @ GenerationError::Accelerator(_)), Some(offload)) => {
+                let sequences = std::mem::take(&mut self.sequences);
+                offload.allow_fallback(error)?;
+                self.has_fallen_back = true;
+                self.replay(descriptor, source, sequences, progress)?;
+                self.run_chunks(descriptor, source, chunks, progress)
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
+    /// Recomputes sequences from their saved input.
+    fn replay(
+        &mut self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        sequences: BTreeMap<u64, SequenceState>,
+        progress: &dyn Fn(),
+    ) -> Result<(), GenerationError> {
+        let values_per_chunk = MAX_ROWS_PER_STEP * self.input_width(descriptor);
+        let mut sequences: Vec<_> = sequences.into_iter().collect();
+        // Padding needs the KV cache of its prefix, so it comes last. It is of no use once that
+        // prefix has been released.
+        sequences.sort_by_key(|(_, state)| state.is_padding());
+        for (sequence, state) in sequences {
+            let padding_after = state.padding_after;
+            if padding_after.is_some_and(|prefix| self.sequence_with_prefix(prefix).is_err()) {
+                continue;
+            }
+            for (i, input) in state.boundaries[0].chunks(values_per_chunk).enumerate() {
+                let chunk = Chunk {
+                    padding_after,
+                    ..Chunk::new(sequence, i * MAX_ROWS_PER_STEP, input)
+                };
+                self.run_chunks(descriptor, source, &[chunk], progress)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the chunks where the sequences' KV caches are. If the accelerator fails, the sequences
+    /// stay in the stage, but only their saved input is valid.
+    fn run_chunks(
+        &mut self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        chunks: &[Chunk<'_>],
+        progress: &dyn Fn(),
+    ) -> Result<Vec<i32>, GenerationError> {
         for (i, chunk) in chunks.iter().enumerate() {
             if chunks[..i]
                 .iter()
                 .any(|other| other.sequence == chunk.sequence)
             {
-                return Err(InferError::Sequence(chunk.sequence as usize));
+                return Err(InferError::Sequence(chunk.sequence as usize).into());
             }
             if !self.sequences.contains_key(&chunk.sequence) {
                 let fresh = self.new_sequence(descriptor, chunk.padding_after)?;
@@ -190,11 +300,14 @@ impl Stage {
             .iter()
             .filter_map(|chunk| self.sequences.remove(&chunk.sequence))
             .collect();
-        self.compute_new_rows(descriptor, source, chunks, &mut states, progress)?;
-        let output = self.output(descriptor, source, chunks, &states)?;
-        self.sequences
-            .extend(chunks.iter().map(|chunk| chunk.sequence).zip(states));
-        Ok(output)
+        let output = self
+            .compute_new_rows(descriptor, source, chunks, &mut states, progress)
+            .and_then(|()| self.output(descriptor, source, chunks, &states));
+        if !matches!(output, Err(GenerationError::Inference(_))) {
+            self.sequences
+                .extend(chunks.iter().map(|chunk| chunk.sequence).zip(states));
+        }
+        output
     }
 
     /// Creates the state of an empty sequence. Padding starts with a copy of the KV cache of the
@@ -203,40 +316,39 @@ impl Stage {
         &self,
         descriptor: &Int16Model,
         padding_after: Option<Prefix>,
-    ) -> Result<SequenceState, InferError> {
-        let boundaries =
-            vec![Vec::new(); self.segments.len() + 1 - usize::from(self.has_head(descriptor))];
-        let Some(prefix) = padding_after else {
-            let cache = vec![
+    ) -> Result<SequenceState, GenerationError> {
+        let boundary_count = self.segments.len() + 1 - usize::from(self.has_head(descriptor));
+        let mut state = SequenceState {
+            rows: 0,
+            padding_after,
+            boundaries: vec![Vec::new(); boundary_count],
+            cache: vec![
                 vec![KvHeadCache::default(); descriptor.kv_heads as usize];
                 self.layers(descriptor).len()
-            ];
-            return Ok(SequenceState {
-                rows: 0,
-                cache_offset: 0,
-                is_padding: false,
-                boundaries,
-                cache,
-            });
+            ],
+            accelerator_cache: self.active_offload().map(Offload::new_cache),
         };
-        let values = prefix.rows * descriptor.head_dim as usize;
-        let copy = |head: &KvHeadCache| KvHeadCache {
-            keys: head.keys[..values].to_vec(),
-            values: head.values[..values].to_vec(),
+        let Some(prefix) = padding_after else {
+            return Ok(state);
         };
-        let cache = self
-            .sequence_with_prefix(prefix)?
-            .cache
-            .iter()
-            .map(|layer| layer.iter().map(copy).collect())
-            .collect();
-        Ok(SequenceState {
-            rows: 0,
-            cache_offset: prefix.rows,
-            is_padding: true,
-            boundaries,
-            cache,
-        })
+        let original = self.sequence_with_prefix(prefix)?;
+        let caches = original
+            .accelerator_cache
+            .as_ref()
+            .zip(state.accelerator_cache.as_ref());
+        if let Some((offload, (from, to))) = self.active_offload().zip(caches) {
+            offload
+                .accelerator()
+                .copy_cache(from.id, to.id, prefix.rows as u32)?;
+        } else {
+            let values = prefix.rows * descriptor.head_dim as usize;
+            let originals = original.cache.iter().flatten();
+            for (head, original) in state.cache.iter_mut().flatten().zip(originals) {
+                head.keys = original.keys[..values].to_vec();
+                head.values = original.values[..values].to_vec();
+            }
+        }
+        Ok(state)
     }
 
     /// Returns the sequence that `prefix` refers to, if the stage has at least that many of its
@@ -267,7 +379,7 @@ impl Stage {
         if chunk.start > state.rows {
             return Err(InferError::Sequence(chunk.sequence as usize));
         }
-        if !state.is_padding && chunk.start + rows > descriptor.positions as usize {
+        if !state.is_padding() && chunk.start + rows > descriptor.positions as usize {
             return Err(InferError::TooLong {
                 tokens: chunk.start + rows,
                 max: descriptor.positions as usize,
@@ -292,9 +404,10 @@ impl Stage {
                     },
             );
         }
+        // A cache on an accelerator has no length: new rows overwrite the dropped ones.
+        let cached_values = (state.cache_offset() + state.rows) * descriptor.head_dim as usize;
         for head in state.cache.iter_mut().flatten() {
-            head.keys
-                .truncate((state.cache_offset + state.rows) * descriptor.head_dim as usize);
+            head.keys.truncate(cached_values);
             head.values.truncate(head.keys.len());
         }
         state.boundaries[0].extend_from_slice(&chunk.input[matching_rows * width..]);
@@ -309,7 +422,7 @@ impl Stage {
         chunks: &[Chunk<'_>],
         states: &mut [SequenceState],
         progress: &dyn Fn(),
-    ) -> Result<(), InferError> {
+    ) -> Result<(), GenerationError> {
         let mut batch = Batch::default();
         for (chunk, state) in chunks.iter().zip(states.iter_mut()) {
             let new_rows = self.save_input(descriptor, chunk, state)?;
@@ -318,6 +431,14 @@ impl Stage {
         }
         if batch.tokens.is_empty() {
             return Ok(());
+        }
+        if self.segments.start == 0 {
+            let ids = batch.input.iter().map(|id| id.cast_unsigned());
+            check_vocabulary(descriptor.vocab, ids)?;
+        }
+        if let Some(offload) = self.active_offload() {
+            let segments = self.segments.start..self.layers(descriptor).end;
+            return batch.run_on(offload.accelerator(), segments, source, states, progress);
         }
         let mut x = std::mem::take(&mut batch.input);
         if self.segments.start == 0 {
@@ -359,7 +480,7 @@ impl Stage {
         source: &dyn Source,
         chunks: &[Chunk<'_>],
         states: &[SequenceState],
-    ) -> Result<Vec<i32>, InferError> {
+    ) -> Result<Vec<i32>, GenerationError> {
         let width = descriptor.width as usize;
         let mut x = Vec::new();
         let mut noise: Vec<Option<Noise>> = Vec::new();
@@ -377,6 +498,20 @@ impl Stage {
         }
         if noise.is_empty() {
             return Ok(x);
+        }
+        if let Some(offload) = self.active_offload() {
+            let requests: Vec<TokenRequest> = (0..)
+                .zip(noise)
+                .map(|(row, noise)| TokenRequest { row, noise })
+                .collect();
+            return offload.accelerator().run(&Pass {
+                segments: self.segments.end - 1..self.segments.end,
+                rows: &[],
+                input: &x,
+                output: PassOutput::Tokens(&requests),
+                source,
+                progress: &|| (),
+            });
         }
         let rows: Vec<u32> = (0..noise.len() as u32).collect();
         Ok(
@@ -437,15 +572,55 @@ impl Batch {
             id: 0,
         }));
         self.positions
-            .extend(rows.clone().map(|row| (state.cache_offset + row) as u32));
+            .extend(rows.clone().map(|row| (state.cache_offset() + row) as u32));
         self.rotary_positions.extend(
             rows.clone()
-                .map(|row| if state.is_padding { 0 } else { row as u32 }),
+                .map(|row| if state.is_padding() { 0 } else { row as u32 }),
         );
         self.input.extend_from_slice(
             &state.boundaries[0][rows.start * input_width..rows.end * input_width],
         );
         self.rows_per_chunk.push(new_rows);
+    }
+
+    /// Runs the rows through `segments` on an accelerator, and saves each segment's output.
+    fn run_on(
+        &self,
+        accelerator: &dyn Accelerator,
+        segments: Range<usize>,
+        source: &dyn Source,
+        states: &mut [SequenceState],
+        progress: &dyn Fn(),
+    ) -> Result<(), GenerationError> {
+        if segments.is_empty() {
+            return Ok(());
+        }
+        let row = |(i, token): (usize, &InputToken)| {
+            let state = &states[token.sequence];
+            let cache = state.accelerator_cache.as_ref();
+            Ok(Row {
+                cache: cache.ok_or(InferError::Sequence(token.sequence))?.id,
+                position: self.positions[i],
+                rotary_position: self.rotary_positions[i],
+                is_padding: state.is_padding(),
+            })
+        };
+        let rows: Result<Vec<Row>, InferError> = self.tokens.iter().enumerate().map(row).collect();
+        let outputs = accelerator.run(&Pass {
+            segments: segments.clone(),
+            rows: &rows?,
+            input: &self.input,
+            output: PassOutput::Rows,
+            source,
+            progress,
+        })?;
+        for (i, x) in outputs
+            .chunks_exact(outputs.len() / segments.len())
+            .enumerate()
+        {
+            self.save(x, i + 1, states);
+        }
+        Ok(())
     }
 
     /// Appends the rows of `x` to one boundary of their sequences.
@@ -468,7 +643,6 @@ fn embed(
     batch: &Batch,
     states: &[SequenceState],
 ) -> Result<Vec<i32>, InferError> {
-    check_vocabulary(descriptor.vocab, ids.iter().map(|id| id.cast_unsigned()))?;
     let weights = source.segment(0)?;
     shape::check_matrices(descriptor, &weights, 0)?;
     let tokens: Vec<(u32, u32)> = ids
@@ -479,7 +653,7 @@ fn embed(
     let by_channel = embed_tokens(descriptor, &weights, &tokens, tokens.len());
     let mut x = vec![0; by_channel.len()];
     for (row, out) in x.chunks_exact_mut(descriptor.width as usize).enumerate() {
-        if !states[batch.tokens[row].sequence].is_padding {
+        if !states[batch.tokens[row].sequence].is_padding() {
             out.iter_mut()
                 .zip(by_channel[row..].iter().step_by(tokens.len()))
                 .for_each(|(out, value)| *out = *value);

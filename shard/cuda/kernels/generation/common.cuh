@@ -1,0 +1,56 @@
+// Types and reductions that the generation kernels share. Integers wrap at 32 bits, as in the CPU
+// executor, so sums are the same in any order. `generation/kernels.rs` defines the constants that
+// the host also uses.
+
+#define WARP 32u
+#define ALL_LANES 0xffffffffu
+
+// The unit of vector loads.
+struct __align__(16) Bytes16 { u32 x, y, z, w; };
+
+// One row (token) of a pass.
+struct Row {
+    // Number of positions that the earlier rows of the pass attend to, not counting windows.
+    u64 earlier_positions;
+    // Index in the page table of the first page of the row's KV cache.
+    u32 first_page;
+    u32 position, rotary_position, is_padding;
+};
+
+__device__ __forceinline__ u32 smaller(u32 a, u32 b) { return a < b ? a : b; }
+
+__device__ __forceinline__ u32 thread_index() { return blockIdx.x * blockDim.x + threadIdx.x; }
+
+struct Add { __device__ u64 operator()(u64 a, u64 b) const { return a + b; } };
+struct Least { __device__ u64 operator()(u64 a, u64 b) const { return a < b ? a : b; } };
+
+// Combines one value from each lane, and returns the result in all lanes.
+template <typename COMBINE>
+__device__ __forceinline__ u64 warp_reduce(u64 v, COMBINE combine) {
+    for (u32 step = WARP / 2; step > 0; step >>= 1) {
+        u64 low = __shfl_xor_sync(ALL_LANES, (u32)v, step), high = __shfl_xor_sync(ALL_LANES, (u32)(v >> 32), step);
+        v = combine(v, high << 32 | low);
+    }
+    return v;
+}
+
+// Like warp_reduce, for a block. `shared` must hold one value for each warp.
+template <typename COMBINE>
+__device__ __forceinline__ u64 block_reduce(u64 v, COMBINE combine, u64* shared) {
+    v = warp_reduce(v, combine);
+    if (blockDim.x == WARP) return v;
+    if (threadIdx.x % WARP == 0) shared[threadIdx.x / WARP] = v;
+    __syncthreads();
+    v = shared[0];
+#pragma unroll 1
+    for (u32 warp = 1; warp < blockDim.x / WARP; warp++) v = combine(v, shared[warp]);
+    __syncthreads();
+    return v;
+}
+
+// Maps a signed value to an unsigned one in reverse order, so that `Least` finds a maximum. The map
+// is its own inverse.
+__device__ __forceinline__ u32 descending(u32 v) { return v ^ 0x7fffffffu; }
+
+// Adds the bias to an accumulator and drops 15 bits, with rounding.
+__device__ __forceinline__ i32 round_accumulator(u32 acc, u32 bias) { return (short)((i32)(acc + bias + 16384u) >> 15); }

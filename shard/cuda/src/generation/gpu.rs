@@ -1,0 +1,281 @@
+//! Defines a GPU as generation sees it: a share of its memory, and launches with checked arguments.
+
+use super::driver::{Allocation, DeviceDriver, Driver};
+use super::kernels;
+use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
+use crate::source::check_args;
+use bytemuck::Pod;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// The memory limit divided by this number is set aside for KV caches and activations when weights
+/// are assigned to GPUs.
+const CACHE_MEMORY_DIVISOR: usize = 8;
+
+/// A GPU on which models generate. Clones share the kernels and the memory limit.
+#[derive(Clone)]
+pub struct GenerationGpu {
+    driver: Arc<dyn Driver>,
+    /// The device's properties, with generation's limit as the budget.
+    info: DeviceInfo,
+    /// Bytes that generation has allocated.
+    used: Arc<AtomicUsize>,
+    /// Bytes of the weights that generators have assigned to this GPU, uploaded or not.
+    assigned: Arc<AtomicUsize>,
+    /// Whether the kernels have given the CPU's results.
+    pub(super) has_passed_check: Arc<AtomicBool>,
+    /// Frees memory that other users of the device can do without.
+    reclaim: Option<Arc<dyn Fn() + Send + Sync>>,
+}
+
+impl fmt::Debug for GenerationGpu {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.info.fmt(f)
+    }
+}
+
+impl GenerationGpu {
+    /// Lets generation use all of a device's budget. Nothing is compiled or allocated yet.
+    #[must_use]
+    pub fn new<D: Device>(device: Arc<D>) -> Self {
+        Self {
+            info: device.facts(),
+            driver: Arc::new(DeviceDriver::new(device)),
+            used: Arc::default(),
+            assigned: Arc::default(),
+            has_passed_check: Arc::default(),
+            reclaim: None,
+        }
+    }
+
+    /// Limits generation to `bytes` of a device that has other users. If these leave less than
+    /// that, `reclaim` is called to free their caches.
+    #[must_use]
+    pub fn shared(mut self, bytes: usize, reclaim: impl Fn() + Send + Sync + 'static) -> Self {
+        self.info.budget = self.info.budget.min(bytes);
+        self.reclaim = Some(Arc::new(reclaim));
+        self
+    }
+
+    /// Skips the comparison with the CPU, for a device that only counts operations.
+    #[must_use]
+    pub fn without_check(self) -> Self {
+        self.has_passed_check.store(true, Ordering::Relaxed);
+        self
+    }
+
+    /// Returns the device's properties. The budget is the memory that generation may use.
+    #[must_use]
+    pub const fn info(&self) -> &DeviceInfo {
+        &self.info
+    }
+
+    /// Returns the bytes of weights, KV caches and activations that generation holds on the GPU.
+    #[must_use]
+    pub fn used_bytes(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Returns the memory for weights that is not assigned to a generator.
+    #[must_use]
+    pub fn free_weight_bytes(&self) -> usize {
+        (self.info.budget - self.info.budget / CACHE_MEMORY_DIVISOR)
+            .saturating_sub(self.assigned.load(Ordering::Relaxed))
+    }
+
+    /// Assigns memory to weights until the result is dropped.
+    pub(super) fn assign(&self, bytes: usize) -> CountedBytes {
+        CountedBytes::new(&self.assigned, bytes)
+    }
+
+    pub(super) fn load_kernels(&self) -> Result<(), DeviceError> {
+        self.driver.load_kernels()
+    }
+
+    /// Allocates uninitialised memory within generation's limit.
+    pub(super) fn allocate(&self, bytes: usize) -> Result<Buffer, DeviceError> {
+        let counted = CountedBytes::new(&self.used, bytes);
+        let used = self.used_bytes();
+        if used > self.info.budget {
+            return Err(DeviceError::Full {
+                wanted: bytes,
+                used: used - bytes,
+                budget: self.info.budget,
+            });
+        }
+        let allocation = match (self.driver.allocate(bytes), &self.reclaim) {
+            (Err(error), Some(reclaim)) if error.is_full() => {
+                reclaim();
+                self.driver.allocate(bytes)
+            }
+            (outcome, _) => outcome,
+        }?;
+        Ok(Buffer {
+            allocation,
+            counted,
+        })
+    }
+
+    /// Launches a generation kernel, after checking the arguments against its declaration.
+    pub(super) fn launch(
+        &self,
+        kernel: &'static str,
+        grid: Grid,
+        args: &[&dyn KernelArg],
+    ) -> Result<(), DeviceError> {
+        let too_large = || DeviceError::Exhausted {
+            at: kernel.to_owned(),
+            reason: "the batch is too large for one launch".to_owned(),
+        };
+        let args: Option<Vec<Arg>> = args.iter().map(|arg| arg.to_arg()).collect();
+        let args = args.ok_or_else(too_large)?;
+        check_args(kernels::signatures().get(kernel), kernel, &args)?;
+        let shape = LaunchShape {
+            blocks: i32::try_from(grid.blocks)
+                .map_err(|_| too_large())?
+                .cast_unsigned(),
+            threads: grid.threads as u32,
+            shared: grid.shared_bytes as u32,
+        };
+        // SAFETY: the arguments match the declaration. Only this module launches these kernels. It
+        // sizes every buffer from the dimensions that it passes, and checks all indices that come
+        // from outside.
+        unsafe { self.driver.launch(kernel, shape, &args) }
+    }
+}
+
+/// Bytes that are part of a total until this value is dropped.
+pub(super) struct CountedBytes {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl CountedBytes {
+    fn new(total: &Arc<AtomicUsize>, bytes: usize) -> Self {
+        total.fetch_add(bytes, Ordering::Relaxed);
+        Self {
+            total: total.clone(),
+            bytes,
+        }
+    }
+}
+
+impl Drop for CountedBytes {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// GPU memory that counts towards generation's limit.
+pub(super) struct Buffer {
+    allocation: Box<dyn Allocation>,
+    counted: CountedBytes,
+}
+
+impl Buffer {
+    pub const fn bytes(&self) -> usize {
+        self.counted.bytes
+    }
+
+    /// Returns the address of the byte at `offset`.
+    pub fn at(&self, offset: usize) -> Address {
+        Address(self.allocation.address() + offset as u64)
+    }
+
+    pub fn upload<T: Pod>(&self, offset: usize, values: &[T]) -> Result<(), DeviceError> {
+        self.allocation.upload(offset, bytemuck::cast_slice(values))
+    }
+
+    /// Waits for all earlier work, and returns `count` values from byte `offset`.
+    pub fn download<T: Pod>(&self, offset: usize, count: usize) -> Result<Vec<T>, DeviceError> {
+        let mut values = vec![T::zeroed(); count];
+        self.allocation
+            .download(offset, bytemuck::cast_slice_mut(&mut values))?;
+        Ok(values)
+    }
+}
+
+/// An address in GPU memory.
+#[derive(Clone, Copy)]
+pub(super) struct Address(pub u64);
+
+impl Address {
+    pub const NULL: Self = Self(0);
+}
+
+/// The size of a launch.
+#[derive(Clone, Copy)]
+pub(super) struct Grid {
+    pub blocks: usize,
+    pub threads: usize,
+    pub shared_bytes: usize,
+}
+
+impl Grid {
+    /// Returns a grid with at least one thread for each of `count` elements.
+    pub fn for_elements(count: usize) -> Self {
+        let threads = block_threads(count);
+        Self {
+            blocks: count.div_ceil(threads),
+            threads,
+            shared_bytes: 0,
+        }
+    }
+
+    /// Returns a grid of blocks that each reduce `count` elements.
+    pub fn for_reductions(blocks: usize, count: usize) -> Self {
+        // A thread takes several elements, because that is cheaper than combining more warps.
+        const ELEMENTS_PER_THREAD: usize = 4;
+        let threads = block_threads(count.div_ceil(ELEMENTS_PER_THREAD));
+        Self {
+            blocks,
+            threads,
+            shared_bytes: threads / kernels::WARP * size_of::<u64>(),
+        }
+    }
+}
+
+/// Returns the size of the smallest block with `wanted` threads, or else of the largest block.
+pub(super) fn block_threads(wanted: usize) -> usize {
+    wanted
+        .next_multiple_of(kernels::WARP)
+        .clamp(kernels::WARP, kernels::BLOCK_THREADS)
+}
+
+/// A value that can be passed to a kernel.
+pub(super) trait KernelArg {
+    /// Returns the argument, or `None` if the value does not fit its type in the kernel.
+    fn to_arg(&self) -> Option<Arg>;
+}
+
+impl KernelArg for Address {
+    fn to_arg(&self) -> Option<Arg> {
+        Some(Arg::Address(self.0))
+    }
+}
+
+impl KernelArg for u64 {
+    fn to_arg(&self) -> Option<Arg> {
+        Some(Arg::U64(*self))
+    }
+}
+
+impl KernelArg for usize {
+    /// Sizes stay below 2^31, so that kernels can round them up in 32 bits.
+    fn to_arg(&self) -> Option<Arg> {
+        Some(Arg::U32(i32::try_from(*self).ok()?.cast_unsigned()))
+    }
+}
+
+impl KernelArg for u32 {
+    fn to_arg(&self) -> Option<Arg> {
+        Some(Arg::U32(*self))
+    }
+}
+
+impl KernelArg for u8 {
+    fn to_arg(&self) -> Option<Arg> {
+        Some(Arg::U32((*self).into()))
+    }
+}

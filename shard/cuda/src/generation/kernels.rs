@@ -1,0 +1,91 @@
+//! Assembles the source of the generation kernels, and defines the sizes that they share with the
+//! code that launches them.
+
+use crate::source::{ParamKind, declarations};
+use obelysk_protocol::circuit::exp_tables;
+use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, reciprocals};
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+/// Files in the order in which they are compiled.
+const FILES: [&str; 7] = [
+    include_str!("../../kernels/prelude.cuh"),
+    include_str!("../../kernels/tensor.cuh"),
+    include_str!("../../kernels/noise.cuh"),
+    include_str!("../../kernels/generation/common.cuh"),
+    include_str!("../../kernels/generation/multiply.cu"),
+    include_str!("../../kernels/generation/stream.cu"),
+    include_str!("../../kernels/generation/attention.cu"),
+];
+
+/// Threads in a warp.
+pub(super) const WARP: usize = 32;
+/// Threads in the largest block.
+pub(super) const BLOCK_THREADS: usize = 256;
+/// Bytes of a vector load.
+pub(super) const VECTOR_BYTES: usize = 16;
+/// Inputs that a warp multiplies in one step: a vector for each of the four lanes of a row.
+pub(super) const STEP_INPUTS: usize = 4 * VECTOR_BYTES;
+/// Outputs that a warp multiplies at once. With fewer, reading the activations again would add more
+/// than a tenth to the bytes of the weights.
+pub(super) const WARP_OUTPUTS: usize = 32;
+/// Distance between two columns' partial sums in shared memory, which avoids bank conflicts.
+pub(super) const PARTIAL_SUM_STRIDE: usize = WARP_OUTPUTS + 4;
+/// Columns of a block of `multiply_narrow`: those of one tensor core instruction.
+pub(super) const NARROW_COLUMNS: usize = 8;
+/// Columns of a block of `multiply_wide`: as many as fit a warp's registers.
+pub(super) const WIDE_COLUMNS: usize = 32;
+/// Outputs of a block of `multiply_tiled`.
+pub(super) const TILE_OUTPUTS: usize = 128;
+/// Columns of a block of `multiply_tiled`.
+pub(super) const TILE_COLUMNS: usize = 64;
+/// Outputs and columns of a warp of `multiply_plain`.
+pub(super) const PLAIN_SIDE: usize = 4;
+/// Positions in a page of a KV cache. A block of attention handles one page of one KV head, so a
+/// thousand tokens of one sequence already fill a large GPU.
+pub(super) const PAGE_POSITIONS: usize = 64;
+/// Query heads that share one read of the cache. No common model has a larger group.
+pub(super) const HEADS_AT_ONCE: usize = 8;
+/// Channels of the queries that are in shared memory at a time.
+pub(super) const SHARED_CHANNELS: usize = 128;
+
+/// Returns the source of the generation kernels as one string.
+#[must_use]
+pub fn text() -> &'static str {
+    static TEXT: OnceLock<String> = OnceLock::new();
+    TEXT.get_or_init(|| {
+        let constants = [
+            ("STEP_INPUTS", STEP_INPUTS),
+            ("WARP_OUTPUTS", WARP_OUTPUTS),
+            ("PARTIAL_SUM_STRIDE", PARTIAL_SUM_STRIDE),
+            ("NARROW_COLUMNS", NARROW_COLUMNS),
+            ("WIDE_COLUMNS", WIDE_COLUMNS),
+            ("TILE_OUTPUTS", TILE_OUTPUTS),
+            ("TILE_COLUMNS", TILE_COLUMNS),
+            ("PLAIN_SIDE", PLAIN_SIDE),
+            ("PAGE_POSITIONS", PAGE_POSITIONS),
+            ("HEADS_AT_ONCE", HEADS_AT_ONCE),
+            ("SHARED_CHANNELS", SHARED_CHANNELS),
+            ("FIRST_SIGMA", *SIGMA.start()),
+            ("LAST_SIGMA", *SIGMA.end()),
+            ("EXACT_SIGMA", EXACT),
+            ("LEAST_INDEX", INDEX.0 as usize),
+            ("INDICES_END", INDEX.1 as usize),
+            ("RECIPROCALS", reciprocals().1.len()),
+            ("EXPONENTIALS", exp_tables().language[0].len()),
+        ];
+        let definitions = constants.map(|(name, value)| format!("#define {name} {value}"));
+        format!("{}\n{}", definitions.join("\n"), FILES.join("\n"))
+    })
+}
+
+/// Returns the signature of every generation kernel, by name.
+pub(super) fn signatures() -> &'static BTreeMap<&'static str, Vec<ParamKind>> {
+    static SIGNATURES: OnceLock<BTreeMap<&'static str, Vec<ParamKind>>> = OnceLock::new();
+    SIGNATURES.get_or_init(|| declarations(text()))
+}
+
+/// Returns the names of the generation kernels.
+pub fn kernel_names() -> impl Iterator<Item = &'static str> {
+    signatures().keys().copied()
+}

@@ -1,0 +1,87 @@
+//! Computes the sizes of a model's arrays on the GPU, and places several arrays in one buffer.
+
+use super::kernels::{PAGE_POSITIONS, STEP_INPUTS, VECTOR_BYTES};
+use bytemuck::Pod;
+use obelysk_protocol::circuit::descriptor::Int16Model;
+
+/// Alignment of the arrays in a buffer: a cache line, so that a warp's load spans few of them.
+const ALIGNMENT: usize = 128;
+
+/// The dimensions of a model.
+#[derive(Clone, Copy)]
+pub(super) struct Dimensions {
+    pub width: usize,
+    pub ffn: usize,
+    pub vocab: usize,
+    pub query_heads: usize,
+    pub kv_heads: usize,
+    pub head_dim: usize,
+    /// The channels of a head in the KV cache: whole vectors.
+    pub padded_dim: usize,
+}
+
+impl Dimensions {
+    pub fn of(model: &Int16Model) -> Self {
+        let head_dim = model.head_dim as usize;
+        Self {
+            width: model.width as usize,
+            ffn: model.ffn as usize,
+            vocab: model.vocab as usize,
+            query_heads: model.heads as usize,
+            kv_heads: model.kv_heads as usize,
+            head_dim,
+            padded_dim: head_dim.next_multiple_of(VECTOR_BYTES / size_of::<i16>()),
+        }
+    }
+
+    /// Returns the number of query, key and value heads.
+    pub const fn all_heads(self) -> usize {
+        self.query_heads + 2 * self.kv_heads
+    }
+
+    pub const fn query_width(self) -> usize {
+        self.query_heads * self.head_dim
+    }
+
+    /// Returns the size of a page of a KV cache with this many layers.
+    pub const fn page_bytes(self, layers: usize) -> usize {
+        layers * self.kv_heads * 2 * PAGE_POSITIONS * self.padded_dim * size_of::<i16>()
+    }
+}
+
+/// Returns the bytes in a row of digits of a matrix product with this many inputs.
+pub(super) const fn stride(inputs: usize) -> usize {
+    inputs.next_multiple_of(STEP_INPUTS)
+}
+
+/// Assigns offsets to consecutive arrays.
+#[derive(Default)]
+pub(super) struct Offsets {
+    /// The size of all arrays so far.
+    pub bytes: usize,
+}
+
+impl Offsets {
+    /// Adds an array of `count` values, and returns its offset in bytes.
+    pub fn add<T>(&mut self, count: usize) -> usize {
+        let offset = self.bytes.next_multiple_of(ALIGNMENT);
+        self.bytes = offset + count * size_of::<T>();
+        offset
+    }
+}
+
+/// Gathers arrays for a single upload.
+#[derive(Default)]
+pub(super) struct Upload {
+    pub bytes: Vec<u8>,
+}
+
+impl Upload {
+    /// Adds an array, and returns its offset in bytes.
+    pub fn add<T: Pod>(&mut self, values: &[T]) -> usize {
+        let offset = self.bytes.len().next_multiple_of(ALIGNMENT);
+        self.bytes.resize(offset, 0);
+        self.bytes.extend_from_slice(bytemuck::cast_slice(values));
+        offset
+    }
+}

@@ -1,0 +1,40 @@
+//! Generates tokens with an int16 decoder on GPUs, with the same results as the CPU, bit for bit.
+//!
+//! A [`Generator`] is the [`Accelerator`](obelysk_model::infer::int16::accelerator::Accelerator) of
+//! one model, or of one stage of it. Weights and KV caches stay on the GPUs, so a step is one small
+//! upload, twelve launches for each layer, and one download. The kernels are a module of their own,
+//! which is compiled and checked against the CPU when a [`GenerationGpu`] is first used.
+
+mod check;
+mod driver;
+mod generator;
+mod gpu;
+mod kernels;
+mod layout;
+mod part;
+mod pass;
+mod weights;
+mod workspace;
+
+pub use generator::Generator;
+pub use gpu::GenerationGpu;
+pub use kernels::{kernel_names, text};
+
+use crate::DeviceError;
+use obelysk_model::infer::int16::accelerator::GenerationError;
+use std::sync::Arc;
+
+impl From<DeviceError> for GenerationError {
+    fn from(error: DeviceError) -> Self {
+        Self::Accelerator(Arc::new(error))
+    }
+}
+
+/// Returns the GPU's error if that is what stopped generation.
+#[must_use]
+pub fn device_error(error: &GenerationError) -> Option<&DeviceError> {
+    match error {
+        GenerationError::Accelerator(cause) => cause.downcast_ref(),
+        _ => None,
+    }
+}
