@@ -5,6 +5,8 @@
 //! cached from earlier items and retries the item once; it stays in use. A GPU that stops
 //! responding, or fails several items in a row, is marked as lost and not used again.
 
+mod generation;
+
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::model_folder::ModelFolder;
 use crate::prover_engine::{CacheLimits, ProverEngine};
@@ -309,7 +311,7 @@ impl<'a> MonotonicProgress<'a> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::{NodeSuite, WorkKind};
     use obelysk_cuda::host::{Host, UNOPTIMISED};
@@ -339,7 +341,7 @@ mod tests {
     }
 
     /// Returns a device that is emulated on the CPU, with kernels compiled from `text`.
-    fn emulated_device(folder: &Path, text: &str) -> Option<Host> {
+    pub(crate) fn emulated_device(folder: &Path, text: &str) -> Option<Host> {
         match Host::from_source(folder, text, 0) {
             Ok(host) => Some(host),
             Err(error) => {

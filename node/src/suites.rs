@@ -7,6 +7,7 @@ use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::model_folder::ModelFolder;
 use crate::prover_engine::CacheLimits;
 use obelysk_cuda::Device;
+use obelysk_cuda::generation::GenerationGpu;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use std::sync::Arc;
@@ -19,6 +20,12 @@ pub struct SuiteEngine<D: Device = Gpu> {
 
 /// An engine to which models can be added, and from which segments can be removed, while it runs.
 pub trait ModelEngine: Engine {
+    /// Returns the engine's GPUs, for generation to share. The default is none.
+    fn generation_gpus(&self) -> Vec<GenerationGpu> {
+        Vec::new()
+    }
+    /// Frees the GPU memory that caches values for later work items.
+    fn free_gpu_caches(&self) {}
     /// Adds a model to the engine.
     fn adopt(&self, folder: ModelFolder);
     /// Releases a segment whose files were deleted.
@@ -26,6 +33,16 @@ pub trait ModelEngine: Engine {
 }
 
 impl<D: Device> ModelEngine for SuiteEngine<D> {
+    fn generation_gpus(&self) -> Vec<GenerationGpu> {
+        // Both engines use the same device.
+        self.blake2s.generation_gpus()
+    }
+
+    fn free_gpu_caches(&self) {
+        self.blake2s.free_gpu_caches();
+        self.poseidon252.free_gpu_caches();
+    }
+
     fn adopt(&self, folder: ModelFolder) {
         Self::adopt(self, folder);
     }

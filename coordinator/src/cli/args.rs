@@ -520,9 +520,12 @@ pub struct GenerateArgs {
     /// Generation options.
     #[command(flatten)]
     pub completions: CompletionArgs,
+    /// The device that generates.
+    #[command(flatten)]
+    pub device: super::generation_device::GenerationDeviceArgs,
     /// Generate on a running cluster, at the address that its coordinator printed on startup. This
     /// machine then needs no weights.
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "device")]
     pub coordinator: Option<String>,
     /// Credential file for the cluster [default: as for `prove`].
     #[arg(long, value_name = "FILE", requires = "coordinator")]

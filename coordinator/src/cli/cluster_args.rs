@@ -400,8 +400,9 @@ pub struct JoinArgs {
 /// Options that select the compute device.
 #[derive(Debug, Args)]
 pub struct DeviceArgs {
-    /// Device to prove on: cpu, cuda:N for GPU N, a list such as cuda:0,1, or cuda:all. Work that a
-    /// GPU cannot do falls back to the CPU, and this is logged [default: cpu].
+    /// Device to generate and prove on: cpu, cuda:N for GPU N, a list such as cuda:0,1, or
+    /// cuda:all. Work that a GPU cannot do falls back to the CPU, and this is logged [default:
+    /// cpu].
     #[arg(long, value_name = "DEVICE")]
     pub device: Option<String>,
     /// Fail instead of falling back to the CPU.

@@ -18,6 +18,7 @@ use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::{self, Verdict};
+use obelysk_sdk::internal::generation_devices::GenerationDevices;
 use obelysk_sdk::internal::resolve::{MINILM_NAME, MINILM_SOURCE};
 use std::path::PathBuf;
 use std::time::Instant;
@@ -102,7 +103,7 @@ fn run_decoder(
         ignore_eos: false,
         sampling: None,
     };
-    let generated = generate::generate(out, model, &request, None)?;
+    let generated = generate::generate(out, model, &request, None, &GenerationDevices::default())?;
     let spec = JobSpec {
         model: model.id,
         mode: args.mode,

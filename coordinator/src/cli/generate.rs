@@ -18,6 +18,7 @@ use obelysk_node::identity::FolderLock;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::internal::generate::{self, Tokens};
+use obelysk_sdk::internal::generation_devices::GenerationDevices;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -72,6 +73,7 @@ impl GeneratedBatch {
 
 /// Runs `generate`.
 pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
+    let devices = args.device.open(out, home)?;
     // Lock the log folder before doing any work, because a running server may be using it.
     let _log_lock = args.log.as_deref().map(FolderLock::take).transpose()?;
     let remote = ClusterClient::new(
@@ -88,6 +90,7 @@ pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
         &source,
         usable_prompts(out, &model, &source, ProofScope::ProofPerPrompt)?,
         remote.as_ref(),
+        &devices,
     )?;
     args.completions
         .ids_out
@@ -175,12 +178,13 @@ pub fn sequence_lengths(sequences: &[Sequence]) -> Vec<[u32; 2]> {
 
 /// Completes the prompts with the integer model. Together they must fit into one proof. Generation
 /// runs on the nodes of `remote` if [`ClusterClient::generates_on_cluster`] selects them, and
-/// locally otherwise.
+/// otherwise on `devices`.
 pub fn generate(
     out: &Out,
     model: &ModelFolder,
     source: &PromptSource<'_>,
     remote: Option<&ClusterClient>,
+    devices: &GenerationDevices,
 ) -> Result<GeneratedBatch, Failure> {
     complete_all(
         out,
@@ -188,6 +192,7 @@ pub fn generate(
         source,
         usable_prompts(out, model, source, ProofScope::OneProof)?,
         remote,
+        devices,
     )
 }
 
@@ -262,6 +267,7 @@ fn complete_all(
     source: &PromptSource<'_>,
     parsed: Prompts,
     remote: Option<&ClusterClient>,
+    devices: &GenerationDevices,
 ) -> Result<GeneratedBatch, Failure> {
     let mut generated = GeneratedBatch {
         skipped: parsed.skipped,
@@ -286,6 +292,7 @@ fn complete_all(
         source.sampling,
         source.ignore_eos,
         remote,
+        devices,
     )?;
     Ok(GeneratedBatch {
         ids,

@@ -193,6 +193,7 @@ impl LocalNode {
             limits = limits.with_spill_folder(folder);
         }
         let engine = SuiteEngine::shared_with_limits(gpu, config.gpu_only, models.to_vec(), limits);
+        let stages = stages.with_gpus_of(&engine, config.gpu_only);
         let memory = machine::memory().total / u64::from(config.sharers);
         let memory_warnings = models
             .iter()

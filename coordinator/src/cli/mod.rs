@@ -24,6 +24,7 @@ mod evidence;
 mod exit;
 mod expectations;
 mod generate;
+mod generation_device;
 mod help;
 mod hidden_text;
 mod home;

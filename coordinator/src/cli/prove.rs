@@ -21,6 +21,7 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::internal::device::min_gpus_per_segment;
 use obelysk_sdk::internal::generate::Tokens;
+use obelysk_sdk::internal::generation_devices::GenerationDevices;
 use obelysk_sdk::internal::prove::{self, DevicePlan, PendingJob};
 pub use obelysk_sdk::internal::prove::{ProofWithCost, encode_text as tokens};
 
@@ -33,6 +34,16 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
             "--device is for a proof in this process, not on a cluster: remove it, and give it to \
              `node join`",
         ));
+    }
+    // Open the GPUs first, so that a missing one is reported before anything is computed or
+    // written, and does not use up a proof of hidden weights.
+    let mut gpus = device::open(home, &device::parse_choice(&args.device)?)?;
+    device::print_gpus(out, &gpus);
+    let count = gpus.len();
+    if let Some(requested) = args.split.map(|split| split as usize)
+        && requested > count.max(1)
+    {
+        return Err(RequestError::TooFewGpus { requested, count }.into());
     }
     let remote = ClusterClient::new(
         home,
@@ -56,7 +67,10 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     } else if args.text.is_some() {
         return Err(RequestError::NotAnEncoder.into());
     } else {
-        generate(out, &model, &PromptSource::try_from(args)?, remote.as_ref())?
+        let prompts = PromptSource::try_from(args)?;
+        GenerationDevices::borrow(&mut gpus, args.device.gpu_only, |devices| {
+            generate(out, &model, &prompts, remote.as_ref(), devices)
+        })?
     };
     args.completions
         .ids_out
@@ -80,19 +94,13 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         hide,
     )?;
     let texts = TextDecoder::load(&ModelFiles::of(&model));
-    // Open the GPUs first, so that a missing one does not use up a proof of hidden weights.
-    let gpus = if in_process {
-        device::open(home, &device::parse_choice(&args.device)?)?
-    } else {
-        Vec::new()
-    };
     let split = min_gpus_per_segment(&model, job.spec(), &gpus, args.split)?;
     let spec = job.into_permitted_spec(&model)?;
     let proved = match &args.coordinator {
         Some(address) => at_coordinator(out, home, &model, &spec, address, args)?,
         None if in_process => {
             let devices = DevicePlan {
-                gpus: announce_gpus(out, gpus, split),
+                gpus: link_gpus(out, gpus, split),
                 gpus_per_segment: split,
                 gpu_only: args.device.gpu_only,
             };
@@ -244,9 +252,8 @@ fn encoder_input(out: &Out, model: &ModelFolder, args: &ProveArgs) -> Result<Vec
     Ok(ids)
 }
 
-/// Prints the GPUs of a proof, and links them to each other.
-fn announce_gpus(out: &Out, mut gpus: Vec<Gpu>, split: usize) -> Vec<Gpu> {
-    device::print_gpus(out, &gpus);
+/// Links the GPUs of a proof to each other, and prints how they divide it.
+fn link_gpus(out: &Out, mut gpus: Vec<Gpu>, split: usize) -> Vec<Gpu> {
     device::connect_gpus(out, &mut gpus);
     if !gpus.is_empty() && split > 1 {
         out.field(

@@ -2,6 +2,7 @@
 //! pipeline-parallel generation. Its message is sent to the coordinator.
 
 use obelysk_model::infer::InferError;
+use obelysk_model::infer::int16::accelerator::GenerationError;
 use obelysk_model::store::StoreError;
 use tokio::task::JoinError;
 
@@ -29,6 +30,11 @@ pub(super) enum StageError {
     Weights(#[from] StoreError),
     #[error(transparent)]
     Inference(#[from] InferError),
+    #[error(transparent)]
+    Pass(#[from] GenerationError),
+    /// The stage cannot be placed or loaded on the node's GPUs.
+    #[error(transparent)]
+    Gpu(#[from] obelysk_sdk::Error),
     /// The task that reads weights panicked or was cancelled.
     #[error(transparent)]
     Task(#[from] JoinError),

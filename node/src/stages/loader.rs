@@ -1,15 +1,18 @@
 //! Loads the model segments that the coordinator places on this node: onto its disk, and into
-//! memory ("resident") once the model is used for generation.
+//! the memory of its GPUs or of the host ("resident") once the model is used for generation.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use obelysk_cuda::generation::Generator;
 use obelysk_net::service::stages::FromNode;
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
-use super::{Outbox, StageContext, StageError};
+use super::{Outbox, StageContext, StageError, StageHost, weights};
 use crate::identity::Id;
+use crate::model_folder::ModelFolder;
 
 /// A request to load a range of segments, with its progress.
 #[derive(Debug)]
@@ -74,6 +77,58 @@ pub(super) fn start(
     sender
 }
 
+/// The memory into which a segment has to be read.
+enum Destination {
+    /// None, because the segment is not wanted in memory or cannot be kept there.
+    Disk,
+    /// None, because the segment is already where it runs.
+    AlreadyResident,
+    Gpu(Arc<Generator>),
+    Host,
+}
+
+impl Destination {
+    /// Finds the destination of a segment of `stage` that should be resident. Blocking.
+    fn find(
+        host: &StageHost,
+        folder: &ModelFolder,
+        stage: Range<u32>,
+        segment: u32,
+    ) -> Result<Self, StageError> {
+        let stage = stage.start as usize..stage.end as usize;
+        let descriptor = &folder.registered.descriptor;
+        Ok(match host.gpus.generator(folder.id, descriptor, stage)? {
+            Some(generator) if generator.is_resident(segment as usize) => Self::AlreadyResident,
+            Some(generator) => Self::Gpu(generator),
+            None if host.weights.limit_for(folder) == 0 => Self::Disk,
+            None if host.weights.get(&folder.id, segment).is_some() => Self::AlreadyResident,
+            None => Self::Host,
+        })
+    }
+
+    /// Reads the segment, and returns whether it is then resident. Blocking.
+    fn load(
+        self,
+        host: &StageHost,
+        folder: &ModelFolder,
+        stage: &Range<u32>,
+        segment: u32,
+    ) -> Result<bool, StageError> {
+        match self {
+            Self::Disk => Ok(false),
+            Self::AlreadyResident => Ok(true),
+            Self::Gpu(generator) => {
+                host.gpus
+                    .load(&generator, &weights::open(folder)?, segment as usize)
+            }
+            Self::Host => {
+                host.weights.load(folder, segment, stage)?;
+                Ok(host.weights.get(&folder.id, segment).is_some())
+            }
+        }
+    }
+}
+
 /// Fetches the order's next segment, reads it into memory if that is wanted and it fits, and
 /// reports the progress.
 async fn load_next_segment(
@@ -90,24 +145,28 @@ async fn load_next_segment(
         .as_ref()
         .is_some_and(|model_cache| model_cache.has_space_for(&model.0, segment));
     let folder = context.folder(&model)?;
-    order.wants_resident &= context.host.weights.limit_for(&folder) > 0;
-    let needs_reading =
-        order.wants_resident && context.host.weights.get(&model.0, segment).is_none();
+    let destination = if order.wants_resident {
+        let host = context.host.clone();
+        let folder = folder.clone();
+        let stage = order.segments.clone();
+        spawn_blocking(move || Destination::find(&host, &folder, stage, segment)).await??
+    } else {
+        Destination::Disk
+    };
+    let needs_reading = matches!(destination, Destination::Gpu(_) | Destination::Host);
     let pinned = if has_space || needs_reading {
         context.fetch_segment(&model, segment, outbox).await?
     } else {
         None
     };
-    if needs_reading {
-        let host = context.host.clone();
-        let stage = order.segments.clone();
-        let read_result = tokio::task::spawn_blocking(move || {
-            host.weights.load(&folder, segment, &stage).map(drop)
-        })
-        .await?;
-        read_result.inspect_err(|_| pinned.iter().for_each(|pinned| pinned.invalidate()))?;
-    }
-    order.wants_resident &= context.host.weights.get(&model.0, segment).is_some();
+    let host = context.host.clone();
+    let stage = order.segments.clone();
+    let outcome = spawn_blocking(move || destination.load(&host, &folder, &stage, segment)).await?;
+    order.wants_resident = outcome.inspect_err(|error| {
+        if !matches!(error, StageError::Gpu(obelysk_sdk::Error::GpuFailed(_))) {
+            pinned.iter().for_each(|pinned| pinned.invalidate());
+        }
+    })?;
     order.resident_count += u32::from(order.wants_resident);
     order.processed_count += 1;
     outbox.send(

@@ -5,6 +5,7 @@
 //! numbers.
 
 mod error;
+mod gpus;
 mod loader;
 mod runner;
 mod weights;
@@ -23,8 +24,10 @@ use crate::identity::Id;
 use crate::machine::{MemoryBudget, ResidentBytes};
 use crate::model_cache::{ModelCache, PinnedSegment};
 use crate::model_folder::ModelFolder;
+use crate::suites::ModelEngine;
 use crate::worker::Activity;
 use error::StageError;
+use gpus::StageGpus;
 use weights::WeightCache;
 
 /// The generation memory divided by this number is for KV caches and for activations saved for a
@@ -41,7 +44,9 @@ type ModelId = [u8; 32];
 #[derive(Debug)]
 pub struct StageHost {
     folders: Mutex<BTreeMap<ModelId, Arc<ModelFolder>>>,
+    /// The weights in host memory, of the stages that run on the CPU.
     weights: WeightCache,
+    gpus: StageGpus,
     /// Total memory of the node.
     memory_bytes: u64,
     /// Memory for KV caches and saved activations.
@@ -64,12 +69,29 @@ impl StageHost {
                 budget.generation_bytes() - sequence_bytes,
                 budget.total_bytes() as u64,
             ),
+            gpus: StageGpus::default(),
             memory_bytes: budget.total_bytes() as u64,
             sequence_bytes,
         }
     }
 
-    /// Returns a live view of the memory used by resident weights, for
+    /// Runs the stages on the GPUs of `engine`, if it has any, in up to half of their memory. With
+    /// `gpu_only`, a stage fails with its GPU instead of continuing on the CPU.
+    #[must_use]
+    pub fn with_gpus_of(self, engine: &Arc<dyn ModelEngine>, gpu_only: bool) -> Self {
+        Self {
+            gpus: StageGpus::new(engine, gpu_only),
+            ..self
+        }
+    }
+
+    /// Returns the memory for weights that the coordinator should plan with: that of the GPUs if
+    /// there are any, because a stage that exceeds it is much slower.
+    fn offered_weight_bytes(&self) -> usize {
+        self.gpus.weight_limit().unwrap_or(self.weights.limit())
+    }
+
+    /// Returns a live view of the host memory used by resident weights, for
     /// [`CacheLimits::with_resident`](crate::CacheLimits::with_resident).
     #[must_use]
     pub fn resident_bytes(&self) -> ResidentBytes {
@@ -197,7 +219,7 @@ impl StageContext {
         let offer = FromNode::Offer {
             models: models.iter().copied().map(on_disk).collect(),
             memory_bytes: self.host.memory_bytes,
-            weight_bytes: self.host.weights.limit() as u64,
+            weight_bytes: self.host.offered_weight_bytes() as u64,
             sequence_bytes: self.host.sequence_bytes as u64,
         };
         service::send(&mut send, &offer, &[]).await?;

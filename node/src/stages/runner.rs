@@ -6,6 +6,7 @@
 //! in forward work items.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
@@ -15,6 +16,7 @@ use obelysk_model::infer::decoder::decode::Source;
 use obelysk_model::infer::int16::stage::{self, SavedRows, Stage};
 use obelysk_model::packed::PackedWeights;
 use obelysk_model::source::Segment;
+use obelysk_model::store::StoreError;
 use obelysk_net::service::stages::{
     Chunk, ChunkKind, FromNode, Prefix, ToNode, UPLOAD_SERVICE, Upload, from_payload, to_payload,
 };
@@ -23,7 +25,7 @@ use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use tokio::runtime::Handle;
 
-use super::weights::Weights;
+use super::weights::{Weights, read_unpacked};
 use super::{Outbox, StageContext, StageError};
 use crate::identity::Id;
 use crate::model_folder::ModelFolder;
@@ -113,14 +115,13 @@ impl Runner {
         Ok(())
     }
 
-    /// Frees a model's weights if its stage has no sequences left and is only partly in memory.
-    fn free_if_idle(&self, model: Id<32>) {
-        if let Some(segments) = self
-            .stages
-            .get(&model)
-            .filter(|stage| stage.is_empty())
-            .map(Stage::segments)
+    /// Drops a model's stage if it has no sequences left, so that other models can evict its
+    /// weights from the GPU. Weights in host memory are freed if they are only part of the stage.
+    fn free_if_idle(&mut self, model: Id<32>) {
+        if let Entry::Occupied(entry) = self.stages.entry(model)
+            && entry.get().is_empty()
         {
+            let segments = entry.remove().segments();
             self.context
                 .host
                 .weights
@@ -146,7 +147,7 @@ impl Runner {
             .filter(|stage| stage.segments() == segment_range)
         {
             Some(stage) => stage,
-            None => Stage::new(descriptor, segment_range)?,
+            None => self.new_stage(&folder, segment_range)?,
         };
         let mut stage_chunks = Vec::new();
         for chunk in chunks {
@@ -178,11 +179,21 @@ impl Runner {
             folder: &folder,
             segments,
         };
-        let output = stage.run(descriptor, &source, &stage_chunks, &|| {
+        let output = stage.try_run(descriptor, &source, &stage_chunks, &|| {
             _ = self.outbox.send_heartbeat()
         })?;
         self.stages.insert(model, stage);
         Ok(output)
+    }
+
+    /// Creates a stage, on the node's GPUs if they can run it.
+    fn new_stage(&self, folder: &ModelFolder, segments: Range<usize>) -> Result<Stage, StageError> {
+        let descriptor = int16_model(folder)?;
+        let gpus = &self.context.host.gpus;
+        let generator =
+            gpus.generator(folder.id, &folder.registered.descriptor, segments.clone())?;
+        let offload = generator.map(|generator| gpus.offload(generator));
+        Ok(Stage::with_offload(descriptor, segments, offload)?)
     }
 }
 
@@ -215,21 +226,33 @@ impl StageWeights<'_> {
         if let Some(weights) = cache.get(&self.folder.id, segment) {
             return Ok(weights);
         }
+        self.read(segment, || cache.load(self.folder, segment, &self.segments))
+    }
+
+    /// Calls `read` while the segment's files are on disk.
+    fn read<T>(
+        &self,
+        segment: u32,
+        read: impl FnOnce() -> Result<T, StoreError>,
+    ) -> Result<T, InferError> {
         let pinned = self.runtime.block_on(self.context.fetch_segment(
             &Id(self.folder.id),
             segment,
             self.outbox,
         ));
         let pinned = pinned.map_err(|error| InferError::Weights(error.to_string()))?;
-        let loaded = cache
-            .load(self.folder, segment, &self.segments)
-            .inspect_err(|_| pinned.iter().for_each(|pinned| pinned.invalidate()));
+        let loaded = read().inspect_err(|_| pinned.iter().for_each(|pinned| pinned.invalidate()));
         loaded.map_err(|error| InferError::Weights(error.to_string()))
     }
 }
 
 impl Source for StageWeights<'_> {
     fn segment(&self, index: usize) -> Result<Segment<'_>, InferError> {
+        // Only a GPU takes layers in this form. It retains them, so the host does not.
+        if index > 0 {
+            let weights = self.read(index as u32, || read_unpacked(self.folder, index))?;
+            return Ok(Segment::Shared(weights));
+        }
         match self.get(index)? {
             Weights::Embedding(weights) => Ok(Segment::Shared(weights)),
             Weights::Packed(_) => Err(InferError::Segment(index)),

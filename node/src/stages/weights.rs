@@ -30,18 +30,29 @@ pub(super) enum Weights {
     Packed(Arc<PackedWeights>),
 }
 
+/// Opens a model's weights. A stored model retains the segment that it read last, so it is opened
+/// for each read instead of being kept.
+pub(super) fn open(folder: &ModelFolder) -> Result<StoredModel, StoreError> {
+    StoredModel::open(&folder.path, 0)
+}
+
+/// Reads a segment in the form in which it is stored.
+pub(super) fn read_unpacked(
+    folder: &ModelFolder,
+    segment: usize,
+) -> Result<Arc<SegmentWeights>, StoreError> {
+    Ok(match open(folder)?.segment(segment)? {
+        Segment::Shared(weights) => weights,
+        Segment::Borrowed(weights) => Arc::new(weights.clone()),
+    })
+}
+
 impl Weights {
     fn read(folder: &ModelFolder, segment: u32) -> Result<Self, StoreError> {
-        // A stored model retains the segment that it read last, so it is opened for each read
-        // instead of being kept.
-        let stored = StoredModel::open(&folder.path, 0)?;
-        if segment > 0 {
-            return stored.packed(segment as usize).map(Self::Packed);
+        if segment == 0 {
+            return read_unpacked(folder, 0).map(Self::Embedding);
         }
-        Ok(Self::Embedding(match stored.segment(0)? {
-            Segment::Shared(weights) => weights,
-            Segment::Borrowed(weights) => Arc::new(weights.clone()),
-        }))
+        open(folder)?.packed(segment as usize).map(Self::Packed)
     }
 
     /// Returns the size in memory. An embedding's `high` holds the high digit of each 16-bit

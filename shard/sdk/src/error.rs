@@ -89,7 +89,7 @@ pub enum Error {
     /// A proof made in this process failed its final check, which means a bug or faulty hardware.
     #[error(transparent)]
     FaultyProof(ProofFault),
-    /// A GPU failed while proving, and falling back to the CPU was not allowed.
+    /// A GPU failed while working, and falling back to the CPU was not allowed.
     #[error(transparent)]
     GpuFailed(obelysk_cuda::DeviceError),
     /// The threads for network calls cannot be started.

@@ -3,6 +3,7 @@
 use crate::error::RequestError;
 use crate::internal::device;
 use crate::internal::generate::{Tokens, complete_all, require_decoder};
+use crate::internal::generation_devices::GenerationDevices;
 use crate::internal::home::HomeFolder;
 use crate::internal::host::Host as _;
 use crate::internal::model_files::ModelFiles;
@@ -13,7 +14,7 @@ use crate::internal::remote::ClusterClient;
 use crate::internal::texts::{CompletionEnd, TextDecoder, split_sequences};
 use crate::progress::Callback;
 use crate::{DeviceChoice, Error, ModelId, Proof, ProveOptions, Request};
-use obelysk_cuda::gpu::nccl;
+use obelysk_cuda::gpu::{Gpu, nccl};
 use std::path::Path;
 
 /// A registered model. Opening one is cheap; each call that needs the weights reads them.
@@ -73,8 +74,8 @@ impl Model {
     /// Completes a prompt with the integer model, which is the model that proofs are about.
     ///
     /// # Errors
-    /// [`Error::Request`] if the request does not suit the model, or an error in reading the
-    /// model's files.
+    /// [`Error::Request`] if the request does not suit the model, [`Error::Device`] if a selected
+    /// GPU cannot be opened, or an error in reading the model's files.
     pub fn generate(&self, request: &Request) -> Result<Inference, Error> {
         self.generate_on(request, None)
     }
@@ -110,6 +111,11 @@ impl Model {
             }
             .into());
         }
+        let gpus = if remote.is_some_and(|remote| remote.generates_on_cluster(&self.folder)) {
+            Vec::new()
+        } else {
+            self.open_gpus(&request.device)?
+        };
         let tokens = complete_all(
             &self.callback,
             &self.folder,
@@ -117,6 +123,7 @@ impl Model {
             request.sampling,
             request.ignore_eos,
             remote,
+            &GenerationDevices::dedicated(gpus, false),
         )?;
         let text_decoder = TextDecoder::load(&files);
         text_decoder
@@ -181,11 +188,7 @@ impl Model {
     ) -> Result<Proof, Error> {
         let job = self.job(inference, options)?;
         // Open the GPUs first, so that a missing one does not use up a proof of hidden weights.
-        let mut gpus = match (&options.device, &self.home) {
-            (DeviceChoice::Cpu, _) => Vec::new(),
-            (choice, Some(home)) => choice.open(&home.kernel_cache())?,
-            (choice, None) => choice.open(&HomeFolder::find(None)?.kernel_cache())?,
-        };
+        let mut gpus = self.open_gpus(&options.device)?;
         if gpus.len() > 1
             && let Err(error) = nccl::link(&mut gpus)
         {
@@ -202,6 +205,15 @@ impl Model {
             prove::prove_in_process(&self.callback, &self.folder, &spec, devices)?,
             &spec,
         ))
+    }
+
+    /// Opens the selected GPUs, if any.
+    fn open_gpus(&self, choice: &DeviceChoice) -> Result<Vec<Gpu>, Error> {
+        Ok(match (choice, &self.home) {
+            (DeviceChoice::Cpu, _) => Vec::new(),
+            (choice, Some(home)) => choice.open(&home.kernel_cache())?,
+            (choice, None) => choice.open(&HomeFolder::find(None)?.kernel_cache())?,
+        })
     }
 
     /// Checks that the inference and the options suit this model, and creates their proof job.

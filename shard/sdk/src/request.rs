@@ -2,7 +2,7 @@
 
 use crate::error::{Error, RequestError};
 use crate::internal::prompts::PromptEncoder;
-use crate::{Message, Sampling};
+use crate::{DeviceChoice, Message, Sampling};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::verifier::verdict::temperature_parts;
 
@@ -78,6 +78,7 @@ pub struct Request {
     pub(crate) max_tokens: usize,
     pub(crate) sampling: Option<Sampling>,
     pub(crate) ignore_eos: bool,
+    pub(crate) device: DeviceChoice,
 }
 
 impl Request {
@@ -89,6 +90,7 @@ impl Request {
             max_tokens: DEFAULT_MAX_TOKENS,
             sampling: None,
             ignore_eos: false,
+            device: DeviceChoice::Cpu,
         }
     }
 
@@ -111,6 +113,15 @@ impl Request {
     #[must_use]
     pub fn ignore_eos(mut self, ignore_eos: bool) -> Self {
         self.ignore_eos = ignore_eos;
+        self
+    }
+
+    /// Sets the device on which [`Model::generate`](crate::Model::generate) runs an int16 decoder.
+    /// The tokens are the same on every device. If a GPU fails, a note says so and the CPU
+    /// continues. A cluster uses the devices of its nodes instead.
+    #[must_use]
+    pub fn device(mut self, device: DeviceChoice) -> Self {
+        self.device = device;
         self
     }
 }

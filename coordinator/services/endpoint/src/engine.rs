@@ -7,6 +7,7 @@
 use crate::cluster::ClusterCompleter;
 use crate::error::ApiError;
 use axum::http::StatusCode;
+use obelysk_model::infer::int16::accelerator::{GenerationError, Offload};
 use obelysk_model::infer::{self, BatchGenerator, InferError};
 use obelysk_model::store::StoreError;
 use obelysk_model::{StoredModel, WeightSource};
@@ -49,19 +50,19 @@ pub struct Token {
 }
 
 /// A stream of generated tokens. Dropping it cancels the completion.
-pub type Tokens = UnboundedReceiver<Result<Token, InferError>>;
+pub type Tokens = UnboundedReceiver<Result<Token, GenerationError>>;
 
 struct CompletionRequest {
     prompt: Vec<u32>,
     sampling: Option<Sampling>,
     max_tokens: usize,
-    tokens: UnboundedSender<Result<Token, InferError>>,
+    tokens: UnboundedSender<Result<Token, GenerationError>>,
 }
 
 /// A sequence that is being generated.
 struct ActiveSequence {
     remaining_tokens: usize,
-    tokens: UnboundedSender<Result<Token, InferError>>,
+    tokens: UnboundedSender<Result<Token, GenerationError>>,
 }
 
 /// Generates completions with one model.
@@ -99,8 +100,26 @@ impl Completer {
     /// `max_running` sequences at a time and queues the rest.
     #[must_use]
     pub fn start(weights: Arc<StoredModel>, end_tokens: Vec<u32>, max_running: usize) -> Self {
+        Self::start_with(weights, None, end_tokens, max_running)
+    }
+
+    /// Like [`Self::start`], but generates on the accelerator of `offload` if there is one.
+    pub(crate) fn start_with(
+        weights: Arc<StoredModel>,
+        offload: Option<Offload<'static>>,
+        end_tokens: Vec<u32>,
+        max_running: usize,
+    ) -> Self {
         let (requests, receiver) = channel();
-        std::thread::spawn(move || run_batch_loop(&weights, &end_tokens, max_running, &receiver));
+        std::thread::spawn(move || {
+            run_batch_loop(
+                &weights,
+                offload.as_ref(),
+                &end_tokens,
+                max_running,
+                &receiver,
+            )
+        });
         Self {
             requests,
             cluster: None,
@@ -157,12 +176,13 @@ impl Completer {
 /// tokens.
 fn run_batch_loop(
     weights: &StoredModel,
+    offload: Option<&Offload<'static>>,
     end_tokens: &[u32],
     max_running: usize,
     requests: &Receiver<CompletionRequest>,
 ) {
     let descriptor = weights.descriptor();
-    let Ok(mut generator) = BatchGenerator::new(descriptor) else {
+    let Ok(mut generator) = BatchGenerator::with_offload(descriptor, offload.cloned()) else {
         return;
     };
     let mut active: BTreeMap<usize, ActiveSequence> = BTreeMap::new();
@@ -189,14 +209,14 @@ fn run_batch_loop(
                             tokens,
                         },
                     )),
-                    Err(error) => drop(tokens.send(Err(error))),
+                    Err(error) => drop(tokens.send(Err(error.into()))),
                 },
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) if active.is_empty() => return,
                 Err(TryRecvError::Disconnected) => break,
             }
         }
-        match generator.step(weights as &dyn WeightSource) {
+        match generator.try_step(weights as &dyn WeightSource) {
             Ok(generated) => {
                 for token in generated {
                     let Some(state) = active.get_mut(&token.sequence) else {
@@ -221,7 +241,8 @@ fn run_batch_loop(
                 std::mem::take(&mut active)
                     .into_values()
                     .for_each(|state| drop(state.tokens.send(Err(error.clone()))));
-                let Ok(new_generator) = BatchGenerator::new(descriptor) else {
+                let Ok(new_generator) = BatchGenerator::with_offload(descriptor, offload.cloned())
+                else {
                     return;
                 };
                 generator = new_generator;

@@ -11,6 +11,7 @@ use obelysk_model::chat::ChatTemplate;
 use obelysk_model::embedding::embedding;
 use obelysk_model::import::{ImportError, SentenceSettings, TextTokenizer};
 use obelysk_model::infer::InferError;
+use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::PathBuf;
@@ -53,15 +54,17 @@ impl Model {
     /// tokens each.
     #[must_use]
     pub fn start(served: ServedModel, max_running: usize, max_tokens: usize) -> Self {
-        Self::start_with(served, max_running, max_tokens, None)
+        Self::start_with(served, max_running, max_tokens, None, None)
     }
 
-    /// Like [`Self::start`], but generates on `cluster` if that serves this model.
+    /// Like [`Self::start`], but generates on `cluster` if that serves this model, and otherwise on
+    /// the accelerator of `offload` if there is one.
     pub(crate) fn start_with(
         served: ServedModel,
         max_running: usize,
         max_tokens: usize,
         cluster: Option<&ClusterGeneration>,
+        offload: Option<Offload<'static>>,
     ) -> Self {
         let descriptor = &served.registered.descriptor;
         // The limit is the smallest of the server's, the descriptor's and the embedding settings'
@@ -75,7 +78,12 @@ impl Model {
             match cluster.and_then(|cluster| cluster.completer(id, &served.ends, max_running)) {
                 Some(remote) => Some(Completer::on_cluster(remote)),
                 None => descriptor.generates().then(|| {
-                    Completer::start(served.weights.clone(), served.ends.clone(), max_running)
+                    Completer::start_with(
+                        served.weights.clone(),
+                        offload,
+                        served.ends.clone(),
+                        max_running,
+                    )
                 }),
             };
         Self {

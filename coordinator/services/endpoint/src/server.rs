@@ -18,8 +18,10 @@ use axum::Router;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
+use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -54,6 +56,8 @@ pub struct EndpointOptions {
     pub cluster: Option<ClusterGeneration>,
     /// The sampling policy for models with hidden weights.
     pub hidden_sampling: HiddenSampling,
+    /// The accelerators of the models that do not generate on the CPU, by model name.
+    pub accelerators: BTreeMap<String, Offload<'static>>,
 }
 
 /// A running API server.
@@ -120,6 +124,7 @@ impl Endpoint {
         let EndpointOptions {
             cluster,
             hidden_sampling,
+            accelerators,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -145,12 +150,14 @@ impl Endpoint {
             &model_ids,
             batching,
         )?;
-        let start = |served| {
+        let start = |served: ServedModel| {
+            let offload = accelerators.get(&served.name).cloned();
             Arc::new(Model::start_with(
                 served,
                 config.max_running,
                 config.max_tokens,
                 cluster.as_ref(),
+                offload,
             ))
         };
         let models: Vec<Arc<Model>> = models.into_iter().map(start).collect();

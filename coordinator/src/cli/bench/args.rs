@@ -117,6 +117,9 @@ pub struct GenerateBenchArgs {
     /// Number of prompt tokens per sequence.
     #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub prompt_tokens: u32,
+    /// The device that generates.
+    #[command(flatten)]
+    pub device: crate::cli::generation_device::GenerationDeviceArgs,
 }
 
 /// Arguments of `bench scheduler`.

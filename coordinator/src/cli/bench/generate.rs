@@ -6,6 +6,7 @@ use super::super::home::Home;
 use super::super::output::{Out, format_size};
 use super::args::GenerateBenchArgs;
 use obelysk_model::infer::BatchGenerator;
+use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::store::segment_file;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::usage;
@@ -52,6 +53,7 @@ impl Stopwatch {
 
 /// Runs the benchmark and prints a row for each batch size.
 pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failure> {
+    let devices = args.device.open(out, home)?;
     let folder = crate::cli::register::open(out, home, &args.model)?;
     if !folder.registered.descriptor.generates() {
         return Err(Failure::input(
@@ -59,8 +61,9 @@ pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failu
         ));
     }
     let stopwatch = Stopwatch::start();
-    let model = StoredModel::open(&folder.path, crate::cli::remote::generation_cache_bytes())?;
-    model.check_and_pack()?;
+    let cache_bytes = crate::cli::remote::generation_cache_bytes();
+    let model = StoredModel::open(&folder.path, cache_bytes)?;
+    let offload = devices.load(&model, cache_bytes, |text| out.note(text))?;
     let load_seconds = stopwatch.seconds();
     let load_core_seconds = stopwatch.core_seconds();
     out.field(
@@ -69,7 +72,7 @@ pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failu
     );
     let mut rows = Vec::new();
     for &sequences in &args.sequences {
-        let row = measure(&model, args, sequences as usize)?;
+        let row = measure(&model, offload.clone(), args, sequences as usize)?;
         out.field(
             &format!("{sequences} at once"),
             format_args!(
@@ -111,6 +114,7 @@ fn bytes_read() -> Option<u64> {
 
 fn measure(
     model: &StoredModel,
+    offload: Option<Offload<'_>>,
     args: &GenerateBenchArgs,
     sequences: usize,
 ) -> Result<Row, Failure> {
@@ -121,7 +125,7 @@ fn measure(
         Descriptor::Decoder(descriptor) => descriptor.vocab,
         Descriptor::Language(descriptor) => descriptor.vocab,
     };
-    let mut batch = BatchGenerator::new(descriptor)?;
+    let mut batch = BatchGenerator::with_offload(descriptor, offload)?;
     for sequence_index in 0..sequences as u32 {
         // The ids are arbitrary, because every token costs the same.
         let prompt: Vec<u32> = (0..args.prompt_tokens)
@@ -132,13 +136,19 @@ fn measure(
     let stopwatch = Stopwatch::start();
     let mut first_tokens = 0;
     while first_tokens < sequences {
-        first_tokens += batch.step(source)?.len();
+        first_tokens += batch
+            .try_step(source)
+            .map_err(obelysk_sdk::Error::from)?
+            .len();
     }
     let first_token_seconds = stopwatch.seconds();
     let stopwatch = Stopwatch::start();
     let mut tokens = 0;
     while tokens < sequences * (args.tokens as usize - 1) {
-        tokens += batch.step(source)?.len();
+        tokens += batch
+            .try_step(source)
+            .map_err(obelysk_sdk::Error::from)?
+            .len();
     }
     let seconds = stopwatch.seconds();
     let core_seconds = stopwatch.core_seconds();

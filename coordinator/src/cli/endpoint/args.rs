@@ -43,6 +43,9 @@ pub struct EndpointArgs {
         requires = "coordinator"
     )]
     pub generate_on: crate::cli::remote::GenerateOn,
+    /// The device that generates.
+    #[command(flatten)]
+    pub device: crate::cli::generation_device::GenerationDeviceArgs,
     /// Which answers to prove [default: all].
     #[arg(long, value_enum)]
     pub prove: Option<ProveArg>,

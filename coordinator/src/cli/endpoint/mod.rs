@@ -21,8 +21,11 @@ use args::EndpointArgs;
 use obelysk_endpoint::{
     ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, ServedModel,
 };
+use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::ModelFolder;
+use obelysk_sdk::internal::generate::open_weights;
+use obelysk_sdk::internal::generation_devices::GenerationDevices;
 use prover::{BatchProver, proving_location};
 use serde_json::json;
 use std::path::PathBuf;
@@ -46,6 +49,14 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             "no model to serve: give --model, or set `models` in the settings file",
         ));
     }
+    let devices = args.device.open(out, home)?;
+    let has_gpu = !devices.gpus().is_empty();
+    if has_gpu && args.coordinator.is_none() {
+        out.note(
+            "the GPU generates, but local prover processes use the CPU; to prove on GPUs, give \
+             --coordinator with a cluster whose nodes have them",
+        );
+    }
     let remote = ClusterClient::new(
         home,
         args.coordinator.as_deref(),
@@ -57,16 +68,27 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         / config.models.len()
         / if remote.is_some() { 1 } else { 2 };
     let mut cluster_model_ids = Vec::new();
+    let mut options = EndpointOptions::default();
     for name in &config.models {
         let model = remote::open_model(out, home, remote.as_ref(), name)?;
         let weights = if remote
             .as_ref()
             .is_some_and(|remote| remote.generates_on_cluster(&model))
         {
+            if has_gpu {
+                out.note(&format!(
+                    "`{name}` generates on the cluster, not on --device"
+                ));
+            }
             cluster_model_ids.push(model.id);
             StoredModel::with_descriptor(&model.path, model.registered.descriptor.clone(), 0)
         } else {
-            load_weights(out, &model, cache_bytes)?
+            let LoadedWeights { weights, offload } =
+                load_weights(out, &model, cache_bytes, &devices)?;
+            options
+                .accelerators
+                .extend(offload.map(|offload| (name_of(&model), offload)));
+            weights
         };
         let model = served_model(out, model, weights)?;
         if models.iter().any(|other| other.name == model.name) {
@@ -83,7 +105,6 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         .collect();
     let prover = BatchProver::new(home.clone(), location, config.mode)
         .with_max_proving(args.max_proving, &models);
-    let mut options = EndpointOptions::default();
     options.cluster =
         remote.map(|remote| ClusterGeneration::new(remote.dialer(), cluster_model_ids));
     options.hidden_sampling = args.hidden_sampling.into();
@@ -155,24 +176,33 @@ fn load_config(args: &EndpointArgs) -> Result<EndpointConfig, Failure> {
     Ok(config)
 }
 
-/// Reads and checks a model's weights, of which `cache_bytes` stay in memory.
+/// A model's checked weights, and the GPUs that hold them, if any do.
+struct LoadedWeights {
+    weights: StoredModel,
+    offload: Option<Offload<'static>>,
+}
+
+/// Reads and checks a model's weights. They go to the GPUs of `devices`, or else `cache_bytes` of
+/// them stay in memory.
 fn load_weights(
     out: &Out,
     model: &ModelFolder,
     cache_bytes: usize,
-) -> Result<StoredModel, Failure> {
-    remote::require_weights(out, model, cache_bytes)?;
+    devices: &GenerationDevices,
+) -> Result<LoadedWeights, Failure> {
+    let weights = open_weights(out, model, cache_bytes, devices)?;
     let spinner = out.spinner(format!("loading {}", name_of(model)));
-    let weights = StoredModel::open(&model.path, cache_bytes)?;
     if *weights.descriptor() != model.registered.descriptor {
         return Err(Failure::input(format!(
             "{} holds weights of another model than its registration describes: register it again",
             model.path.display()
         )));
     }
-    weights.check_and_pack()?;
+    let name = name_of(model);
+    let warn = move |text: &str| tracing::warn!(model = name, "{text}");
+    let offload = devices.load(&weights, cache_bytes, warn)?;
     spinner.finish_and_clear();
-    Ok(weights)
+    Ok(LoadedWeights { weights, offload })
 }
 
 /// Combines a model's weights with the tokenizer, chat template and settings needed to serve it.

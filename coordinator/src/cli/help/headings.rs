@@ -67,6 +67,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "listen port tls-cert tls-key behind-proxy origin",
             ),
             ("Generation", "sampling hidden-sampling max-tokens"),
+            DEVICE,
             ("Proving", "prove batch-wait nodes"),
             CLUSTER,
         ],

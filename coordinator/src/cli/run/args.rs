@@ -56,7 +56,8 @@ pub struct RunArgs {
     /// Client credentials file for submitting jobs to that coordinator.
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     pub client: Option<PathBuf>,
-    /// Device to prove on in this process: cpu, cuda:N, cuda:0,1 or cuda:all [default: cpu].
+    /// Device to generate and prove on in this process: cpu, cuda:N, cuda:0,1 or cuda:all [default:
+    /// cpu].
     #[arg(long, value_name = "DEVICE", conflicts_with_all = ["nodes", "coordinator"])]
     pub device: Option<String>,
     /// Fail instead of falling back to the CPU when the GPU cannot do some of the work.

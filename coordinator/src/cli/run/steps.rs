@@ -506,6 +506,7 @@ impl<'a> Run<'a> {
                     .map(|text| format!("--system={text}").into()),
             );
             line.extend(self.sampling_flags(None));
+            line.extend(self.device_args()?);
             let output = self.run_subcommand(Step::Inference, &line)?;
             let mut messages: Vec<Value> = Vec::new();
             messages.extend(
@@ -522,17 +523,16 @@ impl<'a> Run<'a> {
             )?]
         };
         let benchmark = if self.args.benchmark {
-            Some(self.run_subcommand_visibly(
-                Step::Inference,
-                &to_args(&[
-                    &"bench",
-                    &"generate",
-                    &"--model",
-                    &name,
-                    &"--sequences",
-                    &"1",
-                ]),
-            )?)
+            let mut line = to_args(&[
+                &"bench",
+                &"generate",
+                &"--model",
+                &name,
+                &"--sequences",
+                &"1",
+            ]);
+            line.extend(self.device_args()?);
+            Some(self.run_subcommand_visibly(Step::Inference, &line)?)
         } else {
             None
         };
@@ -609,6 +609,16 @@ impl<'a> Run<'a> {
             (None, GpuSelection::Unspecified) if self.args.gpu_only => Some("cuda:0".to_owned()),
             (None, _) => None,
         })
+    }
+
+    /// Returns the options that pass the requested device on to a step's command.
+    pub(super) fn device_args(&self) -> Result<Vec<OsString>, Failure> {
+        let Some(device) = self.device()? else {
+            return Ok(Vec::new());
+        };
+        let mut line = to_args(&[&"--device", &device]);
+        line.extend(self.args.gpu_only.then(|| "--gpu-only".into()));
+        Ok(line)
     }
 
     /// Returns the proof mode, which determines how segments are opened.

@@ -138,7 +138,7 @@ impl<D: Device> DeviceMemory<D> {
     }
 
     /// Gives as much unused memory as possible back to the driver.
-    fn release(&self) {
+    pub(super) fn release(&self) {
         self.flush();
         lock(&self.uploads).take_if(|uploads| uploads.pending.is_empty());
         *lock(&self.zeroed) = None;

@@ -30,6 +30,7 @@ mod multiply;
 mod pool;
 mod program;
 mod proof;
+mod sharing;
 mod sources;
 mod streamed;
 mod sums;

@@ -11,7 +11,6 @@ use obelysk_model::infer::int16::stage::{Chunk, Prefix, Stage};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::Sampling;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// The embedding, one layer and the head.
 const SEGMENTS: usize = 3;
@@ -20,11 +19,24 @@ const PROMPT_ROWS: usize = 66;
 /// Number of tokens that are sampled after the prefill.
 const SAMPLED_TOKENS: usize = 3;
 
-/// Loads the kernels and checks them, unless this GPU has already passed.
+/// Fails unless the GPU passes the check. It is checked only once, so a GPU that has miscomputed
+/// gets no second chance.
 pub(super) fn ensure_checked(gpu: &GenerationGpu) -> Result<(), DeviceError> {
-    if gpu.has_passed_check.load(Ordering::Relaxed) {
+    if gpu.matches_cpu.get().is_none() {
+        let matches = matches_cpu(gpu)?;
+        gpu.matches_cpu.get_or_init(|| matches);
+    }
+    if gpu.matches_cpu.get() == Some(&true) {
         return Ok(());
     }
+    Err(DeviceError::Differs {
+        name: gpu.info().name.clone(),
+        what: "generated tokens",
+    })
+}
+
+/// Loads the kernels, and returns whether they give the CPU's results.
+fn matches_cpu(gpu: &GenerationGpu) -> Result<bool, DeviceError> {
     gpu.load_kernels()?;
     let model = toy::int16(&Int16Toy {
         layers: 1,
@@ -38,18 +50,10 @@ pub(super) fn ensure_checked(gpu: &GenerationGpu) -> Result<(), DeviceError> {
         0..SEGMENTS,
     )?;
     let on_gpu = results(&model, Some(Offload::required(Arc::new(generator))));
-    if let Some(error) = on_gpu.as_ref().err().and_then(device_error) {
-        return Err(error.clone());
-    }
-    match (on_gpu, results(&model, None)) {
-        (Ok(on_gpu), Ok(on_cpu)) if on_gpu == on_cpu => {
-            gpu.has_passed_check.store(true, Ordering::Relaxed);
-            Ok(())
-        }
-        _ => Err(DeviceError::Differs {
-            name: gpu.info().name.clone(),
-            what: "generated tokens",
-        }),
+    match on_gpu.as_ref().err().and_then(device_error) {
+        Some(DeviceError::Differs { .. }) => Ok(false),
+        Some(error) => Err(error.clone()),
+        None => Ok(on_gpu.is_ok() && on_gpu.ok() == results(&model, None).ok()),
     }
 }
 

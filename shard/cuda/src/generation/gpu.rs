@@ -6,8 +6,8 @@ use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
 use crate::source::check_args;
 use bytemuck::Pod;
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// The memory limit divided by this number is set aside for KV caches and activations when weights
 /// are assigned to GPUs.
@@ -23,8 +23,8 @@ pub struct GenerationGpu {
     used: Arc<AtomicUsize>,
     /// Bytes of the weights that generators have assigned to this GPU, uploaded or not.
     assigned: Arc<AtomicUsize>,
-    /// Whether the kernels have given the CPU's results.
-    pub(super) has_passed_check: Arc<AtomicBool>,
+    /// Whether the kernels gave the CPU's results, once they have been compared.
+    pub(super) matches_cpu: Arc<OnceLock<bool>>,
     /// Frees memory that other users of the device can do without.
     reclaim: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -44,7 +44,7 @@ impl GenerationGpu {
             driver: Arc::new(DeviceDriver::new(device)),
             used: Arc::default(),
             assigned: Arc::default(),
-            has_passed_check: Arc::default(),
+            matches_cpu: Arc::default(),
             reclaim: None,
         }
     }
@@ -61,7 +61,7 @@ impl GenerationGpu {
     /// Skips the comparison with the CPU, for a device that only counts operations.
     #[must_use]
     pub fn without_check(self) -> Self {
-        self.has_passed_check.store(true, Ordering::Relaxed);
+        self.matches_cpu.get_or_init(|| true);
         self
     }
 

@@ -1,12 +1,14 @@
 //! Generates completions with a decoder's integer model, on this machine or on a cluster.
 
+use super::generation_devices::GenerationDevices;
 use super::host::Host;
 use super::model_files::{ModelFileError, ModelFiles};
 use super::model_folder::ModelFolder;
 use super::prompts::Prompt;
 use super::remote::{self, ClusterClient};
 use crate::error::{Error, RequestError};
-use obelysk_model::infer::sample_batch;
+use obelysk_model::infer::int16::accelerator::Offload;
+use obelysk_model::infer::sample_batch_with;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_net::service::generate::{Prompt as RemotePrompt, Request};
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
@@ -51,7 +53,7 @@ fn split_into_groups(mut prompts: &[Prompt], max_rows: usize) -> Vec<&[Prompt]> 
 }
 
 /// Completes the prompts. Generation runs on the nodes of `remote` if
-/// [`ClusterClient::generates_on_cluster`] selects them, and locally otherwise.
+/// [`ClusterClient::generates_on_cluster`] selects them, and otherwise on `devices`.
 pub fn complete_all(
     host: &dyn Host,
     model: &ModelFolder,
@@ -59,6 +61,7 @@ pub fn complete_all(
     sampling: Option<Sampling>,
     ignore_eos: bool,
     remote: Option<&ClusterClient>,
+    devices: &GenerationDevices,
 ) -> Result<Tokens, Error> {
     let descriptor = &model.registered.descriptor;
     let eos = if ignore_eos {
@@ -80,19 +83,25 @@ pub fn complete_all(
             )?);
         }
     } else {
-        remote::require_weights(host, model, remote::generation_cache_bytes())?;
-        let weights = StoredModel::open(&model.path, remote::generation_cache_bytes())?;
+        let cache_bytes = remote::generation_cache_bytes();
+        let weights = open_weights(host, model, cache_bytes, devices)?;
         let bar = if groups.len() > 1 {
             host.bar(prompts.len(), "generating")
         } else {
             host.spinner("generating")
         };
-        let outcome = weights
-            .check_and_pack()
-            .map_err(Error::from)
-            .and_then(|()| {
+        let outcome = devices
+            .load(&weights, cache_bytes, |text| bar.note(text))
+            .and_then(|offload| {
                 for group in groups {
-                    completions.extend(complete(descriptor, &weights, sampling, group, &eos)?);
+                    completions.extend(complete(
+                        descriptor,
+                        &weights,
+                        offload.as_ref(),
+                        sampling,
+                        group,
+                        &eos,
+                    )?);
                     bar.inc(group.len() as u64);
                 }
                 Ok(())
@@ -112,11 +121,29 @@ pub fn complete_all(
     Ok(tokens)
 }
 
+/// Opens the weights of a model that generates on `devices`, with a cache of `cache_bytes`.
+pub fn open_weights(
+    host: &dyn Host,
+    model: &ModelFolder,
+    cache_bytes: usize,
+    devices: &GenerationDevices,
+) -> Result<StoredModel, Error> {
+    // Weights that GPUs hold need not fit the host's memory.
+    let gpu_bytes = model
+        .registered
+        .descriptor
+        .int16()
+        .map_or(0, |_| devices.free_weight_bytes());
+    remote::require_weights(host, model, cache_bytes.max(gpu_bytes))?;
+    Ok(StoredModel::open(&model.path, cache_bytes)?)
+}
+
 /// Returns the completions in prompt order. Prompts with the same token limit are batched, so that
 /// they share passes over the weights.
 fn complete(
     descriptor: &Descriptor,
     weights: &dyn WeightSource,
+    offload: Option<&Offload<'_>>,
     sampling: Option<Sampling>,
     prompts: &[Prompt],
     eos: &[u32],
@@ -131,8 +158,14 @@ fn complete(
             .iter()
             .map(|&i| prompts[i].ids.as_slice())
             .collect();
-        for (i, completion) in prompt_indices.into_iter().zip(sample_batch(
-            descriptor, weights, &ids, sampling, limit, eos,
+        for (i, completion) in prompt_indices.into_iter().zip(sample_batch_with(
+            descriptor,
+            weights,
+            offload.cloned(),
+            &ids,
+            sampling,
+            limit,
+            eos,
         )?) {
             completions[i] = completion;
         }

@@ -8,6 +8,7 @@ pub mod detokenizer;
 pub mod device;
 pub mod generate;
 mod gpu_fault;
+pub mod generation_devices;
 pub mod hidden;
 pub mod hidden_text;
 pub mod home;

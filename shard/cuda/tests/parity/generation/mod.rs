@@ -100,7 +100,7 @@ fn extreme() -> IntegerModel {
         layer.gated = Some(1 + 14 * i);
         layer.q_bias.fill(i32::MAX);
         layer.down.bias.fill(i32::MIN);
-        layer.activation = rng.vector(1 << 16, -(1 << 29), 1 << 29);
+        layer.activation = (0..1 << 16).map(|_| rng.next_u64() as i32).collect();
     }
     model
 }

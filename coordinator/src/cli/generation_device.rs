@@ -1,0 +1,34 @@
+//! Defines the options that select the device of a command that only generates, and opens it.
+
+use super::args::DeviceArgs;
+use super::device;
+use super::exit::Failure;
+use super::home::Home;
+use super::output::Out;
+use clap::Args;
+use obelysk_sdk::internal::generation_devices::GenerationDevices;
+
+/// Options that select the device that generates tokens.
+#[derive(Debug, Args)]
+pub struct GenerationDeviceArgs {
+    /// Device to generate on: cpu, cuda:N for GPU N, a list such as cuda:0,1, or cuda:all. Only
+    /// int16 decoders use a GPU, and the tokens are the same everywhere [default: cpu].
+    #[arg(long, value_name = "DEVICE")]
+    pub device: Option<String>,
+    /// Fail instead of generating on the CPU when a GPU fails.
+    #[arg(long, requires = "device")]
+    pub gpu_only: bool,
+}
+
+impl GenerationDeviceArgs {
+    /// Opens and prints the selected GPUs, if any.
+    pub fn open(&self, out: &Out, home: &Home) -> Result<GenerationDevices, Failure> {
+        let choice = device::parse_choice(&DeviceArgs {
+            device: self.device.clone(),
+            gpu_only: self.gpu_only,
+        })?;
+        let gpus = device::open(home, &choice)?;
+        device::print_gpus(out, &gpus);
+        Ok(GenerationDevices::dedicated(gpus, self.gpu_only))
+    }
+}

@@ -1,0 +1,20 @@
+//! Lets generation use the devices of a backend while it proves.
+
+use super::CudaBackend;
+use crate::device::Device;
+use crate::generation::GenerationGpu;
+
+impl<D: Device> CudaBackend<D> {
+    /// Returns the backend's devices for generation. Memory that generation takes counts against
+    /// the same budgets, so the backend sees that much less as free.
+    #[must_use]
+    pub fn generation_gpus(&self) -> Vec<GenerationGpu> {
+        let share = |gpu: &Self| GenerationGpu::new(gpu.device.clone());
+        self.gpus().iter().map(share).collect()
+    }
+
+    /// Returns the memory that the pools retain for later buffers to the devices.
+    pub fn release_pooled_memory(&self) {
+        self.gpus().iter().for_each(|gpu| gpu.memory.release());
+    }
+}
