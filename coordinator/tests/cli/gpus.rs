@@ -70,6 +70,23 @@ fn a_device_that_cannot_be_used_is_refused_before_any_work() {
 }
 
 #[test]
+fn a_missing_gpu_is_reported_before_a_model_is_registered_or_generates() {
+    let sandbox = TestHome::empty();
+    let request = ["--prompt", "In the", "--ids-out", "ids.txt"];
+    for command in [
+        &[&["prove", "--out", "p.obk"], &request[..]].concat()[..],
+        &[&["generate"], &request[..]].concat(),
+        &["bench", "generate"],
+        &["serve", "--port", "0"],
+    ] {
+        let args = [command, &["--model", "pocket", "--device", MISSING_GPU]].concat();
+        let output = sandbox.run(&args).expect(2);
+        assert!(output.stderr.contains("--device"), "{}", output.stderr);
+        assert!(!sandbox.path("ids.txt").exists() && !sandbox.path("home/models/pocket").exists());
+    }
+}
+
+#[test]
 fn doctor_checks_the_driver_and_fails_only_for_a_requested_gpu() {
     let sandbox = TestHome::with_toy();
     let run_doctor = |args: &[&str]| {

@@ -104,7 +104,7 @@ __device__ __forceinline__ void add_pair(u32 pair, Factors<HEADS> first, Factors
 // Computes the logits of a page for HEADS query heads at a time. A thread handles one position.
 template <u32 HEADS>
 __device__ __forceinline__ void page_logits(const PageTask& task, Heads heads, const short* queries, u32 shift, i32* scores) {
-    SHARED(Factors<HEADS>, factors);
+    Factors<HEADS>* factors = shared_array<Factors<HEADS>>();
     const Bytes16* keys = (const Bytes16*)heads.keys(task.page, task.kv_head) + threadIdx.x;
     bool is_visible = threadIdx.x >= task.first_slot && threadIdx.x < task.end_slot;
 #pragma unroll 1
@@ -173,7 +173,7 @@ __device__ __forceinline__ u32 log_of_mass(u64 mass) {
 // exponentials at lambda - logit, for the smallest lambda, not below any logit, at which they sum to
 // at most WHOLE_MASS. The search for lambda starts at an estimate, which affects only its duration.
 extern "C" __global__ void attention_weights(const Row* rows, u32 query_heads, u32 window, const u32* exponentials, i32* scores) {
-    SHARED(u64, shared);
+    u64* shared = shared_array<u64>();
     Row row = rows[blockIdx.x / query_heads];
     i32* logits = scores + first_score(row, query_heads, blockIdx.x % query_heads);
     u32 first = first_visible(row.position, window) + threadIdx.x, end = row.position + 1;
@@ -207,7 +207,7 @@ extern "C" __global__ void attention_weights(const Row* rows, u32 query_heads, u
 // channels.
 template <u32 HEADS>
 __device__ __forceinline__ void page_mix(const PageTask& task, Heads heads, const u32* weights, u32* mix) {
-    SHARED(Factors<HEADS>, factors);
+    Factors<HEADS>* factors = shared_array<Factors<HEADS>>();
     const u32* values = (const u32*)heads.values(task.page, task.kv_head);
     bool is_visible = threadIdx.x >= task.first_slot && threadIdx.x < task.end_slot;
     u32 pairs = heads.padded_dim / 2;

@@ -21,6 +21,13 @@ __device__ __forceinline__ u32 smaller(u32 a, u32 b) { return a < b ? a : b; }
 
 __device__ __forceinline__ u32 thread_index() { return blockIdx.x * blockDim.x + threadIdx.x; }
 
+// Returns the block's dynamic shared memory.
+template <typename T>
+__device__ __forceinline__ T* shared_array() {
+    SHARED(T, array);
+    return array;
+}
+
 struct Add { __device__ u64 operator()(u64 a, u64 b) const { return a + b; } };
 struct Least { __device__ u64 operator()(u64 a, u64 b) const { return a < b ? a : b; } };
 

@@ -58,7 +58,7 @@ struct Products {
 // the same outputs are neighbours, so only the first reads the weights from DRAM.
 template <u32 GROUPS>
 __device__ __forceinline__ void multiply_by_inputs(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
-    SHARED(u32, partial_sums);
+    u32* partial_sums = shared_array<u32>();
     u32 warp = threadIdx.x / WARP, warps = blockDim.x / WARP, g = threadIdx.x % WARP / 4, t = threadIdx.x % 4;
     u32 across = (columns + 8 * GROUPS - 1) / (8 * GROUPS);
     u32 first_output = blockIdx.x / across * WARP_OUTPUTS, first_column = blockIdx.x % across * 8 * GROUPS;
@@ -110,7 +110,7 @@ extern "C" __global__ void multiply_wide(const unsigned char* weights, u32 outpu
 // are multiplied from shared memory while the next step's are loaded.
 extern "C" __global__ void multiply_tiled(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
 #if TENSOR_CORES
-    SHARED(Bytes16, tiles);
+    Bytes16* tiles = shared_array<Bytes16>();
     // A step's tile has a plane of low and a plane of high bytes. Each has a line of four vectors
     // for every output, followed by one for every column.
     const u32 PLANE = 4 * (TILE_OUTPUTS + TILE_COLUMNS), THREADS = 4 * TILE_COLUMNS;

@@ -37,7 +37,7 @@ __device__ __forceinline__ u64 square(i32 v) { return (u64)((i64)v * v); }
 // Writes the RMSNorm of the block's row `x` to the column with the block's number. `squares` is the
 // thread's part of the row's sum of squares.
 __device__ __forceinline__ void write_normalised(const i32* x, u64 squares, u64 eps, const u32* reciprocals, u32 width, u32 stride, unsigned char* digits) {
-    SHARED(u64, shared);
+    u64* shared = shared_array<u64>();
     u64 s = eps + block_reduce(squares, Add(), shared);
     u32 sigma = FIRST_SIGMA;
 #pragma unroll 1

@@ -16,17 +16,23 @@ use std::sync::Arc;
 const MAX_LAUNCHES_PER_LAYER: usize = 16;
 const CONTEXT: usize = 1000;
 
-/// Weights that are all zero. They take no memory until they are read.
-struct ZeroWeights<'a>(&'a Int16Model);
+/// Weights that are almost all zero. They take no memory until they are read.
+struct BlankWeights<'a>(&'a Int16Model);
 
-impl Source for ZeroWeights<'_> {
+impl Source for BlankWeights<'_> {
     fn segment(&self, index: usize) -> Result<Segment<'_>, InferError> {
+        // The counting device reads an upload until it finds a byte that is not zero.
+        let digits = |count: usize| {
+            let mut digits = vec![0; count];
+            digits[0] = 1;
+            digits
+        };
         let matrix = |(name, inputs, outputs)| Matrix {
             name,
             inputs,
             outputs,
-            data: vec![0; inputs * outputs],
-            high: vec![0; inputs * outputs],
+            data: digits(inputs * outputs),
+            high: digits(inputs * outputs),
         };
         let matrices = int16_segment_shapes(self.0, index)
             .into_iter()
@@ -48,11 +54,11 @@ fn a_token_takes_few_launches_one_upload_and_one_download() {
     let offload = Offload::required(Arc::new(generator));
     let mut batch = BatchGenerator::with_offload(descriptor, Some(offload)).unwrap();
     batch.join(&[1; CONTEXT]).unwrap();
-    while batch.try_step(&ZeroWeights(model)).unwrap().is_empty() {}
+    while batch.try_step(&BlankWeights(model)).unwrap().is_empty() {}
     host.take_counts();
     host.take_driver_calls();
 
-    batch.try_step(&ZeroWeights(model)).unwrap();
+    batch.try_step(&BlankWeights(model)).unwrap();
     let counts = host.take_counts();
     let calls = host.take_driver_calls();
     println!(
