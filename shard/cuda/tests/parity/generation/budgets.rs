@@ -14,6 +14,8 @@ use obelysk_protocol::circuit::descriptor::Int16Model;
 use std::sync::Arc;
 
 const MAX_LAUNCHES_PER_LAYER: usize = 16;
+/// All layers cost the same, and with few of them the embedding and the head weigh more.
+const LAYERS: u32 = 2;
 const CONTEXT: usize = 1000;
 
 /// Weights that are almost all zero. They take no memory until they are read.
@@ -44,7 +46,10 @@ impl Source for BlankWeights<'_> {
 
 #[test]
 fn a_token_takes_few_launches_one_upload_and_one_download() {
-    let shape = Shape::from(&preset::named("llama3-8b").unwrap());
+    let shape = Shape {
+        layers: LAYERS,
+        ..Shape::from(&preset::named("llama3-8b").unwrap())
+    };
     let random = RandomModel::int16(&shape, 0);
     let descriptor = random.descriptor();
     let model = descriptor.int16().unwrap();
