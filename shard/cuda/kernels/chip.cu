@@ -132,46 +132,6 @@ extern "C" __global__ void bind_all(const Binding* jobs, const u32* starts, u32 
     }
 }
 
-// Helper for the claim kernels: moves bit k of i to position places[k].
-//
-// In these kernels, each bit of a column index either maps to a bit of the output index (`free`) or
-// is summed over (`fixed`). `bits` lists the positions of the free bits in the column index, then
-// their positions in the output index, then the positions of the fixed bits in the column index.
-__device__ __forceinline__ u64 scatter_bits(u64 i, const u32* places, u32 count) {
-    u64 out = 0;
-    for (u32 k = 0; k < count; k++) out |= ((i >> k) & 1) << places[k];
-    return out;
-}
-
-// Computes out[base | scatter(f)] += scale sum_j weights[j] column[f, j] with one thread per
-// output. Used for short sums.
-extern "C" __global__ void claim_wide(const u32* column, const QM31* weights, QM31 scale, const u32* bits, u32 free, u32 fixed, u64 base, QM31* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 f = (u64)blockIdx.x * blockDim.x + threadIdx.x; f < 1ull << free; f += step) {
-        u64 at = scatter_bits(f, bits, free);
-        QM31 sum = qzero();
-        for (u64 j = 0; j < 1ull << fixed; j++)
-            sum = qadd(sum, qscale(weights[j], column[at | scatter_bits(j, bits + 2 * free, fixed)]));
-        u64 to = base | scatter_bits(f, bits + free, free);
-        out[to] = qadd(out[to], qmul(scale, sum));
-    }
-}
-
-// Like claim_wide, with one thread block per output. Used for long sums.
-extern "C" __global__ void claim_deep(const u32* column, const QM31* weights, QM31 scale, const u32* bits, u32 free, u32 fixed, u64 base, QM31* out) {
-    SHARED(QM31, shared);
-    u64 at = scatter_bits(blockIdx.x, bits, free);
-    QM31 sums[1] = {qzero()};
-    for (u64 j = threadIdx.x; j < 1ull << fixed; j += blockDim.x)
-        sums[0] = qadd(sums[0], qscale(weights[j], column[at | scatter_bits(j, bits + 2 * free, fixed)]));
-    QM31* total = shared + blockDim.x;
-    block_sums<1>(sums, shared, total);
-    if (threadIdx.x == 0) {
-        u64 to = base | scatter_bits(blockIdx.x, bits + free, free);
-        out[to] = qadd(out[to], qmul(scale, *total));
-    }
-}
-
 // Reports the sizes and field offsets of the structs shared with the host (see `circuit.cuh`).
 extern "C" __global__ void layout(u32* out) {
     if (blockIdx.x != 0 || threadIdx.x != 0) return;

@@ -24,16 +24,6 @@ extern "C" __global__ void weighted_ext(const u64* vectors, const QM31* weights,
     }
 }
 
-// Like weighted_ext, for base-field columns.
-extern "C" __global__ void weighted_base(const u64* columns, const QM31* weights, u32 count, u64 n, QM31* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        QM31 sum = qzero();
-        for (u32 k = 0; k < count; k++) sum = qadd(sum, qscale(weights[k], ((const u32*)columns[k])[i]));
-        out[i] = sum;
-    }
-}
-
 // out[i] = v[2i] + r (v[2i+1] - v[2i])
 extern "C" __global__ void bind(const QM31* v, QM31 r, u64 n, QM31* out) {
     u64 step = (u64)gridDim.x * blockDim.x;

@@ -19,6 +19,8 @@ const FILES: &[&str] = &[
     include_str!("../kernels/circuit.cuh"),
     include_str!("../kernels/columns.cuh"),
     include_str!("../kernels/vector.cu"),
+    include_str!("../kernels/vector_jobs.cu"),
+    include_str!("../kernels/claims.cu"),
     include_str!("../kernels/sums.cu"),
     include_str!("../kernels/encode.cu"),
     include_str!("../kernels/merkle.cu"),

@@ -9,7 +9,7 @@
 //! A weight matrix `W` has `N` outputs, indexed by `n`, and `K` inputs, indexed by `k`.
 
 use obelysk_protocol::circuit::expr::Source;
-use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape};
+use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape, log2_ceil};
 use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
@@ -73,8 +73,74 @@ pub enum Sum<'a, K: ProofKernels + ?Sized> {
     ChipValue(&'a K::Chip),
 }
 
+/// The arguments of [`ProofKernels::eq_among`], for [`ProofKernels::eq_all`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct EqVector<'a> {
+    /// The point.
+    pub point: &'a [QM31],
+    /// Index of the variable that is compared with the point's first coordinate.
+    pub offset: usize,
+    /// Number of variables of the vector.
+    pub vars: usize,
+}
+
+impl<'a> EqVector<'a> {
+    /// Describes the result of [`ProofKernels::eq`].
+    #[must_use]
+    pub const fn new(point: &'a [QM31]) -> Self {
+        Self::among(point, 0, point.len())
+    }
+
+    /// Describes the result of [`ProofKernels::eq_among`].
+    #[must_use]
+    pub const fn among(point: &'a [QM31], offset: usize, vars: usize) -> Self {
+        Self {
+            point,
+            offset,
+            vars,
+        }
+    }
+}
+
+/// The arguments of [`ProofKernels::combine`], for [`ProofKernels::combine_all`].
+#[non_exhaustive]
+pub struct Combination<'a, C> {
+    /// log2 of the length of the columns.
+    pub log_size: usize,
+    /// The columns, each with its coefficient.
+    pub terms: Vec<(&'a C, QM31)>,
+}
+
+impl<'a, C> Combination<'a, C> {
+    /// Describes a linear combination of columns of length `2^log_size`.
+    #[must_use]
+    pub const fn new(log_size: usize, terms: Vec<(&'a C, QM31)>) -> Self {
+        Self { log_size, terms }
+    }
+}
+
+/// Weight matrices that are folded over their outputs.
+#[non_exhaustive]
+pub struct FoldedWeights<E> {
+    /// One vector over the inputs of each matrix.
+    pub vectors: Vec<E>,
+    /// The folds within output tiles (see [`ProofKernels::fold_tiles`]) of all matrices in order.
+    /// One vector may hold those of several matrices.
+    pub tiles: Vec<E>,
+}
+
+impl<E> FoldedWeights<E> {
+    /// Wraps the vectors.
+    #[must_use]
+    pub const fn new(vectors: Vec<E>, tiles: Vec<E>) -> Self {
+        Self { vectors, tiles }
+    }
+}
+
 /// The sumcheck kernels, which operate on base-field columns (`Base`) and extension-field vectors
-/// (`Ext`).
+/// (`Ext`). A method with `all` in its name applies another to many operands, so that a GPU needs
+/// only one launch for them.
 pub trait ProofKernels: Send + Sync + 'static {
     /// A column of base-field elements, power-of-two length.
     type Base: Send + Sync;
@@ -99,6 +165,14 @@ pub trait ProofKernels: Send + Sync + 'static {
     }
     /// Copies an extension vector into the backend's memory.
     fn vector(&self, values: &[QM31]) -> Self::Ext;
+    /// Returns a vector of `len` zeros to which each entry's value is added at its index.
+    fn sparse_vector(&self, len: usize, entries: &[(usize, QM31)]) -> Self::Ext {
+        let mut values = vec![ZERO; len];
+        for &(index, value) in entries {
+            values[index] += value;
+        }
+        self.vector(&values)
+    }
     /// Returns the number of elements.
     fn len(&self, v: &Self::Ext) -> usize;
     /// Returns element 0, which is the result once a vector is folded to length 1.
@@ -115,16 +189,46 @@ pub trait ProofKernels: Send + Sync + 'static {
                 .collect::<Vec<_>>(),
         )
     }
+    /// Returns [`Self::eq_among`] for each of `vectors`.
+    fn eq_all(&self, vectors: &[EqVector<'_>]) -> Vec<Self::Ext> {
+        let eq = |&EqVector {
+                      point,
+                      offset,
+                      vars,
+                  }| {
+            if offset == 0 && vars == point.len() {
+                self.eq(point)
+            } else {
+                self.eq_among(point, offset, vars)
+            }
+        };
+        vectors.iter().map(eq).collect()
+    }
     /// Drops the lowest variable of an eq vector: `out[i] = v[2i] + v[2i+1]`.
     fn drop_low(&self, v: &Self::Ext) -> Self::Ext;
+    /// Replaces each vector with its [`Self::drop_low`].
+    fn drop_low_all(&self, vectors: &mut [&mut Self::Ext]) {
+        vectors.iter_mut().for_each(|v| **v = self.drop_low(v));
+    }
     /// Binds the lowest variable to `r`: `out[i] = (1 - r) v[2i] + r v[2i+1]`.
     fn fold(&self, v: &Self::Ext, r: QM31) -> Self::Ext;
+    /// Replaces each vector with its [`Self::fold`].
+    fn fold_all(&self, vectors: &mut [&mut Self::Ext], r: QM31) {
+        vectors.iter_mut().for_each(|v| **v = self.fold(v, r));
+    }
     /// Returns `low + 256 high`, for vectors of equal length.
     fn join_digits(&self, low: &Self::Ext, high: &Self::Ext) -> Self::Ext;
     /// Returns `sum_i eq[i] column[i]`.
     fn evaluate(&self, column: &Self::Base, eq: &Self::Ext) -> QM31;
     /// Returns `sum_k coef_k column_k` for columns of length `2^n`.
     fn combine(&self, n: usize, terms: &[(&Self::Base, QM31)]) -> Self::Ext;
+    /// Returns [`Self::combine`] for each combination.
+    fn combine_all(&self, combinations: &[Combination<'_, Self::Base>]) -> Vec<Self::Ext> {
+        combinations
+            .iter()
+            .map(|c| self.combine(c.log_size, &c.terms))
+            .collect()
+    }
     /// `sum_i rest[i] l(X, i)` at X = 0, 1 for `l(X, i) = (1-X) l[2i] + X l[2i+1]`.
     fn linear_round(&self, rest: &Self::Ext, l: &Self::Ext) -> [QM31; 2];
     /// `sum_i prod_k f_k(X, i)` at X = 0..=3 for at most four factors of equal length.
@@ -237,6 +341,33 @@ pub trait ProofKernels: Send + Sync + 'static {
         location: (usize, usize),
         low: &[QM31],
     ) -> Self::Ext;
+    /// Folds all resident matrices, which have these shapes: with [`Self::fold_kept`] and
+    /// [`Self::join_digits`] within their tiles, and then with [`Self::sum_tiles`] and `high[m]`
+    /// for matrix `m`.
+    fn fold_all_kept(
+        &self,
+        shapes: &[MatrixShape],
+        resident: &ResidentWeights<'_, Self>,
+        tile_k_log: usize,
+        low: &[QM31],
+        high: &[Vec<QM31>],
+    ) -> FoldedWeights<Self::Ext> {
+        let mut folded = FoldedWeights::new(Vec::new(), Vec::new());
+        let mut offset = 0;
+        for (&shape, high) in shapes.iter().zip(high) {
+            let tiles = join_all_digits(self, resident.digits, |digit| {
+                let location = (offset + digit * resident.plane, tile_k_log);
+                self.fold_kept(shape, resident.weights, location, low)
+            });
+            offset += shape.inputs * shape.outputs;
+            let vars = log2_ceil(shape.inputs);
+            folded
+                .vectors
+                .push(self.sum_tiles(shape, &tiles, high, vars));
+            folded.tiles.push(tiles);
+        }
+        folded
+    }
     /// Returns another handle to this backend if it can run the matrix products of a forward pass
     /// on its resident weights.
     fn multiplier(&self) -> Option<Self>
@@ -313,4 +444,16 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn chip_fold(&self, chip: &mut Self::Chip, r: QM31);
     /// Returns the sum of the monomials once every variable is bound.
     fn chip_value(&self, chip: &Self::Chip) -> QM31;
+}
+
+/// Returns `sum_d 256^d digit(d)` over the `count` digits, of which there must be at least one.
+pub fn join_all_digits<K: ProofKernels + ?Sized>(
+    backend: &K,
+    count: usize,
+    digit: impl Fn(usize) -> K::Ext,
+) -> K::Ext {
+    let lower_digits = (0..count - 1).rev();
+    lower_digits.fold(digit(count - 1), |high, d| {
+        backend.join_digits(&digit(d), &high)
+    })
 }

@@ -3,14 +3,14 @@
 //! operation each). It mirrors the verifier's `final_sumcheck` module.
 
 use super::blinder::Blinder;
-use crate::kernels::proof::{Evals, ProofKernels, Sum};
+use crate::kernels::proof::{Combination, EqVector, Evals, ProofKernels, Sum};
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, signed_ext};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::final_sumcheck::{
     FinalProof, RowShape, absorb_round, closing_columns, point_len,
 };
-use obelysk_protocol::verifier::plan::Plan;
+use obelysk_protocol::verifier::plan::{ChipGroup, LinearGroup, Plan};
 
 #[doc(hidden)]
 pub use crate::compat::prover_final_sumcheck::*;
@@ -104,9 +104,7 @@ pub fn prove_blinded<S: HashSuite, K: ProofKernels>(
         if let Some(p) = poly {
             proof.rounds.push(p);
             finished_sum *= ONE - challenge;
-            groups
-                .iter_mut()
-                .for_each(|group| group.bind(backend, j, challenge));
+            bind_groups(backend, &mut groups, j, challenge);
         }
     }
     compute_sums(&mut [], &r, &mut proof.columns);
@@ -126,9 +124,8 @@ fn round_sums<K: ProofKernels>(
     out: &mut [QM31],
 ) -> Vec<Evals> {
     let j = r.len();
-    for group in groups.iter_mut().filter(|group| j < group.point.len()) {
-        group.eq_rest = backend.drop_low(&group.eq_rest);
-    }
+    let unbound = groups.iter_mut().filter(|group| j < group.point.len());
+    backend.drop_low_all(&mut unbound.map(|group| &mut group.eq_rest).collect::<Vec<_>>());
     let bound_columns: Vec<usize> = (0..circuit.columns.len())
         .filter(|&i| circuit.columns[i].log_size == j)
         .collect();
@@ -157,32 +154,47 @@ fn build_groups<K: ProofKernels>(
     plan: &Plan,
     columns: &[K::Base],
 ) -> Vec<Group<K>> {
-    let linear = plan.linear.iter().map(|group| {
-        let terms: Vec<(&K::Base, QM31)> = group
+    let combination = |group: &LinearGroup| {
+        let terms = group
             .terms
             .iter()
-            .map(|(id, w)| (&columns[*id as usize], *w))
-            .collect();
-        (
-            group.point.clone(),
-            Summand::Linear(backend.combine(group.point.len(), &terms)),
-        )
-    });
-    let chips = plan.chips.iter().map(|group| {
-        (
-            group.point.clone(),
-            Summand::Chip(backend.chip(circuit, group.log_size, &group.terms, columns)),
-        )
-    });
-    linear
-        .chain(chips)
-        .map(|(point, summand)| Group {
-            eq_rest: backend.eq(&point),
-            point,
+            .map(|&(id, w)| (&columns[id as usize], w));
+        Combination::new(group.point.len(), terms.collect())
+    };
+    let combinations: Vec<_> = plan.linear.iter().map(combination).collect();
+    let linear = backend.combine_all(&combinations).into_iter();
+    let linear_points = plan.linear.iter().map(|group| &group.point);
+    let points = linear_points.chain(plan.chips.iter().map(|group| &group.point));
+    let eq_vectors: Vec<_> = points.clone().map(|point| EqVector::new(point)).collect();
+    let eqs = backend.eq_all(&eq_vectors);
+    // The chips come last, so that a GPU builds the vectors while the host prepares them.
+    let chip = |group: &ChipGroup| backend.chip(circuit, group.log_size, &group.terms, columns);
+    let chips = plan.chips.iter().map(chip).map(Summand::Chip);
+    let summands = linear.map(Summand::Linear).chain(chips);
+    points
+        .zip(eqs)
+        .zip(summands)
+        .map(|((point, eq_rest), summand)| Group {
+            point: point.clone(),
+            eq_rest,
             scale: ONE,
             summand,
         })
         .collect()
+}
+
+/// Fixes variable `j` to `challenge`, in both the eq factor and the summand of every group.
+fn bind_groups<K: ProofKernels>(backend: &K, groups: &mut [Group<K>], j: usize, challenge: QM31) {
+    let mut linear = Vec::new();
+    for group in groups {
+        let z = group.point[j];
+        group.scale *= z * challenge + (ONE - z) * (ONE - challenge);
+        match &mut group.summand {
+            Summand::Linear(vector) => linear.push(vector),
+            Summand::Chip(chip) => backend.chip_fold(chip, challenge),
+        }
+    }
+    backend.fold_all(&mut linear, challenge);
 }
 
 /// Computes the polynomial of round j. Groups with no variables left are added to `finished_sum`
@@ -245,16 +257,6 @@ impl<K: ProofKernels> Group<K> {
                 // The sum is cubic, so its value at 4 follows from the other four.
                 signed_ext(4) * (at_3 + at_1) - signed_ext(6) * at_2 - at_0,
             ],
-        }
-    }
-
-    /// Fixes variable `j` to `challenge`, in both the eq factor and the summand.
-    fn bind(&mut self, backend: &K, j: usize, challenge: QM31) {
-        let z = self.point[j];
-        self.scale *= z * challenge + (ONE - z) * (ONE - challenge);
-        match &mut self.summand {
-            Summand::Linear(linear) => *linear = backend.fold(linear, challenge),
-            Summand::Chip(chip) => backend.chip_fold(chip, challenge),
         }
     }
 }

@@ -8,9 +8,11 @@
 
 use super::blinder::Blinder;
 use super::sparse_product::SparseProduct;
-use crate::kernels::proof::{Evals, ProofKernels, Sum, Weights};
-use obelysk_protocol::circuit::segment::{Circuit, Factor, Product, log2_ceil};
-use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector, signed_ext};
+use crate::kernels::proof::{
+    EqVector, Evals, FoldedWeights, ProofKernels, Sum, Weights, join_all_digits,
+};
+use obelysk_protocol::circuit::segment::{Circuit, Coord, Factor, MatrixShape, Product, log2_ceil};
+use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector, inner, signed_ext};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
@@ -18,6 +20,7 @@ use obelysk_protocol::verifier::product::{
     ProductProof, absorb_accumulators, absorb_claims, powers,
 };
 use obelysk_protocol::verifier::sumcheck;
+use std::collections::BTreeMap;
 
 #[doc(hidden)]
 pub use crate::compat::prover_product::*;
@@ -28,6 +31,9 @@ struct FactorVectors<'a, E> {
     weights: Vec<E>,
     /// Weights folded within their output tiles; empty unless tiles are large.
     tiles: Vec<E>,
+    /// The eq factors. Products share those that are equal.
+    eqs: Vec<E>,
+    /// The other public factors.
     public: Vec<E>,
     /// The factors of each product.
     product_factors: Vec<Vec<FactorIndex>>,
@@ -41,6 +47,7 @@ struct FactorVectors<'a, E> {
 enum FactorIndex {
     Claim(usize),
     Weight(usize),
+    Eq(usize),
     Public(usize),
 }
 
@@ -100,9 +107,9 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
         accumulators.len(),
     );
     let mut rounds = Vec::new();
-    // finished[m]: the value of a product whose variables are all bound, times prod (1 - kappa_j)
+    // The weighted sum of the products whose variables are all bound, each times prod (1 - kappa_j)
     // over the rounds since then.
-    let mut finished: Vec<QM31> = vec![ZERO; circuit.products.len()];
+    let mut finished = ZERO;
     for j in 0..circuit.product_vars() {
         if let Some(&r) = points.kappa.last() {
             compute_round_evals(backend, circuit, &vectors, j, Some(r), &mut evals);
@@ -111,20 +118,18 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
         for (m, product) in circuit.products.iter().enumerate() {
             if j < product.vars {
                 (0..4).for_each(|x| s[x] += lambda[m] * evals[m][x]);
-            } else {
-                if j == product.vars {
-                    finished[m] = lambda[m] * evals[m][0];
-                }
-                // (1 - X) at 0, 1, 2, 3.
-                s[0] += finished[m];
-                s[2] -= finished[m];
-                s[3] -= finished[m] + finished[m];
+            } else if j == product.vars {
+                finished += lambda[m] * evals[m][0];
             }
         }
+        // (1 - X) at 0, 1, 2, 3.
+        s[0] += finished;
+        s[2] -= finished;
+        s[3] -= finished + finished;
         let poly = blinder.poly(&RoundPoly::<3>::from_values(&s));
         let r = sumcheck::round(transcript, "product.round", &poly);
-        fold_all(backend, circuit, &mut vectors, j, r);
-        finished.iter_mut().for_each(|d| *d *= ONE - r);
+        fold_all(backend, &mut vectors, r);
+        finished *= ONE - r;
         points.kappa.push(r);
         // Once the variables within a slab are bound, a sparse product continues as a dense one.
         for (sparse, index) in vectors
@@ -174,12 +179,13 @@ fn compute_round_evals<K: ProofKernels>(
     r: Option<QM31>,
     evals: &mut [Evals],
 ) {
-    let mut sums = Vec::new();
+    let basis = r.map(lagrange_basis);
+    let mut sums = Vec::with_capacity(circuit.products.len());
     for (m, (product, e)) in circuit.products.iter().zip(&*evals).enumerate() {
         if j < product.vars {
             sums.push(Sum::Product(
                 factor_vectors(vectors, m),
-                r.map(|r| RoundPoly::<3>::from_values(e).eval(e[0] + e[1], r)),
+                basis.map(|basis| inner(e, &basis)),
             ));
         } else if j == product.vars {
             sums.extend(factor_vectors(vectors, m).into_iter().map(Sum::First));
@@ -203,10 +209,20 @@ fn compute_round_evals<K: ProofKernels>(
     }
 }
 
+/// Returns the weights with which a cubic's values at 0, 1, 2 and 3 give its value at `r`.
+fn lagrange_basis(r: QM31) -> Evals {
+    std::array::from_fn(|x| {
+        let mut unit = [ZERO; 4];
+        unit[x] = ONE;
+        RoundPoly::<3>::from_values(&unit).eval(unit[0] + unit[1], r)
+    })
+}
+
 fn factor_vector<'a, E>(vectors: &'a FactorVectors<'_, E>, index: FactorIndex) -> &'a E {
     match index {
         FactorIndex::Claim(i) => &vectors.claims[i],
         FactorIndex::Weight(i) => &vectors.weights[i],
+        FactorIndex::Eq(i) => &vectors.eqs[i],
         FactorIndex::Public(i) => &vectors.public[i],
     }
 }
@@ -227,6 +243,8 @@ fn build_vectors<'a, K: ProofKernels>(
     columns: &'a [K::Base],
     matrices: &Weights<'_, K>,
 ) -> Result<FactorVectors<'a, K::Ext>, VerifyError> {
+    // The weights come first, so that a GPU folds them while the host prepares the claims.
+    let folded = fold_weights(backend, circuit, points, matrices)?;
     let sparse: Vec<_> = circuit
         .products
         .iter()
@@ -238,27 +256,28 @@ fn build_vectors<'a, K: ProofKernels>(
         .map(|product| product.claim_index)
         .collect();
     sparse_claims.sort_unstable();
-    let reader = |i: usize| {
-        circuit.products.iter().find(|product| {
-            product
-                .factors
-                .iter()
-                .any(|f| matches!(f, Factor::Claim(x) if *x == i))
-        })
-    };
+    // Going backwards leaves the variable count of each claim's first reader.
+    let mut claim_vars = vec![0; circuit.claims.len()];
+    for product in circuit.products.iter().rev() {
+        for factor in &product.factors {
+            if let Factor::Claim(i) = factor
+                && let Some(vars) = claim_vars.get_mut(*i)
+            {
+                *vars = product.vars;
+            }
+        }
+    }
     let dense = circuit
         .claims
         .iter()
         .enumerate()
         .filter(|(i, _)| !sparse_claims.contains(i));
-    let dense: Vec<_> = dense
-        .map(|(i, e)| (e, reader(i).map_or(0, |product| product.vars)))
-        .collect();
+    let dense: Vec<_> = dense.map(|(i, e)| (e, claim_vars[i])).collect();
     let mut claims = backend.claim_vectors(&dense, columns, points)?;
     sparse_claims
         .into_iter()
         .for_each(|i| claims.insert(i, backend.vector(&[ZERO])));
-    let (weights, tiles) = fold_weights(backend, circuit, points, matrices)?;
+    let mut eq_factors = EqFactors::default();
     let mut public = Vec::new();
     let mut terms = Vec::with_capacity(circuit.products.len());
     let mut sparse_products = Vec::new();
@@ -279,6 +298,11 @@ fn build_vectors<'a, K: ProofKernels>(
             factor_indices.push(match factor {
                 Factor::Claim(i) => FactorIndex::Claim(*i),
                 Factor::Weight(i) => FactorIndex::Weight(*i),
+                Factor::Eq { offset, coords } => FactorIndex::Eq(eq_factors.index_of(EqFactor {
+                    coords,
+                    offset: *offset,
+                    vars: product.vars,
+                })),
                 other => {
                     public.push(public_vector(backend, circuit, points, product, other)?);
                     FactorIndex::Public(public.len() - 1)
@@ -289,17 +313,55 @@ fn build_vectors<'a, K: ProofKernels>(
     }
     Ok(FactorVectors {
         claims,
-        weights,
-        tiles,
+        weights: folded.vectors,
+        tiles: folded.tiles,
+        eqs: eq_factors.vectors(backend, points)?,
         public,
         product_factors: terms,
         sparse: sparse_products,
     })
 }
 
-/// The folded weights: one vector over the inputs of each matrix, and the folds within output
-/// tiles.
-type FoldedWeights<E> = (Vec<E>, Vec<E>);
+/// A [`Factor::Eq`] in a product over `vars` variables.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EqFactor<'a> {
+    coords: &'a [Coord],
+    offset: usize,
+    vars: usize,
+}
+
+/// The distinct eq factors of a circuit.
+#[derive(Default)]
+struct EqFactors<'a> {
+    factors: Vec<EqFactor<'a>>,
+    indices: BTreeMap<EqFactor<'a>, usize>,
+}
+
+impl<'a> EqFactors<'a> {
+    /// Returns the factor's index, after adding it if it is new.
+    fn index_of(&mut self, factor: EqFactor<'a>) -> usize {
+        *self.indices.entry(factor).or_insert_with(|| {
+            self.factors.push(factor);
+            self.factors.len() - 1
+        })
+    }
+
+    fn vectors<K: ProofKernels>(
+        &self,
+        backend: &K,
+        points: &Points,
+    ) -> Result<Vec<K::Ext>, VerifyError> {
+        let resolved = self.factors.iter().map(|f| points.resolve(f.coords));
+        let resolved: Vec<Vec<QM31>> = resolved.collect::<Result<_, _>>()?;
+        let vectors: Vec<_> = self
+            .factors
+            .iter()
+            .zip(&resolved)
+            .map(|(factor, point)| EqVector::among(point, factor.offset, factor.vars))
+            .collect();
+        Ok(backend.eq_all(&vectors))
+    }
+}
 
 /// Folds every matrix over its outputs. If the tiles are large, also returns the folds within the
 /// output tiles.
@@ -309,8 +371,9 @@ fn fold_weights<K: ProofKernels>(
     points: &Points,
     matrices: &Weights<'_, K>,
 ) -> Result<FoldedWeights<K::Ext>, VerifyError> {
+    let mut folded = FoldedWeights::new(Vec::new(), Vec::new());
     if circuit.matrices.is_empty() || matches!(matrices, Weights::Rows([])) {
-        return Ok((Vec::new(), Vec::new()));
+        return Ok(folded);
     }
     let _span = tracing::info_span!("products.weights").entered();
     // In `rho`, the coordinates of the output index follow those of the token index.
@@ -321,54 +384,45 @@ fn fold_weights<K: ProofKernels>(
     };
     // A tile has `2^tile_k_log` inputs and `2^tile_n_log` outputs.
     let has_large_tiles = circuit.tile_n_log.min(circuit.tile_k_log) >= LARGE_TILE_LOG;
+    let high = |shape: &MatrixShape| eq(circuit.tile_n_log, log2_ceil(shape.outputs));
     // Weights are stored as base-256 digits, with one plane of bytes per digit. `Rows` are plain
     // matrices; `Kept` weights are resident in the backend's memory, in tile order.
-    let digits = match matrices {
-        Weights::Rows(rows) => rows.len() / circuit.matrices.len(),
-        Weights::Kept(resident) => resident.digits,
-    };
-    let mut weights = Vec::new();
-    let mut tile_folds = Vec::new();
-    let mut offset = 0;
-    for (i, &shape) in circuit.matrices.iter().enumerate() {
-        let outputs = log2_ceil(shape.outputs);
-        let vars = log2_ceil(shape.inputs);
-        let low = if has_large_tiles || matches!(matrices, Weights::Kept(_)) {
-            eq(0, circuit.tile_n_log)?
-        } else {
-            eq(0, outputs)?
-        };
-        let fold_digit = |d: usize| match matrices {
-            Weights::Rows(rows) if has_large_tiles => {
-                backend.fold_tiles(shape, rows[i * digits + d], &low)
+    let rows = match matrices {
+        Weights::Rows(rows) => rows,
+        Weights::Kept(resident) => {
+            let shapes = &circuit.matrices;
+            let low = eq(0, circuit.tile_n_log)?;
+            let high: Vec<_> = shapes.iter().map(high).collect::<Result<_, _>>()?;
+            folded = backend.fold_all_kept(shapes, resident, circuit.tile_k_log, &low, &high);
+            if !has_large_tiles {
+                folded.tiles.clear();
             }
-            Weights::Rows(rows) => backend.fold_matrix(shape, rows[i * digits + d], &low, vars),
-            Weights::Kept(resident) => backend.fold_kept(
-                shape,
-                resident.weights,
-                (offset + d * resident.plane, circuit.tile_k_log),
-                &low,
-            ),
-        };
-        // Join the digits from the highest to the lowest.
-        let mut tiles = fold_digit(digits - 1);
-        for d in (0..digits - 1).rev() {
-            tiles = backend.join_digits(&fold_digit(d), &tiles);
+            return Ok(folded);
         }
-        if !has_large_tiles && matches!(matrices, Weights::Rows(_)) {
-            weights.push(tiles);
-            continue;
-        }
-        offset += shape.inputs * shape.outputs;
-        weights.push(backend.sum_tiles(shape, &tiles, &eq(circuit.tile_n_log, outputs)?, vars));
+    };
+    let digits = rows.len() / circuit.matrices.len();
+    for (i, &shape) in circuit.matrices.iter().enumerate() {
+        let vars = log2_ceil(shape.inputs);
+        let plane = |digit: usize| rows[i * digits + digit];
         if has_large_tiles {
-            tile_folds.push(tiles);
+            let low = eq(0, circuit.tile_n_log)?;
+            let tiles = join_all_digits(backend, digits, |d| {
+                backend.fold_tiles(shape, plane(d), &low)
+            });
+            folded
+                .vectors
+                .push(backend.sum_tiles(shape, &tiles, &high(&shape)?, vars));
+            folded.tiles.push(tiles);
+        } else {
+            let weights = eq(0, log2_ceil(shape.outputs))?;
+            let fold = |d: usize| backend.fold_matrix(shape, plane(d), &weights, vars);
+            folded.vectors.push(join_all_digits(backend, digits, fold));
         }
     }
-    Ok((weights, tile_folds))
+    Ok(folded)
 }
 
-/// Evaluates a public factor at every point of the sum.
+/// Evaluates a public factor, other than an eq factor, at every point of the sum.
 fn public_vector<K: ProofKernels>(
     backend: &K,
     circuit: &Circuit,
@@ -378,16 +432,11 @@ fn public_vector<K: ProofKernels>(
 ) -> Result<K::Ext, VerifyError> {
     let size = 1usize << product.vars;
     Ok(match factor {
-        Factor::Eq { offset, coords } => {
-            backend.eq_among(&points.resolve(coords)?, *offset, product.vars)
-        }
         Factor::OneHot(i) => {
-            let mut out = vec![ZERO; size];
             let rows = eq_vector(points.rho_range(0, circuit.token_log)?);
-            for &(row, index) in &circuit.selections[*i].entries {
-                out[index as usize] += rows[row as usize];
-            }
-            backend.vector(&out)
+            let entries = circuit.selections[*i].entries.iter();
+            let entries = entries.map(|&(row, index)| (index as usize, rows[row as usize]));
+            backend.sparse_vector(size, &entries.collect::<Vec<_>>())
         }
         Factor::Radix(radix) => {
             backend.vector(&[ONE, signed_ext((*radix).into())].repeat(size / 2))
@@ -401,23 +450,15 @@ fn public_vector<K: ProofKernels>(
     })
 }
 
-/// Folds every vector that still has variable j.
-fn fold_all<K: ProofKernels>(
-    backend: &K,
-    circuit: &Circuit,
-    vectors: &mut FactorVectors<'_, K::Ext>,
-    j: usize,
-    r: QM31,
-) {
-    for e in vectors
+/// Folds every vector that still has a variable.
+fn fold_all<K: ProofKernels>(backend: &K, vectors: &mut FactorVectors<'_, K::Ext>, r: QM31) {
+    let mut unbound: Vec<&mut K::Ext> = vectors
         .claims
         .iter_mut()
         .chain(&mut vectors.weights)
+        .chain(&mut vectors.eqs)
         .chain(&mut vectors.public)
-    {
-        if backend.len(e) > 1 {
-            *e = backend.fold(e, r);
-        }
-    }
-    debug_assert!(j < circuit.product_vars());
+        .filter(|v| backend.len(v) > 1)
+        .collect();
+    backend.fold_all(&mut unbound, r);
 }

@@ -1,165 +1,229 @@
-//! Computes a claim's vector for the product sumcheck. A claim evaluates columns at a point, some
-//! of whose coordinates (`Coord::Kappa`) are the sumcheck's free variables. The other coordinates
-//! are fixed, and are contracted: summed out with their eq weights.
+//! Computes the claims' vectors for the product sumcheck, all in one launch. A claim evaluates
+//! columns at a point, some of whose coordinates (`Coord::Kappa`) are the sumcheck's free
+//! variables. The other coordinates are fixed, and are contracted: summed out with their eq
+//! weights.
 
 use super::CudaBackend;
-use super::launch::{Buffer, Column, EXT_BYTES, Ext, THREADS_PER_BLOCK, ext_arg, threads_for};
-use crate::device::{Arg, Device};
-use bytemuck::cast_slice;
+use super::jobs::Jobs;
+use super::launch::{Buffer, Column, EXT_BYTES, Ext, WARP_SIZE};
+use super::vectors::{
+    BASE_PRODUCT_COST, EXT_PRODUCT_COST, LinearCombination, TensorProduct, TermField, WeightedTerm,
+};
+use crate::device::Device;
+use bytemuck::{Pod, Zeroable, cast_slice};
 use obelysk_protocol::circuit::segment::{Coord, Eval};
 use obelysk_protocol::field::{ONE, QM31};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::rows::split_index_bits;
+use std::collections::BTreeMap;
 
-/// A sum of at least `2^BLOCK_SUM_MIN_LOG` terms is computed by a thread block, and a shorter sum
-/// by a single thread.
-const BLOCK_SUM_MIN_LOG: usize = 6;
+/// log2 of the number of a column's elements in a sector, the unit in which a GPU reads memory.
+const SECTOR_LOG: u32 = 3;
+/// log2 of the longest sum that one lane computes, unless a whole warp already shares the sum.
+const MAX_LANE_SUM_LOG: u32 = 7;
 
-/// The bits of a column index, divided into free and contracted ones.
-struct IndexBits {
-    /// The positions of the free bits.
-    free_in_column: Vec<u32>,
-    /// The positions of the free bits in the output index.
-    free_in_output: Vec<u32>,
-    /// The positions of the contracted bits.
-    contracted_in_column: Vec<u32>,
+/// Adjacent free bits, which are also adjacent in the output index.
+#[derive(Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+struct BitRun {
+    bits: u32,
+    column_shift: u32,
+    output_shift: u32,
 }
 
-fn classify_bits(coords: &[Coord]) -> IndexBits {
-    let mut from = Vec::new();
-    let mut to = Vec::new();
-    let mut fixed = Vec::new();
-    for (bit, coord) in coords.iter().enumerate() {
-        match coord {
-            Coord::Kappa(output_bit) => {
-                from.push(bit as u32);
-                to.push(*output_bit as u32);
+/// The part of a claim's vector that one set of columns contributes, as `claims.cu` reads it.
+#[derive(Clone, Copy, Default, Pod, Zeroable)]
+#[repr(C)]
+struct ClaimJob {
+    weights: u64,
+    out: u64,
+    first_term: u32,
+    term_count: u32,
+    first_run: u32,
+    run_count: u32,
+    fixed_mask: u32,
+    free_bits: u32,
+    fixed_bits: u32,
+    lanes_log: u32,
+}
+
+impl ClaimJob {
+    /// Returns a job in which only the fields that describe the index bits are set. Appends its
+    /// runs to `runs`.
+    fn for_coords(coords: &[Coord], runs: &mut Vec<BitRun>) -> Self {
+        let first_run = runs.len();
+        let mut fixed_mask = 0u32;
+        for (bit, coord) in (0..).zip(coords) {
+            let Coord::Kappa(position) = *coord else {
+                fixed_mask |= 1 << bit;
+                continue;
+            };
+            let position = position as u32;
+            match runs[first_run..].last_mut() {
+                Some(run)
+                    if run.column_shift + run.bits == bit
+                        && run.output_shift + run.bits == position =>
+                {
+                    run.bits += 1
+                }
+                _ => runs.push(BitRun {
+                    bits: 1,
+                    column_shift: bit,
+                    output_shift: position,
+                }),
             }
-            _ => fixed.push(bit as u32),
+        }
+        let fixed_bits = fixed_mask.count_ones();
+        // Lanes share a sum so that they read whole sectors, and so that no lane's loop is long.
+        let lanes_log = fixed_mask
+            .trailing_ones()
+            .min(SECTOR_LOG)
+            .max(fixed_bits.saturating_sub(MAX_LANE_SUM_LOG))
+            .min(WARP_SIZE.ilog2());
+        Self {
+            first_run: first_run as u32,
+            run_count: (runs.len() - first_run) as u32,
+            fixed_mask,
+            free_bits: coords.len() as u32 - fixed_bits,
+            fixed_bits,
+            lanes_log,
+            ..Self::default()
         }
     }
-    IndexBits {
-        free_in_column: from,
-        free_in_output: to,
-        contracted_in_column: fixed,
-    }
 }
 
-/// The weights and bit positions for contracting columns at one point, on one GPU.
-pub(super) struct Contraction<D: Device> {
-    weights: Ext<D>,
-    bit_positions: Buffer<D>,
-    free_bit_count: usize,
-    fixed_bit_count: usize,
+/// Where a column goes in a claim's vector.
+#[derive(Clone, Copy)]
+pub(super) struct BlockTarget {
+    /// The bits that are set in every output index.
+    pub(super) offset: usize,
+    pub(super) weight: QM31,
 }
 
-impl<D: Device> Contraction<D> {
-    pub(super) fn new(
-        backend: &CudaBackend<D>,
-        coords: &[Coord],
+impl BlockTarget {
+    /// Returns the target of the claim's column number `block`. Here a block is a column, not a
+    /// thread block.
+    ///
+    /// `eval.hi` holds the coordinates that select a column, and `eval.lo` those within a column.
+    /// If all of `eval.hi` are free variables, the column gets an offset and weight 1. Otherwise it
+    /// gets a weight and offset 0.
+    pub(super) fn of_block(
+        eval: &Eval,
+        block: usize,
         points: &Points,
     ) -> Result<Self, VerifyError> {
-        let contracted: Vec<Coord> = coords
-            .iter()
-            .filter(|c| !matches!(c, Coord::Kappa(_)))
-            .copied()
-            .collect();
-        let weights = backend.local_eq(&points.resolve(&contracted)?);
-        let IndexBits {
-            free_in_column: from,
-            free_in_output: to,
-            contracted_in_column: fixed,
-        } = classify_bits(coords);
-        let bit_positions = backend.upload(cast_slice(&[from.as_slice(), &to, &fixed].concat()));
-        Ok(Self {
-            weights,
-            bit_positions,
-            free_bit_count: from.len(),
-            fixed_bit_count: fixed.len(),
-        })
-    }
-
-    /// Adds `scale` times the contracted column to the vector at `out`. The bits of `base` are set
-    /// in every output index.
-    pub(super) fn add(
-        &self,
-        backend: &CudaBackend<D>,
-        column: Arg,
-        base: usize,
-        scale: QM31,
-        out: Arg,
-    ) {
-        let [free, fixed] =
-            [self.free_bit_count, self.fixed_bit_count].map(|bits| Arg::U32(bits as u32));
-        let args = [
-            column,
-            self.weights.data.arg(),
-            ext_arg(scale),
-            self.bit_positions.arg(),
-            free,
-            fixed,
-            Arg::U64(base as u64),
-            out,
-        ];
-        if self.fixed_bit_count >= BLOCK_SUM_MIN_LOG {
-            let threads = threads_for(1 << self.fixed_bit_count).min(THREADS_PER_BLOCK);
-            backend.launch_grid(
-                "claim_deep",
-                1 << self.free_bit_count,
-                threads,
-                (threads as usize + 1) * EXT_BYTES,
-                &args,
-            );
+        Ok(if eval.hi.iter().all(|c| matches!(c, Coord::Kappa(_))) {
+            Self {
+                offset: split_index_bits(block, &eval.hi).0,
+                weight: ONE,
+            }
         } else {
-            backend.launch_over("claim_wide", 1 << self.free_bit_count, &args);
-        }
+            Self {
+                offset: 0,
+                weight: points.block_weight(eval, block)?,
+            }
+        })
     }
 }
 
-/// Returns the output offset and the weight of the claim's column number `block`. Here a block is a
-/// column, not a thread block.
-///
-/// `eval.hi` holds the coordinates that select a column, and `eval.lo` those within a column. If
-/// all of `eval.hi` are free variables, the column gets an offset and weight 1. Otherwise it gets a
-/// weight and offset 0.
-pub(super) fn block_offset_and_weight(
-    eval: &Eval,
-    block: usize,
-    points: &Points,
-) -> Result<(usize, QM31), VerifyError> {
-    let is_summed = eval.hi.iter().all(|c| matches!(c, Coord::Kappa(_)));
-    Ok(if is_summed {
-        (split_index_bits(block, &eval.hi).0, ONE)
-    } else {
-        (0, points.block_weight(eval, block)?)
-    })
+/// A vector of `len` elements that is a sum of columns on one GPU, each contracted at `coords`.
+pub(super) struct Contraction<'a, D: Device> {
+    coords: &'a [Coord],
+    len: usize,
+    /// The columns with their weights, by their offset in the vector.
+    columns: BTreeMap<usize, Vec<(Buffer<D>, QM31)>>,
+}
+
+impl<'a, D: Device> Contraction<'a, D> {
+    /// Creates a contraction without columns.
+    pub(super) fn new(coords: &'a [Coord], len: usize) -> Self {
+        Self {
+            coords,
+            len,
+            columns: BTreeMap::new(),
+        }
+    }
+
+    /// Describes a whole claim over `vars` variables.
+    pub(super) fn of_claim(
+        eval: &'a Eval,
+        vars: usize,
+        columns: &[Column<D>],
+        points: &Points,
+    ) -> Result<Self, VerifyError> {
+        let mut contraction = Self::new(&eval.lo, 1 << vars);
+        for (block, &column) in eval.blocks.iter().enumerate() {
+            let target = BlockTarget::of_block(eval, block, points)?;
+            contraction.add(columns[column as usize].data.clone(), target);
+        }
+        Ok(contraction)
+    }
+
+    pub(super) fn add(&mut self, column: Buffer<D>, target: BlockTarget) {
+        let columns = self.columns.entry(target.offset).or_default();
+        columns.push((column, target.weight));
+    }
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// Computes the claim's vector of `2^vars` elements on this GPU.
-    pub(super) fn contract_claim(
+    /// Computes the vectors of contractions whose columns are on this GPU.
+    pub(super) fn contract(
         &self,
-        eval: &Eval,
-        columns: &[Column<D>],
+        contractions: &[Contraction<'_, D>],
         points: &Points,
-        vars: usize,
-    ) -> Result<Ext<D>, VerifyError> {
-        let contraction = Contraction::new(self, &eval.lo, points)?;
-        let out = Ext {
-            data: self.zeros(4 << vars),
-            len: 1 << vars,
-        };
-        for (block, &column) in eval.blocks.iter().enumerate() {
-            let (base, scale) = block_offset_and_weight(eval, block, points)?;
-            contraction.add(
-                self,
-                columns[column as usize].data.arg(),
-                base,
-                scale,
-                out.data.arg(),
-            );
+    ) -> Result<Vec<Ext<D>>, VerifyError> {
+        // Many claims have the same coordinates, and so share their weights and runs.
+        let mut templates = BTreeMap::new();
+        let mut runs = Vec::new();
+        let mut products = Vec::new();
+        for &Contraction { coords, .. } in contractions {
+            if !templates.contains_key(coords) {
+                let mut fixed = coords.to_vec();
+                fixed.retain(|coord| !matches!(coord, Coord::Kappa(_)));
+                templates.insert(
+                    coords,
+                    (ClaimJob::for_coords(coords, &mut runs), products.len()),
+                );
+                products.push(TensorProduct::eq(&points.resolve(&fixed)?));
+            }
         }
-        Ok(out)
+        let weights = self.local_tensor_products(&products);
+        let vectors = self.empty_vectors(contractions.iter().map(|c| c.len));
+        let mut jobs = Jobs::default();
+        let mut terms = Vec::new();
+        let mut zeroed = Vec::new();
+        for (contraction, out) in contractions.iter().zip(&vectors) {
+            let (template, weights_index) = templates[contraction.coords];
+            // Blocks that do not exist leave gaps, which an empty combination sets to zero first.
+            if contraction.columns.len() << template.free_bits < out.len {
+                zeroed.push(LinearCombination {
+                    terms: Vec::new(),
+                    term_len: 0,
+                    out,
+                });
+            }
+            for (offset, columns) in &contraction.columns {
+                let job = ClaimJob {
+                    weights: weights[weights_index].data.address(),
+                    out: out.data.address() + (EXT_BYTES * offset) as u64,
+                    first_term: terms.len() as u32,
+                    term_count: columns.len() as u32,
+                    ..template
+                };
+                let term =
+                    |(data, weight): &(Buffer<D>, QM31)| WeightedTerm::new(data.address(), *weight);
+                terms.extend(columns.iter().map(term));
+                let term_cost =
+                    EXT_PRODUCT_COST + (BASE_PRODUCT_COST << (job.fixed_bits - job.lanes_log));
+                let items = 1 << (job.free_bits + job.lanes_log);
+                jobs.push(job, items, EXT_PRODUCT_COST + columns.len() * term_cost);
+            }
+        }
+        self.combine_local(TermField::Ext, &zeroed);
+        let terms = self.upload(cast_slice(&terms));
+        let runs = self.upload(cast_slice(&runs));
+        self.launch_jobs("claim_vectors", &jobs, &[terms.arg(), runs.arg()]);
+        Ok(vectors)
     }
 }

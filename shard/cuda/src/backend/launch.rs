@@ -8,7 +8,7 @@ use super::pool::Block;
 use crate::device::{Arg, Device, DeviceError, LaunchShape, abort_step};
 use crate::source;
 use bytemuck::{cast_slice, cast_slice_mut};
-use obelysk_protocol::field::{M31, ONE, QM31};
+use obelysk_protocol::field::{M31, QM31};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -24,9 +24,6 @@ const MAX_BLOCKS: u64 = 2048;
 const ELEMENTS_PER_THREAD: u64 = 4;
 /// Number of 32-bit words that each thread sets to zero.
 const CLEARED_PER_THREAD: u64 = 16;
-/// Maximum number of variables for which the host computes an eq vector (2 KiB). Longer vectors are
-/// outer products of such short vectors.
-const MAX_HOST_EQ_VARIABLES: usize = 7;
 /// Size of an extension field element in bytes.
 pub(super) const EXT_BYTES: usize = 16;
 
@@ -283,7 +280,8 @@ pub(super) fn ext_to_words(values: &[QM31]) -> Vec<u32> {
     values.iter().flat_map(|&v| coordinates(v)).collect()
 }
 
-fn coordinates(v: QM31) -> [u32; 4] {
+/// Returns the four 32-bit words of an extension field element.
+pub(super) fn coordinates(v: QM31) -> [u32; 4] {
     v.to_m31_array().map(|c| c.0)
 }
 
@@ -473,70 +471,6 @@ impl<D: Device> CudaBackend<D> {
                 ],
             );
         }
-        out
-    }
-
-    /// Computes `eq(point, i)` for all `i` on this GPU.
-    pub(super) fn local_eq(&self, point: &[QM31]) -> Ext<D> {
-        self.tensor_product(
-            ONE,
-            &point.iter().map(|&z| [ONE - z, z]).collect::<Vec<_>>(),
-        )
-    }
-
-    /// Computes `scale` times the product of `factors[b][bit b of i]`, for all `i`.
-    pub(super) fn tensor_product(&self, scale: QM31, factors: &[[QM31; 2]]) -> Ext<D> {
-        if factors.len() <= MAX_HOST_EQ_VARIABLES {
-            let grow = |products: Vec<QM31>, pair: &[QM31; 2]| {
-                pair.iter()
-                    .flat_map(|&f| products.iter().map(move |&v| v * f))
-                    .collect()
-            };
-            return self.upload_vector(&factors.iter().fold(vec![scale], grow));
-        }
-        let (low, high) = factors.split_at(factors.len() / 2);
-        let out = self.empty_ext(1 << factors.len());
-        let low_log = Arg::U32(low.len() as u32);
-        let low = self.tensor_product(scale, low);
-        let high = self.tensor_product(ONE, high);
-        let n = out.len as u64;
-        self.launch_over(
-            "outer",
-            n,
-            &[
-                low.data.arg(),
-                high.data.arg(),
-                low_log,
-                Arg::U64(n),
-                out.data.arg(),
-            ],
-        );
-        out
-    }
-
-    /// Computes `sum_k coef_k column_k` for columns of `len` elements that are on this GPU.
-    pub(super) fn combine_local_columns(&self, len: usize, terms: &[(&Column<D>, QM31)]) -> Ext<D> {
-        let out = self.empty_ext(len);
-        let columns = self.upload_u64(
-            &terms
-                .iter()
-                .map(|(c, _)| c.data.address())
-                .collect::<Vec<_>>(),
-        );
-        let weights = self.upload_ext(&terms.iter().map(|t| t.1).collect::<Vec<_>>());
-        let count = Arg::U32(terms.len() as u32);
-        let n = len as u64;
-        self.launch_over(
-            "weighted_base",
-            n,
-            &[
-                columns.arg(),
-                weights.arg(),
-                count,
-                Arg::U64(n),
-                out.data.arg(),
-            ],
-        );
         out
     }
 

@@ -204,10 +204,6 @@ impl<D: Device> CudaBackend<D> {
 
     /// Allocates one uninitialised buffer for each size. Buffers of equal size share an allocation,
     /// which is freed with the last of them.
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "no kernel writes several buffers yet")
-    )]
     pub(super) fn buffers(&self, sizes: &[usize]) -> Vec<Buffer<D>> {
         if !self.memory.is_pooled() {
             return sizes.iter().map(|&bytes| self.buffer(bytes)).collect();

@@ -37,6 +37,7 @@ mod sums;
 mod symbols;
 mod tables;
 mod tree;
+mod vectors;
 
 pub use check::self_test;
 pub use chip::Chip;

@@ -3,22 +3,46 @@
 //! already on the device.
 
 use super::chip::Chip;
+use super::claim::Contraction;
 use super::fold::{EntryType, Matrix};
 use super::fractions::Fractions;
 use super::gkr::Layer;
-use super::launch::{Column, Ext};
+use super::launch::{Column, EXT_BYTES, Ext};
 use super::leaves::LeafRange;
 use super::sources::RowShard;
+use super::vectors::{Halving, LinearCombination, TensorProduct, TermField, WeightedTerm};
 use super::{CudaBackend, launch};
 use crate::device::Device;
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::expr::Source;
-use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape};
+use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape, log2_ceil};
 use obelysk_protocol::field::{M31, ONE, QM31, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels as _;
-use obelysk_shard::kernels::proof::{Evals, MatrixLocation, ProofKernels, ResidentWeights, Sum};
+use obelysk_shard::kernels::proof::{
+    Combination, EqVector, Evals, FoldedWeights, MatrixLocation, ProofKernels, ResidentWeights,
+    Sum, join_all_digits,
+};
+
+impl<D: Device> CudaBackend<D> {
+    /// Halves vectors on this GPU or on its group.
+    fn halved(&self, vectors: &[&Ext<D>], halving: Halving) -> Vec<Ext<D>> {
+        match &self.group {
+            Some(group) if vectors.iter().any(|v| v.data.is_sharded()) => {
+                group.halve(vectors, halving)
+            }
+            _ => self.halve_local(vectors, halving),
+        }
+    }
+
+    fn halve_in_place(&self, vectors: &mut [&mut Ext<D>], halving: Halving) {
+        let halves = self.halved(&vectors.iter().map(|v| &**v).collect::<Vec<_>>(), halving);
+        for (v, half) in vectors.iter_mut().zip(halves) {
+            **v = half;
+        }
+    }
+}
 
 impl<D: Device> ProofKernels for CudaBackend<D> {
     type Base = Column<D>;
@@ -43,6 +67,13 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         self.shard_if_long(self.upload_vector(values))
     }
 
+    fn sparse_vector(&self, len: usize, entries: &[(usize, QM31)]) -> Ext<D> {
+        self.group_for_len(len).map_or_else(
+            || self.local_sparse_vector(0..len, entries),
+            |group| group.sparse_vector(len, entries),
+        )
+    }
+
     fn len(&self, v: &Ext<D>) -> usize {
         v.len
     }
@@ -56,28 +87,33 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn eq_among(&self, point: &[QM31], offset: usize, vars: usize) -> Ext<D> {
-        let mut factors = vec![[ONE; 2]; offset];
-        factors.extend(point.iter().map(|&z| [ONE - z, z]));
-        // Bits beyond the last variable are zero.
-        let scale = factors
-            .iter()
-            .skip(vars)
-            .fold(ONE, |scale, pair| scale * pair[0]);
-        factors.resize(vars, [ONE; 2]);
-        self.group_for_len(1 << vars).map_or_else(
-            || self.tensor_product(scale, &factors),
-            |group| group.tensor_product(scale, &factors),
+        self.eq_all(&[EqVector::among(point, offset, vars)])
+            .swap_remove(0)
+    }
+
+    fn eq_all(&self, vectors: &[EqVector<'_>]) -> Vec<Ext<D>> {
+        let product = |v: &EqVector<'_>| TensorProduct::eq_among(v.point, v.offset, v.vars);
+        let products: Vec<_> = vectors.iter().map(product).collect();
+        self.group.as_ref().map_or_else(
+            || self.local_tensor_products(&products),
+            |group| group.tensor_products(&products),
         )
     }
 
     fn drop_low(&self, v: &Ext<D>) -> Ext<D> {
-        self.group_if_sharded(&v.data)
-            .map_or_else(|| self.local_drop_low(v), |group| group.halve(v, None))
+        self.halved(&[v], Halving::DropLow).swap_remove(0)
+    }
+
+    fn drop_low_all(&self, vectors: &mut [&mut Ext<D>]) {
+        self.halve_in_place(vectors, Halving::DropLow);
     }
 
     fn fold(&self, v: &Ext<D>, r: QM31) -> Ext<D> {
-        self.group_if_sharded(&v.data)
-            .map_or_else(|| self.local_bind(v, r), |group| group.halve(v, Some(r)))
+        self.halved(&[v], Halving::Bind(r)).swap_remove(0)
+    }
+
+    fn fold_all(&self, vectors: &mut [&mut Ext<D>], r: QM31) {
+        self.halve_in_place(vectors, Halving::Bind(r));
     }
 
     fn join_digits(&self, low: &Ext<D>, high: &Ext<D>) -> Ext<D> {
@@ -92,10 +128,22 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn combine(&self, n: usize, terms: &[(&Column<D>, QM31)]) -> Ext<D> {
-        self.group_for_len(1 << n).map_or_else(
-            || self.combine_local_columns(1 << n, terms),
-            |group| group.combine_columns(1 << n, terms),
-        )
+        self.combine_all(&[Combination::new(n, terms.to_vec())])
+            .swap_remove(0)
+    }
+
+    fn combine_all(&self, combinations: &[Combination<'_, Column<D>>]) -> Vec<Ext<D>> {
+        if let Some(group) = &self.group {
+            return group.combine_columns(combinations);
+        }
+        let lens: Vec<usize> = combinations.iter().map(|c| 1 << c.log_size).collect();
+        let terms = |combination: &Combination<'_, Column<D>>| {
+            let terms = combination.terms.iter();
+            terms
+                .map(|(column, weight)| WeightedTerm::new(column.data.address(), *weight))
+                .collect()
+        };
+        self.combine_local_columns(&lens, combinations.iter().map(terms).collect())
     }
 
     fn linear_round(&self, eq_weights: &Ext<D>, vector: &Ext<D>) -> [QM31; 2] {
@@ -177,15 +225,14 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         columns: &[Column<D>],
         points: &Points,
     ) -> Result<Vec<Ext<D>>, VerifyError> {
-        let on_one_gpu = || {
-            claims
-                .iter()
-                .map(|&(eval, vars)| self.contract_claim(eval, columns, points, vars))
-                .collect()
-        };
-        self.group.as_ref().map_or_else(on_one_gpu, |group| {
-            group.claim_vectors(claims, columns, points)
-        })
+        if let Some(group) = &self.group {
+            return group.claim_vectors(claims, columns, points);
+        }
+        let contractions: Vec<_> = claims
+            .iter()
+            .map(|&(eval, vars)| Contraction::of_claim(eval, vars, columns, points))
+            .collect::<Result<_, _>>()?;
+        self.contract(&contractions, points)
     }
 
     fn fold_matrix(&self, shape: MatrixShape, data: &[i8], weight: &[QM31], vars: usize) -> Ext<D> {
@@ -238,6 +285,49 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
             columns,
         };
         self.fold_slabs(matrix, low, low.len() as u64, true)
+    }
+
+    fn fold_all_kept(
+        &self,
+        shapes: &[MatrixShape],
+        resident: &ResidentWeights<'_, Self>,
+        tile_k_log: usize,
+        low: &[QM31],
+        high: &[Vec<QM31>],
+    ) -> FoldedWeights<Ext<D>> {
+        // The tiles of all matrices are consecutive, and so form one narrow matrix.
+        let weight_count: usize = shapes.iter().map(|m| m.inputs * m.outputs).sum();
+        let narrow = MatrixShape {
+            inputs: 1 << tile_k_log,
+            outputs: weight_count >> tile_k_log,
+        };
+        let tiles = join_all_digits(self, resident.digits, |digit| {
+            self.fold_kept(
+                narrow,
+                resident.weights,
+                (digit * resident.plane, tile_k_log),
+                low,
+            )
+        });
+        let vectors = self.empty_vectors(shapes.iter().map(|m| 1 << log2_ceil(m.inputs)));
+        let mut combinations = Vec::new();
+        let mut address = tiles.data.address();
+        for ((shape, high), out) in shapes.iter().zip(high).zip(&vectors) {
+            let row_count = shape.outputs / low.len();
+            let row = |i: usize| address + (EXT_BYTES * shape.inputs * i) as u64;
+            let rows = (0..row_count).zip(high);
+            combinations.push(LinearCombination {
+                terms: rows
+                    .map(|(i, &weight)| WeightedTerm::new(row(i), weight))
+                    .collect(),
+                term_len: shape.inputs,
+                out,
+            });
+            address = row(row_count);
+        }
+        self.combine_local(TermField::Ext, &combinations);
+        let vectors = vectors.into_iter().map(|v| self.shard_if_long(v));
+        FoldedWeights::new(vectors.collect(), vec![tiles])
     }
 
     fn multiplier(&self) -> Option<Self> {

@@ -6,6 +6,7 @@ use super::CudaBackend;
 use super::chip::ChipSum;
 use super::jobs::Jobs;
 use super::launch::{Buffer, Ext};
+use super::vectors::{BASE_PRODUCT_COST, EXT_PRODUCT_COST};
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice_mut};
 use obelysk_protocol::field::{M31, QM31, ZERO};
@@ -17,11 +18,8 @@ pub(super) const TOTAL_BYTES: usize = 32;
 const MODULUS: u64 = (1 << 31) - 1;
 /// Maximum number of factors in a product.
 const MAX_FACTORS: usize = 4;
-/// Approximate numbers of instructions: for one element of a column, one pair of a linear sum, and
-/// one pair of one factor of a product.
-const COLUMN_COST: usize = 24;
-const LINEAR_COST: usize = 80;
-const FACTOR_COST: usize = 200;
+/// Approximate number of instructions for one pair of one factor of a product.
+const FACTOR_COST: usize = 3 * EXT_PRODUCT_COST;
 
 /// The kinds of sums that the `round_sums` kernel computes.
 #[derive(Clone, Copy)]
@@ -64,12 +62,12 @@ fn push_job<D: Device>(jobs: &mut Jobs<SumJob>, sum: &Sum<'_, CudaBackend<D>>, t
                 SumKind::Column,
                 &inputs,
                 column.len.min(eq.len),
-                COLUMN_COST,
+                BASE_PRODUCT_COST,
             );
         }
         Sum::Linear(eq_weights, vector) => {
             let inputs = [eq_weights.data.address(), vector.data.address()];
-            push(SumKind::Linear, &inputs, vector.len / 2, LINEAR_COST);
+            push(SumKind::Linear, &inputs, vector.len / 2, EXT_PRODUCT_COST);
         }
         Sum::Product(factors, _) => {
             let count = factors.len().min(MAX_FACTORS);

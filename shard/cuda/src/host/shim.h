@@ -234,6 +234,7 @@ static inline uint32_t __shfl_down_sync(uint32_t, uint32_t value, uint32_t by) {
     uint32_t lane = shim::current & 31u;
     return shim::exchange(value, lane + by < 32 ? lane + by : lane);
 }
+static inline uint32_t __shfl_sync(uint32_t, uint32_t value, uint32_t lane) { return shim::exchange(value, lane); }
 static inline uint32_t __shfl_xor_sync(uint32_t, uint32_t value, uint32_t mask) { return shim::exchange(value, (shim::current & 31u) ^ mask); }
 // Byte k of the result is the byte of y:x that nibble k of `selector` names.
 static inline uint32_t __byte_perm(uint32_t x, uint32_t y, uint32_t selector) {

@@ -120,7 +120,7 @@ fn assert_links_and_devices_used(groups: &[CudaBackend<Host>], kernel: &str) {
             "multiply_each",
             "absorb_rows",
             "gkr_bind_base",
-            "claim_wide",
+            "claim_vectors",
             "round_sums",
             "chip_round_ext",
         ];

@@ -6,6 +6,7 @@
 //! `REQUIRE_GPU=1` does the same for a missing GPU.
 
 mod awkward_circuits;
+mod batches;
 mod ceilings;
 mod circuits;
 mod commit;
@@ -59,6 +60,7 @@ mod kernel_parity {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces, other_suites);
     checks!(segments: int16_ends, int8_ends, hidden_weights, key_streams);
     checks!(awkward_circuits: ragged_trees, long_tree, wide_chip, long_chip);
+    checks!(batches: vectors, sums, claims, weights);
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(encoding: long_rows);

@@ -2,7 +2,7 @@
 //! tests launch every kernel.
 
 use crate::devices::{LINK_NEVER_FAILS, group, host, host_with_source};
-use crate::{ceilings, commit, layers, proof};
+use crate::{batches, ceilings, commit, layers, proof};
 use obelysk_cuda::host::{Host, UNOPTIMISED};
 use obelysk_cuda::{CudaBackend, DeviceError, is_responsive, self_test, source};
 use std::collections::BTreeSet;
@@ -76,7 +76,7 @@ fn weights_are_folded_without_tensor_cores_too() {
         "fold_ext",
         "sum_slabs",
         "dots_ext",
-        "outer",
+        "tensor_products",
         "multiply_tiles",
     ];
     let backend = CudaBackend::new(host_with_source(
@@ -108,6 +108,8 @@ fn parity_tests_launch_every_kernel() {
         proof::layouts,
         proof::vectors,
         proof::products,
+        batches::vectors,
+        batches::weights,
     ] {
         check(&backend);
     }
@@ -138,8 +140,7 @@ fn parity_tests_launch_every_kernel() {
     let sharded_kernels = [
         "chip_round_base",
         "chip_round_ext",
-        "claim_wide",
-        "claim_deep",
+        "claim_vectors",
         "gkr_bind_ext",
     ];
     for launched in gpu_pair.devices().map(Host::launched) {

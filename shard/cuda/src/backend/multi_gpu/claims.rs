@@ -4,15 +4,16 @@
 //! positions, each GPU's rows produce that GPU's shard of the vector. Otherwise each GPU computes a
 //! partial sum over its rows, and the first GPU adds the partial sums.
 
-use super::super::claim::{Contraction, block_offset_and_weight};
+use super::super::claim::{BlockTarget, Contraction};
 use super::super::launch::{Buffer, Column, EXT_BYTES, Ext};
 use super::GpuGroup;
-use crate::device::{Arg, Device};
+use crate::device::Device;
 use obelysk_protocol::circuit::segment::{Coord, Eval};
 use obelysk_protocol::field::ONE;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels as _;
+use std::ops::Range;
 
 /// Strategy for computing a claim's vector.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,107 +55,102 @@ impl<D: Device> GpuGroup<D> {
         };
         let strategies: Vec<Strategy> = claims.iter().map(choose_strategy).collect();
         let per_gpu = self.map_parallel(|i, gpu| {
-            let partial_sums = Ext {
-                data: gpu.zeros(4 * partial_len),
-                len: partial_len,
-            };
-            let mut shards = Vec::new();
+            let mut contractions = Vec::new();
+            let mut are_partial = Vec::new();
             for (&(eval, vars), strategy) in claims.iter().zip(&strategies) {
-                let (out, from) = match strategy {
-                    Strategy::FirstGpu => continue,
-                    Strategy::PartialSums(offset) => {
-                        (partial_sums.data.arg_at(EXT_BYTES * offset), 0)
-                    }
-                    Strategy::Sharded => {
-                        let range = self.shard_range(i, 1 << vars);
-                        let shard = gpu.zeros(4 * range.len());
-                        let out = (shard.arg(), range.start);
-                        shards.push(shard);
-                        out
-                    }
-                };
-                self.add_claim(i, eval, columns, points, out, from)?;
+                let part = |range| self.claim_part(i, eval, columns, points, range);
+                contractions.push(match strategy {
+                    Strategy::FirstGpu if i > 0 => continue,
+                    Strategy::FirstGpu => Contraction::of_claim(eval, vars, columns, points)?,
+                    Strategy::Sharded => part(self.shard_range(i, 1 << vars))?,
+                    Strategy::PartialSums(_) => part(0..1 << vars)?,
+                });
+                are_partial.push(matches!(strategy, Strategy::PartialSums(_)));
             }
-            Ok((partial_sums, shards.into_iter()))
+            let mut partial_sums = Vec::new();
+            let mut others = Vec::new();
+            for (vector, is_partial) in gpu
+                .contract(&contractions, points)?
+                .into_iter()
+                .zip(are_partial)
+            {
+                if is_partial {
+                    &mut partial_sums
+                } else {
+                    &mut others
+                }
+                .push(vector.data);
+            }
+            let partial_sums = (partial_len > 0).then(|| Ext {
+                data: gpu.concatenate_local(&partial_sums),
+                len: partial_len,
+            });
+            Ok((partial_sums, others.into_iter()))
         });
-        let (partial_sums, mut shards): (Vec<_>, Vec<_>) =
+        let (partial_sums, mut others): (Vec<_>, Vec<_>) =
             per_gpu.into_iter().collect::<Result<_, VerifyError>>()?;
-        let first = &self.gpus[0];
-        let sum = self.sum_vectors(partial_sums);
-        let vector = |(&(eval, vars), strategy): (&(&Eval, usize), &Strategy)| {
+        let sum = self.sum_vectors(partial_sums.into_iter().flatten().collect());
+        let vector = |(&(_, vars), strategy): (&(&Eval, usize), &Strategy)| {
             let len = 1 << vars;
-            let unsharded = match strategy {
-                Strategy::FirstGpu => first.contract_claim(eval, columns, points, vars)?.data,
+            let data = match strategy {
+                Strategy::FirstGpu => others[0].next()?,
                 Strategy::PartialSums(offset) => {
                     sum.data.slice(EXT_BYTES * offset, EXT_BYTES * len)
                 }
                 Strategy::Sharded => {
-                    return Ok(Ext {
-                        data: Buffer::from_shards(
-                            shards.iter_mut().filter_map(Iterator::next).collect(),
-                        ),
-                        len,
-                    });
+                    Buffer::from_shards(others.iter_mut().filter_map(Iterator::next).collect())
                 }
             };
-            Ok(Ext {
-                data: if self.should_shard(len) {
-                    self.shard_buffer(&unsharded)
+            let needs_sharding = self.should_shard(len) && !data.is_sharded();
+            Some(Ext {
+                data: if needs_sharding {
+                    self.shard_buffer(&data)
                 } else {
-                    unsharded
+                    data
                 },
                 len,
             })
         };
-        claims.iter().zip(&strategies).map(vector).collect()
+        Ok(claims.iter().zip(&strategies).filter_map(vector).collect())
     }
 
-    /// Adds the contribution of GPU `i`'s rows to a vector. `out` is the address of the vector's
-    /// element `from`.
-    fn add_claim(
+    /// Describes what the rows of GPU `i` contribute to a range of a claim's vector. They must
+    /// contribute nothing outside of it.
+    fn claim_part<'a>(
         &self,
         i: usize,
-        eval: &Eval,
+        eval: &'a Eval,
         columns: &[Column<D>],
         points: &Points,
-        out: Arg,
-        from: usize,
-    ) -> Result<(), VerifyError> {
-        let gpu = &self.gpus[i];
-        let unit_vars = eval.lo.len() - self.units_log;
-        let contraction = Contraction::new(gpu, &eval.lo[..unit_vars], points)?;
+        range: Range<usize>,
+    ) -> Result<Contraction<'a, D>, VerifyError> {
+        let (unit_coords, top_coords) = eval.lo.split_at(eval.lo.len() - self.units_log);
+        let unit_bytes = 4 << unit_coords.len();
+        let mut contraction = Contraction::new(unit_coords, range.len());
         for (block, &column) in eval.blocks.iter().enumerate() {
             let shard = self.column_shard(i, &columns[column as usize]);
+            let block_target = BlockTarget::of_block(eval, block, points)?;
             for (k, unit) in self.unit_range(i).enumerate() {
                 // A column's highest variables set the position or weight of a unit, just as the
                 // variables above them do for a block.
-                let (mut base, mut scale) = block_offset_and_weight(eval, block, points)?;
-                for (bit, coord) in eval.lo[unit_vars..]
-                    .iter()
-                    .enumerate()
-                    .map(|(bit, coord)| (unit >> bit & 1, coord))
-                {
+                let mut target = block_target;
+                for (index, &coord) in top_coords.iter().enumerate() {
+                    let bit = unit >> index & 1;
                     if let Coord::Kappa(position) = coord {
-                        base |= bit << position;
+                        target.offset |= bit << position;
                     } else {
-                        let z = points.resolve(&[*coord])?[0];
-                        scale *= if bit == 1 { z } else { ONE - z };
+                        let z = points.coord(coord)?;
+                        target.weight *= if bit == 1 { z } else { ONE - z };
                     }
                 }
-                contraction.add(
-                    gpu,
-                    shard.data.arg_at((4 * k) << unit_vars),
-                    base - from,
-                    scale,
-                    out,
-                );
+                target.offset -= range.start;
+                contraction.add(shard.data.slice(k * unit_bytes, unit_bytes), target);
             }
         }
-        Ok(())
+        Ok(contraction)
     }
 
-    /// Adds vectors of equal length from any GPUs on the first GPU. There must be at least one
-    /// vector.
+    /// Adds vectors of equal length from any GPUs on the first GPU. The sum of no vectors is empty.
     pub(super) fn sum_vectors(&self, vectors: Vec<Ext<D>>) -> Ext<D> {
         let first = &self.gpus[0];
         let mut vectors = vectors.into_iter();

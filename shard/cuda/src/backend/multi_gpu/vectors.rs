@@ -3,10 +3,20 @@
 
 use super::super::CudaBackend;
 use super::super::launch::{Buffer, Column, EXT_BYTES, Ext};
+use super::super::vectors::{Halving, TensorProduct, WeightedTerm};
 use super::GpuGroup;
-use crate::device::{Arg, Device};
-use obelysk_protocol::field::{ONE, QM31};
-use obelysk_shard::kernels::proof::{Evals, ProofKernels as _, Sum};
+use crate::device::Device;
+use bytemuck::cast_slice;
+use obelysk_protocol::field::QM31;
+use obelysk_shard::kernels::proof::{Combination, Evals, ProofKernels as _, Sum};
+use std::ops::Range;
+
+/// An item on which a GPU works.
+struct Assigned<'a, T> {
+    item: &'a T,
+    /// The GPU's number if it has a shard of the item, or `None` if it has all of it.
+    shard: Option<usize>,
+}
 
 impl<D: Device> GpuGroup<D> {
     /// Returns a GPU's shard of a vector.
@@ -27,91 +37,163 @@ impl<D: Device> GpuGroup<D> {
         }
     }
 
-    fn build_vector(
+    /// Builds one vector for each item. An item is sharded if `is_sharded` says so, and otherwise
+    /// belongs to the first GPU. `build` receives a GPU and its items, and returns their vectors or
+    /// shards in order.
+    fn build_vectors<T: Sync>(
         &self,
-        len: usize,
-        make_shard: impl Fn(usize, &CudaBackend<D>) -> Ext<D>,
-    ) -> Ext<D> {
+        items: &[T],
+        is_sharded: impl Fn(&T) -> bool + Sync,
+        build: impl Fn(&CudaBackend<D>, &[Assigned<'_, T>]) -> Vec<Ext<D>> + Sync,
+    ) -> Vec<Ext<D>> {
+        let mut per_gpu = self.map_parallel(|i, gpu| {
+            let assign = |item| {
+                let shard = is_sharded(item).then_some(i);
+                (i == 0 || shard.is_some()).then_some(Assigned { item, shard })
+            };
+            build(gpu, &items.iter().filter_map(assign).collect::<Vec<_>>()).into_iter()
+        });
+        let vector = |item| {
+            if !is_sharded(item) {
+                return per_gpu[0].next();
+            }
+            let shards: Vec<_> = per_gpu.iter_mut().filter_map(Iterator::next).collect();
+            Some(Ext {
+                len: shards.iter().map(|shard| shard.len).sum(),
+                data: Buffer::from_shards(shards.into_iter().map(|shard| shard.data).collect()),
+            })
+        };
+        items.iter().filter_map(vector).collect()
+    }
+
+    /// Returns a GPU's range among `len` elements, or all of them if `shard` is `None`.
+    fn assigned_range(&self, shard: Option<usize>, len: usize) -> Range<usize> {
+        shard.map_or(0..len, |i| self.shard_range(i, len))
+    }
+
+    /// Returns a GPU's shard of a vector, or the whole vector on the first GPU if `shard` is
+    /// `None`.
+    fn assigned_vector(&self, shard: Option<usize>, v: &Ext<D>) -> Ext<D> {
+        shard.map_or_else(|| self.gpus[0].to_local_ext(v), |i| self.vector_shard(i, v))
+    }
+
+    /// Like [`Self::assigned_vector`], for a column.
+    fn assigned_column(&self, shard: Option<usize>, column: &Column<D>) -> Column<D> {
+        shard.map_or_else(
+            || self.gpus[0].to_local_column(column),
+            |i| self.column_shard(i, column),
+        )
+    }
+
+    /// Computes whole tensor products, the long ones as sharded vectors.
+    pub(in super::super) fn tensor_products(&self, products: &[TensorProduct]) -> Vec<Ext<D>> {
+        let is_long = |product: &TensorProduct| self.should_shard(product.range.len());
+        self.build_vectors(products, is_long, |gpu, assigned| {
+            let part = |&Assigned { item, shard }: &Assigned<'_, TensorProduct>| TensorProduct {
+                range: self.assigned_range(shard, item.range.len()),
+                ..item.clone()
+            };
+            gpu.local_tensor_products(&assigned.iter().map(part).collect::<Vec<_>>())
+        })
+    }
+
+    /// Sharded version of [`CudaBackend::local_sparse_vector`].
+    pub(in super::super) fn sparse_vector(&self, len: usize, entries: &[(usize, QM31)]) -> Ext<D> {
+        let shard = |i, gpu: &CudaBackend<D>| {
+            gpu.local_sparse_vector(self.shard_range(i, len), entries)
+                .data
+        };
         Ext {
-            data: Buffer::from_shards(self.map_sequential(|i, gpu| make_shard(i, gpu).data)),
+            data: Buffer::from_shards(self.map_sequential(shard)),
             len,
         }
     }
 
-    /// Sharded version of [`CudaBackend::tensor_product`].
-    pub(in super::super) fn tensor_product(&self, scale: QM31, factors: &[[QM31; 2]]) -> Ext<D> {
-        let low_log = (factors.len() / 2).min(factors.len() - self.units_log);
-        let len = 1 << factors.len();
-        self.build_vector(len, |i, gpu| {
-            let low = gpu.tensor_product(scale, &factors[..low_log]);
-            let high = gpu.tensor_product(ONE, &factors[low_log..]);
-            let range = self.shard_range(i, len);
-            let out = gpu.empty_ext(range.len());
-            let n = range.len() as u64;
-            let high = (high.data.arg_at(EXT_BYTES * (range.start >> low_log)), high);
-            gpu.launch_over(
-                "outer",
-                n,
-                &[
-                    low.data.arg(),
-                    high.0,
-                    Arg::U32(low_log as u32),
-                    Arg::U64(n),
-                    out.data.arg(),
-                ],
-            );
-            out
-        })
-    }
-
-    /// Computes a linear combination of columns of `len` elements, as a sharded vector.
+    /// Computes linear combinations of columns, the long ones as sharded vectors.
     pub(in super::super) fn combine_columns(
         &self,
-        len: usize,
-        terms: &[(&Column<D>, QM31)],
-    ) -> Ext<D> {
-        self.build_vector(len, |i, gpu| {
-            let shards: Vec<_> = terms
-                .iter()
-                .map(|(column, _)| self.column_shard(i, column))
-                .collect();
-            gpu.combine_local_columns(
-                self.shard_range(i, len).len(),
-                &shards
-                    .iter()
-                    .zip(terms)
-                    .map(|(c, t)| (c, t.1))
-                    .collect::<Vec<_>>(),
-            )
+        combinations: &[Combination<'_, Column<D>>],
+    ) -> Vec<Ext<D>> {
+        let is_long = |c: &Combination<'_, Column<D>>| self.should_shard(1 << c.log_size);
+        self.build_vectors(combinations, is_long, |gpu, assigned| {
+            // A column that had to be copied to this GPU must live until the launch.
+            let mut local_columns = Vec::new();
+            let mut lens = Vec::new();
+            let mut terms = Vec::new();
+            for &Assigned { item, shard } in assigned {
+                let term = |&(column, weight): &(&Column<D>, QM31)| {
+                    let local = self.assigned_column(shard, column);
+                    let term = WeightedTerm::new(local.data.address(), weight);
+                    local_columns.push(local);
+                    term
+                };
+                terms.push(item.terms.iter().map(term).collect());
+                lens.push(self.assigned_range(shard, 1 << item.log_size).len());
+            }
+            gpu.combine_local_columns(&lens, terms)
         })
     }
 
-    /// Binds the lowest variable to `r`. Without `r`, drops the lowest variable from an eq vector,
-    /// which is half as long as the vector that it weights.
-    pub(in super::super) fn halve(&self, v: &Ext<D>, r: Option<QM31>) -> Ext<D> {
-        let halve = |gpu: &CudaBackend<D>, v: &Ext<D>| {
-            r.map_or_else(|| gpu.local_drop_low(v), |r| gpu.local_bind(v, r))
+    fn has_sharded_pairs(&self, v: &Ext<D>) -> bool {
+        v.data.is_sharded() && v.len >> self.units_log >= 2
+    }
+
+    /// Halves vectors, and moves those that have become short to the first GPU.
+    pub(in super::super) fn halve(&self, vectors: &[&Ext<D>], halving: Halving) -> Vec<Ext<D>> {
+        let is_sharded = |v: &&Ext<D>| self.has_sharded_pairs(v);
+        let mut halves = self.build_vectors(vectors, is_sharded, |gpu, assigned| {
+            let local: Vec<_> = assigned
+                .iter()
+                .map(|a| self.assigned_vector(a.shard, a.item))
+                .collect();
+            gpu.halve_local(&local.iter().collect::<Vec<_>>(), halving)
+        });
+        // An eq vector is half as long as the vector that it weights.
+        let min_len = match halving {
+            Halving::Bind(_) => self.min_sharded_len(),
+            Halving::DropLow => self.min_sharded_len() / 2,
         };
-        let first = &self.gpus[0];
-        if v.len >> self.units_log < 2 {
-            return halve(first, &first.to_local_ext(v));
+        let short = halves
+            .iter_mut()
+            .filter(|v| v.data.is_sharded() && v.len < min_len);
+        self.merge_shards(short.collect());
+        halves
+    }
+
+    /// Moves short sharded vectors to the first GPU, with one download from each GPU.
+    fn merge_shards(&self, vectors: Vec<&mut Ext<D>>) {
+        if vectors.is_empty() {
+            return;
         }
-        let out = self.build_vector(v.len / 2, |i, gpu| halve(gpu, &self.vector_shard(i, v)));
-        if out.len < self.min_sharded_len() >> usize::from(r.is_none()) {
-            first.to_local_ext(&out)
-        } else {
-            out
+        let mut per_gpu = self.map_parallel(|i, gpu| {
+            let shards: Vec<_> = vectors
+                .iter()
+                .map(|v| self.vector_shard(i, v).data)
+                .collect();
+            let packed = gpu.concatenate_local(&shards);
+            packed.read_words(0, packed.len() / 4).into_iter()
+        });
+        let mut words: Vec<u32> = Vec::new();
+        for v in &vectors {
+            for (i, gpu_words) in per_gpu.iter_mut().enumerate() {
+                words.extend(gpu_words.take(4 * self.shard_range(i, v.len).len()));
+            }
+        }
+        let merged = self.gpus[0].upload(cast_slice(&words));
+        let mut offset = 0;
+        for v in vectors {
+            v.data = merged.slice(offset, EXT_BYTES * v.len);
+            offset += EXT_BYTES * v.len;
         }
     }
 
     /// Checks whether a sum is computed over shards. The first GPU computes all other sums.
     fn is_sharded_sum(&self, sum: &Sum<'_, CudaBackend<D>>) -> bool {
-        let has_sharded_pairs = |v: &Ext<D>| v.data.is_sharded() && v.len >> self.units_log >= 2;
         match sum {
             Sum::First(_) | Sum::ChipValue(_) => false,
             Sum::Column(column, eq) => column.data.is_sharded() && column.len == eq.len,
-            Sum::Linear(_, vector) => has_sharded_pairs(vector),
-            Sum::Product(factors, _) => factors.iter().any(|f| has_sharded_pairs(f)),
+            Sum::Linear(_, vector) => self.has_sharded_pairs(vector),
+            Sum::Product(factors, _) => factors.iter().any(|f| self.has_sharded_pairs(f)),
             Sum::Chip(chip, _) => !chip.shards.is_empty(),
         }
     }
@@ -148,8 +230,7 @@ impl<D: Device> GpuGroup<D> {
     /// `shard` is `None`.
     fn operands(&self, shard: Option<usize>, sum: &Sum<'_, CudaBackend<D>>) -> Operands<D> {
         let first = &self.gpus[0];
-        let local =
-            |v: &Ext<D>| shard.map_or_else(|| first.to_local_ext(v), |i| self.vector_shard(i, v));
+        let local = |v: &Ext<D>| self.assigned_vector(shard, v);
         let mut local_column = None;
         let vectors = match sum {
             Sum::First(v) => vec![Ext {
@@ -157,10 +238,7 @@ impl<D: Device> GpuGroup<D> {
                 len: 1,
             }],
             Sum::Column(column, eq) => {
-                local_column = Some(shard.map_or_else(
-                    || first.to_local_column(column),
-                    |i| self.column_shard(i, column),
-                ));
+                local_column = Some(self.assigned_column(shard, column));
                 vec![local(eq)]
             }
             Sum::Linear(eq_weights, vector) => vec![local(eq_weights), local(vector)],
