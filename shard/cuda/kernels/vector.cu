@@ -30,12 +30,6 @@ extern "C" __global__ void bind(const QM31* v, QM31 r, u64 n, QM31* out) {
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = qline(v[2 * i], v[2 * i + 1], r);
 }
 
-// out[i] = v[2i] + v[2i+1]
-extern "C" __global__ void drop_low(const QM31* v, u64 n, QM31* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = qadd(v[2 * i], v[2 * i + 1]);
-}
-
 // Computes the sums of f(X, i) k(X, i) over i < n at X = 0, 1, 2. X is the lowest variable: f(X, i)
 // is the line through f[2i] and f[2i+1].
 extern "C" __global__ void pair_round(const QM31* f, const QM31* k, u64 n, Total* totals) {

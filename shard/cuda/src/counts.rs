@@ -89,6 +89,15 @@ pub struct DriverCalls {
 }
 
 impl DriverCalls {
+    fn add(&mut self, other: &Self) {
+        for (kernel, count) in &other.launches {
+            *self.launches.entry(kernel).or_default() += count;
+        }
+        self.allocations += other.allocations;
+        self.uploads += other.uploads;
+        self.downloads += other.downloads;
+    }
+
     /// Returns the number of launches of all kernels.
     #[must_use]
     pub fn launch_count(&self) -> usize {
@@ -142,6 +151,28 @@ pub fn prove_counted(
     prove_counted_by_gpu(backend, model, input).map(|(proof, segments, _)| (proof, segments))
 }
 
+/// Like [`prove_counted`], but returns each segment's counts together with its driver calls.
+///
+/// # Errors
+/// Same as [`prove_counted`].
+pub fn count_driver_calls(
+    backend: &CudaBackend<Host>,
+    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
+    input: &PublicInput,
+) -> Result<Vec<(SegmentCounts, DriverCalls)>, JobError> {
+    let segments = segment_count(&model.registered.descriptor);
+    let calls = Mutex::new(vec![DriverCalls::default(); segments]);
+    let take_calls = || backend.devices().map(Host::take_driver_calls);
+    take_calls().for_each(drop);
+    let after_step = |segment: usize| {
+        let mut calls = calls.lock().unwrap_or_else(PoisonError::into_inner);
+        take_calls().for_each(|step| calls[segment].add(&step));
+    };
+    let (_, counts, _) = prove_and_count(backend, model, input, &after_step)?;
+    let calls = calls.into_inner().unwrap_or_else(PoisonError::into_inner);
+    Ok(counts.into_iter().zip(calls).collect())
+}
+
 /// Like [`prove_counted`], but also returns the counts of each device.
 ///
 /// # Errors
@@ -150,6 +181,17 @@ pub fn prove_counted_by_gpu(
     backend: &CudaBackend<Host>,
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
+) -> Result<(Proof, Vec<SegmentCounts>, Vec<GpuCounts>), JobError> {
+    prove_and_count(backend, model, input, &|_| ())
+}
+
+/// Implements [`prove_counted_by_gpu`]. Calls `after_step` with the segment that was just committed
+/// or proved.
+fn prove_and_count(
+    backend: &CudaBackend<Host>,
+    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
+    input: &PublicInput,
+    after_step: &(dyn Fn(usize) + Sync),
 ) -> Result<(Proof, Vec<SegmentCounts>, Vec<GpuCounts>), JobError> {
     let descriptor = &model.registered.descriptor;
     // A device sees only the allocations of the memory pool, so the backend counts the buffers.
@@ -170,6 +212,7 @@ pub fn prove_counted_by_gpu(
         for (segments, counts) in per_device.iter_mut().zip(take_counts()) {
             segments[done - 1].add(&counts);
         }
+        after_step(done - 1);
     };
     let (proof, _) = prove_with_mode(backend, model, input, Mode::Forked, &progress)?;
     let per_device = per_device

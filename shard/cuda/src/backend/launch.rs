@@ -474,17 +474,6 @@ impl<D: Device> CudaBackend<D> {
         out
     }
 
-    /// Computes `v[2i] + v[2i+1]` on this GPU.
-    pub(super) fn local_drop_low(&self, v: &Ext<D>) -> Ext<D> {
-        let out = self.empty_ext(v.len / 2);
-        self.launch_over(
-            "drop_low",
-            out.len as u64,
-            &[v.data.arg(), Arg::U64(out.len as u64), out.data.arg()],
-        );
-        out
-    }
-
     /// Binds the lowest variable on this GPU: `v[2i] + r (v[2i+1] - v[2i])`.
     pub(super) fn local_bind(&self, v: &Ext<D>, r: QM31) -> Ext<D> {
         let out = self.empty_ext(v.len / 2);

@@ -149,10 +149,8 @@ impl<D: Device> CudaBackend<D> {
     /// Halves vectors that are on this GPU.
     pub(super) fn halve_local(&self, vectors: &[&Ext<D>], halving: Halving) -> Vec<Ext<D>> {
         // A single vector needs no table of jobs.
-        match (vectors, halving) {
-            ([v], Halving::Bind(r)) => return vec![self.local_bind(v, r)],
-            ([v], Halving::DropLow) => return vec![self.local_drop_low(v)],
-            _ => {}
+        if let ([v], Halving::Bind(r)) = (vectors, halving) {
+            return vec![self.local_bind(v, r)];
         }
         let halves = self.empty_vectors(vectors.iter().map(|v| v.len / 2));
         let mut jobs = Jobs::default();

@@ -1,10 +1,10 @@
-//! Checks budgets on the launches, waits and copies of a proof. The budgets are checked on a
-//! count-only device, whose counts are in turn compared with those of the full emulator.
+//! Checks that a count-only device, on which `driver_calls` checks the budgets of large layers,
+//! counts the same operations as the full emulator.
 
 use crate::circuits::{default_decoder, default_input};
 use crate::devices::host;
 use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
-use obelysk_cuda::counts::{BUDGET_BYTES, Counts, SegmentCounts, prove_counted};
+use obelysk_cuda::counts::{Counts, SegmentCounts, prove_counted};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device as _};
 use obelysk_model::random_model::{RandomModel, Shape};
@@ -70,52 +70,6 @@ pub fn one_layer(
         },
         input,
     )
-}
-
-/// Proves one layer of Llama 3 8B. `committed_gib` and `weight_bytes` are lower bounds that show
-/// that a whole layer was counted.
-fn assert_within_budgets(
-    build_model: fn(&Shape, u64) -> RandomModel,
-    committed_gib: usize,
-    weight_bytes: usize,
-    max_launches: usize,
-) {
-    let (model, input) = one_layer("llama3-8b", build_model);
-    let security = SecurityParams::standard(model.descriptor.blowup_log());
-    let layer = prove_and_count(
-        Host::counting().with_budget(BUDGET_BYTES),
-        model,
-        &input,
-        security,
-    )
-    .1[1];
-    println!("{layer:#?}");
-    let counts = layer.counts;
-    assert!(
-        counts.committed_bytes > committed_gib << 30 && counts.uploaded_bytes > weight_bytes,
-        "the counts are too small for a layer of this model"
-    );
-    assert_eq!(
-        [
-            layer.committed_twice_bytes,
-            layer.encoded_twice_bytes,
-            counts.uploaded_twice_bytes
-        ],
-        [0; 3]
-    );
-    assert!(counts.waits <= 500 && counts.launches <= max_launches);
-    // Copies may exceed the minimum by at most 20 %.
-    assert!(10 * counts.copied_bytes() <= 12 * layer.fewest_bytes);
-}
-
-#[test]
-fn llama_3_8b_layer_at_1024_tokens_stays_within_budgets() {
-    assert_within_budgets(RandomModel::new, 8, 218_000_000, 7000);
-}
-
-#[test]
-fn llama_3_8b_layer_with_int16_weights_stays_within_budgets() {
-    assert_within_budgets(RandomModel::int16, 3, 436_000_000, 32_000);
 }
 
 /// Uses a memory budget too small for the values of all segments, so some values are recomputed

@@ -1,21 +1,35 @@
-//! Checks the budget on the driver calls of one int16 layer of Llama 3 8B.
+//! Checks the budgets on the driver calls, waits and copies of one layer of Llama 3 8B at 1,024
+//! tokens. The layer is the first to run, so it also fills the memory pool and the caches.
 
 use crate::counts::one_layer;
 use obelysk_cuda::CudaBackend;
-use obelysk_cuda::counts::{BUDGET_BYTES, DriverCalls};
+use obelysk_cuda::counts::{BUDGET_BYTES, count_driver_calls};
 use obelysk_cuda::host::Host;
-use obelysk_model::random_model::RandomModel;
+use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::job::LoadedModel;
-use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::register;
-use std::sync::Mutex;
 
-#[test]
-fn int16_layer_of_llama_3_8b_stays_within_its_driver_calls() {
-    let (model, input) = one_layer("llama3-8b", RandomModel::int16);
+/// Upper bounds on what a layer asks of its device.
+struct Budget {
+    launches: usize,
+    uploads: usize,
+    allocations: usize,
+    /// Calls of all kinds, including frees.
+    driver_calls: usize,
+    waits: usize,
+}
+
+/// Proves one layer. `committed_gib` and `weight_bytes` are lower bounds that show that a whole
+/// layer was counted.
+fn assert_within_budget(
+    build_model: fn(&Shape, u64) -> RandomModel,
+    committed_gib: usize,
+    weight_bytes: usize,
+    budget: &Budget,
+) {
+    let (model, input) = one_layer("llama3-8b", build_model);
     let security = SecurityParams::standard(model.descriptor.blowup_log());
     let dir = tempfile::tempdir().unwrap();
     let new_backend = || CudaBackend::new(Host::counting().with_budget(BUDGET_BYTES));
@@ -27,21 +41,59 @@ fn int16_layer_of_llama_3_8b_stays_within_its_driver_calls() {
         dir.path(),
         &|_| (),
     );
-    let model: LoadedModel<Blake2s, _> =
-        LoadedModel::new(registered.unwrap(), model, dir.path().to_owned());
-    let backend = new_backend();
-    // The layer is the second segment. It is committed first, and proved later.
-    let steps = Mutex::new(Vec::<DriverCalls>::new());
-    let progress = |_, done, _| {
-        let calls = backend.device().take_driver_calls();
-        if done == 2 {
-            steps.lock().unwrap().push(calls);
-        }
+    let model = LoadedModel::new(registered.unwrap(), model, dir.path().to_owned());
+    // The layer is the second segment.
+    let (layer, calls) = count_driver_calls(&new_backend(), &model, &input)
+        .unwrap()
+        .swap_remove(1);
+    let counts = layer.counts;
+    println!("{layer:?}\n{calls:?}\n{} driver calls", calls.total());
+    assert!(
+        counts.committed_bytes > committed_gib << 30 && counts.uploaded_bytes > weight_bytes,
+        "the counts are too small for a layer of this model"
+    );
+    let repeated_bytes = [
+        layer.committed_twice_bytes,
+        layer.encoded_twice_bytes,
+        counts.uploaded_twice_bytes,
+    ];
+    assert_eq!(repeated_bytes, [0; 3]);
+    // Copies may exceed the minimum by at most 20 %.
+    assert!(10 * counts.copied_bytes() <= 12 * layer.fewest_bytes);
+    for (what, count, limit) in [
+        ("launches", calls.launch_count(), budget.launches),
+        ("uploads", calls.uploads, budget.uploads),
+        ("allocations", calls.allocations, budget.allocations),
+        ("driver calls", calls.total(), budget.driver_calls),
+        ("waits", counts.waits, budget.waits),
+    ] {
+        assert!(
+            count <= limit,
+            "{count} {what} exceed the budget of {limit}"
+        );
+    }
+}
+
+#[test]
+fn int8_layer_of_llama_3_8b_stays_within_its_budget() {
+    let budget = Budget {
+        launches: 3000,
+        uploads: 3000,
+        allocations: 1000,
+        driver_calls: 6000,
+        waits: 500,
     };
-    prove_with_mode(&backend, &model, &input, Mode::Forked, &progress).unwrap();
-    let steps = steps.into_inner().unwrap();
-    let launches: usize = steps.iter().map(DriverCalls::launch_count).sum();
-    let total: usize = steps.iter().map(DriverCalls::total).sum();
-    println!("{steps:?}\n{launches} launches, {total} driver calls");
-    assert!(launches <= 32_000 && total <= 112_000);
+    assert_within_budget(RandomModel::new, 8, 218_000_000, &budget);
+}
+
+#[test]
+fn int16_layer_of_llama_3_8b_stays_within_its_budget() {
+    let budget = Budget {
+        launches: 3000,
+        uploads: 3000,
+        allocations: 1000,
+        driver_calls: 6000,
+        waits: 500,
+    };
+    assert_within_budget(RandomModel::int16, 3, 436_000_000, &budget);
 }
