@@ -2,6 +2,7 @@
 
 mod budgets;
 mod faults;
+mod traffic;
 mod wrapper;
 
 use crate::devices;
