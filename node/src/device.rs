@@ -1,10 +1,12 @@
-//! Selects the device that a node computes on: the CPU, or a GPU with the CPU as its fallback.
+//! Selects the device that a node computes on: the CPU, or a GPU with the CPU as its fallback. A
+//! group of GPUs that split every segment acts as one GPU, and is lost if any member is.
 //!
 //! If the GPU fails during a work item, only time is lost: the item is rerun on the CPU with an
 //! identical result, unless `gpu_only` is set. A GPU that runs out of memory first drops the values
 //! cached from earlier items and retries the item once; it stays in use. A GPU that stops
 //! responding, or fails several items in a row, is marked as lost and not used again.
 
+mod encoding;
 mod generation;
 
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
@@ -67,15 +69,26 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
         folders: Vec<ModelFolder>,
         limits: CacheLimits,
     ) -> Self {
+        Self::on_backend(device.map(CudaBackend::new), gpu_only, folders, limits)
+    }
+
+    /// Like [`Self::with_limits`], on a backend that may be a group of GPUs.
+    #[must_use]
+    pub fn on_backend(
+        backend: Option<CudaBackend<D>>,
+        gpu_only: bool,
+        folders: Vec<ModelFolder>,
+        limits: CacheLimits,
+    ) -> Self {
         let cpu =
             ProverEngine::new(NodeBackend::default(), folders.clone()).with_limits(limits.clone());
-        let Some(device) = device else {
+        let Some(backend) = backend else {
             return Self::Cpu(Box::new(cpu));
         };
-        let device_bytes = device.facts().budget;
-        let gpu = ProverEngine::new(CudaBackend::new(device), folders)
+        let first_gpu = backend.first_member();
+        let gpu = ProverEngine::new(backend, folders)
             .with_limits(limits)
-            .with_device_memory(device_bytes);
+            .on_group(first_gpu);
         let consecutive_failures = Arc::default();
         let lost = Arc::default();
         Self::Card(Box::new(GpuEngine {
@@ -114,13 +127,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     pub fn for_suite<T: HashSuite>(&self) -> DeviceEngine<T, D> {
         match self {
             Self::Cpu(engine) => DeviceEngine::Cpu(Box::new(engine.for_suite())),
-            Self::Card(engine) => DeviceEngine::Card(Box::new(GpuEngine {
-                gpu: engine.gpu.for_suite(),
-                cpu: engine.cpu.for_suite(),
-                consecutive_failures: engine.consecutive_failures.clone(),
-                lost: engine.lost.clone(),
-                gpu_only: engine.gpu_only,
-            })),
+            Self::Card(engine) => DeviceEngine::Card(Box::new(engine.for_suite())),
         }
     }
 
@@ -190,6 +197,18 @@ pub struct GpuEngine<S: HashSuite, D: Device> {
 }
 
 impl<S: HashSuite, D: Device> GpuEngine<S, D> {
+    /// Returns an engine without any models that shares this engine's GPU, value caches and count
+    /// of failures.
+    fn for_suite<T: HashSuite>(&self) -> GpuEngine<T, D> {
+        GpuEngine {
+            gpu: self.gpu.for_suite(),
+            cpu: self.cpu.for_suite(),
+            consecutive_failures: self.consecutive_failures.clone(),
+            lost: self.lost.clone(),
+            gpu_only: self.gpu_only,
+        }
+    }
+
     fn run(
         &self,
         request: &WorkRequest,
@@ -203,15 +222,16 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
                 Err(error) => error,
             };
             self.handle_failure(&error);
+            let advice = self.split_advice(&error, request);
             if self.gpu_only {
-                return Err(engine_error(&error));
+                return Err(engine_error(&error, &advice));
             }
             let subject = if self.is_lost() {
                 "the GPU is lost, so all further items are"
             } else {
                 "the GPU failed, so this item is"
             };
-            tracing::error!(%error, segment = request.segment, "{subject} run on the CPU");
+            tracing::error!(%error, segment = request.segment, "{subject} run on the CPU{advice}");
             reporter.start_retry();
         } else if self.gpu_only {
             return Err(EngineError::Internal(GPU_LOST_MESSAGE.to_owned()));
@@ -222,6 +242,19 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
 
     fn is_lost(&self) -> bool {
         self.lost.load(Ordering::Relaxed)
+    }
+
+    /// Returns the clause that follows the message of a failed item if more GPUs would make room
+    /// for it, and otherwise nothing.
+    fn split_advice(&self, error: &DeviceError, request: &WorkRequest) -> String {
+        if !error.is_full() || self.gpu.has_hidden_weights(&request.model) {
+            return String::new();
+        }
+        let gpus = 2 * self.gpu.backend().devices().count();
+        format!(
+            "; to make room, divide each segment among {gpus} GPUs with `node join --device \
+             cuda:all --split {gpus}`"
+        )
     }
 
     /// Runs an item on the GPU. If the GPU runs out of memory, drops the values cached for other
@@ -261,17 +294,22 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
             return;
         }
         let failures = self.consecutive_failures.fetch_add(1, Ordering::Relaxed) + 1;
-        if failures >= MAX_CONSECUTIVE_FAILURES || !is_responsive(self.gpu.backend().device()) {
-            self.lost.store(true, Ordering::Relaxed);
-            self.gpu.forget_all();
+        if failures >= MAX_CONSECUTIVE_FAILURES || !self.gpu.backend().devices().all(is_responsive)
+        {
+            self.mark_lost();
         }
+    }
+
+    fn mark_lost(&self) {
+        self.lost.store(true, Ordering::Relaxed);
+        self.gpu.forget_all();
     }
 }
 
 /// Describes a GPU's failure to the coordinator. Only a full GPU lacks a resource.
-fn engine_error(error: &DeviceError) -> EngineError {
+fn engine_error(error: &DeviceError, split_advice: &str) -> EngineError {
     if error.is_full() {
-        EngineError::Resources(format!("GPU memory ({error})"))
+        EngineError::Resources(format!("GPU memory ({error}{split_advice})"))
     } else {
         EngineError::Internal(format!("the GPU is faulty ({error})"))
     }

@@ -41,6 +41,8 @@ pub use obelysk_net::{
     transport, usage,
 };
 #[doc(inline)]
+pub use obelysk_sdk::internal::encoder::Encoder;
+#[doc(inline)]
 pub use obelysk_sdk::internal::{
     NodeBackend, NodeSuite, admission, hidden, job_bytes, local_prover, machine, model_folder,
 };

@@ -22,6 +22,7 @@ use obelysk_protocol::wire::{BlobRef, ModelEntry, PERMILLE};
 use obelysk_shard::registration::Codewords;
 use quinn::Connection;
 
+use crate::Encoder;
 use crate::error::TransportError;
 use crate::heartbeat::{DEFAULT_INTERVAL, Heartbeat};
 use crate::model_folder::ModelFolder;
@@ -59,6 +60,12 @@ pub trait ModelStorage: Send + Sync {
     /// Returns the free space on the folder's disk in bytes, or `None` if it is unknown.
     fn free(&self) -> Option<u64> {
         space::free(self.folder()).ok()
+    }
+
+    /// Returns the encoder that commits to downloaded weights, and to those that this node
+    /// quantises for a registration. The default is the CPU.
+    fn encoder(&self) -> Encoder<'static> {
+        Encoder::default()
     }
 
     /// Makes a model available for work. Each of its segments is downloaded before work on it
@@ -327,8 +334,10 @@ impl ModelCache {
         }
         let model = entry.model;
         let folder = path.clone();
+        let encoder = self.storage.encoder();
         let cached_model =
-            run_blocking(move || CachedModel::finalise(&folder, &model, &manifest_bytes)).await?;
+            run_blocking(move || CachedModel::finalise(&encoder, &folder, &model, &manifest_bytes))
+                .await?;
         if self.model_fits(&cached_model, limit) {
             return Ok(Some(cached_model));
         }
@@ -455,9 +464,10 @@ impl ModelCache {
         }
         let cached_model = cached_model.clone();
         let work_meter = self.work_meter.clone();
+        let encoder = self.storage.encoder();
         run_blocking(move || {
             work_meter
-                .measure(|| cached_model.commit_segment(segment, codewords))
+                .measure(|| cached_model.commit_segment(&encoder, segment, codewords))
                 .inspect_err(|error| remove_if_invalid(&target, error))
         })
         .await

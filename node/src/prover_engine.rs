@@ -45,6 +45,10 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 const MAX_LOADED_MODELS: usize = 2;
 /// Maximum number of cached statements. Each running job has one.
 const MAX_STATEMENTS: usize = 4;
+/// Device memory divided by this number caches committed values.
+const COMMITTED_MEMORY_DIVISOR: usize = 3;
+/// Device memory divided by this number caches the state between joint steps.
+const JOINT_MEMORY_DIVISOR: usize = 8;
 
 /// Values cached for later work items. The keys include the model, so engines of different suites
 /// share the caches and their limits.
@@ -80,6 +84,8 @@ impl<B: Backend> Caches<B> {
 /// handles all suites.
 pub struct ProverEngine<S: HashSuite, B: Backend> {
     backend: Arc<B>,
+    /// The backend for hidden weights. It is `backend`, unless that is a group of GPUs.
+    hidden_backend: Arc<B>,
     folders: RwLock<BTreeMap<Digest, ModelFolder>>,
     limits: CacheLimits,
     /// The limit for weight tiles (blocks of a weight matrix, prepared for the backend) if they are
@@ -107,6 +113,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         tile_bytes: Option<usize>,
     ) -> Self {
         Self {
+            hidden_backend: backend.clone(),
             backend,
             folders: RwLock::default(),
             limits,
@@ -120,12 +127,15 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// backend and value caches.
     #[must_use]
     pub fn for_suite<T: HashSuite>(&self) -> ProverEngine<T, B> {
-        ProverEngine::from_parts(
-            self.backend.clone(),
-            self.caches.clone(),
-            self.limits.clone(),
-            self.tile_bytes,
-        )
+        ProverEngine {
+            hidden_backend: self.hidden_backend.clone(),
+            ..ProverEngine::from_parts(
+                self.backend.clone(),
+                self.caches.clone(),
+                self.limits.clone(),
+                self.tile_bytes,
+            )
+        }
     }
 
     /// Sizes all caches by these limits.
@@ -154,13 +164,31 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Divides `bytes` of device memory: a third for committed values, an eighth for the state
     /// between joint steps, and a quarter for weight tiles. The rest is for the running item.
     #[must_use]
-    pub fn with_device_memory(mut self, bytes: usize) -> Self {
+    pub fn with_device_memory(self, bytes: usize) -> Self {
+        self.with_device_caches(bytes, bytes)
+    }
+
+    /// Like [`Self::with_device_memory`], for a backend that is a group of one or more GPUs. Hidden
+    /// weights cannot be split, so they are proved on `first_gpu`.
+    pub(crate) fn on_group(mut self, first_gpu: B) -> Self {
+        let group_bytes = self.backend.own_memory().unwrap_or(0);
+        let first_gpu_bytes = first_gpu.own_memory().unwrap_or(0);
+        self.hidden_backend = Arc::new(first_gpu);
+        self.with_device_caches(group_bytes, first_gpu_bytes)
+    }
+
+    /// Committed values and tiles are spread over the whole group. Joint states and the segments of
+    /// hidden weights are on its first GPU.
+    fn with_device_caches(mut self, group_bytes: usize, first_gpu_bytes: usize) -> Self {
         self.limits = self
             .limits
-            .with_committed_bytes(bytes / 3)
-            .with_joint_bytes(bytes / 8);
+            .with_committed_bytes(group_bytes / COMMITTED_MEMORY_DIVISOR)
+            .with_joint_bytes(first_gpu_bytes / JOINT_MEMORY_DIVISOR);
         self.caches = Caches::new(&self.limits);
-        self.tile_bytes = Some(bytes / TILE_MEMORY_DIVISOR);
+        self.caches
+            .committed_hidden
+            .set_limit(first_gpu_bytes / COMMITTED_MEMORY_DIVISOR);
+        self.tile_bytes = Some(group_bytes / TILE_MEMORY_DIVISOR);
         self
     }
 
@@ -193,6 +221,13 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Returns the backend that holds this engine's values.
     pub(crate) fn backend(&self) -> &B {
         &self.backend
+    }
+
+    /// Returns whether this engine has the model, and its weights are hidden.
+    pub(crate) fn has_hidden_weights(&self, model: &Digest) -> bool {
+        self.folders()
+            .get(model)
+            .is_some_and(|folder| folder.registered.epoch.is_some())
     }
 
     fn folders(&self) -> RwLockReadGuard<'_, BTreeMap<Digest, ModelFolder>> {

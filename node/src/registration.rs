@@ -23,6 +23,8 @@ use obelysk_shard::registration::{Codewords, Committer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::Encoder;
+
 /// The computation that a task asks for. Alongside it, the node receives access data: the JSON of
 /// the checkpoint's download [`Links`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,18 +92,20 @@ pub(crate) fn release_memory() {
 /// Computes tasks, and caches the data that consecutive tasks share.
 pub(crate) struct Executor {
     hub: Hub,
+    encoder: Encoder<'static>,
     tensors: Arc<TensorCache>,
     /// The last plan, with the content-addressed paths of the files that it was read from.
     cached_plan: Option<(Vec<PathBuf>, Plan)>,
 }
 
 impl Executor {
-    /// Creates an executor that caches tensors in `folder`.
-    pub(crate) fn new(folder: PathBuf) -> Self {
+    /// Creates an executor that caches tensors in `folder`, and commits weights with `encoder`.
+    pub(crate) fn new(folder: PathBuf, encoder: Encoder<'static>) -> Self {
         let hub = Hub::from_env();
         Self {
             tensors: TensorCache::new(folder, hub.clone()),
             hub,
+            encoder,
             cached_plan: None,
         }
     }
@@ -160,7 +164,9 @@ impl Executor {
                 let outputs = TensorStore::from_source(remote.clone(), &sizes)
                     .map_err(|error| TaskFailure::new(Cause::Task, error))
                     .and_then(|tensors| Steps::new(plan, &tensors).map_err(step_failure))
-                    .and_then(|steps| run_step(&steps, step, segment, inputs, scratch));
+                    .and_then(|steps| {
+                        run_step(&steps, &self.encoder, step, segment, inputs, scratch)
+                    });
                 // A failed tensor download looks like a broken model to the step, so report the
                 // download error instead.
                 outputs.map_err(|failure| remote.take_failure().map_or(failure, remote_failure))
@@ -202,6 +208,7 @@ impl Executor {
 /// Runs one registration step for a segment, and returns its output files in `scratch`.
 fn run_step(
     steps: &Steps,
+    encoder: &Encoder<'_>,
     step: Step,
     segment: usize,
     inputs: &[PathBuf],
@@ -226,6 +233,7 @@ fn run_step(
             write_segment(scratch, segment, &quantised.weights).map_err(node_failure)?;
             let committer = Committer::new(suite, scratch, Codewords::Recomputed);
             let root = committer.commit_weights_with(
+                encoder,
                 steps.plan().layout(),
                 segment,
                 quantised.weights,

@@ -1,14 +1,14 @@
 //! An engine for registered models of all hash suites. The suite is determined by the model's
 //! registration alone, so a work item cannot request another.
 
-use crate::calibration;
 use crate::device::DeviceEngine;
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::model_folder::ModelFolder;
 use crate::prover_engine::CacheLimits;
-use obelysk_cuda::Device;
+use crate::{Encoder, calibration};
 use obelysk_cuda::generation::GenerationGpu;
 use obelysk_cuda::gpu::Gpu;
+use obelysk_cuda::{CudaBackend, Device};
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use std::sync::Arc;
 
@@ -30,6 +30,10 @@ pub trait ModelEngine: Engine {
     fn adopt(&self, folder: ModelFolder);
     /// Releases a segment whose files were deleted.
     fn forget_segment(&self, model: &[u8; 32], segment: u32);
+    /// Returns an encoder of weights that uses this engine's device. The default is the CPU.
+    fn encoder(&self) -> Encoder<'static> {
+        Encoder::default()
+    }
 }
 
 impl<D: Device> ModelEngine for SuiteEngine<D> {
@@ -49,6 +53,11 @@ impl<D: Device> ModelEngine for SuiteEngine<D> {
 
     fn forget_segment(&self, model: &[u8; 32], segment: u32) {
         Self::forget_segment(self, model, segment);
+    }
+
+    fn encoder(&self) -> Encoder<'static> {
+        // Both engines use the same device.
+        self.blake2s.encoder()
     }
 }
 
@@ -78,11 +87,22 @@ impl SuiteEngine {
         folders: Vec<ModelFolder>,
         limits: CacheLimits,
     ) -> Arc<dyn ModelEngine> {
+        Self::shared_on_backend(gpu.map(CudaBackend::new), gpu_only, folders, limits)
+    }
+
+    /// Like [`Self::shared_with_limits`], on a backend that may be a group of GPUs.
+    #[must_use]
+    pub fn shared_on_backend(
+        backend: Option<CudaBackend<Gpu>>,
+        gpu_only: bool,
+        folders: Vec<ModelFolder>,
+        limits: CacheLimits,
+    ) -> Arc<dyn ModelEngine> {
         let calibration = folders
             .iter()
             .find(|folder| calibration::is_calibration_model(folder))
             .cloned();
-        let engine = Self::with_limits(gpu, gpu_only, folders, limits);
+        let engine = Self::on_backend(backend, gpu_only, folders, limits);
         engine.blake2s.warm_up(calibration.as_ref());
         Arc::new(engine)
     }
@@ -125,7 +145,18 @@ impl<D: Device> SuiteEngine<D> {
         folders: impl IntoIterator<Item = ModelFolder>,
         limits: CacheLimits,
     ) -> Self {
-        let blake2s = DeviceEngine::with_limits(device, gpu_only, Vec::new(), limits);
+        Self::on_backend(device.map(CudaBackend::new), gpu_only, folders, limits)
+    }
+
+    /// Like [`Self::with_limits`], on a backend that may be a group of GPUs.
+    #[must_use]
+    pub fn on_backend(
+        backend: Option<CudaBackend<D>>,
+        gpu_only: bool,
+        folders: impl IntoIterator<Item = ModelFolder>,
+        limits: CacheLimits,
+    ) -> Self {
+        let blake2s = DeviceEngine::on_backend(backend, gpu_only, Vec::new(), limits);
         let engine = Self {
             poseidon252: blake2s.for_suite(),
             blake2s,

@@ -149,12 +149,7 @@ fn pad_row(backend: &impl CommitKernels, key: &Key, row_log: u32, shared: &[M31]
 impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     /// Returns the tails and salts that `key` generates, at this registration's lengths.
     fn masks(&self, key: Key) -> Masks {
-        let params = self.registered.opening();
-        Masks {
-            key,
-            tail: params.tail,
-            salt: params.salt,
-        }
+        weights::masks(self.registered, key)
     }
 
     /// Runs one segment and returns the hidden state for the next segment. The result is empty for

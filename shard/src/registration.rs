@@ -8,15 +8,19 @@
 //! tiles. Weights are split into base-256 digits, and a digit plane holds one digit of every
 //! weight.
 
+mod encoder;
+
+pub(crate) use encoder::OracleFile;
+pub use encoder::{EncodeTask, WeightEncoder};
+
 use crate::kernels::simd::Simd;
 use crate::kernels::{CodeShape, CommitKernels};
-use crate::prover::commitment::{
-    ByteRows, Oracle as _, RegisteredOracle, RegisteredWords, RegistrationError,
-};
+use crate::prover::commitment::{ByteRows, RegisteredOracle, RegisteredWords, RegistrationError};
 use obelysk_model::check::{CheckError, Checker, check_segment_weights};
 use obelysk_model::store::StoreError;
 use obelysk_model::weights::segment_shapes;
 use obelysk_model::{Matrix, SegmentWeights, WeightSource};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::functions::FunctionLayout;
 use obelysk_protocol::circuit::{
@@ -95,9 +99,11 @@ pub enum Codewords {
 }
 
 impl Codewords {
-    fn should_store(self, bytes: usize) -> bool {
+    /// Returns whether the codewords of this many rows are stored.
+    fn should_store(self, code: CodeShape, rows: usize) -> bool {
         match self {
-            Self::UpTo(max_bytes) => bytes as u64 <= max_bytes,
+            // A codeword has `2^log_n` symbols of four bytes each.
+            Self::UpTo(max_bytes) => (4 * rows as u64) << code.log_n() <= max_bytes,
             Self::Kept => true,
             Self::Recomputed => false,
         }
@@ -117,39 +123,47 @@ pub fn code_shape(descriptor: &Descriptor) -> CodeShape {
 /// matrices.
 #[must_use]
 pub fn weight_stack(descriptor: &Descriptor, matrices: &[Matrix]) -> ByteRows {
-    let tile_inputs_log = usize::from(descriptor.tile_k_log());
-    let tile_outputs_log = usize::from(descriptor.tile_n_log());
     let digits = descriptor.weight_digits();
     let weight_count: usize = matrices.iter().map(|matrix| matrix.data.len()).sum();
     let plane_len = weight_count.next_multiple_of(1 << descriptor.row_log());
-    let mut bytes = Vec::with_capacity(digits * plane_len);
+    let mut bytes = crate::zeroed::vec(digits * plane_len);
     for digit in 0..digits {
+        let mut offset = digit * plane_len;
         for matrix in matrices {
             let data = if digit == 0 {
                 &matrix.data
             } else {
                 &matrix.high
             };
-            for output_tile in 0..matrix.outputs >> tile_outputs_log {
-                for input_tile in 0..matrix.inputs >> tile_inputs_log {
-                    for output in
-                        output_tile << tile_outputs_log..(output_tile + 1) << tile_outputs_log
-                    {
-                        bytes.extend_from_slice(
-                            &data[output * matrix.inputs + (input_tile << tile_inputs_log)..]
-                                [..1 << tile_inputs_log],
-                        );
-                    }
-                }
-            }
+            offset += write_tiles(descriptor, matrix, data, &mut bytes[offset..]);
         }
-        bytes.resize((digit + 1) * plane_len, 0);
     }
     ByteRows {
         bytes,
         digits,
         masks: None,
     }
+}
+
+/// Writes `data`, one digit of every weight of `matrix`, tile by tile to the start of `out`.
+/// Returns the number of bytes written.
+fn write_tiles(descriptor: &Descriptor, matrix: &Matrix, data: &[i8], out: &mut [i8]) -> usize {
+    let tile_inputs = 1usize << descriptor.tile_k_log();
+    let tile_outputs = 1usize << descriptor.tile_n_log();
+    let tile_len = tile_inputs * tile_outputs;
+    let input_tiles = matrix.inputs / tile_inputs;
+    let len = input_tiles * (matrix.outputs / tile_outputs) * tile_len;
+    out[..len]
+        .par_chunks_exact_mut(tile_len)
+        .enumerate()
+        .for_each(|(index, tile)| {
+            let first_output = index / input_tiles * tile_outputs;
+            let first_input = index % input_tiles * tile_inputs;
+            for (output, run) in (first_output..).zip(tile.chunks_exact_mut(tile_inputs)) {
+                run.copy_from_slice(&data[output * matrix.inputs + first_input..][..tile_inputs]);
+            }
+        });
+    len
 }
 
 /// Returns the digit planes of every matrix of a circuit, lowest digit first. One stored matrix may
@@ -272,47 +286,42 @@ pub fn register<S: HashSuite, B: CommitKernels>(
     )
 }
 
-/// Like [`register`], with a choice of whether to store the codewords.
+/// Like [`register`], with any encoder and a choice of whether to store the codewords.
 ///
 /// # Errors
-/// As [`register`].
-pub fn register_with_codewords<S: HashSuite, B: CommitKernels>(
-    backend: &B,
+/// As [`register`], or the encoder's error.
+pub fn register_with_codewords<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
     model: &dyn WeightSource,
     security: SecurityParams,
     manifest: Digest,
     dir: &Path,
     codewords: Codewords,
     progress: &dyn Fn(usize),
-) -> Result<Registered, RegisterError> {
+) -> Result<Registered, E::Error> {
     let descriptor = model.descriptor();
-    let mut checker = Checker::new(descriptor)?;
+    let mut checker = Checker::new(descriptor).map_err(RegisterError::from)?;
     check_provable(descriptor)?;
+    let mut checked_stack = |segment| {
+        let segment_weights = model.segment(segment)?;
+        checker.segment(&segment_weights)?;
+        Ok::<_, RegisterError>(weight_stack(descriptor, &segment_weights.matrices))
+    };
+    let commit =
+        |stack, segment| encode::<S, E>(encoder, descriptor, stack, dir, codewords, segment);
+    let segments = segment_count(descriptor);
     let mut roots = Vec::new();
-    for segment in 0..segment_count(descriptor) {
-        let stack = {
-            let segment_weights = model.segment(segment)?;
-            checker.segment(&segment_weights)?;
-            weight_stack(descriptor, &segment_weights.matrices)
-        };
+    for segment in 0..segments {
+        let stack = checked_stack(segment)?;
         roots.push(if stack.bytes.is_empty() {
             None
         } else {
-            Some(encode::<S, B>(
-                backend,
-                descriptor,
-                stack,
-                &oracle_path(dir, segment),
-                codewords,
-                segment,
-            )?)
+            Some(commit(stack, segment)?)
         });
         progress(segment + 1);
     }
     let tables = if S::OPENS_TABLES {
-        Some(commit_function_tables::<S, B>(
-            backend, descriptor, dir, codewords,
-        )?)
+        Some(commit(function_stack(descriptor)?, segments)?)
     } else {
         None
     };
@@ -337,8 +346,7 @@ pub struct Committer {
 }
 
 impl Committer {
-    /// Creates a committer that runs on the CPU, uses the hash suite with this id, and writes its
-    /// files into `dir`.
+    /// Creates a committer that uses the hash suite with this id, and writes its files into `dir`.
     #[must_use]
     pub fn new(suite: u8, dir: &Path, codewords: Codewords) -> Self {
         Self {
@@ -348,9 +356,9 @@ impl Committer {
         }
     }
 
-    /// Writes the file of a segment's committed weights and returns its root. Only the tile size,
-    /// row size and code rate of `layout` are read. The original weights are freed before encoding
-    /// starts.
+    /// Commits a segment's weights on the CPU, writes their file and returns their root. Only the
+    /// tile size, row size and code rate of `layout` are read. The original weights are freed
+    /// before encoding starts.
     ///
     /// # Errors
     /// [`RegisterError::Weights`] if a matrix does not consist of whole tiles, or an error if the
@@ -361,22 +369,23 @@ impl Committer {
         segment: usize,
         weights: SegmentWeights,
     ) -> Result<Digest, RegisterError> {
-        self.commit_weights_with(layout, segment, weights, &|| ())
+        self.commit_weights_with(&Simd::default(), layout, segment, weights, &|| ())
     }
 
-    /// Like [`Self::commit_weights`], and calls `on_freed` once the weights are freed. An allocator
-    /// that retains memory can then return it to the system, which lowers peak memory by the size
-    /// of the weights.
+    /// Like [`Self::commit_weights`], with any encoder. Calls `on_freed` once the weights are
+    /// freed. An allocator that retains memory can then return it to the system, which lowers peak
+    /// memory by the size of the weights.
     ///
     /// # Errors
-    /// As [`Self::commit_weights`].
-    pub fn commit_weights_with(
+    /// As [`Self::commit_weights`], or the encoder's error.
+    pub fn commit_weights_with<E: WeightEncoder>(
         &self,
+        encoder: &E,
         layout: &Descriptor,
         segment: usize,
         weights: SegmentWeights,
         on_freed: &dyn Fn(),
-    ) -> Result<Digest, RegisterError> {
+    ) -> Result<Digest, E::Error> {
         let is_tiled = |matrix: &Matrix| {
             let whole_tiles = matrix.inputs.is_multiple_of(1 << layout.tile_k_log())
                 && matrix.outputs.is_multiple_of(1 << layout.tile_n_log());
@@ -386,12 +395,12 @@ impl Committer {
                 && matrix.digits().all(|digits| Some(digits.len()) == cells)
         };
         if weights.matrices.is_empty() || !weights.matrices.iter().all(is_tiled) {
-            return Err(RegisterError::Weights { segment });
+            return Err(RegisterError::Weights { segment }.into());
         }
         let stack = weight_stack(layout, &weights.matrices);
         drop(weights);
         on_freed();
-        self.encode(layout, stack, segment)
+        self.encode(encoder, layout, stack, segment)
     }
 
     /// Builds the registration of a model whose segments have these roots. It checks that the
@@ -406,16 +415,30 @@ impl Committer {
         roots: &[Digest],
         manifest: Digest,
     ) -> Result<Registered, RegisterError> {
+        self.finish_with(&Simd::default(), descriptor, roots, manifest)
+    }
+
+    /// Like [`Self::finish`], with any encoder for the function tables.
+    ///
+    /// # Errors
+    /// As [`Self::finish`], or the encoder's error.
+    pub fn finish_with<E: WeightEncoder>(
+        &self,
+        encoder: &E,
+        descriptor: Descriptor,
+        roots: &[Digest],
+        manifest: Digest,
+    ) -> Result<Registered, E::Error> {
         let segments = segment_count(&descriptor);
         if roots.len() != segments {
-            return Err(CheckError::Length {
+            let wrong_length = CheckError::Length {
                 at: "roots".into(),
                 found: roots.len(),
                 expected: segments,
-            }
-            .into());
+            };
+            return Err(RegisterError::from(wrong_length).into());
         }
-        Checker::new(&descriptor)?;
+        Checker::new(&descriptor).map_err(RegisterError::from)?;
         check_provable(&descriptor)?;
         let opens_tables = if self.suite == Poseidon252::ID {
             Poseidon252::OPENS_TABLES
@@ -424,10 +447,8 @@ impl Committer {
         };
         let mut tables = None;
         if opens_tables {
-            let stack = FunctionLayout::of_model(&descriptor, &exp_tables())?
-                .stack()
-                .into();
-            tables = Some(self.encode(&descriptor, stack, segments)?);
+            let stack = function_stack(&descriptor)?;
+            tables = Some(self.encode(encoder, &descriptor, stack, segments)?);
         }
         let security = SecurityParams::standard(descriptor.blowup_log());
         Ok(Registered {
@@ -440,51 +461,61 @@ impl Committer {
         })
     }
 
-    fn encode(
+    fn encode<E: WeightEncoder>(
         &self,
+        encoder: &E,
         descriptor: &Descriptor,
         stack: ByteRows,
         segment: usize,
-    ) -> Result<Digest, RegisterError> {
-        let path = oracle_path(&self.dir, segment);
-        match self.suite {
-            Poseidon252::ID => encode::<Poseidon252, _>(
-                &Simd::default(),
-                descriptor,
-                stack,
-                &path,
-                self.codewords,
-                segment,
-            ),
-            _ => encode::<Blake2s, _>(
-                &Simd::default(),
-                descriptor,
-                stack,
-                &path,
-                self.codewords,
-                segment,
-            ),
-        }
+    ) -> Result<Digest, E::Error> {
+        let encode = match self.suite {
+            Poseidon252::ID => encode::<Poseidon252, E>,
+            _ => encode::<Blake2s, E>,
+        };
+        encode(
+            encoder,
+            descriptor,
+            stack,
+            &self.dir,
+            self.codewords,
+            segment,
+        )
     }
 }
 
-/// Encodes a segment's rows into its file and returns their root.
-fn encode<S: HashSuite, B: CommitKernels>(
-    backend: &B,
+/// Lays out the function tables of all segments as rows.
+fn function_stack(descriptor: &Descriptor) -> Result<ByteRows, RegisterError> {
+    Ok(FunctionLayout::of_model(descriptor, &exp_tables())?
+        .stack()
+        .into())
+}
+
+/// Describes the file at `path` that receives the rows of `task`.
+fn oracle_file<'a>(
+    path: &'a Path,
+    segment: usize,
+    task: &EncodeTask,
+    codewords: Codewords,
+) -> OracleFile<'a> {
+    let rows = task.rows.rows(task.code.h).unwrap_or(0);
+    OracleFile {
+        path,
+        segment,
+        stores_codewords: codewords.should_store(task.code, rows),
+    }
+}
+
+/// Encodes a segment's rows into its file in `dir` and returns their root.
+fn encode<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
     descriptor: &Descriptor,
     stack: ByteRows,
-    path: &Path,
+    dir: &Path,
     codewords: Codewords,
     segment: usize,
-) -> Result<Digest, RegisterError> {
-    let code = code_shape(descriptor);
-    let store_codewords = codewords.should_store(RegisteredOracle::<B>::leaf_bytes(
-        code,
-        stack.rows(code.h).unwrap_or(0),
-    ));
-    RegisteredOracle::<B>::register::<S>(backend, code, stack, path, store_codewords)
-        .map(|oracle| oracle.root())
-        .map_err(|source| RegisterError::Oracle { segment, source })
+) -> Result<Digest, E::Error> {
+    let task = EncodeTask::new(stack, code_shape(descriptor));
+    oracle_file(&oracle_path(dir, segment), segment, &task, codewords).write::<S, E>(encoder, task)
 }
 
 /// Rebuilds the file of one segment's committed weights in `dir`, from weights of any origin. The
@@ -492,82 +523,55 @@ fn encode<S: HashSuite, B: CommitKernels>(
 /// ones.
 ///
 /// # Errors
-/// [`RegisterError::Weights`] if the weights differ from the registered ones, or an error if a file
-/// cannot be read or written.
-pub fn rebuild_segment<S: HashSuite, B: CommitKernels>(
-    backend: &B,
+/// [`RegisterError::Weights`] if the weights differ from the registered ones, an error if a file
+/// cannot be read or written, or the encoder's error.
+pub fn rebuild_segment<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
     model: &dyn WeightSource,
     registered: &Registered,
     dir: &Path,
     codewords: Codewords,
     segment: usize,
-) -> Result<(), RegisterError> {
+) -> Result<(), E::Error> {
     let descriptor = &registered.descriptor;
-    let stack = {
+    let checked_stack = || {
         let segment_weights = model.segment(segment)?;
         check_segment_weights(descriptor, segment, &segment_weights)?;
-        weight_stack(descriptor, &segment_weights.matrices)
+        Ok::<_, RegisterError>(weight_stack(descriptor, &segment_weights.matrices))
     };
+    let task = EncodeTask::new(checked_stack()?, code_shape(descriptor));
     let root = registered.roots.get(segment).copied().flatten();
-    if stack.bytes.is_empty() {
+    if task.rows.bytes.is_empty() {
         return if root.is_none() {
             Ok(())
         } else {
-            Err(RegisterError::Weights { segment })
+            Err(RegisterError::Weights { segment }.into())
         };
     }
-    write_verified(&oracle_path(dir, segment), segment, root, |temp_path| {
-        encode::<S, B>(backend, descriptor, stack, temp_path, codewords, segment)
-    })
+    oracle_file(&oracle_path(dir, segment), segment, &task, codewords)
+        .rebuild::<S, E>(encoder, task, root)
 }
 
 /// Like [`rebuild_segment`] for a model's function tables, if its suite commits to them. The tables
 /// are derived from the descriptor.
 ///
 /// # Errors
-/// [`RegisterError::Weights`] if the registration commits to different tables, or an error if the
-/// file cannot be written.
-pub fn rebuild_tables<S: HashSuite, B: CommitKernels>(
-    backend: &B,
+/// [`RegisterError::Weights`] if the registration commits to different tables, an error if the
+/// file cannot be written, or the encoder's error.
+pub fn rebuild_tables<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
     registered: &Registered,
     dir: &Path,
     codewords: Codewords,
-) -> Result<(), RegisterError> {
+) -> Result<(), E::Error> {
     let descriptor = &registered.descriptor;
     let segment = segment_count(&registered.descriptor);
     let path = oracle_path(dir, segment);
     if registered.tables.is_none() || path.exists() {
         return Ok(());
     }
-    let stack = ByteRows::from(FunctionLayout::of_model(descriptor, &exp_tables())?.stack());
-    write_verified(&path, segment, registered.tables, |temp_path| {
-        encode::<S, B>(backend, descriptor, stack, temp_path, codewords, segment)
-    })
-}
-
-/// Writes a temporary file and renames it to `path` only if its root is the registered root.
-pub(crate) fn write_verified(
-    path: &Path,
-    segment: usize,
-    root: Option<Digest>,
-    write: impl FnOnce(&Path) -> Result<Digest, RegisterError>,
-) -> Result<(), RegisterError> {
-    let temp_path = path.with_extension("new");
-    let result = write(&temp_path).and_then(|actual_root| {
-        let oracle_error = |e: std::io::Error| RegisterError::Oracle {
-            segment,
-            source: e.into(),
-        };
-        if root == Some(actual_root) {
-            obelysk_files::rename(&temp_path, path).map_err(oracle_error)
-        } else {
-            Err(RegisterError::Weights { segment })
-        }
-    });
-    if result.is_err() {
-        let _ = std::fs::remove_file(&temp_path);
-    }
-    result
+    let task = EncodeTask::new(function_stack(descriptor)?, code_shape(descriptor));
+    oracle_file(&path, segment, &task, codewords).rebuild::<S, E>(encoder, task, registered.tables)
 }
 
 /// Returns the size in bytes of the file that [`rebuild_segment`] writes, or 0 for a segment
@@ -594,34 +598,12 @@ pub fn committed_bytes_of(
 ) -> u64 {
     let code = code_shape(descriptor);
     let rows = weight_count.div_ceil(1 << code.h);
-    // A codeword has `2^log_n` symbols of four bytes each.
-    let store_codewords = codewords.should_store((rows * 4) << code.log_n());
+    let store_codewords = codewords.should_store(code, rows);
     if rows == 0 {
         0
     } else {
         RegisteredWords::file_bytes(code, rows, store_codewords) as u64
     }
-}
-
-/// Commits the function tables of all segments and returns their root.
-fn commit_function_tables<S: HashSuite, B: CommitKernels>(
-    backend: &B,
-    descriptor: &Descriptor,
-    dir: &Path,
-    codewords: Codewords,
-) -> Result<Digest, RegisterError> {
-    let segment = segment_count(descriptor);
-    let stack = FunctionLayout::of_model(descriptor, &exp_tables())?
-        .stack()
-        .into();
-    encode::<S, B>(
-        backend,
-        descriptor,
-        stack,
-        &oracle_path(dir, segment),
-        codewords,
-        segment,
-    )
 }
 
 /// Opens a segment's committed weights. The index after the last segment opens the model's
@@ -645,9 +627,7 @@ pub fn open_oracle<S: HashSuite, B: CommitKernels>(
     };
     let Some(root) = root else { return Ok(None) };
     let stack = match is_function_tables {
-        true => FunctionLayout::of_model(descriptor, &exp_tables())?
-            .stack()
-            .into(),
+        true => function_stack(descriptor)?,
         false => weight_stack(descriptor, &model.segment(segment)?.matrices),
     };
     let path = oracle_path(dir, segment);

@@ -339,6 +339,9 @@ pub enum ModelCommand {
         /// does a registered name unless you pass `--replace` [default: 3].
         #[arg(long, value_enum, conflicts_with = "hidden")]
         format: Option<super::register::Format>,
+        /// The device that encodes and hashes the weights.
+        #[command(flatten)]
+        encoder: super::register::EncoderArgs,
         /// Options for running the registration on a cluster.
         #[command(flatten)]
         cluster: super::register_cluster::ClusterArgs,
@@ -354,6 +357,9 @@ pub enum ModelCommand {
         /// Link file to write. `model same` checks it.
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
+        /// The device that encodes and hashes the weights.
+        #[command(flatten)]
+        encoder: super::register::EncoderArgs,
     },
     /// Check that two registrations with hidden weights commit to the same weights.
     Same {

@@ -359,6 +359,10 @@ pub struct JoinArgs {
     /// The device to prove on.
     #[command(flatten)]
     pub device: DeviceArgs,
+    /// Minimum number of GPUs that join as one node and share each segment. Use it for segments
+    /// that do not fit on one GPU [default: 1].
+    #[arg(long, value_name = "GPUS", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub split: Option<u32>,
     /// Model to work on, as a registered name or folder. Can be repeated [default: all registered
     /// models].
     #[arg(long)]

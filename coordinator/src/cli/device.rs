@@ -44,7 +44,23 @@ pub fn print_gpus(out: &Out, gpus: &[Gpu]) {
     }
 }
 
-/// Enables direct copies between the GPUs of one proof, or prints why that is not possible.
+/// Prints the size and the usable memory of a node's group, if it has several GPUs. Segments are
+/// divided evenly, so the GPU with the least memory sets the limit for all.
+pub fn print_group(out: &Out, node: &str, gpus: &[Gpu]) {
+    let count = gpus.len();
+    if count < 2 {
+        return;
+    }
+    let smallest_budget = gpus.iter().map(|gpu| gpu.facts().budget).min();
+    let memory = format_size((count * smallest_budget.unwrap_or(0)) as u64);
+    out.field(
+        "GPU group",
+        format_args!("{node} splits segments across {count} GPUs, with {memory} in all"),
+    );
+}
+
+/// Enables direct copies between the GPUs of one proof or one node, or prints why that is not
+/// possible.
 pub fn connect_gpus(out: &Out, gpus: &mut [Gpu]) {
     if gpus.len() < 2 {
         return;

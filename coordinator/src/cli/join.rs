@@ -1,6 +1,6 @@
-//! Implements `obelysk node join`, which runs one CPU node, or one node per GPU, in a single
-//! process. A *tied* node (`--tied`) is the child of another command: it stores no identity and
-//! exits with its parent.
+//! Implements `obelysk node join`, which runs one CPU node, or one node per GPU or group of GPUs,
+//! in a single process. A *tied* node (`--tied`) is the child of another command: it stores no
+//! identity and exits with its parent.
 
 use super::args::JoinArgs;
 use super::cluster::runtime;
@@ -9,17 +9,20 @@ use super::doctor::low_memory_warning;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::{Home, name_of};
 use super::join_token;
+use super::node_settings::NodeSettings;
 use super::output::{Out, hex};
-use super::serve::read_settings;
+use obelysk_cuda::CudaBackend;
 use obelysk_cuda::gpu::Gpu;
+use obelysk_cuda::groups::{form_group, partition};
 use obelysk_node::error::NodeError;
 use obelysk_node::model_cache::ModelStorage;
 use obelysk_node::suites::ModelEngine;
 use obelysk_node::worker::shutdown_signal;
 use obelysk_node::{
-    CacheLimits, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig, StageHost,
-    SuiteEngine, Token, calibration, hidden, machine,
+    CacheLimits, Encoder, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig,
+    StageHost, SuiteEngine, Token, calibration, hidden, machine,
 };
+use obelysk_sdk::error::RequestError;
 use std::io::Read as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
@@ -40,10 +43,9 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     {
         tracing::warn!(%error, "cannot lower this node's CPU priority; it will compete with other processes");
     }
-    let mut config: NodeConfig = match &args.config {
-        Some(path) => read_settings(path)?,
-        None => NodeConfig::new("node"),
-    };
+    let settings = NodeSettings::read(args.config.as_deref())?;
+    let split = args.split.unwrap_or(settings.split) as usize;
+    let mut config = settings.config;
     config.name = args.name.unwrap_or(config.name);
     config.threads = args.threads.unwrap_or(config.threads);
     config.state = args.state.unwrap_or(config.state);
@@ -59,13 +61,8 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     config.validate()?;
     machine::share_among_processes(args.share_memory);
     crate::fit_allocator_to(machine::MemoryBudget::of_node(1).total_bytes());
-    let raw_settings = args
-        .config
-        .as_deref()
-        .map(read_settings::<toml::Table>)
-        .transpose()?;
     // Unless the settings file sets the size of the weight cache, derive it from the memory.
-    if !raw_settings.is_some_and(|raw_settings| raw_settings.contains_key("weight_bytes")) {
+    if !settings.has_weight_bytes {
         config.weight_bytes = machine::MemoryBudget::of_node(1).weight_bytes() as u64;
     }
     let token_file =
@@ -109,7 +106,16 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         exit_with_parent();
     }
     let gpus = device::open(home, &config.device()?)?;
-    let configs = config.split(gpus.len());
+    let count = gpus.len();
+    if split > count.max(1) {
+        return Err(RequestError::TooFewGpus {
+            requested: split,
+            count,
+        }
+        .into());
+    }
+    let mut groups = partition(gpus, split);
+    let configs = config.split(groups.len());
     out.field(
         "node",
         configs
@@ -118,7 +124,12 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
             .collect::<Vec<_>>()
             .join(", "),
     );
-    device::print_gpus(out, &gpus);
+    for (node_config, gpus) in configs.iter().zip(&mut groups) {
+        device::print_gpus(out, gpus);
+        device::print_group(out, &node_config.name, gpus);
+        // Each group has links of its own, so that its copies do not wait for another node's.
+        device::connect_gpus(out, gpus);
+    }
     models.iter().for_each(|model| {
         out.field(
             "offers",
@@ -135,14 +146,15 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     let models: Vec<_> = models.into_iter().chain(calibration).collect();
     // An explicit `--model` list means that the node must not download other models.
     let may_fetch = config.fetch_models_bytes > 0 && args.model.is_empty() && !args.tied;
-    // Each GPU (card) runs its own node, so every GPU after the first needs its own identity.
+    // Each GPU (card) or group runs its own node, so every node after the first needs its own
+    // identity.
     let other_stores = (2..=configs.len())
         .map(|n| IdentityStore::folder(&folder.join("cards").join(n.to_string())));
     let stores = std::iter::once(Ok(first_store))
         .chain(other_stores)
         .collect::<Result<Vec<_>, _>>()?;
     // The trailing `None` is used only if there is no GPU, and gives the CPU node.
-    let gpus = gpus.into_iter().map(Some).chain([None]);
+    let gpus = groups.into_iter().map(form_group).chain([None]);
     let nodes = configs.into_iter().zip(stores).zip(gpus);
     let nodes = nodes
         .map(|((node_config, store), gpu)| {
@@ -160,7 +172,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One node in this process, running on the CPU or on one GPU.
+/// One node in this process, running on the CPU, on one GPU or on a group of GPUs.
 struct LocalNode {
     config: NodeConfig,
     store: IdentityStore,
@@ -176,7 +188,7 @@ impl LocalNode {
         config: NodeConfig,
         store: IdentityStore,
         token: Option<Token>,
-        gpu: Option<Gpu>,
+        gpu: Option<CudaBackend<Gpu>>,
         models: &[ModelFolder],
         may_fetch: bool,
     ) -> Self {
@@ -192,7 +204,7 @@ impl LocalNode {
         if let Some(folder) = store.sibling_path("") {
             limits = limits.with_spill_folder(folder);
         }
-        let engine = SuiteEngine::shared_with_limits(gpu, config.gpu_only, models.to_vec(), limits);
+        let engine = SuiteEngine::shared_on_backend(gpu, config.gpu_only, models.to_vec(), limits);
         let stages = stages.with_gpus_of(&engine, config.gpu_only);
         let memory = machine::memory().total / u64::from(config.sharers);
         let memory_warnings = models
@@ -344,6 +356,10 @@ impl ModelStorage for NodeModelCache {
 
     fn limit(&self) -> u64 {
         self.limit_bytes
+    }
+
+    fn encoder(&self) -> Encoder<'static> {
+        self.engine.encoder()
     }
 
     fn adopt(&self, model: ModelFolder) {

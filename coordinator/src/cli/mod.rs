@@ -36,6 +36,7 @@ mod join_token;
 mod manual;
 mod model;
 mod model_check;
+mod node_settings;
 mod observe;
 mod observe_args;
 #[cfg(feature = "otlp")]

@@ -70,6 +70,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             hidden,
             accept_low_fidelity,
             format,
+            encoder,
             cluster,
         } => {
             let name = name
@@ -91,8 +92,8 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 };
                 return register_cluster::run(out, home, address, &cluster, options);
             }
-            let folder = register::local_folder(out, home, &source)?;
-            let options = RegisterOptions::default()
+            let options = encoder
+                .into_options()?
                 .replace(replace)
                 .suite(suite)
                 .codewords(codewords.into())
@@ -100,12 +101,16 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .hidden(hidden)
                 .accept_low_fidelity(accept_low_fidelity)
                 .format(format);
-            let model = register::register_with(out, home, &folder, &name, &options)?;
+            let model = register::fetch_and_register(out, home, &source, &name, &options)?;
             print_registered(out, &name, &model);
             Ok(())
         }
         ModelCommand::Check(args) => super::model_check::run(out, home, &args),
-        ModelCommand::Renew { model, out: link } => renew(out, home, &model, &link),
+        ModelCommand::Renew {
+            model,
+            out: link,
+            encoder,
+        } => renew(out, home, &model, &link, &encoder.into_options()?),
         ModelCommand::Same { old, new, link } => {
             verify_same_weights(out, &home.open(&old)?, &home.open(&new)?, &link)
         }
@@ -213,9 +218,16 @@ pub fn print_registered(out: &Out, name: &str, model: &ModelFolder) {
     }
 }
 
-fn renew(out: &Out, home: &Home, name: &str, link_path: &Path) -> Result<(), Failure> {
+fn renew(
+    out: &Out,
+    home: &Home,
+    name: &str,
+    link_path: &Path,
+    options: &RegisterOptions,
+) -> Result<(), Failure> {
     let old = home.open(name)?;
-    let model = register::renew(out, home, name, &old, link_path)?;
+    let encoder = register::open_encoder(out, home, options)?;
+    let model = register::renew(out, &encoder, home, name, &old, link_path)?;
     print_registered(out, name, &model);
     out.field("same weights as", hex(&old.id));
     out.field("link proof", link_path.display());

@@ -11,7 +11,7 @@ use super::output::{Out, format_size, hex};
 use super::prompts::PromptSource;
 use super::remote::{self, ClusterClient};
 use super::texts::{self, TextDecoder};
-use super::{client, cluster, device, hidden_text, verify};
+use super::{client, cluster, device, hidden_text, register, verify};
 use obelysk_cuda::gpu::Gpu;
 use obelysk_node::hidden::ProofCounter;
 use obelysk_node::job_bytes::JobSpec;
@@ -51,7 +51,10 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         args.client.as_deref(),
         args.generate_on,
     )?;
-    let model = remote::open_model(out, home, remote.as_ref(), &args.model)?;
+    let model = match &remote {
+        Some(remote) => remote::open_model(out, home, Some(remote), &args.model)?,
+        None => register::open_with(out, home, &args.model, register::options_on(&args.device)?)?,
+    };
     let hide = hidden_text::hidden_parts(&args.hide);
     let is_sampled = args
         .completions

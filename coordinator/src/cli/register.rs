@@ -1,6 +1,7 @@
 //! Opens and registers models for the commands, with errors that carry an exit code.
 
-use super::args::SourceArgs;
+use super::args::{DeviceArgs, SourceArgs};
+use super::device;
 use super::exit::Failure;
 use super::home::Home;
 use super::output::Out;
@@ -9,10 +10,10 @@ use obelysk_model::preset::{self, Preset};
 use obelysk_node::ModelFolder;
 pub use obelysk_sdk::internal::register::{
     Format, Purpose, QuantiseRequest, Quantiser, RecomputedRegistration, RegisterOptions,
-    folder_bytes, old_registration_path, recompute, register as register_with, renew,
+    folder_bytes, old_registration_path, open_encoder, recompute, register as register_with, renew,
 };
 pub use obelysk_sdk::internal::resolve::{
-    cache_folder, default_name, fetch_into, find_preset, local_folder,
+    cache_folder, default_name, fetch_and_register, fetch_into, find_preset, local_folder,
 };
 use obelysk_sdk::internal::{register::CHAIN_RATE, resolve};
 use std::path::Path;
@@ -20,6 +21,36 @@ use std::path::Path;
 // `CHAIN_RATE` is the log2 of the inverse code rate for on-chain verification. The SDK cannot
 // depend on the Starknet crate, whose cost forecasts assume the same rate.
 const _: () = assert!(CHAIN_RATE == obelysk_starknet::forecast::CHAIN_RATE);
+
+/// Options that select the device on which a registration encodes and hashes weights.
+#[derive(Debug, clap::Args)]
+pub struct EncoderArgs {
+    /// Device that encodes and hashes the weights: cpu, or cuda:N for GPU N; of a list, the first
+    /// is used. The result is the same. If the GPU fails, the CPU takes over with a warning
+    /// [default: cpu].
+    #[arg(long, value_name = "DEVICE")]
+    device: Option<String>,
+    /// Fail instead of falling back to the CPU.
+    #[arg(long, requires = "device")]
+    gpu_only: bool,
+}
+
+impl EncoderArgs {
+    /// Returns the default options of a registration, on the selected device.
+    pub fn into_options(self) -> Result<RegisterOptions, Failure> {
+        options_on(&DeviceArgs {
+            device: self.device,
+            gpu_only: self.gpu_only,
+        })
+    }
+}
+
+/// Returns the default options of a registration, on the device of a command that proves.
+pub fn options_on(args: &DeviceArgs) -> Result<RegisterOptions, Failure> {
+    Ok(RegisterOptions::default()
+        .device(device::parse_choice(args)?)
+        .gpu_only(args.gpu_only))
+}
 
 /// Parses the source arguments. Also returns the preset if the source was given with `--preset`.
 pub fn parse_source(source_args: &SourceArgs) -> Result<(Source, Option<Preset>), Failure> {
@@ -37,6 +68,16 @@ pub fn parse_source(source_args: &SourceArgs) -> Result<(Source, Option<Preset>)
 /// preset or an `hf:` name. The last two are downloaded and registered on first use.
 pub fn open(out: &Out, home: &Home, model: &str) -> Result<ModelFolder, Failure> {
     Ok(resolve::open(out, home, model)?)
+}
+
+/// Like [`open`], but a first use registers the model on the device that `options` select.
+pub fn open_with(
+    out: &Out,
+    home: &Home,
+    model: &str,
+    options: RegisterOptions,
+) -> Result<ModelFolder, Failure> {
+    Ok(resolve::open_with(out, home, model, options)?)
 }
 
 /// Registers the float or integer model in `source` under `name`, with the default options.

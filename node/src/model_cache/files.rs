@@ -7,6 +7,7 @@ use obelysk_model::StoredModel;
 use obelysk_model::check::Checker;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::wire::BlobRef;
+use obelysk_sdk::Error;
 use obelysk_shard::prover::commitment::RegistrationError;
 use obelysk_shard::registration::{
     Codewords, RegisterError, committed_bytes, oracle_path, rebuild_segment, rebuild_tables,
@@ -18,7 +19,7 @@ use crate::model_folder::ModelFolder;
 use crate::models::{ModelFile, ModelManifest};
 use crate::trace::hex;
 use crate::transport::outline_of_file;
-use crate::{NodeBackend, NodeSuite};
+use crate::{Encoder, NodeSuite};
 
 /// File name of the manifest in a model's folder. It is written last, so its presence means that
 /// all shared files are there. No model has a file of this name.
@@ -45,6 +46,7 @@ impl CachedModel {
     /// Completes a folder that holds all shared files, by committing to the model's tables and
     /// writing its manifest. Deletes the folder if it does not hold the expected model.
     pub(super) fn finalise(
+        encoder: &Encoder<'_>,
         path: &Path,
         model: &[u8; 32],
         manifest_bytes: &[u8],
@@ -60,7 +62,7 @@ impl CachedModel {
             // Only a hash suite that commits to the lookup tables of functions has any tables to
             // compute.
             let commit_result = rebuild_tables::<Poseidon252, _>(
-                &NodeBackend::default(),
+                encoder,
                 &folder.registered,
                 path,
                 Codewords::Recomputed,
@@ -140,6 +142,7 @@ impl CachedModel {
     /// Commits to a segment's weights, which also checks them against the registered root.
     pub(super) fn commit_segment(
         &self,
+        encoder: &Encoder<'_>,
         segment: u32,
         codewords: Codewords,
     ) -> Result<(), TransportError> {
@@ -148,30 +151,34 @@ impl CachedModel {
         let weights =
             StoredModel::open(path, 0).map_err(|e| invalid_model(model, &e.to_string()))?;
         let registered = &self.folder.registered;
-        let backend = NodeBackend::default();
         let segment = segment as usize;
         let commit_result = match registered.suite() {
             _ if registered.epoch.is_some() => {
-                hidden::commit_segment(&self.folder, &weights, segment)
+                hidden::commit_segment(encoder, &self.folder, &weights, segment)
             }
             Poseidon252::ID => rebuild_segment::<Poseidon252, _>(
-                &backend, &weights, registered, path, codewords, segment,
+                encoder, &weights, registered, path, codewords, segment,
             ),
             _ => rebuild_segment::<NodeSuite, _>(
-                &backend, &weights, registered, path, codewords, segment,
+                encoder, &weights, registered, path, codewords, segment,
             ),
         };
         commit_result.map_err(|error| commit_error(path, model, error))
     }
 }
 
-/// Blames a failed commitment on the disk if it was an I/O error, and otherwise on the model.
-fn commit_error(path: &Path, model: &[u8; 32], error: RegisterError) -> TransportError {
+/// Blames a failed commitment on the disk, on the GPU, or else on the model. Only the last makes
+/// the cache delete a download.
+fn commit_error(path: &Path, model: &[u8; 32], error: Error) -> TransportError {
     match error {
-        RegisterError::Oracle {
+        Error::Commit(RegisterError::Oracle {
             source: RegistrationError::Io(error),
             ..
-        } => disk_error(path, &error),
+        }) => disk_error(path, &error),
+        Error::GpuFailed(error) => TransportError::Refused {
+            reason: format!("this node may use only its GPU, which cannot load the model: {error}"),
+            retry: true,
+        },
         other => invalid_model(model, &other.to_string()),
     }
 }
@@ -283,5 +290,26 @@ pub(super) fn invalid_model(model: &[u8; 32], cause: &str) -> TransportError {
     TransportError::Model {
         model: hex(model),
         cause: cause.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use obelysk_cuda::DeviceError;
+
+    #[test]
+    fn a_download_is_deleted_for_a_wrong_root_but_not_for_a_faulty_gpu() {
+        let faulty_gpu = Error::GpuFailed(DeviceError::Differs {
+            name: "GPU".to_owned(),
+            what: "a tree",
+        });
+        let wrong_root = RegisterError::Weights { segment: 1 }.into();
+        let weights = tempfile::NamedTempFile::new().unwrap();
+        let path = weights.path();
+        for (error, is_kept) in [(faulty_gpu, true), (wrong_root, false)] {
+            remove_if_invalid(path, &commit_error(path, &[0; 32], error));
+            assert_eq!(path.exists(), is_kept);
+        }
     }
 }

@@ -41,7 +41,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         )
         .map_err(engine_error)?;
         let prover = HidingProver {
-            backend: self.backend(),
+            backend: &*self.hidden_backend,
             registered: &model.registered,
             model: &*model.model,
             dir: &model_folder,

@@ -477,13 +477,13 @@ impl NodeState {
             None => PartialBlobs::in_memory(),
         };
         let partial_downloads = Arc::new(partial_downloads);
+        let encoder = storage.as_ref().map(|storage| storage.encoder());
         let model_cache = storage
             .map(|storage| ModelCache::open(storage, &engine.models()))
             .transpose()?;
         // A node that downloads no models does not take part in registering them either.
-        let tasks = model_cache
-            .as_ref()
-            .and_then(|_| tasks::TaskRunner::for_node(&config, &store));
+        let tasks =
+            encoder.and_then(|encoder| tasks::TaskRunner::for_node(&config, &store, encoder));
         let device = Device::start(engine.clone(), metrics.clone(), config.name.clone())?;
         let running = BTreeMap::new();
         let unacked = BTreeMap::new();

@@ -19,6 +19,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot};
 
 use super::services::Activity;
+use crate::Encoder;
 use crate::config::NodeConfig;
 use crate::error::TransportError;
 use crate::identity::IdentityStore;
@@ -45,6 +46,7 @@ const TENSORS_FOLDER: &str = "tensors";
 /// Runs tasks in a dedicated folder.
 pub(super) struct TaskRunner {
     folder: PathBuf,
+    encoder: Encoder<'static>,
     /// Locked for as long as a task is computed.
     workspace: Arc<tokio::sync::Mutex<Workspace>>,
     progress: Mutex<Progress>,
@@ -69,7 +71,11 @@ impl TaskRunner {
     /// Creates the runner of a node that has a state folder, and removes the files left by an
     /// earlier process. On a machine with several GPUs only the first node gets a runner, because
     /// nodes of one machine must not confirm each other's results.
-    pub(super) fn for_node(config: &NodeConfig, store: &IdentityStore) -> Option<Arc<Self>> {
+    pub(super) fn for_node(
+        config: &NodeConfig,
+        store: &IdentityStore,
+        encoder: Encoder<'static>,
+    ) -> Option<Arc<Self>> {
         let folder = store.sibling_path("tasks")?;
         // The state folders of the other GPUs are `cards/N` inside that of the first.
         if config.sharers > 1
@@ -83,6 +89,7 @@ impl TaskRunner {
         let _ = std::fs::remove_dir_all(&folder);
         Some(Arc::new(Self {
             folder,
+            encoder,
             workspace: Arc::default(),
             progress: Mutex::default(),
         }))
@@ -258,9 +265,9 @@ impl TaskRunner {
             .name("task".to_owned())
             .spawn(move || {
                 let scratch = runner.folder.join(SCRATCH_FOLDER);
-                let executor = workspace
-                    .executor
-                    .get_or_insert_with(|| Executor::new(runner.folder.join(TENSORS_FOLDER)));
+                let executor = workspace.executor.get_or_insert_with(|| {
+                    Executor::new(runner.folder.join(TENSORS_FOLDER), runner.encoder.clone())
+                });
                 let outputs = executor
                     .execute(&task.spec, &inputs, &access_data, &scratch)
                     .and_then(|paths| {

@@ -1,5 +1,4 @@
-// Blake2s kernels for Merkle leaves (one per codeword position), inner tree levels and grinding. A
-// digest is eight little-endian words.
+// Blake2s kernels for Merkle leaves (one per codeword position), inner tree levels and grinding.
 
 __device__ __forceinline__ u32 rotate(u32 v, u32 by) { return (v >> by) | (v << (32 - by)); }
 
@@ -13,7 +12,6 @@ __device__ __forceinline__ u32 rotate(u32 v, u32 by) { return (v >> by) | (v << 
     BLAKE_G(0, 5, 10, 15, m[s8], m[s9]) BLAKE_G(1, 6, 11, 12, m[sa], m[sb]) \
     BLAKE_G(2, 7, 8, 13, m[sc], m[sd]) BLAKE_G(3, 4, 9, 14, m[se], m[sf])
 
-struct Hash { u32 h[8]; };
 struct Block { u32 m[16]; };
 
 // Returns the initial state of an unkeyed 32-byte hash with this personalisation.
@@ -48,20 +46,21 @@ __device__ __forceinline__ void hash_block(Hash& state, const Block& block, u64 
 #define NODE_1 0x65646f6eu
 #define GRIND_1 0x05000074u
 
-// Absorbs `rows` more symbols into the leaf hash state of every position. `before` rows have
-// already been absorbed. Every call except the last must absorb a multiple of 16 rows. Position i
-// of row r is words[r * n + i].
-extern "C" __global__ void absorb_rows(const u32* words, u32 rows, u64 n, u64 before, u32 last, Hash* states) {
+// Absorbs `rows` more symbols into the leaf hash state of every position. `before` of the leaf's
+// `total` rows have already been absorbed. The last call writes `leaves` instead of `states`, and
+// every other must absorb a multiple of 16 rows. Position i of row r is words[r * n + i].
+extern "C" __global__ void absorb_rows(const u32* words, u32 rows, u64 n, u64 before, u64 total, Hash* states, Hash* leaves) {
     u64 step = (u64)gridDim.x * blockDim.x;
+    bool last = before + rows == total;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
         Hash state = before == 0 ? hash_start(LEAF_0, LEAF_1) : states[i];
         for (u32 first = 0; first < rows; first += 16) {
             Block block;
             u32 count = rows - first < 16 ? rows - first : 16;
             for (u32 k = 0; k < 16; k++) block.m[k] = k < count ? words[(u64)(first + k) * n + i] : 0;
-            hash_block(state, block, 4 * (before + first + count), last != 0 && first + count == rows);
+            hash_block(state, block, 4 * (before + first + count), last && first + count == rows);
         }
-        states[i] = state;
+        (last ? leaves : states)[i] = state;
     }
 }
 
@@ -91,41 +90,27 @@ __device__ __forceinline__ Hash hash_pair(const Hash& left, const Hash& right) {
     return state;
 }
 
-// Computes one tree level: n parents from 2n children.
-extern "C" __global__ void tree_level(const Hash* below, u64 n, Hash* up) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) up[i] = hash_pair(below[2 * i], below[2 * i + 1]);
-}
+struct BlakeParent {
+    __device__ __forceinline__ Hash operator()(const Hash left, const Hash right) const { return hash_pair(left, right); }
+};
 
-// Computes all levels above 2^depth nodes in a single thread block. Levels are stored
-// consecutively.
-extern "C" __global__ void tree_top(Hash* nodes, u32 depth) {
-    for (u32 level = depth; level-- > 0;) {
-        Hash* up = nodes + (2ull << level);
-        for (u32 i = threadIdx.x; i < 1u << level; i += blockDim.x) up[i] = hash_pair(nodes[2 * i], nodes[2 * i + 1]);
-        __syncthreads();
-        nodes = up;
-    }
-}
+// Computes `levels` tree levels above 2^depth nodes, with one thread block for each subtree.
+extern "C" __global__ void tree_levels(Hash* nodes, u32 depth, u32 levels) { build_levels(nodes, depth, levels, BlakeParent{}); }
 
-// Searches [from, from + count) for the smallest nonce whose hash has `bits` zero bits, and lowers
-// `found` to that nonce.
-extern "C" __global__ void grind(const Hash* prefix, u32 bits, u64 from, u64 count, u64* found) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    u64 mask = bits >= 64 ? ~0ull : (1ull << bits) - 1;
-    Block block;
-    for (u32 k = 0; k < 16; k++) block.m[k] = k < 8 ? prefix->h[k] : 0;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < count; i += step) {
-        u64 nonce = from + i;
-        // `found` only decreases, so reading a stale value merely costs an extra hash.
-        if (nonce > *(volatile u64*)found) return;
+struct BlakeNonce {
+    Hash prefix;
+    __device__ __forceinline__ u64 operator()(u64 nonce) const {
+        Block block;
+        for (u32 k = 0; k < 16; k++) block.m[k] = k < 8 ? prefix.h[k] : 0;
         block.m[8] = (u32)nonce;
         block.m[9] = (u32)(nonce >> 32);
         Hash state = hash_start(LEAF_0, GRIND_1);
         hash_block(state, block, 40, true);
-        if (((((u64)state.h[1] << 32) | state.h[0]) & mask) == 0) {
-            atomicMin(found, nonce);
-            return;
-        }
+        return (u64)state.h[1] << 32 | state.h[0];
     }
+};
+
+// Lowers `found` to the smallest nonce in [from, from + count) whose hash has `bits` zero bits.
+extern "C" __global__ void grind(const Hash* prefix, u32 bits, u64 from, u64 count, u64* found) {
+    search_nonces(bits, from, count, found, BlakeNonce{*prefix});
 }

@@ -64,20 +64,33 @@ fn bytes_per_gpu(descriptor: &Descriptor, circuit: &Circuit, gpus: usize) -> usi
     (weight_bytes + value_bytes + LEAF_BYTES * leaves) / gpus
 }
 
-/// Forms as many groups as possible with at least `min_size` devices each, or a single group if
-/// there are too few devices. Group sizes differ by at most one.
+/// Divides the devices into as many groups as possible with at least `min_size` devices each, or
+/// into a single group if there are too few. Group sizes differ by at most one.
 #[must_use]
-pub fn form_groups<D: Device>(devices: Vec<D>, min_size: usize) -> Vec<CudaBackend<D>> {
+pub fn partition<D>(devices: Vec<D>, min_size: usize) -> Vec<Vec<D>> {
     let device_count = devices.len();
-    let mut devices = devices.into_iter().map(CudaBackend::new);
-    let group_count = (device_count / min_size.max(1)).max(1);
+    let group_count = (device_count / min_size.max(1)).max(device_count.min(1));
+    let mut devices = devices.into_iter();
     let group = |i: usize| {
         let size = (i + 1) * device_count / group_count - i * device_count / group_count;
-        Some(
-            devices
-                .next()?
-                .with_peers(&devices.by_ref().take(size - 1).collect::<Vec<_>>()),
-        )
+        devices.by_ref().take(size).collect()
     };
-    (0..group_count).filter_map(group).collect()
+    (0..group_count).map(group).collect()
+}
+
+/// Returns the backend that splits segments across these devices, or `None` if there are none.
+#[must_use]
+pub fn form_group<D: Device>(devices: Vec<D>) -> Option<CudaBackend<D>> {
+    let members: Vec<_> = devices.into_iter().map(CudaBackend::new).collect();
+    let (first, others) = members.split_first()?;
+    Some(first.with_peers(others))
+}
+
+/// Returns a backend for each group of the [`partition`].
+#[must_use]
+pub fn form_groups<D: Device>(devices: Vec<D>, min_size: usize) -> Vec<CudaBackend<D>> {
+    partition(devices, min_size)
+        .into_iter()
+        .filter_map(form_group)
+        .collect()
 }

@@ -23,7 +23,9 @@ const FILES: &[&str] = &[
     include_str!("../kernels/claims.cu"),
     include_str!("../kernels/sums.cu"),
     include_str!("../kernels/encode.cu"),
+    include_str!("../kernels/tree.cuh"),
     include_str!("../kernels/merkle.cu"),
+    include_str!("../kernels/weights.cu"),
     include_str!("../kernels/rows.cu"),
     include_str!("../kernels/packed.cu"),
     include_str!("../kernels/forward.cu"),
@@ -43,6 +45,14 @@ const FILES: &[&str] = &[
     include_str!("../kernels/gkr.cu"),
     include_str!("../kernels/chip.cu"),
     include_str!("../kernels/ceilings.cu"),
+];
+
+/// The files of the Poseidon252 module.
+const POSEIDON_FILES: [&str; 4] = [
+    include_str!("../kernels/prelude.cuh"),
+    include_str!("../kernels/tree.cuh"),
+    include_str!("../kernels/felt252.cuh"),
+    include_str!("../kernels/poseidon.cu"),
 ];
 
 /// Prefix of every kernel declaration.
@@ -93,6 +103,13 @@ pub fn text() -> &'static str {
     TEXT.get_or_init(|| FILES.join("\n"))
 }
 
+/// Returns the source of the Poseidon252 kernels, which are compiled separately on first use.
+#[must_use]
+pub fn poseidon_text() -> &'static str {
+    static TEXT: OnceLock<String> = OnceLock::new();
+    TEXT.get_or_init(|| POSEIDON_FILES.join("\n"))
+}
+
 /// Returns the signature of every built-in kernel, by name.
 #[must_use]
 pub fn kernels() -> &'static BTreeMap<&'static str, Vec<ParamKind>> {
@@ -101,7 +118,8 @@ pub fn kernels() -> &'static BTreeMap<&'static str, Vec<ParamKind>> {
 }
 
 /// Parses the signatures of the kernels declared in `text`.
-pub(crate) fn declarations(text: &str) -> BTreeMap<&str, Vec<ParamKind>> {
+#[must_use]
+pub fn declarations(text: &str) -> BTreeMap<&str, Vec<ParamKind>> {
     let declared = text.split(DECLARATION).skip(1);
     declared
         .filter_map(|rest| {

@@ -2,7 +2,7 @@
 
 use crate::internal::home::HomeFolder;
 use crate::internal::model_folder::ModelFolder;
-use crate::internal::{register, resolve};
+use crate::internal::resolve;
 use crate::progress::Callback;
 use crate::{Cluster, Error, Event, Model, RegisterOptions};
 use std::path::{Path, PathBuf};
@@ -92,24 +92,17 @@ impl Home {
     /// ```
     ///
     /// # Errors
-    /// Fails if the source cannot be read or quantised, or the name belongs to another model. A
-    /// model that already has the name is then unchanged.
+    /// Fails if the source cannot be read or quantised, the selected GPU cannot be opened, or the
+    /// name belongs to another model. A model that already has the name is then unchanged.
     pub fn register(
         &self,
         source: &str,
         name: &str,
         options: &RegisterOptions,
     ) -> Result<Model, Error> {
-        // Check the name before a download that may be long.
-        self.folder.model(name)?;
-        let folder = resolve::local_folder(&self.callback, &self.folder, source)?;
-        Ok(self.model(register::register(
-            &self.callback,
-            &self.folder,
-            &folder,
-            name,
-            options,
-        )?))
+        let folder =
+            resolve::fetch_and_register(&self.callback, &self.folder, source, name, options)?;
+        Ok(self.model(folder))
     }
 
     /// Returns a handle to the cluster whose coordinator printed this address on startup. Nothing

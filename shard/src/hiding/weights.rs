@@ -4,9 +4,11 @@
 
 use super::{HidingProver, Secret, pad_capacity};
 use crate::job::Backend;
-use crate::prover::commitment::{ByteRows, Oracle, RegisteredOracle};
+use crate::kernels::Masks;
+use crate::prover::commitment::{ByteRows, RegisteredOracle};
 use crate::registration::{
-    RegisterError, check_provable, code_shape, oracle_path, weight_stack, write_verified,
+    EncodeTask, OracleFile, RegisterError, WeightEncoder, check_provable, code_shape, oracle_path,
+    weight_stack,
 };
 use obelysk_model::WeightSource;
 use obelysk_model::check::{Checker, check_segment_weights};
@@ -29,14 +31,26 @@ use std::path::Path;
 /// # Errors
 /// Fails like `registration::register`. Returns [`RegisterError::Epoch`] if the model does not
 /// support hidden weights or its rows are too short for the pads.
-pub fn register_hidden<S: HashSuite, B: Backend>(
-    backend: &B,
+pub fn register_hidden<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
     model: &dyn WeightSource,
     security: SecurityParams,
     manifest: Digest,
     secret: &Key,
     dir: &Path,
     progress: &dyn Fn(usize),
+) -> Result<Registered, E::Error> {
+    let mut registered = registration_without_roots(model, security, manifest, secret)?;
+    registered.roots = commit_all::<S, E>(encoder, &registered, model, secret, dir, progress)?;
+    Ok(registered)
+}
+
+/// Checks the model and derives its epoch.
+fn registration_without_roots(
+    model: &dyn WeightSource,
+    security: SecurityParams,
+    manifest: Digest,
+    secret: &Key,
 ) -> Result<Registered, RegisterError> {
     let descriptor = model.descriptor();
     let segments = segment_count(model.descriptor());
@@ -71,16 +85,6 @@ pub fn register_hidden<S: HashSuite, B: Backend>(
         weight_digests.push(transcript.digest());
     }
     registered.epoch = Some(secret.epoch(&registered.digest_without_roots(), &weight_digests));
-    registered.roots = commit_weights::<S, B>(
-        &HidingProver {
-            backend,
-            registered: &registered,
-            model,
-            dir,
-            secret,
-        },
-        progress,
-    )?;
     Ok(registered)
 }
 
@@ -93,46 +97,69 @@ pub fn commit_weights<S: HashSuite, B: Backend>(
     prover: &HidingProver<'_, B>,
     progress: &dyn Fn(usize),
 ) -> Result<Vec<Option<Digest>>, RegisterError> {
-    let backend = prover.backend;
-    let descriptor = &prover.registered.descriptor;
+    let HidingProver {
+        backend,
+        registered,
+        model,
+        dir,
+        secret,
+    } = *prover;
+    commit_all::<S, B>(backend, registered, model, secret, dir, progress)
+}
+
+/// Implements [`commit_weights`] for any encoder.
+fn commit_all<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
+    registered: &Registered,
+    model: &dyn WeightSource,
+    secret: &Key,
+    dir: &Path,
+    progress: &dyn Fn(usize),
+) -> Result<Vec<Option<Digest>>, E::Error> {
+    let code = code_shape(&registered.descriptor);
     let mut roots = Vec::new();
-    for segment in 0..segment_count(descriptor) {
-        let rows = prover.masked_weight_rows(segment)?;
-        let path = oracle_path(prover.dir, segment);
-        let commit_rows = |rows| {
-            RegisteredOracle::<B>::register::<S>(
-                backend,
-                code_shape(descriptor),
-                rows,
-                &path,
-                false,
-            )
+    for segment in 0..segment_count(&registered.descriptor) {
+        let file = OracleFile {
+            path: &oracle_path(dir, segment),
+            segment,
+            stores_codewords: false,
         };
-        let tree = rows
-            .map(commit_rows)
-            .transpose()
-            .map_err(|source| RegisterError::Oracle { segment, source })?;
-        roots.push(tree.map(|tree| tree.root()));
+        let root = masked_rows(registered, model, secret, segment)?
+            .map(|rows| file.write::<S, E>(encoder, EncodeTask::new(rows, code)));
+        roots.push(root.transpose()?);
         progress(segment + 1);
     }
     Ok(roots)
 }
 
+/// Returns the tails and salts that `key` generates, at this registration's lengths.
+pub(super) fn masks(registered: &Registered, key: Key) -> Masks {
+    let params = registered.opening();
+    Masks {
+        key,
+        tail: params.tail,
+        salt: params.salt,
+    }
+}
+
+/// Returns a segment's weight rows with their masks, or `None` if the segment has no matrices.
+fn masked_rows(
+    registered: &Registered,
+    model: &dyn WeightSource,
+    secret: &impl Secret,
+    segment: usize,
+) -> Result<Option<ByteRows>, RegisterError> {
+    let stack = weight_stack(&registered.descriptor, &model.segment(segment)?.matrices);
+    let missing =
+        || RegisterError::Secret(format!("the key of segment {segment} is not available"));
+    let key = secret.of_rows(registered, segment).ok_or_else(missing)?;
+    Ok((!stack.bytes.is_empty()).then(|| stack.masked(masks(registered, key))))
+}
+
 impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     /// Returns a segment's weight rows with their masks, or `None` if the segment has no matrices.
     fn masked_weight_rows(&self, segment: usize) -> Result<Option<ByteRows>, RegisterError> {
-        let stack = weight_stack(
-            &self.registered.descriptor,
-            &self.model.segment(segment)?.matrices,
-        );
-        let missing =
-            || RegisterError::Secret(format!("the key of segment {segment} is not available"));
-        let masks = self.masks(
-            self.secret
-                .of_rows(self.registered, segment)
-                .ok_or_else(missing)?,
-        );
-        Ok((!stack.bytes.is_empty()).then(|| stack.masked(masks)))
+        masked_rows(self.registered, self.model, self.secret, segment)
     }
 
     /// Opens the commitment to a segment's weights. Returns `None` if the segment has no matrices.
@@ -158,31 +185,36 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     /// Returns [`RegisterError::Weights`] if the weights or the secret do not match the
     /// registration. Also fails if a file cannot be read or written.
     pub fn commit_segment<S: HashSuite>(&self, segment: usize) -> Result<(), RegisterError> {
+        self.commit_segment_with::<S, B>(self.backend, segment)
+    }
+
+    /// Like [`Self::commit_segment`], with any encoder instead of this prover's backend.
+    ///
+    /// # Errors
+    /// As [`Self::commit_segment`], or the encoder's error.
+    pub fn commit_segment_with<S: HashSuite, E: WeightEncoder>(
+        &self,
+        encoder: &E,
+        segment: usize,
+    ) -> Result<(), E::Error> {
         let descriptor = &self.registered.descriptor;
-        check_segment_weights(descriptor, segment, &*self.model.segment(segment)?)?;
+        let checked_rows = || {
+            check_segment_weights(descriptor, segment, &*self.model.segment(segment)?)?;
+            self.masked_weight_rows(segment)
+        };
         let root = self.registered.roots.get(segment).copied().flatten();
-        let Some(rows) = self.masked_weight_rows(segment)? else {
+        let Some(rows) = checked_rows()? else {
             return if root.is_none() {
                 Ok(())
             } else {
-                Err(RegisterError::Weights { segment })
+                Err(RegisterError::Weights { segment }.into())
             };
         };
-        write_verified(
-            &oracle_path(self.dir, segment),
+        let file = OracleFile {
+            path: &oracle_path(self.dir, segment),
             segment,
-            root,
-            |temp_path| {
-                let tree = RegisteredOracle::<B>::register::<S>(
-                    self.backend,
-                    code_shape(descriptor),
-                    rows,
-                    temp_path,
-                    false,
-                );
-                tree.map(|tree| tree.root())
-                    .map_err(|source| RegisterError::Oracle { segment, source })
-            },
-        )
+            stores_codewords: false,
+        };
+        file.rebuild::<S, E>(encoder, EncodeTask::new(rows, code_shape(descriptor)), root)
     }
 }

@@ -464,6 +464,83 @@ impl RegisteredWords {
     }
 }
 
+/// The file of a registered oracle while it is being written.
+pub(crate) struct OracleWriter {
+    code: CodeShape,
+    rows: usize,
+    layout: FileLayout,
+    map: MmapMut,
+}
+
+impl OracleWriter {
+    /// Creates the file for these rows at its full size. It has space for their codewords if that
+    /// is requested, but never for rows with random tails.
+    ///
+    /// # Panics
+    /// If `values` does not consist of whole rows of `2^h` values.
+    pub(crate) fn create(
+        path: &Path,
+        code: CodeShape,
+        values: &ByteRows,
+        store_codewords: bool,
+    ) -> Result<Self, RegistrationError> {
+        let rows = values.rows(code.h).expect("stacked weights are whole rows");
+        let layout = if store_codewords && values.masks.is_none() {
+            FileLayout::CodewordsAndTree
+        } else {
+            FileLayout::InnerNodes
+        };
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path)?;
+        if let Err(error) = preallocate(&file, layout.file_bytes(code, rows) as u64) {
+            // Release any blocks that were allocated, because other writers need the space.
+            let _ = file.set_len(0);
+            return Err(error.into());
+        }
+        Ok(Self {
+            code,
+            rows,
+            layout,
+            map: map_mut(&file)?,
+        })
+    }
+
+    /// Returns the part of the file that the caller must fill with the leaves, if it stores them.
+    pub(crate) fn leaves(&mut self) -> Option<&mut [u8]> {
+        let bytes = self.layout.codeword_bytes(self.code, self.rows);
+        (bytes > 0).then(|| &mut self.map[HEADER_BYTES..][..bytes])
+    }
+
+    /// Completes the file with its tree, given as all nodes from the leaves to the root.
+    pub(crate) fn finish<S: HashSuite>(
+        self,
+        nodes: &[Digest],
+    ) -> Result<RegisteredWords, RegistrationError> {
+        let Self {
+            code,
+            rows,
+            layout,
+            mut map,
+        } = self;
+        map[HEADER_BYTES + layout.codeword_bytes(code, rows)..]
+            .copy_from_slice(nodes[layout.omitted_nodes(code)..].as_flattened());
+        // Write the header last, so that a file left incomplete by a crash is not mistaken for a
+        // finished file.
+        map[..HEADER_BYTES].copy_from_slice(&file_header::<S>(code, rows, layout));
+        map.flush()?;
+        Ok(RegisteredWords {
+            code,
+            rows,
+            layout,
+            mmap: Arc::new(map.make_read_only()?),
+        })
+    }
+}
+
 impl<B: CommitKernels> RegisteredOracle<B> {
     /// Returns the size in bytes of the leaves for `rows` rows.
     #[must_use]
@@ -487,60 +564,21 @@ impl<B: CommitKernels> RegisteredOracle<B> {
         store_codewords: bool,
     ) -> Result<Self, RegistrationError> {
         let values: ByteRows = values.into();
-        let rows = values.rows(code.h).expect("stacked weights are whole rows");
+        let mut writer = OracleWriter::create(path, code, &values, store_codewords)?;
         let ByteRows {
             bytes,
             digits,
             masks,
         } = values;
-        let store_codewords = store_codewords && masks.is_none();
-        let layout = if store_codewords {
-            FileLayout::CodewordsAndTree
-        } else {
-            FileLayout::InnerNodes
-        };
         let masked_rows = masks
             .as_ref()
             .map(|masks| (backend.base(join_digit_planes(&bytes, digits)), masks));
         let values = backend.int8(bytes);
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path)?;
-        if let Err(error) = preallocate(&file, layout.file_bytes(code, rows) as u64) {
-            // Release any blocks that were allocated, because other writers need the space.
-            let _ = file.set_len(0);
-            return Err(error.into());
-        }
-        let mut map = map_mut(&file)?;
-        let (head, body) = map.split_at_mut(HEADER_BYTES);
-        let (leaves, nodes) = body.split_at_mut(layout.codeword_bytes(code, rows));
         let tree = match masked_rows {
             Some((rows, masks)) => backend.masked_tree::<S>(&rows, code, masks),
-            None => {
-                backend.encode_int8::<S>(&values, digits, code, store_codewords.then_some(leaves))
-            }
+            None => backend.encode_int8::<S>(&values, digits, code, writer.leaves()),
         };
-        for (out, node) in nodes.chunks_exact_mut(32).zip(
-            backend
-                .all_nodes(&tree)
-                .into_iter()
-                .skip(layout.omitted_nodes(code)),
-        ) {
-            out.copy_from_slice(&node);
-        }
-        // Write the header last, so that a file left incomplete by a crash is not mistaken for a
-        // finished file.
-        head.copy_from_slice(&file_header::<S>(code, rows, layout));
-        map.flush()?;
-        let words = RegisteredWords {
-            code,
-            rows,
-            layout,
-            mmap: Arc::new(map.make_read_only()?),
-        };
+        let words = writer.finish::<S>(&backend.all_nodes(&tree))?;
         Ok(Self {
             values,
             digits,

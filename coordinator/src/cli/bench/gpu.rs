@@ -83,7 +83,8 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs, choice: &DeviceChoice) -> R
             "only one GPU can be benchmarked at a time: run with --device cuda:0, then with cuda:1",
         ));
     };
-    let folder = crate::cli::register::open(out, home, &args.model)?;
+    let on_gpu = obelysk_sdk::RegisterOptions::default().device(choice.clone());
+    let folder = crate::cli::register::open_with(out, home, &args.model, on_gpu)?;
     let facts = gpu.facts();
     let (ceilings, rows) = measure(
         out,

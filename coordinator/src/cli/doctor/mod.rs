@@ -14,10 +14,10 @@ use super::exit::{Code, Failure};
 use super::home::Home;
 use super::join::state_folder;
 use super::join_token;
+use super::node_settings::NodeSettings;
 use super::output::Out;
-use super::serve::read_settings;
 use obelysk_cuda::gpu::probe;
-use obelysk_node::{DeviceChoice, NodeConfig};
+use obelysk_node::DeviceChoice;
 use serde::Serialize;
 use std::path::Path;
 
@@ -89,10 +89,7 @@ impl Check {
 
 /// Runs all checks. If any fails, the command exits with the code for a rejection.
 pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
-    let mut config: NodeConfig = match &args.config {
-        Some(path) => read_settings(path)?,
-        None => NodeConfig::new("node"),
-    };
+    let mut config = NodeSettings::read(args.config.as_deref())?.config;
     config.name = args.name.clone().unwrap_or(config.name);
     config.state = args.state.clone().unwrap_or(config.state);
     config.device = args.device.clone().unwrap_or(config.device);

@@ -89,6 +89,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &[
             ("Quantisation", "weights accept-low-fidelity"),
             ("Commitment", "codewords suite hidden format"),
+            DEVICE,
         ],
     ),
     (
@@ -109,7 +110,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["node join"],
         &[
-            ("Resources", "threads device gpu-only share-memory"),
+            ("Resources", "threads device gpu-only split share-memory"),
             ("Models", "model fetch-models"),
             (
                 "Shutdown",

@@ -436,6 +436,7 @@ impl<'a> Run<'a> {
                 .flatten(),
         );
         line.extend(replace.then(|| "--replace".into()));
+        line.extend(self.device_args()?);
         self.run_subcommand(Step::Validate, &line).map(drop)
     }
 
@@ -662,13 +663,7 @@ impl<'a> Run<'a> {
                 .iter()
                 .flat_map(|file| to_args(&[&"--client", file])),
         );
-        let device = self.device()?;
-        line.extend(
-            device
-                .iter()
-                .flat_map(|device| to_args(&[&"--device", device])),
-        );
-        line.extend((args.gpu_only && device.is_some()).then(|| "--gpu-only".into()));
+        line.extend(self.device_args()?);
         let output = self.run_subcommand(Step::Prove, &line)?;
         Ok((vec![PathBuf::from(PROOF_FILE)], output))
     }

@@ -8,6 +8,7 @@
 use super::CudaBackend;
 use super::encode::{BASE, EncodeKernels, INT8};
 use super::launch::{Buffer, Column};
+use super::tree::LeafHasher;
 use crate::device::{Arg, Device};
 use obelysk_protocol::field::M31;
 use obelysk_shard::kernels::{CodeShape, Masks};
@@ -50,17 +51,6 @@ pub(super) enum Rows<'a, D: Device> {
     /// Rows of integers with the given number of base-256 digits, stored in planes with the lowest
     /// digit first.
     Int8(&'a Column<D>, usize),
-}
-
-/// Consecutive rows of a Merkle tree that are hashed together.
-#[derive(Clone, Copy)]
-struct RowBatch {
-    /// The index of the first row. All earlier rows have already been hashed.
-    first: usize,
-    /// The number of rows in the batch.
-    len: usize,
-    /// The number of rows in the tree.
-    total: usize,
 }
 
 impl<D: Device> CudaBackend<D> {
@@ -144,7 +134,7 @@ impl<D: Device> CudaBackend<D> {
         };
         let out = allocate(rows_per_download.min(count));
         let mut leaves = vec![M31::from_u32_unchecked(0); count * positions.len()];
-        self.for_each_batch(&words.rows(), code, None, |first, words, batch| {
+        self.for_each_batch(&words.rows(), code, |first, words, batch| {
             self.gather_symbols(
                 words,
                 n,
@@ -180,13 +170,12 @@ impl<D: Device> CudaBackend<D> {
         leaves
     }
 
-    /// Encodes rows `BATCH_ROWS` at a time. Each batch is hashed into `states`, if given, and
-    /// passed to `on_batch`.
+    /// Encodes rows `BATCH_ROWS` at a time. `on_batch` receives the index of each batch's first
+    /// row, its codewords and their number.
     pub(super) fn for_each_batch(
         &self,
         rows: &Rows<'_, D>,
         code: CodeShape,
-        states: Option<&Buffer<D>>,
         mut on_batch: impl FnMut(usize, &Buffer<D>, usize),
     ) {
         let codeword_len = 1usize << code.log_n();
@@ -202,18 +191,6 @@ impl<D: Device> CudaBackend<D> {
                     let (symbols, from) = rows.encoder_input(first << code.h);
                     self.encode(symbols, &from, batch, code, &words);
                 }
-            }
-            if let Some(states) = states {
-                self.absorb(
-                    &words,
-                    RowBatch {
-                        first,
-                        len: batch,
-                        total: codeword_count,
-                    },
-                    codeword_len,
-                    states,
-                );
             }
             on_batch(first, &words, batch);
         }
@@ -293,31 +270,13 @@ impl<D: Device> CudaBackend<D> {
         )
     }
 
-    /// Hashes all codewords into the leaf states. `first` of the tree's `count` rows have already
-    /// been absorbed.
-    pub(super) fn absorb_all(
-        &self,
-        words: &Words<D>,
-        code: CodeShape,
-        first: usize,
-        count: usize,
-        states: &Buffer<D>,
-    ) {
-        let absorb = |offset: usize, batch: &Buffer<D>, rows| {
-            self.absorb(
-                batch,
-                RowBatch {
-                    first: first + offset,
-                    len: rows,
-                    total: count,
-                },
-                1 << code.log_n(),
-                states,
-            )
-        };
+    /// Hashes all codewords, which are on this GPU.
+    pub(super) fn absorb_all(&self, words: &Words<D>, code: CodeShape, hasher: &mut LeafHasher<D>) {
         match &words.resident_codewords {
-            Some(resident) => absorb(0, resident, words.codeword_count(code)),
-            None => self.for_each_batch(&words.rows(), code, None, absorb),
+            Some(resident) => hasher.absorb(self, resident, words.codeword_count(code)),
+            None => self.for_each_batch(&words.rows(), code, |_, batch, count| {
+                hasher.absorb(self, batch, count)
+            }),
         }
     }
 
@@ -349,21 +308,6 @@ impl<D: Device> CudaBackend<D> {
                 self.free_bytes() - self.free_bytes() / CODEWORD_MEMORY_DIVISOR,
             ),
         }
-    }
-
-    /// Hashes a batch of codewords into the leaf states.
-    fn absorb(&self, words: &Buffer<D>, batch: RowBatch, codeword_len: usize, states: &Buffer<D>) {
-        let RowBatch { first, len, total } = batch;
-        let is_last = Arg::U32(u32::from(first + len == total));
-        let args = [
-            words.arg(),
-            Arg::U32(len as u32),
-            Arg::U64(codeword_len as u64),
-            Arg::U64(first as u64),
-            is_last,
-            states.arg(),
-        ];
-        self.launch_over("absorb_rows", codeword_len as u64, &args);
     }
 
     /// Gathers the symbols of `rows` codewords at the query positions into `out`, leaf by leaf.

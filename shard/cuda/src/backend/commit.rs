@@ -2,29 +2,22 @@
 //! queries and grinding (the proof of work before a challenge).
 
 use super::CudaBackend;
-use super::codewords::{Rows, Words};
+use super::codewords::Words;
 use super::encode::EXTENSION;
 use super::fold::{EntryType, Matrix};
-use super::launch::{Buffer, Column, Ext, THREADS_PER_BLOCK};
+use super::launch::{Column, Ext};
 use super::multi_gpu::GpuGroup;
-use super::tree::{Tree, is_device_suite};
+use super::tree::{DeviceSuite, LeafHasher, Tree};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, pow_ok};
 use obelysk_shard::kernels::{CodeShape, CommitKernels, Hasher, Masks};
-use rayon::prelude::*;
 
 /// Largest grinding difficulty, in bits, that is searched on the host. A few hundred CPU hashes
 /// save a round its second wait for the device.
 pub(super) const MAX_HOST_GRIND_BITS: u32 = 8;
-/// log2 of the nonces searched per launch: the factor over the expected number of tries, and the
-/// absolute maximum. One search in nine million needs a second launch.
-const NONCES_PER_LAUNCH_LOGS: (u32, u32) = (4, 32);
-/// Number of thread blocks in a nonce search: few enough to run concurrently, so that small nonces
-/// are tried first.
-const GRIND_BLOCKS: u64 = 512;
 
 impl<D: Device> CudaBackend<D> {
     /// Splits the rows into slots of `2^point.len()` entries, and evaluates each slot's multilinear
@@ -46,23 +39,6 @@ impl<D: Device> CudaBackend<D> {
         self.group_if_sharded(&rows.data)
             .map_or_else(|| on_one_gpu(self, rows, 0), on_group)
     }
-}
-
-/// Transposes a batch of row-major codewords into position-major leaves of `count` symbols,
-/// starting at symbol `first`.
-fn transpose_into_leaves(words: &[u32], first: usize, count: usize, leaves: &mut [u8]) {
-    let n = leaves.len() / (4 * count);
-    leaves
-        .par_chunks_exact_mut(4 * count)
-        .enumerate()
-        .for_each(|(position, leaf)| {
-            for (out, word) in leaf[4 * first..]
-                .chunks_exact_mut(4)
-                .zip(words.chunks_exact(n))
-            {
-                out.copy_from_slice(&word[position].to_le_bytes());
-            }
-        });
 }
 
 impl<D: Device> CommitKernels for CudaBackend<D> {
@@ -137,16 +113,16 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     fn words_tree<S: HashSuite>(&self, words: &Words<D>, code: CodeShape) -> Tree<D> {
         let n = 1usize << code.log_n();
         let count = words.codeword_count(code);
-        if !is_device_suite::<S>() {
+        let Some(suite) = DeviceSuite::from_id(S::ID) else {
             let positions: Vec<usize> = (0..n).collect();
             return Self::host_tree::<S>(&self.words_at(words, code, &positions), count);
-        }
+        };
+        let mut hasher = LeafHasher::new(suite, code.log_n(), count);
         if let Some(gpus) = self.group_if_sharded(words.data()) {
-            return gpus.build_tree(self, &words.parts, code);
+            return gpus.build_tree(self, &words.parts, code, hasher);
         }
-        let nodes = self.allocate_tree(code.log_n());
-        self.absorb_all(words, code, 0, count, &nodes);
-        self.build_tree_levels(nodes, code.log_n())
+        self.absorb_all(words, code, &mut hasher);
+        hasher.finish(self)
     }
 
     fn words_at(&self, words: &Words<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
@@ -158,37 +134,9 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         rows: &Column<D>,
         digits: usize,
         code: CodeShape,
-        mut leaves: Option<&mut [u8]>,
+        leaves: Option<&mut [u8]>,
     ) -> Tree<D> {
-        let local_rows = self.to_local_column(rows);
-        let rows = Rows::Int8(&local_rows, digits);
-        let n = 1usize << code.log_n();
-        let count = rows.len() >> code.h;
-        let copy_to_leaves = |first: usize, words: &Buffer<D>, batch: usize, to: &mut [u8]| {
-            transpose_into_leaves(&words.read_words(0, batch * n), first, count, to)
-        };
-        if !is_device_suite::<S>() {
-            let mut host_leaves = vec![0u8; 4 * n * count];
-            self.for_each_batch(&rows, code, None, |first, words, batch| {
-                copy_to_leaves(first, words, batch, &mut host_leaves)
-            });
-            if let Some(leaves) = leaves {
-                leaves.copy_from_slice(&host_leaves);
-            }
-            let word =
-                |b: &[u8]| M31::from_u32_unchecked(u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
-            return Self::host_tree::<S>(
-                &host_leaves.chunks_exact(4).map(word).collect::<Vec<_>>(),
-                count,
-            );
-        }
-        let nodes = self.allocate_tree(code.log_n());
-        self.for_each_batch(&rows, code, Some(&nodes), |first, words, batch| {
-            if let Some(leaves) = &mut leaves {
-                copy_to_leaves(first, words, batch, leaves);
-            }
-        });
-        self.build_tree_levels(nodes, code.log_n())
+        self.resident_weight_tree::<S>(rows, digits, code, leaves)
     }
 
     fn symbols_int8(&self, rows: &Column<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
@@ -343,7 +291,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         // A leaf holds a block of `2^step` extension-field symbols, each of four base-field
         // coordinates.
         let per_leaf = 4usize << step;
-        if !is_device_suite::<S>() {
+        let Some(suite) = DeviceSuite::from_id(S::ID) else {
             let symbols: Vec<M31> = word
                 .data
                 .read_words(0, 4 * word.len)
@@ -351,17 +299,8 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
                 .map(M31::from_u32_unchecked)
                 .collect();
             return Self::host_tree::<S>(&symbols, per_leaf);
-        }
-        let depth = leaves.trailing_zeros();
-        let nodes = self.allocate_tree(depth);
-        let args = [
-            word.data.arg(),
-            Arg::U32(per_leaf as u32),
-            Arg::U64(leaves as u64),
-            nodes.arg(),
-        ];
-        self.launch_over("hash_blocks", leaves as u64, &args);
-        self.build_tree_levels(nodes, depth)
+        };
+        self.tree_of_blocks(suite, &word.data, per_leaf, leaves.trailing_zeros())
     }
 
     fn blocks_at(&self, word: &Ext<D>, step: u32, blocks: &[usize]) -> Vec<QM31> {
@@ -381,36 +320,13 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn grind<S: HashSuite>(&self, prefix: &Digest, bits: u32) -> u64 {
-        if !is_device_suite::<S>() {
-            return Hasher::of::<S>().grind(prefix, bits);
-        }
-        if bits <= MAX_HOST_GRIND_BITS {
-            return (0..u64::MAX)
+        match DeviceSuite::from_id(S::ID) {
+            Some(suite) if bits > MAX_HOST_GRIND_BITS => self.search_nonce(suite, prefix, bits),
+            // Starting other threads would take longer than these few hashes.
+            Some(DeviceSuite::Blake2s) => (0..u64::MAX)
                 .find(|&nonce| pow_ok::<S>(prefix, bits, nonce))
-                .unwrap_or(u64::MAX);
+                .unwrap_or(u64::MAX),
+            Some(DeviceSuite::Poseidon252) | None => Hasher::of::<S>().grind(prefix, bits),
         }
-        let nonces_per_launch =
-            1u64 << (bits + NONCES_PER_LAUNCH_LOGS.0).min(NONCES_PER_LAUNCH_LOGS.1);
-        let blocks = (nonces_per_launch / u64::from(THREADS_PER_BLOCK)).min(GRIND_BLOCKS);
-        let prefix = self.upload(prefix);
-        let mut first_nonce = 0u64;
-        while first_nonce < u64::MAX / 2 {
-            let found = self.upload_u64(&[u64::MAX]);
-            let args = [
-                prefix.arg(),
-                Arg::U32(bits),
-                Arg::U64(first_nonce),
-                Arg::U64(nonces_per_launch),
-                found.arg(),
-            ];
-            self.launch_grid("grind", blocks, THREADS_PER_BLOCK, 0, &args);
-            let words = found.read_words(0, 2);
-            let nonce = u64::from(words[0]) | u64::from(words[1]) << 32;
-            if nonce < u64::MAX {
-                return nonce;
-            }
-            first_nonce += nonces_per_launch;
-        }
-        u64::MAX
     }
 }

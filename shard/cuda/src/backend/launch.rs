@@ -380,7 +380,7 @@ impl<D: Device> CudaBackend<D> {
 
     /// Like [`Self::launch_grid`], but takes the kernel from a separately compiled module if one
     /// is given.
-    fn launch_grid_in(
+    pub(super) fn launch_grid_in(
         &self,
         evaluator: Option<&Evaluator<D>>,
         kernel: &'static str,

@@ -16,6 +16,7 @@ mod evaluator;
 mod fold;
 mod fractions;
 mod gkr;
+mod grind;
 mod jobs;
 mod key_stream;
 mod launch;
@@ -28,6 +29,7 @@ mod monomials;
 mod multi_gpu;
 mod multiply;
 mod pool;
+mod poseidon;
 mod program;
 mod proof;
 mod sharing;
@@ -38,6 +40,7 @@ mod symbols;
 mod tables;
 mod tree;
 mod vectors;
+mod weights;
 
 pub use check::self_test;
 pub use chip::Chip;
@@ -56,6 +59,7 @@ use encode::TwiddleTables;
 use launch::Buffer;
 use memory::DeviceMemory;
 use multi_gpu::{GpuGroup, SHARD_MIN_LOG};
+use poseidon::PoseidonCache;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -69,6 +73,7 @@ pub struct CudaBackend<D: Device> {
     memory: Arc<DeviceMemory<D>>,
     twiddle_cache: Arc<Mutex<BTreeMap<u32, Arc<TwiddleTables<D>>>>>,
     constants: Arc<Mutex<ConstantCache<D>>>,
+    poseidon: Arc<PoseidonCache<D>>,
     /// The resident input hidden state, if this backend was created for one particular segment.
     input_state: Option<Buffer<D>>,
     /// Upper bound, in bytes, on the device memory that is treated as free.
@@ -95,6 +100,7 @@ impl<D: Device> Clone for CudaBackend<D> {
             twiddle_cache: tables,
             constants,
             input_state,
+            poseidon: self.poseidon.clone(),
             group: self.group.clone(),
             first_gpu: self.first_gpu.clone(),
             ..*self
@@ -115,6 +121,7 @@ impl<D: Device> CudaBackend<D> {
             memory,
             twiddle_cache: Arc::default(),
             constants: Arc::default(),
+            poseidon: Arc::default(),
             input_state: None,
             memory_limit: usize::MAX,
             group: None,

@@ -1,19 +1,23 @@
-//! Builds Merkle trees. Blake2s trees are hashed on the device; other hash suites are hashed on the
-//! CPU from downloaded symbols.
+//! Builds Merkle trees. Blake2s and Poseidon252 trees are hashed on the device. A hash suite that
+//! another crate defines is hashed on the CPU from downloaded symbols.
 
 use super::CudaBackend;
-use super::launch::{Buffer, THREADS_PER_BLOCK};
-use crate::device::{Arg, Device};
+use super::launch::{Buffer, threads_for};
+use super::poseidon;
+use crate::device::{Arg, Device, DeviceError, abort_step};
 use bytemuck::cast_slice_mut;
 use obelysk_protocol::field::M31;
-use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite};
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::merkle::flat_index;
 use obelysk_shard::kernels::Hasher;
 
-/// log2 of the level width at which a single thread block computes all remaining levels.
-const TOP_LOG: u32 = 8;
+/// Maximum number of tree levels in one launch. A thread block computes them over 2,048 nodes, so
+/// its threads are idle only in the few narrow levels, and 4 million leaves take two launches.
+const MAX_LEVELS_PER_LAUNCH: u32 = 11;
 /// Size of a digest in bytes.
-pub(super) const DIGEST_BYTES: usize = 32;
+const DIGEST_BYTES: usize = 32;
+/// Number of rows whose symbols fill one block of a leaf's hash, in both suites.
+pub(super) const ROWS_PER_HASH_BLOCK: usize = 16;
 
 /// All nodes of a tree, leaves first.
 pub struct Tree<D: Device> {
@@ -26,40 +30,204 @@ enum Nodes<D: Device> {
     Host(Vec<Digest>),
 }
 
-/// Checks whether the device implements this hash suite.
-pub(super) fn is_device_suite<S: HashSuite>() -> bool {
-    S::ID == Blake2s::ID
+/// A hash suite that has kernels.
+#[derive(Clone, Copy)]
+pub(super) enum DeviceSuite {
+    Blake2s,
+    Poseidon252,
+}
+
+impl DeviceSuite {
+    pub(super) fn from_id(id: u8) -> Option<Self> {
+        match id {
+            Blake2s::ID => Some(Self::Blake2s),
+            Poseidon252::ID => Some(Self::Poseidon252),
+            _ => None,
+        }
+    }
+
+    /// Returns the CPU's implementation of this suite.
+    pub(super) fn cpu_hasher(self) -> Hasher {
+        match self {
+            Self::Blake2s => Hasher::of::<Blake2s>(),
+            Self::Poseidon252 => Hasher::of::<Poseidon252>(),
+        }
+    }
+
+    /// Returns the size in bytes of the state of an unfinished leaf.
+    fn state_bytes(self) -> usize {
+        match self {
+            Self::Blake2s => DIGEST_BYTES,
+            Self::Poseidon252 => poseidon::STATE_BYTES,
+        }
+    }
+}
+
+/// The names of a kernel in each suite.
+#[derive(Clone, Copy)]
+pub(super) struct HashKernel {
+    blake2s: &'static str,
+    poseidon252: &'static str,
+}
+
+impl HashKernel {
+    const ABSORB_ROWS: Self = Self {
+        blake2s: "absorb_rows",
+        poseidon252: "poseidon_absorb_rows",
+    };
+    const HASH_BLOCKS: Self = Self {
+        blake2s: "hash_blocks",
+        poseidon252: "poseidon_hash_blocks",
+    };
+    const TREE_LEVELS: Self = Self {
+        blake2s: "tree_levels",
+        poseidon252: "poseidon_tree_levels",
+    };
+    pub(super) const GRIND: Self = Self {
+        blake2s: "grind",
+        poseidon252: "poseidon_grind",
+    };
+}
+
+/// Hashes codewords, a batch at a time, into a tree with one leaf for each position. The batches
+/// may be on different GPUs of a group.
+pub(super) struct LeafHasher<D: Device> {
+    suite: DeviceSuite,
+    depth: u32,
+    /// The number of codewords in the tree.
+    total: usize,
+    /// The number of codewords hashed so far.
+    absorbed: usize,
+    /// The hash state of every leaf, between two batches.
+    states: Option<Buffer<D>>,
+    /// The tree, with only its leaves written, after the last batch.
+    nodes: Option<Buffer<D>>,
+}
+
+impl<D: Device> LeafHasher<D> {
+    /// Starts a tree over `total` codewords of `2^depth` symbols.
+    pub(super) fn new(suite: DeviceSuite, depth: u32, total: usize) -> Self {
+        Self {
+            suite,
+            depth,
+            total,
+            absorbed: 0,
+            states: None,
+            nodes: None,
+        }
+    }
+
+    /// Hashes the next `count` codewords, which are on `gpu`. Unless they are the last, `count`
+    /// must be a multiple of [`ROWS_PER_HASH_BLOCK`].
+    pub(super) fn absorb(&mut self, gpu: &CudaBackend<D>, words: &Buffer<D>, count: usize) {
+        let is_last = self.absorbed + count == self.total;
+        debug_assert!(is_last || count.is_multiple_of(ROWS_PER_HASH_BLOCK));
+        let states = match self.states.take() {
+            Some(states) => Some(gpu.to_local(&states)),
+            None => (!is_last).then(|| gpu.buffer(self.suite.state_bytes() << self.depth)),
+        };
+        self.nodes = is_last.then(|| gpu.allocate_tree(self.depth));
+        // The kernel does not access a buffer that is absent.
+        let address =
+            |buffer: &Option<Buffer<D>>| buffer.as_ref().map_or(Arg::Address(0), Buffer::arg);
+        let args = [
+            words.arg(),
+            Arg::U32(count as u32),
+            Arg::U64(1 << self.depth),
+            Arg::U64(self.absorbed as u64),
+            Arg::U64(self.total as u64),
+            address(&states),
+            address(&self.nodes),
+        ];
+        gpu.hash_leaves(self.suite, HashKernel::ABSORB_ROWS, self.depth, &args);
+        self.absorbed += count;
+        self.states = states.filter(|_| !is_last);
+    }
+
+    /// Completes the tree on `gpu`.
+    pub(super) fn finish(self, gpu: &CudaBackend<D>) -> Tree<D> {
+        let Some(mut nodes) = self.nodes else {
+            abort_step(DeviceError::Kernel {
+                kernel: HashKernel::ABSORB_ROWS.blake2s.to_owned(),
+                reason: format!("it got {} of {} codewords", self.absorbed, self.total),
+            });
+        };
+        if !gpu.is_local(&nodes) {
+            let leaves = nodes.slice(0, DIGEST_BYTES << self.depth);
+            nodes = gpu.allocate_tree(self.depth);
+            gpu.copy_into(&leaves, &nodes, 0);
+        }
+        gpu.build_tree_levels(self.suite, nodes, self.depth)
+    }
 }
 
 impl<D: Device> CudaBackend<D> {
+    /// Launches a suite's version of a kernel.
+    pub(super) fn launch_hash(
+        &self,
+        suite: DeviceSuite,
+        kernel: HashKernel,
+        blocks: u64,
+        threads: u32,
+        args: &[Arg],
+    ) {
+        match suite {
+            DeviceSuite::Blake2s => self.launch_grid(kernel.blake2s, blocks, threads, 0, args),
+            DeviceSuite::Poseidon252 => {
+                self.launch_poseidon(kernel.poseidon252, blocks, threads, args)
+            }
+        }
+    }
+
+    /// Launches a kernel with one thread for each of `2^depth` leaves.
+    fn hash_leaves(&self, suite: DeviceSuite, kernel: HashKernel, depth: u32, args: &[Arg]) {
+        let threads = threads_for(1 << depth);
+        let blocks = (1u64 << depth).div_ceil(u64::from(threads));
+        self.launch_hash(suite, kernel, blocks, threads, args);
+    }
+
+    /// Builds a tree with `2^depth` leaves, each of `per_leaf` consecutive symbols.
+    pub(super) fn tree_of_blocks(
+        &self,
+        suite: DeviceSuite,
+        symbols: &Buffer<D>,
+        per_leaf: usize,
+        depth: u32,
+    ) -> Tree<D> {
+        let nodes = self.allocate_tree(depth);
+        let args = [
+            symbols.arg(),
+            Arg::U32(per_leaf as u32),
+            Arg::U64(1 << depth),
+            nodes.arg(),
+        ];
+        self.hash_leaves(suite, HashKernel::HASH_BLOCKS, depth, &args);
+        self.build_tree_levels(suite, nodes, depth)
+    }
+
     /// Allocates the nodes of a tree with `2^depth` leaves.
-    pub(super) fn allocate_tree(&self, depth: u32) -> Buffer<D> {
+    fn allocate_tree(&self, depth: u32) -> Buffer<D> {
         self.buffer(DIGEST_BYTES * ((2 << depth) - 1))
     }
 
-    /// Computes the levels above the leaves.
-    pub(super) fn build_tree_levels(&self, nodes: Buffer<D>, depth: u32) -> Tree<D> {
-        let level_address = |level: u32| nodes.arg_at(DIGEST_BYTES * flat_index(depth, level, 0));
-        let wide_levels = depth.saturating_sub(TOP_LOG);
-        for level in 0..wide_levels {
-            let count = 1u64 << (depth - level - 1);
-            self.launch_over(
-                "tree_level",
-                count,
-                &[
-                    level_address(level),
-                    Arg::U64(count),
-                    level_address(level + 1),
-                ],
-            );
-        }
-        if depth > wide_levels {
-            self.launch_grid(
-                "tree_top",
-                1,
-                THREADS_PER_BLOCK / 2,
-                0,
-                &[level_address(wide_levels), Arg::U32(depth - wide_levels)],
+    /// Computes the levels above the leaves, divided evenly among as few launches as possible.
+    fn build_tree_levels(&self, suite: DeviceSuite, nodes: Buffer<D>, depth: u32) -> Tree<D> {
+        let mut remaining = depth;
+        for launches_left in (1..=depth.div_ceil(MAX_LEVELS_PER_LAUNCH)).rev() {
+            let levels = remaining.div_ceil(launches_left);
+            let args = [
+                nodes.arg_at(DIGEST_BYTES * flat_index(depth, depth - remaining, 0)),
+                Arg::U32(remaining),
+                Arg::U32(levels),
+            ];
+            remaining -= levels;
+            let threads = threads_for(1 << (levels - 1));
+            self.launch_hash(
+                suite,
+                HashKernel::TREE_LEVELS,
+                1 << remaining,
+                threads,
+                &args,
             );
         }
         Tree {

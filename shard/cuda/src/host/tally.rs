@@ -75,7 +75,7 @@ impl Tally {
         *self.calls.launches.entry(kernel).or_default() += 1;
         match (kernel, args) {
             // This kernel hashes `rows` codewords of `n` four-byte symbols into Merkle leaves.
-            ("absorb_rows", [_, Arg::U32(rows), Arg::U64(n), ..]) => {
+            ("absorb_rows" | "poseidon_absorb_rows", [_, Arg::U32(rows), Arg::U64(n), ..]) => {
                 self.counts.committed_bytes += 4 * *rows as usize * *n as usize
             }
             // Every block writes the tile in its shared memory.

@@ -33,7 +33,7 @@ fn tree_nodes(tree: &HostTree) -> Vec<Digest> {
     tree.flat().to_vec()
 }
 
-fn check_codewords<S: HashSuite, D: Device>(
+pub fn check_codewords<S: HashSuite, D: Device>(
     backend: &CudaBackend<D>,
     shape: CodeShape,
     rows: usize,
@@ -127,21 +127,25 @@ pub fn masked<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
-/// Checks Poseidon252 trees, which are hashed on the CPU from the device's codewords.
-pub fn other_suites<D: Device>(backend: &CudaBackend<D>) {
-    check_codewords::<Poseidon252, D>(backend, code(3, 1), 2);
+/// Checks each kind of tree, and grinding, once with this suite.
+pub fn check_suite<S: HashSuite, D: Device>(backend: &CudaBackend<D>) {
+    check_codewords::<S, D>(backend, code(3, 1), 2);
     for digits in [1, 2] {
-        check_int8_codewords::<Poseidon252, D>(backend, code(2, 1), 3, digits);
+        check_int8_codewords::<S, D>(backend, code(2, 1), 3, digits);
     }
     let f = Rng::new(4).felts(8);
-    let expected = Reference.blocks_tree::<Poseidon252>(&f, 1);
+    let expected = Reference.blocks_tree::<S>(&f, 1);
     assert_eq!(
-        backend.all_nodes(&backend.blocks_tree::<Poseidon252>(&CommitKernels::ext(backend, f), 1)),
+        backend.all_nodes(&backend.blocks_tree::<S>(&CommitKernels::ext(backend, f), 1)),
         tree_nodes(&expected)
+    );
+    assert_eq!(
+        backend.grind::<S>(&[3; 32], 9),
+        Reference.grind::<S>(&[3; 32], 9)
     );
 }
 
-fn check_int8_codewords<S: HashSuite, D: Device>(
+pub fn check_int8_codewords<S: HashSuite, D: Device>(
     backend: &CudaBackend<D>,
     shape: CodeShape,
     rows: usize,

@@ -19,6 +19,7 @@ mod end_to_end;
 mod faults;
 mod field;
 mod generation;
+mod hashing;
 mod hidden;
 mod layers;
 #[cfg(target_os = "linux")]
@@ -30,6 +31,7 @@ mod segments;
 mod self_test;
 mod split;
 mod tiles;
+mod weights;
 
 /// Defines two tests for each check: one on the CPU emulator and one on a GPU.
 macro_rules! checks {
@@ -57,10 +59,12 @@ macro_rules! checks {
 }
 
 mod kernel_parity {
-    checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces, other_suites);
     checks!(segments: int16_ends, int8_ends, hidden_weights, key_streams);
     checks!(awkward_circuits: ragged_trees, long_tree, wide_chip, long_chip);
     checks!(batches: vectors, sums, claims, weights);
+    checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
+    checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);
+    checks!(weights: registration_trees);
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(encoding: long_rows);

@@ -105,6 +105,9 @@ fn parity_tests_launch_every_kernel() {
     for check in [
         commit::extension_vectors,
         commit::nonces,
+        crate::hashing::poseidon_blocks,
+        crate::hashing::poseidon_nonces,
+        crate::weights::registration_trees,
         proof::layouts,
         proof::vectors,
         proof::products,
@@ -132,7 +135,8 @@ fn parity_tests_launch_every_kernel() {
     ] {
         check(&gpu_pair);
     }
-    let all: BTreeSet<&str> = source::kernels().keys().copied().collect();
+    let mut all: BTreeSet<&str> = source::kernels().keys().copied().collect();
+    all.extend(source::declarations(source::poseidon_text()).into_keys());
     assert_eq!(
         &backend.device().launched() | &gpu_pair.device().launched(),
         all

@@ -64,6 +64,16 @@ impl DeviceChoice {
             .collect()
     }
 
+    /// Returns the index of the first selected GPU, if there is one.
+    #[must_use]
+    pub fn first(&self) -> Option<usize> {
+        match self {
+            Self::Cpu => None,
+            Self::Cuda(indices) => indices.first().copied(),
+            Self::AllCards => Some(0),
+        }
+    }
+
     /// Returns whether the GPU with this index is selected.
     #[must_use]
     pub fn includes(&self, index: usize) -> bool {

@@ -39,7 +39,7 @@ use obelysk_shard::hiding::{
 };
 use obelysk_shard::job::{Backend, JobError};
 use obelysk_shard::local::{Phases, Progress};
-use obelysk_shard::registration::RegisterError;
+use obelysk_shard::registration::{RegisterError, WeightEncoder};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -360,11 +360,12 @@ pub(crate) fn write_keys(folder: &Path, registered: &Registered) -> Result<(), H
 
 /// Recomputes a segment's committed-weights file on a node, from untrusted weights. The file is
 /// created only if they match the registration.
-pub fn commit_segment(
+pub fn commit_segment<E: WeightEncoder>(
+    encoder: &E,
     folder: &ModelFolder,
     model: &StoredModel,
     segment: usize,
-) -> Result<(), RegisterError> {
+) -> Result<(), E::Error> {
     let backend = &NodeBackend::default();
     let dir = &folder.path;
     let registered = &folder.registered;
@@ -377,7 +378,7 @@ pub fn commit_segment(
         dir,
         secret: &secret,
     }
-    .commit_segment::<NodeSuite>(segment)
+    .commit_segment_with::<NodeSuite, E>(encoder, segment)
 }
 
 /// Checks that a node can prove with this folder: it must hold the secret or the key of some
@@ -409,6 +410,17 @@ pub fn register(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Result<Registered, RegisterError>, HiddenError> {
+    register_with(&NodeBackend::default(), model, manifest, dir, progress)
+}
+
+/// Like [`register`], with any encoder.
+pub(crate) fn register_with<E: WeightEncoder>(
+    encoder: &E,
+    model: &dyn WeightSource,
+    manifest: Digest,
+    dir: &Path,
+    progress: &dyn Fn(usize),
+) -> Result<Result<Registered, E::Error>, HiddenError> {
     let secret = random_key()?;
     let path = dir.join(SECRET_FILE);
     // The folder also holds the weights, so only its owner may read it.
@@ -421,14 +433,8 @@ pub fn register(
         .and_then(|()| write_key(&secret, &path))
         .map_err(|source| HiddenError::File { path, source })?;
     let security = SecurityParams::with_tails(model.descriptor().blowup_log());
-    let result = hiding::register_hidden::<NodeSuite, _>(
-        &NodeBackend::default(),
-        model,
-        security,
-        manifest,
-        &secret,
-        dir,
-        progress,
+    let result = hiding::register_hidden::<NodeSuite, E>(
+        encoder, model, security, manifest, &secret, dir, progress,
     );
     ProofCounter {
         path: dir.join(PROOFS_FILE),
@@ -453,6 +459,17 @@ pub fn renew(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<(Registered, Vec<u8>), HiddenError> {
+    renew_with(&NodeBackend::default(), old, dir, progress)
+}
+
+/// Like [`renew`], with any encoder. The link is proved on the CPU, because it needs all weights of
+/// both registrations in memory at once.
+pub(crate) fn renew_with(
+    encoder: &impl WeightEncoder<Error: std::fmt::Display>,
+    old: &ModelFolder,
+    dir: &Path,
+    progress: &dyn Fn(usize),
+) -> Result<(Registered, Vec<u8>), HiddenError> {
     let to_error = |reason: &dyn std::fmt::Display| HiddenError::Renewed(reason.to_string());
     // The link opens the old weights once more, which is only safe if the old counter is intact.
     let counter =
@@ -461,8 +478,8 @@ pub fn renew(
     let open = |path: &Path| StoredModel::open(path, WEIGHT_BYTES / 2).map_err(|e| to_error(&e));
     let old_model = open(&old.path)?;
     let new_model = open(dir)?;
-    let registered =
-        register(&new_model, old.registered.manifest, dir, progress)?.map_err(|e| to_error(&e))?;
+    let registered = register_with(encoder, &new_model, old.registered.manifest, dir, progress)?
+        .map_err(|e| to_error(&e))?;
     let backend = &NodeBackend::default();
     let secrets = [
         read_key(&old.path.join(SECRET_FILE))?,

@@ -18,7 +18,9 @@ use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::job::{Backend, JobError, LoadedModel};
 use obelysk_shard::local::{self, Phases, Progress, ProverDevice};
-use obelysk_shard::registration::{Codewords, RegisterError, register_with_codewords};
+use obelysk_shard::registration::{
+    Codewords, RegisterError, WeightEncoder, register_with_codewords,
+};
 use std::path::Path;
 
 #[doc(hidden)]
@@ -167,7 +169,7 @@ pub fn prove(
     local::prove(&NodeBackend::default(), model, input)
 }
 
-/// Commits to a model's weights under the hash suite with this id.
+/// Commits to a model's weights on the CPU, under the hash suite with this id.
 ///
 /// # Errors
 /// Fails if the weights cannot be read or their commitments cannot be written.
@@ -180,15 +182,28 @@ pub fn register(
     progress: &dyn Fn(usize),
 ) -> Result<Registered, RegisterError> {
     let (dir, codewords) = output;
-    let backend = NodeBackend::default();
-    match suite {
-        Poseidon252::ID => register_with_codewords::<Poseidon252, _>(
-            &backend, model, security, manifest, dir, codewords, progress,
-        ),
-        _ => register_with_codewords::<Blake2s, _>(
-            &backend, model, security, manifest, dir, codewords, progress,
-        ),
-    }
+    let cpu = NodeBackend::default();
+    register_with(
+        &cpu, suite, model, security, manifest, dir, codewords, progress,
+    )
+}
+
+/// Like [`register`], with any encoder.
+pub(crate) fn register_with<E: WeightEncoder>(
+    encoder: &E,
+    suite: u8,
+    model: &dyn WeightSource,
+    security: SecurityParams,
+    manifest: Digest,
+    dir: &Path,
+    codewords: Codewords,
+    progress: &dyn Fn(usize),
+) -> Result<Registered, E::Error> {
+    let register = match suite {
+        Poseidon252::ID => register_with_codewords::<Poseidon252, E>,
+        _ => register_with_codewords::<Blake2s, E>,
+    };
+    register(encoder, model, security, manifest, dir, codewords, progress)
 }
 
 /// A prover on a device that measures where its time is spent.

@@ -14,13 +14,16 @@ pub use progress::folder_bytes;
 pub use quantising::{Purpose, QuantiseRequest, Quantiser};
 pub use recompute::{RecomputedRegistration, recompute};
 
+use super::encoder::Encoder;
 use super::home::{HomeFolder, write_atomic};
 use super::host::{Host, format_bytes};
 use super::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use super::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
 use super::model_folder::{ModelFolder, REGISTERED_FILE};
 use super::{NodeSuite, hidden, local_prover};
+use crate::DeviceChoice;
 use crate::error::{Error, RegistrationError};
+use obelysk_cuda::CudaBackend;
 use obelysk_model::fetch::space;
 use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
 use obelysk_protocol::circuit::segment_count;
@@ -45,8 +48,8 @@ pub struct CommitOptions {
 }
 
 impl CommitOptions {
-    fn warn_if_slow(self, host: &dyn Host, segments: usize) {
-        if self.suite == Poseidon252::ID {
+    fn warn_if_slow(self, host: &dyn Host, encoder: &Encoder<'_>, segments: usize) {
+        if self.suite == Poseidon252::ID && !encoder.has_gpu() {
             host.note(&format!(
                 "{segments} segments will be hashed with Poseidon, which takes ten or more \
                  core-seconds for each"
@@ -66,9 +69,39 @@ impl CommitOptions {
     }
 }
 
+/// Opens the device that `options` select. Call this before a download or other long work, so that
+/// a missing GPU is reported at once.
+pub fn open_encoder<'a>(
+    host: &'a dyn Host,
+    home: &HomeFolder,
+    options: &RegisterOptions,
+) -> Result<Encoder<'a>, Error> {
+    let device = options
+        .gpu
+        .map_or(DeviceChoice::Cpu, |index| DeviceChoice::Cuda(vec![index]));
+    let encoder = match device.open(&home.kernel_cache())?.pop() {
+        Some(gpu) => Encoder::on_backend(CudaBackend::new(gpu), options.gpu_only),
+        None => Encoder::default(),
+    };
+    Ok(encoder.reporting_to(host))
+}
+
 /// Registers the float or integer model in `source` under `name`.
 pub fn register(
     host: &dyn Host,
+    home: &HomeFolder,
+    source: &Path,
+    name: &str,
+    options: &RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    let encoder = open_encoder(host, home, options)?;
+    register_with_encoder(host, &encoder, home, source, name, options)
+}
+
+/// Like [`register`], with an encoder that is already open.
+pub fn register_with_encoder(
+    host: &dyn Host,
+    encoder: &Encoder<'_>,
     home: &HomeFolder,
     source: &Path,
     name: &str,
@@ -82,6 +115,7 @@ pub fn register(
         hidden,
         accept_low_fidelity,
         format,
+        ..
     } = *options;
     home.model(name)?;
     let for_contract = suite == Suite::Poseidon252;
@@ -124,7 +158,8 @@ pub fn register(
             .or_else(|| registered_format(home, name).filter(|_| !replace))
             .unwrap_or_default(),
     };
-    let mut quantiser = Quantiser::new(host, source, home.unfinished_folder(name));
+    let mut quantiser =
+        Quantiser::new(host, source, home.unfinished_folder(name)).with_encoder(encoder.clone());
     let installed = home.install(name, replace, |dest| {
         if is_integer_model {
             format.map_or(Ok(()), |format| check_format(source, format))?;
@@ -134,7 +169,7 @@ pub fn register(
                 dest,
                 (for_contract && !is_int16).then_some(CHAIN_RATE),
             )?;
-            return commit_integer_model(host, commit_options, hidden, dest);
+            return commit_integer_model(host, encoder, commit_options, hidden, dest);
         }
         let quantised = if for_contract {
             quantise_for_contract(host, &mut quantiser, request, dest)?
@@ -144,10 +179,11 @@ pub fn register(
         if hidden {
             host.fidelity(&quantised.report);
         }
-        write_registration(host, quantised, commit_options, hidden, dest)
+        write_registration(host, encoder, quantised, commit_options, hidden, dest)
     });
     quantiser.finish(installed.is_ok());
     let model = installed?;
+    encoder.report_usage();
     // This process ran the bounds check on the weights that it committed.
     home.record_checked(&model)?;
     if format.is_none()
@@ -183,19 +219,20 @@ fn registered_format(home: &HomeFolder, name: &str) -> Option<Format> {
 /// they were in memory.
 fn write_registration(
     host: &dyn Host,
+    encoder: &Encoder<'_>,
     quantised: QuantiseOutput,
     commit_options: CommitOptions,
     hidden: bool,
     dest: &Path,
 ) -> Result<(), Error> {
     let Some((descriptor, roots)) = quantised.committed else {
-        return commit_integer_model(host, commit_options, hidden, dest);
+        return commit_integer_model(host, encoder, commit_options, hidden, dest);
     };
     host.release_memory();
     let spinner = host.spinner("checking circuits");
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
     let registered = Committer::new(commit_options.suite, dest, commit_options.codewords)
-        .finish(descriptor, &roots, manifest);
+        .finish_with(encoder, descriptor, &roots, manifest);
     spinner.finish();
     // This file is written last, because its presence marks the folder as complete.
     Ok(std::fs::write(
@@ -264,6 +301,7 @@ pub fn old_registration_path(link_path: &Path) -> PathBuf {
 /// registration and then the link proof are written before the old model is removed.
 pub fn renew(
     host: &dyn Host,
+    encoder: &Encoder<'_>,
     home: &HomeFolder,
     name: &str,
     old: &ModelFolder,
@@ -287,9 +325,10 @@ pub fn renew(
             segment_count(&old.registered.descriptor),
             "committing weights",
         );
-        let renewed = hidden::renew(old, dest, &|done| bar.set_position(done as u64));
+        let renewed = hidden::renew_with(encoder, old, dest, &|done| bar.set_position(done as u64));
         bar.finish();
         let (registered, bytes) = renewed?;
+        encoder.report_usage();
         write_atomic(link_path, &bytes)?;
         std::fs::write(dest.join(REGISTERED_FILE), registered.write())?;
         Ok(())
@@ -389,6 +428,7 @@ fn check_disk(
 /// Checks and commits the integer model in `dest`, one segment at a time.
 fn commit_integer_model(
     host: &dyn Host,
+    encoder: &Encoder<'_>,
     commit_options: CommitOptions,
     hidden: bool,
     dest: &Path,
@@ -401,19 +441,14 @@ fn commit_integer_model(
         .map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment))
         .sum();
     check_disk(host, dest, "encoded weights", needed)?;
-    commit_options.warn_if_slow(host, model.segments());
+    commit_options.warn_if_slow(host, encoder, model.segments());
     let bar = host.bar(model.segments(), "committing weights");
     let progress = |done: usize| bar.set_position(done as u64);
     let registered = if hidden {
-        hidden::register(model, manifest, dest, &progress)?
+        hidden::register_with(encoder, model, manifest, dest, &progress)?
     } else {
-        local_prover::register(
-            suite,
-            model,
-            security,
-            manifest,
-            (dest, codewords),
-            &progress,
+        local_prover::register_with(
+            encoder, suite, model, security, manifest, dest, codewords, &progress,
         )
     };
     bar.finish();

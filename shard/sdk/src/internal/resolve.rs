@@ -5,7 +5,7 @@ use super::home::HomeFolder;
 use super::host::Host;
 use super::model_folder::ModelFolder;
 use super::pocket::{self, POCKET};
-use super::register::{RegisterOptions, Weights, register};
+use super::register::{RegisterOptions, Weights, open_encoder, register_with_encoder};
 use crate::Error;
 use obelysk_model::fetch::{Hub, Progress, Record, Source, fetch};
 use obelysk_model::preset::{self, Preset};
@@ -27,6 +27,17 @@ const MIN_SIMILARITY: f64 = 0.8;
 /// The last two are registered here from their published weights, so the result is always a
 /// registration that this home folder made or that the caller named by its path.
 pub fn open(host: &dyn Host, home: &HomeFolder, model: &str) -> Result<ModelFolder, Error> {
+    open_with(host, home, model, RegisterOptions::default())
+}
+
+/// Like [`open`], but a model that must be registered first gets these options. They should only
+/// select a device, so that a name always stands for the same model id.
+pub fn open_with(
+    host: &dyn Host,
+    home: &HomeFolder,
+    model: &str,
+    mut options: RegisterOptions,
+) -> Result<ModelFolder, Error> {
     let names = home.names();
     let is_registered = |name: &str| names.iter().any(|known| known == name);
     let Some(name) = default_name(model).filter(|_| !is_registered(model)) else {
@@ -42,7 +53,6 @@ pub fn open(host: &dyn Host, home: &HomeFolder, model: &str) -> Result<ModelFold
     if is_registered(&name) {
         return home.open(&name);
     }
-    let mut options = RegisterOptions::default();
     if model == POCKET {
         options = options.weights(Weights::Int8);
     } else {
@@ -52,13 +62,23 @@ pub fn open(host: &dyn Host, home: &HomeFolder, model: &str) -> Result<ModelFold
             "{name} is not registered yet: downloading and registering {origin} (first use only)"
         ));
     }
-    register(
-        host,
-        home,
-        &local_folder(host, home, model)?,
-        &name,
-        &options,
-    )
+    fetch_and_register(host, home, model, &name, &options)
+}
+
+/// Registers a folder, a built-in name or any other source under `name`, downloading it if
+/// necessary.
+pub fn fetch_and_register(
+    host: &dyn Host,
+    home: &HomeFolder,
+    source: &str,
+    name: &str,
+    options: &RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    // Check the name and the GPU before a download that may be long.
+    home.model(name)?;
+    let encoder = open_encoder(host, home, options)?;
+    let folder = local_folder(host, home, source)?;
+    register_with_encoder(host, &encoder, home, &folder, name, options)
 }
 
 /// Returns whether [`open`] would take a built-in or `hf:` name for a local path of that name.

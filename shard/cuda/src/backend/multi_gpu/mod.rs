@@ -67,6 +67,12 @@ impl<D: Device> CudaBackend<D> {
         self.gpus().iter().map(Self::device)
     }
 
+    /// Returns a backend that uses only the group's first GPU, and shares its caches.
+    #[must_use]
+    pub fn first_member(&self) -> Self {
+        self.gpus()[0].clone()
+    }
+
     /// Builds a group's backend from at least one single-GPU backend.
     pub(super) fn from_gpus(mut gpus: Vec<Self>, shard_min_log: usize) -> Self {
         // If the units cannot be divided evenly, use enough units that each GPU gets at least four.

@@ -6,7 +6,7 @@ use super::super::CudaBackend;
 use super::super::codewords::Words;
 use super::super::launch::{Buffer, Column, Ext};
 use super::super::multiply::Matrices;
-use super::super::tree::{DIGEST_BYTES, Tree};
+use super::super::tree::{LeafHasher, ROWS_PER_HASH_BLOCK, Tree};
 use super::GpuGroup;
 use super::transfer::Part;
 use crate::device::Device;
@@ -15,9 +15,6 @@ use obelysk_protocol::field::{M31, QM31};
 use obelysk_shard::kernels::proof::ProofKernels as _;
 use obelysk_shard::kernels::{CodeShape, CommitKernels as _};
 use std::sync::Mutex;
-
-/// Number of rows whose symbols fill one block of a leaf's hash.
-pub(super) const ROWS_PER_HASH_BLOCK: usize = 16;
 
 /// Assembles complete leaves from parts, each of which has the symbols of some rows for all
 /// `positions` leaves.
@@ -102,22 +99,15 @@ impl<D: Device> GpuGroup<D> {
         backend: &CudaBackend<D>,
         parts: &[Words<D>],
         code: CodeShape,
+        mut hasher: LeafHasher<D>,
     ) -> Tree<D> {
         let codewords = self.map_parts(parts, Words::data, |gpu, part| {
             gpu.temporarily_encoded(part, code)
         });
-        let count = parts.iter().map(|part| part.codeword_count(code)).sum();
-        let bytes = DIGEST_BYTES << code.log_n();
-        let mut states = None;
-        let mut first_row = 0;
         for part in codewords {
-            let gpu = backend.owner_of(part.data());
-            let local_states = states
-                .as_ref()
-                .map_or_else(|| gpu.buffer(bytes), |states| gpu.to_local(states));
-            gpu.absorb_all(&part, code, first_row, count, &local_states);
-            states = Some(local_states);
-            first_row += part.codeword_count(code);
+            backend
+                .owner_of(part.data())
+                .absorb_all(&part, code, &mut hasher);
         }
         // A tree stays resident until its segment is opened, so it goes to the GPU with the most
         // free memory.
@@ -126,11 +116,7 @@ impl<D: Device> GpuGroup<D> {
             .iter()
             .max_by_key(|gpu| gpu.free_bytes())
             .unwrap_or(backend);
-        let nodes = gpu.allocate_tree(code.log_n());
-        states
-            .iter()
-            .for_each(|states| gpu.copy_into(&states.slice(0, bytes), &nodes, 0));
-        gpu.build_tree_levels(nodes, code.log_n())
+        hasher.finish(gpu)
     }
 
     /// Returns the symbols of all codewords at these positions, leaf by leaf.

@@ -3,6 +3,7 @@
 
 use super::super::CudaBackend;
 use super::super::launch::{Buffer, Column, Placement, THREADS_PER_BLOCK};
+use super::super::tree::ROWS_PER_HASH_BLOCK;
 use super::GpuGroup;
 use crate::device::{Arg, Device};
 use obelysk_shard::kernels::layer::WitnessBuffers;
@@ -168,7 +169,7 @@ impl<D: Device> CudaBackend<D> {
             len: column.len,
         };
         let columns = columns.iter().zip(column_parts).map(to_column).collect();
-        let unit = row_log.map(|log| (WORD_BYTES * super::rows::ROWS_PER_HASH_BLOCK) << log);
+        let unit = row_log.map(|log| (WORD_BYTES * ROWS_PER_HASH_BLOCK) << log);
         let data = group.build_sharded(WORD_BYTES * rows.len, unit, |gpu, range| {
             gpu.concatenate(&rows.data.slices(&range))
         });

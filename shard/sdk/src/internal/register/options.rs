@@ -1,6 +1,7 @@
 //! Defines the options for registering a model.
 
 use super::Format;
+use crate::DeviceChoice;
 use obelysk_shard::registration::Codewords;
 
 /// The hash function that proofs use.
@@ -44,6 +45,9 @@ pub struct RegisterOptions {
     pub(super) hidden: bool,
     pub(super) accept_low_fidelity: bool,
     pub(super) format: Option<Format>,
+    /// The index of the GPU that encodes and hashes the weights.
+    pub(super) gpu: Option<usize>,
+    pub(super) gpu_only: bool,
 }
 
 impl Default for RegisterOptions {
@@ -56,6 +60,8 @@ impl Default for RegisterOptions {
             hidden: false,
             accept_low_fidelity: false,
             format: None,
+            gpu: None,
+            gpu_only: false,
         }
     }
 }
@@ -111,6 +117,22 @@ impl RegisterOptions {
     #[must_use]
     pub fn format(mut self, format: impl Into<Option<Format>>) -> Self {
         self.format = format.into();
+        self
+    }
+
+    /// Encodes and hashes the weights on this device; of several GPUs, the first is used. The model
+    /// id and all files are the same as with the CPU, which always calibrates and quantises. If the
+    /// GPU fails, the CPU takes over and an [`Event::Note`](crate::Event::Note) says so.
+    #[must_use]
+    pub fn device(mut self, device: DeviceChoice) -> Self {
+        self.gpu = device.first();
+        self
+    }
+
+    /// Makes a failure of the selected GPU an error, instead of a reason to continue on the CPU.
+    #[must_use]
+    pub fn gpu_only(mut self, gpu_only: bool) -> Self {
+        self.gpu_only = gpu_only;
         self
     }
 }

@@ -10,6 +10,7 @@ use super::streaming::{self, StreamingDriver};
 use super::{CommitOptions, Format};
 use crate::Error;
 use crate::error::RegistrationError;
+use crate::internal::encoder::Encoder;
 use crate::internal::host::{Host, format_bytes};
 use crate::internal::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use obelysk_model::IntegerModel;
@@ -93,6 +94,8 @@ pub struct Quantiser<'a> {
     source: &'a Path,
     progress_path: PathBuf,
     progress: Option<ProgressFolder>,
+    /// Encodes and hashes the segments that are committed while they are in memory.
+    encoder: Encoder<'a>,
 }
 
 impl<'a> Quantiser<'a> {
@@ -104,7 +107,14 @@ impl<'a> Quantiser<'a> {
             source,
             progress_path,
             progress: None,
+            encoder: Encoder::default(),
         }
+    }
+
+    /// Commits segments with this encoder instead of the CPU.
+    #[must_use]
+    pub fn with_encoder(self, encoder: Encoder<'a>) -> Self {
+        Self { encoder, ..self }
     }
 
     /// Writes the integer model into `dest`.
@@ -200,6 +210,7 @@ impl<'a> Quantiser<'a> {
             .insert(ProgressFolder::lock(self.host, &self.progress_path)?);
         let streamed = StreamingDriver::new(
             self.host,
+            &self.encoder,
             plan,
             &imported.tensors,
             self.source,

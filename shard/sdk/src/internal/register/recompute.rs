@@ -7,6 +7,7 @@ use super::{
     commit_integer_model, copy_integer_model, write_registration,
 };
 use crate::Error;
+use crate::internal::encoder::Encoder;
 use crate::internal::home::HomeFolder;
 use crate::internal::host::Host;
 use crate::internal::manifest::Listing;
@@ -44,11 +45,12 @@ pub fn recompute(
         .prefix(".check-")
         .tempdir_in(home.cache())?;
     let dest = staging.path();
+    let cpu = Encoder::default();
     // A source with a descriptor is already an integer model, and needs no quantising.
     if source.join("descriptor.bin").is_file() {
         check_disk_for_copy(host, source, dest)?;
         copy_integer_model(source, dest, Some(descriptor.blowup_log()))?;
-        commit_integer_model(host, commit_options, false, dest)?;
+        commit_integer_model(host, &cpu, commit_options, false, dest)?;
     } else {
         let request = QuantiseRequest {
             blowup_log: Some(descriptor.blowup_log()),
@@ -64,9 +66,9 @@ pub fn recompute(
             home.cache()
                 .join(format!("check-{}", hex::encode(claimed.id))),
         );
-        let written = quantiser
-            .quantise(request, dest)
-            .and_then(|quantised| write_registration(host, quantised, commit_options, false, dest));
+        let written = quantiser.quantise(request, dest).and_then(|quantised| {
+            write_registration(host, &cpu, quantised, commit_options, false, dest)
+        });
         quantiser.finish(written.is_ok());
         written?;
     }

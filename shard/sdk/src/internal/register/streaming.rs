@@ -7,6 +7,7 @@ use super::progress::{ProgressFolder, RecordKind};
 use super::{CommitOptions, check_disk};
 use crate::Error;
 use crate::error::RegistrationError;
+use crate::internal::encoder::Encoder;
 use crate::internal::host::{Host, format_bytes};
 use crate::internal::machine;
 use crate::internal::manifest;
@@ -90,6 +91,7 @@ fn file_stamp(path: &Path) -> Option<(u64, SystemTime)> {
 /// Drives the registration steps over all segments of one model.
 pub struct StreamingDriver<'a> {
     host: &'a dyn Host,
+    encoder: &'a Encoder<'a>,
     steps: Steps,
     source: SourceFiles<'a>,
     folder: &'a ProgressFolder,
@@ -115,6 +117,7 @@ impl<'a> StreamingDriver<'a> {
     /// different inputs.
     pub fn new(
         host: &'a dyn Host,
+        encoder: &'a Encoder<'a>,
         plan: Plan,
         tensors: &TensorStore,
         source: &'a Path,
@@ -145,7 +148,7 @@ impl<'a> StreamingDriver<'a> {
         )?;
         commit_options
             .iter()
-            .for_each(|commit_options| commit_options.warn_if_slow(host, plan.segments()));
+            .for_each(|commit_options| commit_options.warn_if_slow(host, encoder, plan.segments()));
         let memory = machine::memory().total;
         if memory != 0 && plan.memory_bytes() > memory {
             let needed = format_bytes(plan.memory_bytes());
@@ -167,6 +170,7 @@ impl<'a> StreamingDriver<'a> {
         }
         Ok(Self {
             host,
+            encoder,
             steps,
             source,
             folder,
@@ -352,10 +356,13 @@ impl<'a> StreamingDriver<'a> {
         let _ = std::fs::remove_file(oracle_path(dir, segment));
         self.host.release_memory();
         let committer = Committer::new(commit_options.suite, dir, commit_options.codewords);
-        let root =
-            committer.commit_weights_with(self.steps.plan().layout(), segment, weights, &|| {
-                self.host.release_memory()
-            })?;
+        let root = committer.commit_weights_with(
+            self.encoder,
+            self.steps.plan().layout(),
+            segment,
+            weights,
+            &|| self.host.release_memory(),
+        )?;
         self.folder
             .save_root(segment, &root, &commit_options.label())?;
         Ok(root)
