@@ -3,6 +3,8 @@
 
 mod cli;
 
+use obelysk_cuda::gpu::nccl;
+
 // Proving allocates and frees buffers of hundreds of megabytes. The system allocator returns each
 // buffer to the kernel and then incurs the page faults again, and its peak memory use is higher
 // (docs/performance.md).
@@ -35,7 +37,20 @@ const LARGE_ALLOCATION_DIVISOR: usize = 64;
 
 fn main() -> std::process::ExitCode {
     set_purge_delay(PURGE_DELAY_MS);
+    keep_nccl_on_loopback();
     cli::main()
+}
+
+/// Makes NCCL connect this process's GPUs over loopback, unless the user has chosen an interface.
+#[expect(
+    unsafe_code,
+    reason = "NCCL reads this setting only from the environment"
+)]
+fn keep_nccl_on_loopback() {
+    if !nccl::is_interface_chosen() {
+        // SAFETY: `main` has started no other thread yet, so nothing else reads the environment.
+        unsafe { std::env::set_var(nccl::INTERFACE_VARIABLE, nccl::LOOPBACK_INTERFACE) }
+    }
 }
 
 /// Makes the allocator return freed memory to the kernel immediately. Otherwise, a coordinator's

@@ -10,6 +10,7 @@
 mod boundary;
 mod committed;
 mod opening;
+mod prefetch;
 mod run;
 mod values;
 

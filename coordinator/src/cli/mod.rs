@@ -88,7 +88,8 @@ pub fn main() -> ExitCode {
         Command::Serve(_) => "info,obelysk_coordinator_server=warn",
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
         | Command::Node(NodeCommand::Join(_)) => "info",
-        _ => "error",
+        // The GPU backend warns when it falls back to something slower, which must not be silent.
+        _ => "error,obelysk_cuda=warn",
     };
     log_to_stderr(level, cli.log_format);
     if reports_progress(&cli.command) {

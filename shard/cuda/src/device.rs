@@ -14,18 +14,15 @@ pub enum DeviceError {
         "no NVIDIA driver on this machine (libcuda is missing): install one, or remove --device"
     )]
     NoDriver,
-    /// The driver failed to initialise or is too old.
-    #[error(
-        "the NVIDIA driver does not start ({0}): it may be older than CUDA 12; update it, or \
-         remove --device"
-    )]
+    /// The driver failed to initialise, is too old, or does not suit the run-time compiler. The text
+    /// gives the cause and the remedy.
+    #[error("the NVIDIA driver cannot be used: {0}, or remove --device")]
     Driver(String),
     /// The run-time compiler (NVRTC) is not installed.
     #[error(
         "no NVRTC on this machine (neither libnvrtc.so nor libnvrtc.so.12 is found): install CUDA \
          12's NVRTC, for example `pip install nvidia-cuda-nvrtc-cu12`, and put its folder on \
-         LD_LIBRARY_PATH; if you only have CUDA 13's libnvrtc.so.13, create a symlink to it named \
-         libnvrtc.so"
+         LD_LIBRARY_PATH; CUDA 13's libnvrtc.so.13 also works, through a symlink named libnvrtc.so, but only with a driver for CUDA 13 (580 or newer) and a GPU of sm_75 or newer"
     )]
     NoCompiler,
     /// The run-time compiler is too old.
@@ -66,7 +63,7 @@ pub enum DeviceError {
     },
     /// The kernels failed to compile.
     #[error(
-        "kernels do not compile for {architecture}: {log}; use CUDA 12's NVRTC 12.8 or newer, and \
+        "kernels do not compile for {architecture}: {log}; use CUDA 12's NVRTC 12.8 or newer (`pip install nvidia-cuda-nvrtc-cu12`), and if that does not help, \
          report this with the log"
     )]
     Compile {

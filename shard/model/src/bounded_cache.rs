@@ -169,6 +169,25 @@ impl<V, K: PartialEq> BoundedCache<V, K> {
         drop((replaced, evicted));
     }
 
+    /// Prepares to compute the value for `key` while the value for `in_use` is needed: evicts other
+    /// values until `weight`, the total of those two, fits. Returns `false`, and evicts nothing, if
+    /// `key` is already cached or the two exceed the limit.
+    pub fn make_space(&self, key: &K, weight: usize, in_use: &K) -> bool {
+        let mut table = self.table();
+        let is_cached = table.entries.iter().any(|entry| &entry.key == key);
+        let Some(limit) = self.limit().checked_sub(weight).filter(|_| !is_cached) else {
+            return false;
+        };
+        let in_use = table.remove(in_use);
+        let evicted = table.evict_for(key, limit);
+        if let Some(entry) = in_use {
+            table.push(entry.key, entry.value, entry.weight);
+        }
+        drop(table);
+        drop(evicted);
+        true
+    }
+
     /// Returns all values, from least to most recently used.
     #[must_use]
     pub fn values(&self) -> Vec<Arc<V>> {
@@ -269,6 +288,26 @@ mod tests {
         assert!(!is_cached(6) && is_cached(7));
         cache.clear();
         assert!(cache.values().is_empty());
+    }
+
+    #[test]
+    fn making_space_spares_the_value_in_use_and_keeps_a_cycle_hitting() {
+        let cache = BoundedCache::<(), usize>::new(5);
+        assert!(!cache.make_space(&1, 6, &0));
+        let mut loads = 0;
+        for current in (0..8).cycle().take(3 * 8) {
+            assert_eq!(
+                count_hits(&cache, current..current + 1),
+                usize::from(loads > 0)
+            );
+            let next = (current + 1) % 8;
+            if cache.make_space(&next, 2, &current) {
+                assert!(cache.get(&current).is_some() && cache.values().len() < 5);
+                cache.insert(next, Arc::new(()), 1);
+                loads += 1;
+            }
+        }
+        assert!(loads <= 8 + 2 * 5, "{loads}");
     }
 
     /// Returns the number of hits in one pass over these keys, each of weight 1.

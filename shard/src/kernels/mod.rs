@@ -86,6 +86,19 @@ pub trait CommitKernels: Send + Sync {
     fn base(&self, values: Vec<M31>) -> Self::Base;
     /// Moves stacked int8 rows into a buffer.
     fn int8(&self, values: Vec<i8>) -> Self::Int8;
+    /// Returns `true` if [`Self::int8`] can run on another thread without holding up kernels.
+    fn overlaps_uploads(&self) -> bool {
+        false
+    }
+    /// Reserves memory for one call of [`Self::int8`] with `len` values, and returns a handle on
+    /// which another thread can make that call while this backend runs kernels. Returns `None` if
+    /// the memory cannot be reserved.
+    fn reserving_int8(&self, _len: usize) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
     /// Moves extension elements into a buffer.
     fn ext(&self, values: Vec<QM31>) -> Self::Ext;
     /// Returns the number of elements in a buffer.

@@ -205,6 +205,11 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             .map(|assigned| assigned.input_state.as_slice())
     }
 
+    /// Returns the segment that this device works on after the one at `index`.
+    fn segment_after(&self, index: usize) -> Option<usize> {
+        self.segments.get(index + 1).map(|next| next.segment)
+    }
+
     /// Commits to the witnesses of this device's segments and returns their Merkle roots.
     pub fn commit(
         &mut self,
@@ -214,6 +219,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     ) -> Result<Vec<Digest>, JobError> {
         let mut roots = Vec::new();
         for (index, (previous, next)) in states.into_iter().enumerate() {
+            let next_segment = self.segment_after(index);
             let assigned = &mut self.segments[index];
             if assigned.segment > 0 {
                 let Ok((received, state)) = previous.recv() else {
@@ -241,7 +247,9 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     send_output,
                 )
             };
-            let committed = self.phases.time("commit", run_commit)?;
+            let committed = self.phases.time("commit", || {
+                model.prefetching(self.backend, assigned.segment, next_segment, run_commit)
+            })?;
             self.max_segment_bytes = self
                 .max_segment_bytes
                 .max(committed.bytes_without_codewords());
@@ -330,26 +338,29 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let backend = self.backend;
         let model = self.model;
         let mut opened = Vec::new();
-        for (assigned, (previous, next)) in self.segments.iter_mut().zip(starts) {
-            let start = if mode == Mode::Sequential && assigned.segment > 0 {
+        for (index, (previous, next)) in starts.into_iter().enumerate() {
+            let next_segment = self.segment_after(index);
+            let assigned = &mut self.segments[index];
+            let segment = assigned.segment;
+            let start = if mode == Mode::Sequential && segment > 0 {
                 let Ok(start) = previous.recv() else { break };
                 start
             } else {
                 *seed
             };
-            let committed =
-                assigned.take_or_recompute(backend, model, &statement.input, &mut self.phases)?;
-            let (claims, fork) = prove_claims(
-                backend,
-                model,
-                statement,
-                ForkSeeds::new(*seed).with_start(start),
-                assigned.segment,
-                &committed,
-                &mut self.phases,
-            )?;
-            let run_open = || job::open_in_fork(backend, model, assigned.segment, &committed, fork);
-            let (opening, closing) = self.phases.time("open", run_open)?;
+            let phases = &mut self.phases;
+            let prove_and_open = || -> Result<_, JobError> {
+                let committed =
+                    assigned.take_or_recompute(backend, model, &statement.input, phases)?;
+                let seeds = ForkSeeds::new(*seed).with_start(start);
+                let (claims, fork) = prove_claims(
+                    backend, model, statement, seeds, segment, &committed, phases,
+                )?;
+                let run_open = || job::open_in_fork(backend, model, segment, &committed, fork);
+                Ok((claims, phases.time("open", run_open)?))
+            };
+            let (claims, (opening, closing)) =
+                model.prefetching(backend, segment, next_segment, prove_and_open)?;
             let _ = next.send(next_start(mode, start, closing));
             progress.segment_done();
             opened.push((
@@ -375,26 +386,29 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let model = self.model;
         let mut reduced = Vec::new();
         for index in 0..self.segments.len() {
+            let next_segment = self.segment_after(index);
             let assigned = &mut self.segments[index];
-            let mut committed =
-                assigned.take_or_recompute(backend, model, &statement.input, &mut self.phases)?;
-            let (claims, fork) = prove_claims(
-                backend,
-                model,
-                statement,
-                ForkSeeds::new(*seed),
-                assigned.segment,
-                &committed,
-                &mut self.phases,
-            )?;
-            let run_reduce =
-                || job::reduce_in_fork(backend, model, assigned.segment, &committed, fork);
+            let current = assigned.segment;
+            let phases = &mut self.phases;
+            let prove_and_reduce = || -> Result<_, JobError> {
+                let committed =
+                    assigned.take_or_recompute(backend, model, &statement.input, phases)?;
+                let seeds = ForkSeeds::new(*seed);
+                let (claims, fork) = prove_claims(
+                    backend, model, statement, seeds, current, &committed, phases,
+                )?;
+                let run_reduce = || job::reduce_in_fork(backend, model, current, &committed, fork);
+                let reduction = phases.time("open", run_reduce)?;
+                Ok((committed, claims, reduction))
+            };
+            let (mut committed, claims, reduction) =
+                model.prefetching(backend, current, next_segment, prove_and_reduce)?;
             let Reduction {
                 rows: opening,
                 closing,
                 segment,
                 words: weight_codewords,
-            } = self.phases.time("open", run_reduce)?;
+            } = reduction;
             assigned.weight_codewords = weight_codewords;
             committed.drop_columns();
             assigned.cached = Some(CachedSegment::Ready(committed));
@@ -425,16 +439,20 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let backend = self.backend;
         let model = self.model;
         let mut trees = Vec::new();
-        for assigned in self.segments.iter_mut().rev() {
-            let committed = assigned.take_or_recompute(backend, model, input, &mut self.phases)?;
-            trees.push(job::answer_queries(
-                backend,
-                model,
-                assigned.segment,
-                &committed,
-                assigned.weight_codewords.as_ref(),
-                positions,
-            )?);
+        for index in (0..self.segments.len()).rev() {
+            let next_segment = self.segments[..index]
+                .last()
+                .filter(|next| next.needs_weights_to_answer())
+                .map(|next| next.segment);
+            let assigned = &mut self.segments[index];
+            let segment = assigned.segment;
+            let answer = || {
+                let committed =
+                    assigned.take_or_recompute(backend, model, input, &mut self.phases)?;
+                let codewords = assigned.weight_codewords.as_ref();
+                job::answer_queries(backend, model, segment, &committed, codewords, positions)
+            };
+            trees.push(model.prefetching(backend, segment, next_segment, answer)?);
         }
         trees.reverse();
         Ok(trees)
@@ -474,6 +492,11 @@ impl<B: Backend> AssignedSegment<B> {
         state_bytes
             + self.cached.as_ref().map_or(0, CachedSegment::bytes)
             + self.tree.as_ref().map_or(0, CommittedTree::bytes)
+    }
+
+    /// Returns `true` if answering the queries of mode 2 recomputes anything from the weights.
+    fn needs_weights_to_answer(&self) -> bool {
+        self.cached.is_none() || self.weight_codewords.is_none()
     }
 
     fn evict_witness(&mut self) {

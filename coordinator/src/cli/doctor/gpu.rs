@@ -4,7 +4,7 @@
 use super::Check;
 use crate::cli::output::format_size;
 use obelysk_cuda::DeviceError;
-use obelysk_cuda::gpu::compile::{MIN_ARCHITECTURE, target};
+use obelysk_cuda::gpu::compile::{MIN_ARCHITECTURE, target_for_driver};
 use obelysk_cuda::gpu::probe::{self, GpuInfo, Report};
 use obelysk_cuda::gpu::{MIN_FREE_BYTES, nccl};
 use obelysk_node::DeviceChoice;
@@ -63,13 +63,20 @@ fn check_report(requested: &DeviceChoice, report: &Report) -> Vec<Check> {
         Ok((major, minor)) => checks.push(Check::passed("nvrtc", format_args!("{major}.{minor}"))),
         Err(error) => checks.push(fail_or_warn(is_requested, "nvrtc", error)),
     }
+    // Without a compiler that suits the driver, no GPU has a target.
+    let driver = report
+        .compiler
+        .as_ref()
+        .and(report.driver.as_ref())
+        .ok()
+        .copied();
     checks.extend(
         report
             .cards
             .iter()
             .enumerate()
             .map(|(ordinal, gpu)| match gpu {
-                Ok(gpu) => check_gpu(gpu, requested.includes(ordinal), report.compiler.is_ok()),
+                Ok(gpu) => check_gpu(gpu, requested.includes(ordinal), driver),
                 Err(error) => fail_or_warn(
                     requested.includes(ordinal),
                     &format!("cuda:{ordinal}"),
@@ -105,7 +112,8 @@ fn fail_or_warn(is_requested: bool, name: &str, error: &DeviceError) -> Check {
     }
 }
 
-fn check_gpu(gpu: &GpuInfo, is_requested: bool, has_compiler: bool) -> Check {
+/// Checks a GPU. With a driver's version, it also checks that kernels can be compiled for both.
+fn check_gpu(gpu: &GpuInfo, is_requested: bool, driver: Option<u32>) -> Check {
     let name = format!("cuda:{}", gpu.ordinal);
     if gpu.architecture < MIN_ARCHITECTURE {
         let error = DeviceError::Architecture {
@@ -131,8 +139,8 @@ fn check_gpu(gpu: &GpuInfo, is_requested: bool, has_compiler: bool) -> Check {
         "{}, sm_{}, {free} of {memory} free",
         gpu.name, gpu.architecture
     );
-    if has_compiler {
-        match target(gpu.architecture) {
+    if let Some(driver) = driver {
+        match target_for_driver(gpu.architecture, driver) {
             Ok(target) => detail += &format!(", compiled for {target}"),
             Err(error) => return fail_or_warn(is_requested, &name, &error),
         }
@@ -169,7 +177,7 @@ mod tests {
             ..gpu(0, 90).unwrap()
         };
         assert_eq!(
-            [true, false].map(|is_requested| check_gpu(&full, is_requested, false).outcome),
+            [true, false].map(|is_requested| check_gpu(&full, is_requested, None).outcome),
             [Outcome::Failed, Outcome::Warned]
         );
     }

@@ -64,9 +64,17 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
 
     fn int8(&self, values: Vec<i8>) -> Column<D> {
         Column {
-            data: self.upload_sharded(cast_slice(&values)),
+            data: self.upload_weights(cast_slice(&values)),
             len: values.len(),
         }
+    }
+
+    fn overlaps_uploads(&self) -> bool {
+        self.device.has_copy_stream()
+    }
+
+    fn reserving_int8(&self, len: usize) -> Option<Self> {
+        self.with_reserved_weights(len)
     }
 
     fn ext(&self, values: Vec<QM31>) -> Ext<D> {

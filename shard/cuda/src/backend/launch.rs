@@ -186,6 +186,12 @@ impl<D: Device> Buffer<D> {
         or_abort(self.device.upload(&self.block.memory, self.start, bytes));
     }
 
+    /// Like [`Self::initialise`], on the copy stream. No queued kernel may use the buffer's memory.
+    pub(super) fn initialise_overlapped(&self, bytes: &[u8]) {
+        let memory = &self.block.memory;
+        or_abort(self.device.upload_overlapped(memory, self.start, bytes));
+    }
+
     /// Uploads bytes to `offset` in this buffer.
     pub(super) fn write(&self, offset: usize, bytes: &[u8]) {
         debug_assert!(

@@ -196,7 +196,6 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Wraps an allocation of `bytes` bytes that does not come from the pool.
-    #[expect(dead_code, reason = "all memory comes from the pool")]
     pub(super) fn adopt(&self, memory: D::Memory, bytes: usize) -> Buffer<D> {
         self.memory
             .view(Arc::new(Block::unpooled(memory)), 0, bytes)

@@ -28,6 +28,7 @@ mod microbenchmarks;
 mod monomials;
 mod multi_gpu;
 mod multiply;
+mod overlapped;
 mod pool;
 mod poseidon;
 mod program;
@@ -76,6 +77,8 @@ pub struct CudaBackend<D: Device> {
     poseidon: Arc<PoseidonCache<D>>,
     /// The resident input hidden state, if this backend was created for one particular segment.
     input_state: Option<Buffer<D>>,
+    /// The memory for one upload of weights, if this backend was created to load them ahead.
+    reserved_weights: Option<Buffer<D>>,
     /// Upper bound, in bytes, on the device memory that is treated as free.
     memory_limit: usize,
     /// The GPU group, if this backend is the group's first GPU and acts for the whole group.
@@ -101,6 +104,7 @@ impl<D: Device> Clone for CudaBackend<D> {
             constants,
             input_state,
             poseidon: self.poseidon.clone(),
+            reserved_weights: self.reserved_weights.clone(),
             group: self.group.clone(),
             first_gpu: self.first_gpu.clone(),
             ..*self
@@ -123,6 +127,7 @@ impl<D: Device> CudaBackend<D> {
             constants: Arc::default(),
             poseidon: Arc::default(),
             input_state: None,
+            reserved_weights: None,
             memory_limit: usize::MAX,
             group: None,
             first_gpu: None,

@@ -1,6 +1,8 @@
 //! Compiles kernel source for one GPU architecture at run time with NVRTC. Needs neither a driver
 //! nor a GPU.
 
+use super::probe::cuda_version;
+use super::symbols;
 use crate::device::DeviceError;
 use cudarc::nvrtc::result::{self, NvrtcError};
 use cudarc::nvrtc::sys;
@@ -29,7 +31,7 @@ pub struct Image {
 /// [`DeviceError::NoCompiler`] if NVRTC is missing, [`DeviceError::OldCompiler`] if it is older
 /// than 12.0, or [`DeviceError::Compile`] if the query fails.
 pub fn version() -> Result<(u32, u32), DeviceError> {
-    require_library()?;
+    require_functions(&["nvrtcVersion"])?;
     let mut major: c_int = 0;
     let mut minor: c_int = 0;
     // SAFETY: the library is present; both pointers refer to integers that outlive the call.
@@ -39,14 +41,59 @@ pub fn version() -> Result<(u32, u32), DeviceError> {
     check_version((major.max(0) as u32, minor.max(0) as u32))
 }
 
-/// Rejects older compilers. They lack functions that this module calls, and looking up a missing
-/// function panics.
+/// Rejects older compilers, which lack functions that this module calls.
 fn check_version((major, minor): (u32, u32)) -> Result<(u32, u32), DeviceError> {
     if major < MIN_COMPILER_VERSION {
         Err(DeviceError::OldCompiler { major, minor })
     } else {
         Ok((major, minor))
     }
+}
+
+/// Checks that a driver, whose version is encoded as `1000 * major + 10 * minor`, can run a
+/// compiler's machine code. That code runs on every driver of the same or a later major version.
+///
+/// # Errors
+/// [`DeviceError::Driver`] if the compiler's major version is newer than the driver's.
+pub fn check_driver(compiler: (u32, u32), driver: u32) -> Result<(), DeviceError> {
+    if compiler.0 > cuda_version(driver).0 {
+        Err(newer_than_driver(compiler, driver, "cannot run its code"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the error for compiled code that a driver cannot use. `problem` says what the driver
+/// does.
+pub(super) fn newer_than_driver(compiler: (u32, u32), driver: u32, problem: &str) -> DeviceError {
+    let (major, minor) = cuda_version(driver);
+    DeviceError::Driver(format!(
+        "NVRTC is version {}.{}, and the driver, which supports CUDA {major}.{minor}, {problem}; \
+         put an NVRTC no newer than the driver first on LD_LIBRARY_PATH (CUDA 12's is `pip install \
+         nvidia-cuda-nvrtc-cu12`; a file named libnvrtc.so anywhere on the path takes precedence), \
+         or update the driver",
+        compiler.0, compiler.1
+    ))
+}
+
+/// Like [`target`], and checks that a driver of this version can load the result.
+///
+/// # Errors
+/// The errors of [`target`] and [`check_driver`], or [`DeviceError::Driver`] if the target is PTX
+/// of a later version than the driver's own compiler reads.
+pub fn target_for_driver(architecture: u32, driver: u32) -> Result<String, DeviceError> {
+    let compiler = version()?;
+    check_driver(compiler, driver)?;
+    let target = target(architecture)?;
+    if is_ptx(&target) && compiler > cuda_version(driver) {
+        let problem = format!("cannot compile its PTX, which sm_{architecture} needs");
+        return Err(newer_than_driver(compiler, driver, &problem));
+    }
+    Ok(target)
+}
+
+fn is_ptx(target: &str) -> bool {
+    !target.starts_with("sm_")
 }
 
 /// Returns the compiler options for a target. They are part of the cache key.
@@ -70,14 +117,14 @@ pub fn target(architecture: u32) -> Result<String, DeviceError> {
     if supported.contains(&architecture) {
         return Ok(format!("sm_{architecture}"));
     }
-    let older = supported.into_iter().filter(|&a| a < architecture).max();
-    let older = older.ok_or_else(|| {
-        compile_error(
-            "nvrtcGetSupportedArchs",
-            format!("the compiler supports neither sm_{architecture} nor an older architecture"),
-        )
-    })?;
-    Ok(format!("compute_{older}"))
+    if let Some(older) = supported.iter().filter(|&&a| a < architecture).max() {
+        return Ok(format!("compute_{older}"));
+    }
+    let (major, minor) = version()?;
+    Err(compile_error(
+        &format!("sm_{architecture}"),
+        format!("NVRTC {major}.{minor} supports only newer GPUs"),
+    ))
 }
 
 /// Compiles the source `text` for a target returned by [`target`].
@@ -87,6 +134,7 @@ pub fn target(architecture: u32) -> Result<String, DeviceError> {
 /// does not compile.
 pub fn compile(text: &str, target: &str) -> Result<Image, DeviceError> {
     version()?;
+    require_functions(&symbols::COMPILER)?;
     let failed = |e: NvrtcError| compile_error(target, e);
     let source = CString::new(text).map_err(|e| compile_error(target, e))?;
     let program = Program(result::create_program(&source, Some(c"obelysk.cu")).map_err(failed)?);
@@ -101,10 +149,10 @@ pub fn compile(text: &str, target: &str) -> Result<Image, DeviceError> {
         .trim_start_matches(|c: char| !c.is_ascii_digit())
         .parse()
         .map_err(|e| compile_error(target, e))?;
-    let bytes = if target.starts_with("sm_") {
-        program.cubin().map_err(failed)?
-    } else {
+    let bytes = if is_ptx(target) {
         program.ptx().map_err(failed)?
+    } else {
+        program.cubin().map_err(failed)?
     };
     Ok(Image {
         bytes,
@@ -115,6 +163,7 @@ pub fn compile(text: &str, target: &str) -> Result<Image, DeviceError> {
 /// Returns the architectures that the compiler supports.
 fn supported_architectures() -> Result<Vec<u32>, DeviceError> {
     version()?;
+    require_functions(&symbols::COMPILER_TARGETS)?;
     let mut count: c_int = 0;
     // SAFETY: the library is present; the pointer refers to an integer.
     unsafe { sys::nvrtcGetNumSupportedArchs(&mut count) }
@@ -128,14 +177,16 @@ fn supported_architectures() -> Result<Vec<u32>, DeviceError> {
     Ok(supported.into_iter().map(|a| a as u32).collect())
 }
 
-/// Fails if the NVRTC library is missing, because any call into it would then panic.
-fn require_library() -> Result<(), DeviceError> {
+/// Fails if the NVRTC library or one of these functions is missing, because a call would then
+/// panic.
+fn require_functions(names: &[&str]) -> Result<(), DeviceError> {
     // SAFETY: loading the library runs its initialisers, which only set it up.
-    if unsafe { sys::is_culib_present() } {
-        Ok(())
-    } else {
-        Err(DeviceError::NoCompiler)
+    if !unsafe { sys::is_culib_present() } {
+        return Err(DeviceError::NoCompiler);
     }
+    // SAFETY: the library is present.
+    symbols::require(unsafe { sys::culib() }, names)
+        .map_err(|cause| compile_error("any GPU", cause))
 }
 
 fn compile_error(architecture: &str, reason: impl std::fmt::Display) -> DeviceError {
@@ -189,6 +240,17 @@ fn log_to_string(log: &[c_char]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compiler_may_be_ahead_of_the_driver_only_in_its_minor_version() {
+        assert_eq!(check_driver((12, 9), 12_000), Ok(()));
+        assert_eq!(check_driver((12, 9), 13_000), Ok(()));
+        let message = check_driver((13, 0), 12_090).unwrap_err().to_string();
+        assert!(
+            message.contains("13.0") && message.contains("CUDA 12.9"),
+            "{message}"
+        );
+    }
 
     #[test]
     fn old_compiler_is_rejected_and_the_error_names_its_version() {

@@ -1,7 +1,8 @@
 //! Allocates GPU memory from the driver's stream-ordered pool, so that freeing it never blocks.
 
 use super::driver_error;
-use crate::device::{DeviceError, QUEUED_BYTES};
+use super::queue::Queue;
+use crate::device::DeviceError;
 use cudarc::driver::{CudaContext, CudaStream, DriverError, result, sys};
 use std::ffi::c_void;
 use std::sync::Arc;
@@ -11,24 +12,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub struct GpuMemory {
     address: sys::CUdeviceptr,
     bytes: usize,
-    stream: Arc<CudaStream>,
+    queue: Arc<Queue>,
     /// The GPU's count of allocated bytes, from which `Drop` subtracts this allocation.
     used_bytes: Arc<AtomicUsize>,
 }
 
 impl GpuMemory {
-    /// Allocates `bytes` bytes, which the caller has already added to `used`.
+    /// Allocates `bytes` bytes, which the caller has already added to `used`. Other streams may use
+    /// the memory only after `stream` has reached the allocation. The GPU must be bound.
     pub(super) fn new(
-        stream: &Arc<CudaStream>,
+        queue: &Arc<Queue>,
+        stream: &CudaStream,
         bytes: usize,
         used: Arc<AtomicUsize>,
     ) -> Result<Self, DriverError> {
-        let context = stream.context();
-        context.bind_to_thread()?;
         // SAFETY: only `Drop` frees the memory, with the matching call. Only kernels can read it
         // before it is written, and their inputs are written first.
         let address = unsafe {
-            if context.has_async_alloc() {
+            if queue.context().has_async_alloc() {
                 result::malloc_async(stream.cu_stream(), bytes)
             } else {
                 result::malloc_sync(bytes)
@@ -37,7 +38,7 @@ impl GpuMemory {
         Ok(Self {
             address,
             bytes,
-            stream: stream.clone(),
+            queue: queue.clone(),
             used_bytes: used,
         })
     }
@@ -46,40 +47,13 @@ impl GpuMemory {
         self.address
     }
 
-    pub(super) fn write(&self, offset: usize, bytes: &[u8]) -> Result<(), DeviceError> {
-        self.check_bounds("upload", offset, bytes.len())?;
-        if bytes.len() <= QUEUED_BYTES {
-            // SAFETY: the range is within this allocation. The source is pageable, so the driver
-            // has its own copy when the call returns.
-            let queued = unsafe {
-                result::memcpy_htod_async(
-                    self.address + offset as u64,
-                    bytes,
-                    self.stream.cu_stream(),
-                )
-            };
-            return queued.map_err(driver_error("upload"));
-        }
-        // SAFETY: the range is within this allocation; the call returns after the source has been
-        // read.
-        unsafe { result::memcpy_htod_sync(self.address + offset as u64, bytes) }
-            .map_err(driver_error("upload"))
-    }
-
-    pub(super) fn read(&self, offset: usize, out: &mut [u8]) -> Result<(), DeviceError> {
-        self.check_bounds("download", offset, out.len())?;
-        // SAFETY: the range is within this allocation; the call waits for all earlier work and
-        // returns after `out` is written.
-        unsafe { result::memcpy_dtoh_sync(out, self.address + offset as u64) }
-            .map_err(driver_error("download"))
-    }
-
-    pub(super) fn check_bounds(
+    /// Returns the address of a range of `bytes` bytes, or fails if it exceeds the allocation.
+    pub(super) fn range_address(
         &self,
         operation: &str,
         offset: usize,
         bytes: usize,
-    ) -> Result<(), DeviceError> {
+    ) -> Result<u64, DeviceError> {
         let end = offset.checked_add(bytes).filter(|&end| end <= self.bytes);
         let out_of_bounds = || DeviceError::Failed {
             at: operation.to_owned(),
@@ -88,23 +62,25 @@ impl GpuMemory {
                 self.bytes
             ),
         };
-        end.map(|_| ()).ok_or_else(out_of_bounds)
+        end.map(|_| self.address + offset as u64)
+            .ok_or_else(out_of_bounds)
     }
 }
 
 impl Drop for GpuMemory {
     fn drop(&mut self) {
         self.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        let context = self.stream.context();
-        // If the GPU is lost, its memory is gone too and there is nothing to free.
-        if context.bind_to_thread().is_err() {
+        let is_pooled = self.queue.context().has_async_alloc();
+        // If the GPU is lost or hung, its memory is gone too and there is nothing to free.
+        if self.queue.bind().is_err() || !(is_pooled || self.queue.may_release()) {
             return;
         }
         // SAFETY: `new` allocated the memory with the matching call, and it is freed only once.
-        // Kernels that use it were launched earlier on the same stream.
+        // Kernels that use it were launched earlier on this stream, and the calls that use other
+        // streams wait for them before they return.
         let freed = unsafe {
-            if context.has_async_alloc() {
-                result::free_async(self.address, self.stream.cu_stream())
+            if is_pooled {
+                result::free_async(self.address, self.queue.stream.cu_stream())
             } else {
                 result::free_sync(self.address)
             }

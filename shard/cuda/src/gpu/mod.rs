@@ -2,8 +2,8 @@
 //! time: the driver and the compiler are loaded when a GPU is opened, and a missing library gives
 //! an error that says what to install.
 //!
-//! All work goes to one stream in call order. Memory is allocated from the driver's pool and freed
-//! in the same order. GPUs older than [`compile::MIN_ARCHITECTURE`] and allocations beyond the
+//! Work goes to one stream in call order, except for overlapped uploads, which have a stream of
+//! their own. Memory is allocated from the driver's pool and freed in the same order. GPUs older than [`compile::MIN_ARCHITECTURE`] and allocations beyond the
 //! memory budget are rejected.
 
 pub mod cache;
@@ -12,16 +12,22 @@ mod memory;
 pub mod nccl;
 pub mod preset;
 pub mod probe;
+mod queue;
+mod staging;
+mod symbols;
+mod wait;
 
 pub use memory::GpuMemory;
 
-use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
+use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape, QUEUED_BYTES};
 use crate::source;
 use cudarc::driver::{
     CudaContext, CudaEvent, CudaFunction, CudaStream, DeviceRepr, DriverError, LaunchConfig,
-    PushKernelArg, sys,
+    PushKernelArg, result, sys,
 };
 use cudarc::nvrtc::Ptx;
+use queue::Queue;
+use staging::StagingRing;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,8 +45,11 @@ pub const MIN_FREE_BYTES: usize = 256 << 20;
 
 /// An open GPU with the kernels loaded.
 pub struct Gpu {
-    context: Arc<CudaContext>,
-    stream: Arc<CudaStream>,
+    queue: Arc<Queue>,
+    /// Pinned buffers for copies in the kernels' stream.
+    ordered_copies: StagingRing,
+    /// Pinned buffers for uploads in a second stream.
+    overlapped_copies: StagingRing,
     kernels: GpuModule,
     compiler: Compiler,
     device_info: DeviceInfo,
@@ -49,8 +58,19 @@ pub struct Gpu {
     link: Option<(Arc<nccl::Link>, usize)>,
 }
 
-/// A loaded kernel module: its kernels by name.
-pub struct GpuModule(BTreeMap<String, CudaFunction>);
+/// A loaded kernel module.
+pub struct GpuModule {
+    functions: BTreeMap<String, CudaFunction>,
+    queue: Arc<Queue>,
+}
+
+impl Drop for GpuModule {
+    fn drop(&mut self) {
+        if !self.queue.may_release() {
+            std::mem::forget(std::mem::take(&mut self.functions));
+        }
+    }
+}
 
 /// Compiler settings and the cache folder for compiled kernels.
 struct Compiler {
@@ -61,7 +81,7 @@ struct Compiler {
 }
 
 impl Compiler {
-    fn load(&self, context: &Arc<CudaContext>, text: &str) -> Result<GpuModule, DeviceError> {
+    fn load(&self, queue: &Arc<Queue>, text: &str) -> Result<GpuModule, DeviceError> {
         let options = compile::options(&self.target);
         let key = cache::Key {
             text,
@@ -71,9 +91,12 @@ impl Compiler {
         };
         let compile_image = || compile::compile(text, &self.target).map(|image| image.bytes);
         let load = |bytes: &[u8]| {
-            context
+            // Loading may wait for the queued kernels, without a timeout.
+            queue.finish(&queue.stream)?;
+            queue
+                .context()
                 .load_module(Ptx::from_binary(bytes.to_vec()))
-                .map_err(driver_error("loading kernels"))
+                .map_err(|error| self.load_error(error))
         };
         let module = cache::load_or_compile(&self.folder, &key, compile_image, load)?;
         let function = |kernel: &str| {
@@ -82,11 +105,31 @@ impl Compiler {
                 module.load_function(kernel).map_err(driver_error(kernel))?,
             ))
         };
-        source::declarations(text)
-            .into_keys()
-            .map(function)
-            .collect::<Result<_, _>>()
-            .map(GpuModule)
+        let functions = source::declarations(text).into_keys().map(function);
+        Ok(GpuModule {
+            functions: functions.collect::<Result<_, DeviceError>>()?,
+            queue: queue.clone(),
+        })
+    }
+
+    /// Converts the driver's refusal of compiled code. Some refusals mean that the driver and the
+    /// compiler do not suit each other, which no restart would cure.
+    fn load_error(&self, error: DriverError) -> DeviceError {
+        use sys::CUresult as Code;
+        match error.0 {
+            Code::CUDA_ERROR_UNSUPPORTED_PTX_VERSION
+            | Code::CUDA_ERROR_INVALID_IMAGE
+            | Code::CUDA_ERROR_NO_BINARY_FOR_GPU => compile::newer_than_driver(
+                self.version,
+                self.driver_version,
+                &format!("refused the code for {} ({error})", self.target),
+            ),
+            Code::CUDA_ERROR_JIT_COMPILER_NOT_FOUND => DeviceError::Driver(
+                "its PTX compiler (libnvidia-ptxjitcompiler) is missing; install the whole driver"
+                    .to_owned(),
+            ),
+            _ => driver_error("loading kernels")(error),
+        }
     }
 }
 
@@ -99,8 +142,7 @@ struct ExtArg([u32; 4]);
 unsafe impl DeviceRepr for ExtArg {}
 
 fn driver_error(operation: &str) -> impl Fn(DriverError) -> DeviceError {
-    let operation = operation.to_owned();
-    move |error| classify_error(error.0, operation.clone(), error.to_string())
+    move |error| classify_error(error.0, operation.to_owned(), error.to_string())
 }
 
 /// Converts a driver result code into a [`DeviceError`]. Running out of memory or launch resources
@@ -126,7 +168,7 @@ impl Gpu {
     /// reserve, capped by the GPU's preset if there is one.
     ///
     /// # Errors
-    /// [`DeviceError`] if the driver or compiler is missing or too old, if the GPU is missing, too
+    /// [`DeviceError`] if the driver or compiler is missing or too old, if they do not suit each other, if the GPU is missing, too
     /// old or short of memory, or if the kernels do not compile.
     pub fn open(ordinal: usize, folder: &Path, budget: Option<usize>) -> Result<Self, DeviceError> {
         let driver = probe::driver(ordinal)?;
@@ -153,15 +195,18 @@ impl Gpu {
             });
         }
         let version = compile::version()?;
-        let target = compile::target(info.architecture)?;
+        let target = compile::target_for_driver(info.architecture, driver)?;
         let compiler = Compiler {
             folder: folder.to_owned(),
             target,
             version,
             driver_version: driver,
         };
-        let kernels = compiler.load(&context, source::text())?;
-        let stream = context.default_stream();
+        let queue = Arc::new(Queue::new(&context));
+        let kernels = compiler.load(&queue, source::text())?;
+        let copy_stream = context
+            .new_stream()
+            .map_err(driver_error("opening the GPU"))?;
         memory::retain_pool_memory(&context)?;
         let preset_budget =
             preset::find(&info.name, info.architecture).map_or(usize::MAX, |p| p.budget_bytes);
@@ -174,8 +219,9 @@ impl Gpu {
             budget,
         };
         Ok(Self {
-            context,
-            stream,
+            ordered_copies: StagingRing::new(&queue, queue.stream.clone())?,
+            overlapped_copies: StagingRing::new(&queue, copy_stream)?,
+            queue,
             kernels,
             compiler,
             device_info,
@@ -184,10 +230,32 @@ impl Gpu {
         })
     }
 
-    fn bind_context(&self) -> Result<(), DeviceError> {
-        self.context
-            .bind_to_thread()
-            .map_err(driver_error("binding the GPU context"))
+    fn ordinal(&self) -> usize {
+        self.queue.context().ordinal()
+    }
+
+    /// Allocates within the budget, in the order of `stream`. The GPU must be bound.
+    fn allocate_in(&self, stream: &CudaStream, bytes: usize) -> Result<GpuMemory, DeviceError> {
+        let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let full = || DeviceError::Full {
+            wanted: bytes,
+            used,
+            budget: self.device_info.budget,
+        };
+        let allocation = if used.saturating_add(bytes) > self.device_info.budget {
+            Err(full())
+        } else {
+            GpuMemory::new(&self.queue, stream, bytes, self.used_bytes.clone()).map_err(|error| {
+                match error.0 {
+                    sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY => full(),
+                    _ => driver_error("allocation")(error),
+                }
+            })
+        };
+        if allocation.is_err() {
+            self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+        allocation
     }
 }
 
@@ -205,26 +273,21 @@ impl Device for Gpu {
     }
 
     fn allocate(&self, bytes: usize) -> Result<GpuMemory, DeviceError> {
-        let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let full = || DeviceError::Full {
-            wanted: bytes,
-            used,
-            budget: self.device_info.budget,
-        };
-        let allocation = if used.saturating_add(bytes) > self.device_info.budget {
-            Err(full())
-        } else {
-            GpuMemory::new(&self.stream, bytes, self.used_bytes.clone()).map_err(
-                |error| match error.0 {
-                    sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY => full(),
-                    _ => driver_error("allocation")(error),
-                },
-            )
-        };
-        if allocation.is_err() {
-            self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        }
-        allocation
+        self.queue.bind()?;
+        self.allocate_in(&self.queue.stream, bytes)
+    }
+
+    fn has_copy_stream(&self) -> bool {
+        true
+    }
+
+    fn allocate_idle(&self, bytes: usize) -> Result<GpuMemory, DeviceError> {
+        // The pool gives another stream only memory whose free has run, or makes that stream wait.
+        let stream = &self.overlapped_copies.stream;
+        self.queue.bind()?;
+        let memory = self.allocate_in(stream, bytes)?;
+        self.queue.finish(stream)?;
+        Ok(memory)
     }
 
     fn address(&self, memory: &GpuMemory) -> u64 {
@@ -232,8 +295,31 @@ impl Device for Gpu {
     }
 
     fn upload(&self, memory: &GpuMemory, offset: usize, bytes: &[u8]) -> Result<(), DeviceError> {
-        self.bind_context()?;
-        memory.write(offset, bytes)
+        let address = memory.range_address("upload", offset, bytes.len())?;
+        self.queue.admit()?;
+        if bytes.len() > QUEUED_BYTES {
+            // SAFETY: the range is within the allocation, whose free comes later in this stream.
+            return unsafe { self.ordered_copies.upload(address, bytes) };
+        }
+        // The driver puts so few bytes into the queue itself, which is cheaper than a buffer and
+        // its event.
+        // SAFETY: as above. The source is pageable, so the driver has its own copy when the call
+        // returns.
+        unsafe { result::memcpy_htod_async(address, bytes, self.queue.stream.cu_stream()) }
+            .map_err(driver_error("upload"))
+    }
+
+    fn upload_overlapped(
+        &self,
+        memory: &GpuMemory,
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<(), DeviceError> {
+        let address = memory.range_address("upload", offset, bytes.len())?;
+        // SAFETY: the range is within the allocation, which stays borrowed until the copies have
+        // finished, even if only some of them could be queued.
+        let queued = unsafe { self.overlapped_copies.upload(address, bytes) };
+        queued.and(self.queue.finish(&self.overlapped_copies.stream))
     }
 
     fn download(
@@ -242,8 +328,9 @@ impl Device for Gpu {
         offset: usize,
         out: &mut [u8],
     ) -> Result<(), DeviceError> {
-        self.bind_context()?;
-        memory.read(offset, out)
+        let address = memory.range_address("download", offset, out.len())?;
+        // SAFETY: the range is within the allocation.
+        unsafe { self.ordered_copies.download(address, out) }
     }
 
     fn reaches(&self, from: &Self) -> bool {
@@ -266,26 +353,19 @@ impl Device for Gpu {
         if !self.reaches(other) {
             return Ok(false);
         }
-        memory
-            .check_bounds("a copy between GPUs", to, bytes)
-            .and(from.check_bounds("a copy between GPUs", offset, bytes))?;
+        let destination = memory.range_address("a copy between GPUs", to, bytes)?;
+        let source = from.range_address("a copy between GPUs", offset, bytes)?;
         // Pool memory becomes usable by another stream only after this stream has reached its
         // allocation.
         self.synchronise()?;
         // SAFETY: both ranges are within allocations of these GPUs, which stay borrowed until the
         // copy has finished.
-        Ok(unsafe {
-            link.copy(
-                (*their_rank, from.address() + offset as u64),
-                (*rank, memory.address() + to as u64),
-                bytes,
-            )
-        })
+        Ok(unsafe { link.copy((*their_rank, source), (*rank, destination), bytes) })
     }
 
     fn compile(&self, text: &str) -> Result<GpuModule, DeviceError> {
-        self.bind_context()?;
-        self.compiler.load(&self.context, text)
+        self.queue.bind()?;
+        self.compiler.load(&self.queue, text)
     }
 
     unsafe fn launch(
@@ -301,10 +381,10 @@ impl Device for Gpu {
         };
         let function = module
             .unwrap_or(&self.kernels)
-            .0
+            .functions
             .get(kernel)
             .ok_or_else(missing)?;
-        self.bind_context()?;
+        self.queue.admit()?;
         let elements: Vec<ExtArg> = args
             .iter()
             .filter_map(|a| {
@@ -316,7 +396,7 @@ impl Device for Gpu {
             })
             .collect();
         let mut elements = elements.iter();
-        let mut builder = self.stream.launch_builder(function);
+        let mut builder = self.queue.stream.launch_builder(function);
         for arg in args {
             match arg {
                 Arg::Address(v) | Arg::U64(v) => builder.arg(v),
@@ -340,19 +420,21 @@ impl Device for Gpu {
     }
 
     fn synchronise(&self) -> Result<(), DeviceError> {
-        self.stream
-            .synchronize()
-            .map_err(driver_error("waiting for the GPU"))
+        self.queue.finish(&self.queue.stream)
     }
 
     fn mark(&self) -> Result<CudaEvent, DeviceError> {
+        self.queue.admit()?;
         // Without an explicit flag, the event would be created with timing disabled.
-        self.stream
+        self.queue
+            .stream
             .record_event(Some(sys::CUevent_flags::CU_EVENT_DEFAULT))
             .map_err(driver_error("recording a timing event"))
     }
 
     fn seconds(&self, from: &CudaEvent, to: &CudaEvent) -> Result<f64, DeviceError> {
+        self.queue.wait(from)?;
+        self.queue.wait(to)?;
         from.elapsed_ms(to)
             .map(|ms| f64::from(ms) / 1e3)
             .map_err(driver_error("reading a timing event"))

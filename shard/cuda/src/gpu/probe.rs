@@ -1,7 +1,7 @@
 //! Detects this machine's NVIDIA driver, run-time compiler and GPUs without `nvidia-smi`. Probing
 //! changes nothing.
 
-use super::{compile, driver_error};
+use super::{compile, driver_error, symbols};
 use crate::device::DeviceError;
 use cudarc::driver::{CudaContext, DriverError, result, sys};
 use std::ffi::c_int;
@@ -32,7 +32,7 @@ pub struct GpuInfo {
 pub struct Report {
     /// CUDA version of the driver: 12080 is 12.8.
     pub driver: Result<u32, DeviceError>,
-    /// Version of the run-time compiler.
+    /// Version of the run-time compiler, or an error if it is missing or does not suit the driver.
     pub compiler: Result<(u32, u32), DeviceError>,
     /// Detected GPUs; empty if there is no driver.
     pub cards: Vec<Result<GpuInfo, DeviceError>>,
@@ -45,9 +45,13 @@ pub fn report() -> Report {
     let count = driver.as_ref().map_or(0, |_| device_count().unwrap_or(0));
     let gpu =
         |ordinal| describe(&*CudaContext::new(ordinal).map_err(driver_error("opening the GPU"))?);
+    let compiler = compile::version().and_then(|version| match &driver {
+        Ok(driver) => compile::check_driver(version, *driver).map(|()| version),
+        Err(_) => Ok(version),
+    });
     Report {
         driver,
-        compiler: compile::version(),
+        compiler,
         cards: (0..count).map(gpu).collect(),
     }
 }
@@ -63,21 +67,37 @@ pub fn driver(ordinal: usize) -> Result<u32, DeviceError> {
     if !unsafe { sys::is_culib_present() } {
         return Err(DeviceError::NoDriver);
     }
+    // SAFETY: the driver is present.
+    let library = unsafe { sys::culib() };
+    let incomplete = |cause| DeviceError::Driver(format!("{cause}; install the driver again"));
+    symbols::require(library, &symbols::DRIVER_START).map_err(incomplete)?;
     result::init().map_err(|e| init_error(e, ordinal))?;
     let mut version: c_int = 0;
     // SAFETY: the driver is present; the pointer refers to an integer.
     unsafe { sys::cuDriverGetVersion(&mut version) }
         .result()
-        .map_err(|e| DeviceError::Driver(e.to_string()))?;
+        .map_err(start_error)?;
     let version = version.max(0) as u32;
     if version < MIN_DRIVER_VERSION {
+        let (major, minor) = cuda_version(version);
         return Err(DeviceError::Driver(format!(
-            "it supports only CUDA {}.{}",
-            version / 1000,
-            version % 1000 / 10
+            "it supports only CUDA {major}.{minor}; update it to one for CUDA 12 (525 or newer)"
         )));
     }
+    symbols::require(library, &symbols::DRIVER).map_err(incomplete)?;
     Ok(version)
+}
+
+/// Returns the major and minor CUDA version of a driver, which reports 12.8 as 12080.
+pub(super) const fn cuda_version(driver: u32) -> (u32, u32) {
+    (driver / 1000, driver % 1000 / 10)
+}
+
+fn start_error(error: DriverError) -> DeviceError {
+    DeviceError::Driver(format!(
+        "it does not start ({error}); check that `nvidia-smi` works, and restart the machine if \
+         the driver was updated"
+    ))
 }
 
 /// Converts an initialisation error. The driver also fails to initialise when the machine has no
@@ -88,7 +108,7 @@ fn init_error(error: DriverError, ordinal: usize) -> DeviceError {
             wanted: ordinal,
             found: 0,
         },
-        _ => DeviceError::Driver(error.to_string()),
+        _ => start_error(error),
     }
 }
 
@@ -112,7 +132,7 @@ pub fn gpus() -> Result<usize, DeviceError> {
 /// # Errors
 /// [`DeviceError::Driver`] if the query fails.
 pub(super) fn device_count() -> Result<usize, DeviceError> {
-    let count = CudaContext::device_count().map_err(|e| DeviceError::Driver(e.to_string()))?;
+    let count = CudaContext::device_count().map_err(start_error)?;
     Ok(count.max(0) as usize)
 }
 

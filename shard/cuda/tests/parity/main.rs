@@ -25,6 +25,7 @@ mod layers;
 #[cfg(target_os = "linux")]
 mod nccl;
 mod pocket;
+mod prefetch;
 mod proof;
 mod rng;
 mod segments;

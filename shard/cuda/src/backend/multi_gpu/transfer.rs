@@ -185,15 +185,24 @@ impl<D: Device> CudaBackend<D> {
 
     /// Uploads host bytes, sharded over all GPUs without duplication.
     pub(in super::super) fn upload_sharded(&self, bytes: &[u8]) -> Buffer<D> {
-        let Some(group) = self
-            .group
-            .as_deref()
-            .filter(|_| bytes.len() >> self.shard_min_log > 0)
-        else {
-            return self.upload(bytes);
+        self.sharded(bytes.len(), |gpu, range| {
+            gpu.upload_overlapped(&bytes[range])
+        })
+    }
+
+    /// Allocates memory that no queued kernel uses, sharded as by [`Self::upload_sharded`].
+    pub(in super::super) fn idle_sharded(&self, bytes: usize) -> Buffer<D> {
+        self.sharded(bytes, |gpu, range| gpu.idle_buffer(range.len()))
+    }
+
+    /// Builds a buffer from the shards that `make` returns. A short buffer stays on this GPU.
+    fn sharded(&self, bytes: usize, make: impl Fn(&Self, Range<usize>) -> Buffer<D>) -> Buffer<D> {
+        let group = self.group.as_deref();
+        let Some(group) = group.filter(|_| bytes >> self.shard_min_log > 0) else {
+            return make(self, 0..bytes);
         };
-        group.build_sharded(bytes.len(), None, |gpu, range| {
-            gpu.upload(&bytes[range.clone()]).slice(0, range.len())
+        group.build_sharded(bytes, None, |gpu, range| {
+            make(gpu, range.clone()).slice(0, range.len())
         })
     }
 

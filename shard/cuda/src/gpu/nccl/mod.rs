@@ -5,17 +5,26 @@
 //! One thread issues both the send and the receive of a copy, in one NCCL group and on dedicated
 //! streams. The sending GPU therefore continues its work, and two copies cannot deadlock. NCCL's
 //! reductions are not used, because NCCL has no arithmetic in the proof's prime field.
+//!
+//! Every step has a timeout, after which the communicators are aborted.
 
-use super::Gpu;
+mod bootstrap;
+mod communicators;
+
+pub use bootstrap::{INTERFACE_VARIABLE, LOOPBACK_INTERFACE, is_interface_chosen};
+pub use communicators::Communicators;
+
+use super::queue::Queue;
+use super::wait::Timeout;
+use super::{Gpu, symbols};
 use crate::device::{Device as _, DeviceError};
-use cudarc::driver::sys::{CUresult, cuStreamQuery};
+use communicators::in_group;
 use cudarc::driver::{CudaStream, DriverError, result as driver};
 use cudarc::nccl::result::{self, NcclError};
 use cudarc::nccl::sys;
 use std::ffi::{CStr, c_int, c_void};
-use std::sync::atomic::AtomicPtr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The oldest version that cudarc has bindings for.
 const MIN_VERSION: (u32, u32) = (2, 22);
@@ -23,7 +32,9 @@ const MIN_VERSION: (u32, u32) = (2, 22);
 const STAGING_BYTES: usize = 32 << 20;
 /// Timeout for copying one staging buffer, which takes milliseconds on any bus. A copy never
 /// finishes if the path between the GPUs is blocked.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const COPY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Environment variable that changes the timeouts for connecting and for copying.
+const TIMEOUT_VARIABLE: &str = "OBELYSK_NCCL_TIMEOUT_MS";
 /// Number of bytes in the test copy that each GPU sends to each other GPU before the link is used.
 const TEST_COPY_BYTES: usize = 1 << 16;
 /// Troubleshooting hint that is appended to error messages.
@@ -50,6 +61,10 @@ pub fn version() -> Result<(u32, u32), DeviceError> {
         };
         return Err(DeviceError::Link(reason.to_owned()));
     }
+    // SAFETY: the library is present.
+    let library = unsafe { sys::culib() };
+    let incomplete = |cause| DeviceError::Link(format!("{cause}; install NCCL again"));
+    symbols::require(library, &["ncclGetVersion", "ncclGetErrorString"]).map_err(incomplete)?;
     let code = result::get_nccl_version().map_err(nccl_error)?.max(0) as u32;
     // Before 2.9 the minor version had one digit.
     let unit = if code < 10_000 { 1000 } else { 10_000 };
@@ -61,6 +76,7 @@ pub fn version() -> Result<(u32, u32), DeviceError> {
             MIN_VERSION.0, MIN_VERSION.1
         )));
     }
+    symbols::require(library, &symbols::NCCL).map_err(incomplete)?;
     Ok((major, minor))
 }
 
@@ -74,19 +90,12 @@ pub fn link(gpus: &mut [Gpu]) -> Result<(), DeviceError> {
     if gpus.len() < 2 {
         return Ok(());
     }
-    let communicators = Communicators::open(
-        &gpus
-            .iter()
-            .map(|gpu| gpu.context.ordinal())
-            .collect::<Vec<_>>(),
-    )?;
+    let ordinals: Vec<usize> = gpus.iter().map(Gpu::ordinal).collect();
+    let staging = gpus.iter().map(StagingBuffer::new);
     let ranks = Ranks {
-        communicators,
-        staging: gpus
-            .iter()
-            .map(StagingBuffer::new)
-            .collect::<Result<_, _>>()
-            .map_err(driver_error)?,
+        staging: staging.collect::<Result<_, _>>()?,
+        communicators: Communicators::open(&ordinals)?,
+        copy_timeout: Timeout::from_env(TIMEOUT_VARIABLE, COPY_TIMEOUT),
     };
     let count = gpus.len();
     let pairs = (0..count).flat_map(|rank| (0..count).map(move |next| (rank, next)));
@@ -100,14 +109,13 @@ pub fn link(gpus: &mut [Gpu]) -> Result<(), DeviceError> {
         let to = gpus[peer].allocate(TEST_COPY_BYTES)?;
         gpu.upload(&from, 0, &sent)?;
         gpu.synchronise().and(gpus[peer].synchronise())?;
-        // SAFETY: both allocations have that many bytes, are on these GPUs, and outlive the call.
-        unsafe {
-            ranks.copy(
-                (rank, from.address()),
-                (peer, to.address()),
-                TEST_COPY_BYTES,
-            )
-        }?;
+        let source = (rank, from.address());
+        // SAFETY: both allocations have that many bytes, are on these GPUs, and are freed only
+        // after the copy has finished or the ranks have been dropped.
+        if let Err(error) = unsafe { ranks.copy(source, (peer, to.address()), TEST_COPY_BYTES) } {
+            drop(ranks);
+            return Err(error);
+        }
         gpus[peer].download(&to, 0, &mut received)?;
         if received != sent {
             return Err(DeviceError::Link(
@@ -132,117 +140,56 @@ fn driver_error(error: DriverError) -> DeviceError {
     DeviceError::Link(format!("{error}; {HINT}"))
 }
 
-/// NCCL communicators for a set of GPUs, indexed by rank.
-pub struct Communicators(Vec<sys::ncclComm_t>);
-
-// SAFETY: any thread may use a communicator, one at a time; this type is not `Sync`.
-unsafe impl Send for Communicators {}
-
-impl Communicators {
-    /// Creates communicators for the GPUs with these ordinals.
-    ///
-    /// # Errors
-    /// [`DeviceError::Link`] if NCCL is missing or too old, or cannot initialise on these GPUs.
-    pub fn open(ordinals: &[usize]) -> Result<Self, DeviceError> {
-        version()?;
-        let ordinals: Vec<c_int> = ordinals.iter().map(|&ordinal| ordinal as c_int).collect();
-        let mut handles = vec![std::ptr::null_mut(); ordinals.len()];
-        // SAFETY: the library is present; both lists have that many entries.
-        unsafe {
-            result::comm_init_all(
-                handles.as_mut_ptr(),
-                handles.len() as c_int,
-                ordinals.as_ptr(),
-            )
-        }
-        .map_err(nccl_error)?;
-        Ok(Self(handles))
-    }
-}
-
-impl Drop for Communicators {
-    /// Aborts the communicators, which also ends a hanging copy. The aborts run in parallel,
-    /// because each may wait for the others.
-    fn drop(&mut self) {
-        std::thread::scope(|scope| {
-            for communicator in self
-                .0
-                .iter()
-                .map(|&communicator| AtomicPtr::new(communicator))
-            {
-                scope.spawn(move || {
-                    // SAFETY: created in `open` and aborted only once.
-                    unsafe { result::comm_abort(communicator.into_inner()) }.is_ok()
-                });
-            }
-        });
-    }
+fn timeout_error(step: &str, timeout: Timeout) -> DeviceError {
+    DeviceError::Link(format!(
+        "{step} did not finish within {timeout}; try NCCL_P2P_DISABLE=1; {HINT}"
+    ))
 }
 
 /// A staging buffer through which a GPU sends and receives. NCCL may let one GPU write directly
 /// into another's buffer, which pool memory does not allow.
 struct StagingBuffer {
+    queue: Arc<Queue>,
     stream: Arc<CudaStream>,
     address: u64,
 }
 
 impl StagingBuffer {
-    fn new(gpu: &Gpu) -> Result<Self, DriverError> {
-        let stream = gpu.context.new_stream()?;
-        // SAFETY: creating the stream bound the GPU's context. The buffer is written before it is
-        // read, and only `Drop` frees it.
-        let address = unsafe { driver::malloc_sync(STAGING_BYTES) }?;
-        Ok(Self { stream, address })
+    fn new(gpu: &Gpu) -> Result<Self, DeviceError> {
+        // Creating a stream or a buffer may wait for the GPU's kernels, without a timeout.
+        gpu.synchronise()?;
+        let stream = gpu.queue.context().new_stream().map_err(driver_error)?;
+        // SAFETY: the GPU's context is bound. The buffer is written before it is read, and only
+        // `Drop` frees it.
+        let address = unsafe { driver::malloc_sync(STAGING_BYTES) }.map_err(driver_error)?;
+        Ok(Self {
+            queue: gpu.queue.clone(),
+            stream,
+            address,
+        })
     }
 
+    /// Queues a copy within this GPU.
+    ///
     /// # Safety
-    /// `from` and `to` must each point to `bytes` bytes of this GPU's memory.
+    /// `from` and `to` must each point to `bytes` bytes of this GPU's memory, until the stream has
+    /// been waited for or this buffer has been dropped.
     unsafe fn copy(&self, from: u64, to: u64, bytes: usize) -> Result<(), DeviceError> {
-        self.stream
-            .context()
-            .bind_to_thread()
-            .map_err(driver_error)?;
+        self.queue.bind()?;
         // SAFETY: guaranteed by the caller.
         unsafe { driver::memcpy_dtod_async(to, from, bytes, self.stream.cu_stream()) }
-            .map_err(driver_error)?;
-        self.stream.synchronize().map_err(driver_error)
-    }
-
-    /// Polls until the stream is idle. Fails on an NCCL error or after `TIMEOUT`.
-    fn wait(&self, communicator: sys::ncclComm_t) -> Result<(), DeviceError> {
-        self.stream
-            .context()
-            .bind_to_thread()
-            .map_err(driver_error)?;
-        let started = Instant::now();
-        while started.elapsed() < TIMEOUT {
-            // SAFETY: the stream belongs to this staging buffer.
-            let status = unsafe { cuStreamQuery(self.stream.cu_stream()) };
-            let mut state = sys::ncclResult_t::ncclSuccess;
-            // SAFETY: the communicator lives as long as the staging buffer; the pointer refers to a
-            // result code.
-            unsafe { sys::ncclCommGetAsyncError(communicator, &mut state) }
-                .result()
-                .and(state.result())
-                .map_err(nccl_error)?;
-            if status != CUresult::CUDA_ERROR_NOT_READY {
-                return status.result().map_err(driver_error);
-            }
-            std::thread::yield_now();
-        }
-        Err(DeviceError::Link(format!(
-            "a copy did not finish within {} s; try NCCL_P2P_DISABLE=1",
-            TIMEOUT.as_secs()
-        )))
+            .map_err(driver_error)
     }
 }
 
 impl Drop for StagingBuffer {
     fn drop(&mut self) {
-        // SAFETY: allocated in `new` and freed only once; the driver waits for any work that still
-        // uses the buffer.
-        let free = |()| unsafe { driver::free_sync(self.address) };
-        if let Err(error) = self.stream.context().bind_to_thread().and_then(free) {
+        // A copy that an abort has not ended would block the GPU, so this wait marks it as hung.
+        if self.queue.finish(&self.stream).is_err() || !self.queue.may_release() {
+            return;
+        }
+        // SAFETY: allocated in `new` and freed only once; no work uses the buffer.
+        if let Err(error) = unsafe { driver::free_sync(self.address) } {
             tracing::debug!(%error, "failed to free GPU memory");
         }
     }
@@ -256,53 +203,77 @@ struct Ranks {
     // Dropped first, so that no copy is still using the staging buffers when they are freed.
     communicators: Communicators,
     staging: Vec<StagingBuffer>,
+    copy_timeout: Timeout,
 }
 
 impl Ranks {
     /// # Safety
     /// Both endpoints must point to `bytes` bytes of memory, on two different GPUs, that no other
-    /// work writes during the call.
+    /// work writes during the call. After an error, `self` must be dropped before they are reused.
     unsafe fn copy(&self, from: Endpoint, to: Endpoint, bytes: usize) -> Result<(), DeviceError> {
-        let [(outgoing, sender), (incoming, receiver)] =
-            [from.0, to.0].map(|rank| (&self.staging[rank], self.communicators.0[rank]));
-        let data_type = sys::ncclDataType_t::ncclUint8;
-        let stream = |staging: &StagingBuffer| staging.stream.cu_stream().cast();
+        let outgoing = &self.staging[from.0];
+        let incoming = &self.staging[to.0];
         for offset in (0..bytes).step_by(STAGING_BYTES) {
             let count = STAGING_BYTES.min(bytes - offset);
             // SAFETY: the range is within the memory that the caller guarantees, and within the
             // staging buffer.
             unsafe { outgoing.copy(from.1 + offset as u64, outgoing.address, count) }?;
-            result::group_start().map_err(nccl_error)?;
-            // SAFETY: each staging buffer, its stream and its communicator belong to the same GPU.
-            let issued = unsafe {
-                result::send(
-                    outgoing.address as *const c_void,
-                    count,
-                    data_type,
-                    to.0 as c_int,
-                    sender,
-                    stream(outgoing),
-                )
-                .and_then(|_| {
-                    result::recv(
-                        incoming.address as *mut c_void,
-                        count,
-                        data_type,
-                        from.0 as c_int,
-                        receiver,
-                        stream(incoming),
-                    )
-                })
-            };
-            // The group must be ended even if one of its calls failed.
-            issued.and(result::group_end()).map_err(nccl_error)?;
-            outgoing
-                .wait(sender)
-                .and_then(|()| incoming.wait(receiver))?;
-            // SAFETY: as for the outgoing copy above.
+            self.queue_transfer(from.0, to.0, count)?;
+            // SAFETY: as for the outgoing copy.
             unsafe { incoming.copy(incoming.address, to.1 + offset as u64, count) }?;
+            self.wait(outgoing)?;
+            self.wait(incoming)?;
         }
         Ok(())
+    }
+
+    /// Queues a copy from one rank's staging buffer to another's, in the streams of both.
+    fn queue_transfer(&self, from: usize, to: usize, bytes: usize) -> Result<(), DeviceError> {
+        let data_type = sys::ncclDataType_t::ncclUint8;
+        let stream = |rank: usize| self.staging[rank].stream.cu_stream().cast();
+        let buffer = |rank: usize| self.staging[rank].address as *mut c_void;
+        let handles = &self.communicators.handles;
+        in_group(|| {
+            // SAFETY: a rank's staging buffer, stream and communicator belong to the same GPU, and
+            // the buffer has at least this many bytes.
+            unsafe {
+                result::send(
+                    buffer(from),
+                    bytes,
+                    data_type,
+                    to as c_int,
+                    handles[from],
+                    stream(from),
+                )
+                .map_err(nccl_error)?;
+                result::recv(
+                    buffer(to),
+                    bytes,
+                    data_type,
+                    from as c_int,
+                    handles[to],
+                    stream(to),
+                )
+                .map_err(nccl_error)?;
+            }
+            Ok(())
+        })?;
+        self.communicators.wait_until_ready("starting a copy")
+    }
+
+    /// Waits for a staging buffer's stream. Fails on an NCCL error or after the timeout.
+    fn wait(&self, staging: &StagingBuffer) -> Result<(), DeviceError> {
+        let event = staging.stream.record_event(None).map_err(driver_error)?;
+        let is_done = || {
+            // A failed copy also leaves its stream, so the state must be read after the event.
+            let has_passed = event.try_is_complete().map_err(driver_error)?;
+            Ok(self.communicators.are_ready()? && has_passed)
+        };
+        if self.copy_timeout.poll::<DeviceError>(is_done)? {
+            Ok(())
+        } else {
+            Err(timeout_error("a copy", self.copy_timeout))
+        }
     }
 }
 

@@ -1,0 +1,64 @@
+//! Reads, tiles and uploads the next segment's weights on a second thread, while a device works on
+//! the current segment.
+//!
+//! The calling thread evicts from the cache and reserves device memory before its work starts, and
+//! adds the weights to the cache after it. The work therefore sees the same free memory, and makes
+//! the same choices, however fast the second thread is.
+
+use super::{Backend, LoadedModel};
+use crate::registration::open_oracle;
+use obelysk_model::weights::segment_shapes;
+use obelysk_protocol::transcript::HashSuite;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+
+impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
+    /// Runs `work`, which may use the weights of segment `current`, and meanwhile loads those of
+    /// segment `next`. Nothing is loaded ahead if the backend cannot do both at once, or if the two
+    /// segments do not fit in the tile cache together.
+    ///
+    /// A device failure on the second thread unwinds on the calling thread. Other errors are
+    /// ignored here, because the next segment meets and reports them when it loads its weights.
+    pub(crate) fn prefetching<T>(
+        &self,
+        backend: &B,
+        current: usize,
+        next: Option<usize>,
+        work: impl FnOnce() -> T,
+    ) -> T {
+        let Some(next) = next else { return work() };
+        let bytes = self.tile_bytes(next);
+        let can_prefetch = bytes > 0
+            && backend.overlaps_uploads()
+            && self
+                .oracles
+                .make_space(&next, bytes + self.tile_bytes(current), &current);
+        let Some(loader) = can_prefetch
+            .then(|| backend.reserving_int8(bytes))
+            .flatten()
+        else {
+            return work();
+        };
+        let load = || open_oracle::<S, B>(&loader, &*self.model, &self.registered, &self.dir, next);
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, load);
+            let result = work();
+            if let Ok(thread) = thread
+                && let Ok(oracle) = thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+            {
+                self.oracles.insert(next, Arc::new(oracle), bytes);
+            }
+            result
+        })
+    }
+
+    /// Returns the size of a segment's weight tiles: whole rows for each base-256 digit.
+    fn tile_bytes(&self, segment: usize) -> usize {
+        let descriptor = &self.registered.descriptor;
+        let weights: usize = segment_shapes(descriptor, segment)
+            .iter()
+            .map(|(_, inputs, outputs)| inputs * outputs)
+            .sum();
+        weights.next_multiple_of(1 << descriptor.row_log()) * descriptor.weight_digits()
+    }
+}
