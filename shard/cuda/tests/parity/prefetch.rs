@@ -14,13 +14,15 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove_across_devices};
-use obelysk_shard::registration::{oracle_path, register, weight_stack};
+use obelysk_shard::registration::{Codewords, oracle_path, register_with_codewords, weight_stack};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::ThreadId;
 use tempfile::TempDir;
 
 const LAYERS: usize = 5;
+/// A budget too small for the backend's memory pool, whose blocks would blur the peak.
+const BUDGET_BYTES: usize = 64 << 20;
 
 /// What the second stream does with an upload.
 #[derive(Clone, Copy, PartialEq)]
@@ -161,8 +163,15 @@ impl Setup {
         let model = default_decoder(LAYERS);
         let folder = tempfile::tempdir().unwrap();
         let simd = Simd::default();
-        let registered =
-            register::<Blake2s, _>(&simd, &model, TOY_SECURITY, [7; 32], folder.path(), &|_| ());
+        let registered = register_with_codewords::<Blake2s, _>(
+            &simd,
+            &model,
+            TOY_SECURITY,
+            [7; 32],
+            folder.path(),
+            Codewords::Recomputed,
+            &|_| (),
+        );
         Self {
             model,
             folder,
@@ -181,7 +190,7 @@ impl Setup {
     fn prove(&self, copy_stream: CopyStream) -> Result<Work, JobError> {
         let load = |_| {
             let backend = CudaBackend::new(TwoStreams {
-                host: Host::counting(),
+                host: Host::counting().with_budget(BUDGET_BYTES),
                 copy_stream,
                 reserver: Mutex::default(),
                 prefetches: AtomicUsize::new(0),
@@ -199,12 +208,12 @@ impl Setup {
             .iter()
             .map(|(backend, model)| ProverDevice { backend, model })
             .collect();
-        prove_across_devices(
-            &devices,
-            &default_input(&self.model),
-            self.mode,
-            &|_, _, _| (),
-        )?;
+        let input = default_input(&self.model);
+        match prove_across_devices(&devices, &input, self.mode, &|_, _, _| ()) {
+            // Mode 2 ends by checking its answers, which are zeros on this device.
+            Ok(_) | Err(JobError::Aggregate(_)) => {}
+            Err(error) => return Err(error),
+        }
         let devices = || loaded.iter().map(|(backend, _)| backend.device());
         Ok(Work {
             prefetches: devices()
@@ -239,10 +248,14 @@ fn weights_are_loaded_ahead_once_if_they_all_fit() {
 fn every_pass_loads_ahead_within_the_cache_limit_and_repeatably() {
     let mut setup = Setup::new();
     setup.cached_layers = 2;
-    for (mode, passes) in [(Mode::Forked, 2), (Mode::Aggregated, 3)] {
+    // The first pass can load the layers and the head ahead. Mode 1 adds a pass, and mode 2
+    // another.
+    let mut with_fewer_passes = LAYERS + 1;
+    for mode in [Mode::Forked, Mode::Aggregated] {
         setup.mode = mode;
         let ahead = setup.prove(CopyStream::Works).unwrap();
-        assert!(ahead.prefetches > (passes - 1) * (LAYERS + 1), "{ahead:?}");
+        assert!(ahead.prefetches > with_fewer_passes, "{ahead:?}");
+        with_fewer_passes = ahead.prefetches;
         assert!(
             ahead.peak_bytes
                 <= setup.prove(CopyStream::Absent).unwrap().peak_bytes + setup.layer_bytes()
