@@ -6,7 +6,7 @@ wanted=$1 name=${2##*/}
 shift
 
 # `computing` tests run at low priority and may get no CPU for minutes, so they must not use leases, timeouts or
-# servers.
+# servers. The timeouts for a GPU and for NCCL are safe there, because they count polls and not time.
 case ${name%-*} in
     chain | compiler | jobs | obelysk_shard | parity | proofs | soundness) kind=computing ;;
     *) kind=timed ;;

@@ -5,14 +5,13 @@
 readonly minilm_source=hf:sentence-transformers/all-MiniLM-L6-v2@1110a243fdf4706b3f48f1d95db1a4f5529b4d41
 # NVRTC, CUDA's run-time compiler, which works without a GPU.
 readonly nvrtc_package=nvidia-cuda-nvrtc-cu12==12.9.86
-# Tests load NCCL and check that it fails cleanly without a driver.
+# Tests load NCCL and check that it fails cleanly without a driver. Copies run on the stand-in of tests/driver.
 readonly nccl_package=nvidia-nccl-cu12==2.32.7
 readonly cache=${OBELYSK_CI_CACHE-${CI:+${HOME:-/tmp}/.cache/obelysk-ci}}
 
 tools() {
     command -v cargo >/dev/null || { echo "no cargo: install rustup, then run again" >&2; return 1; }
     command -v cc >/dev/null || { echo "no C compiler: install gcc or clang, then run again" >&2; return 1; }
-    command -v g++ >/dev/null || { echo "no C++ compiler, which is needed to run GPU kernels on the CPU: install g++, then run again" >&2; return 1; }
     python3 -m pip --version || python3 -m ensurepip --user || { echo "no pip: install python3-pip, then run again" >&2; return 1; }
     local wanted found
     wanted=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
@@ -62,7 +61,7 @@ z3_solver() {
     cp tests/smt/requirements.txt "$ci/z3"
 }
 
-# Installs NVRTC, with which the tests compile every GPU kernel. They run the kernels on the CPU.
+# Installs NVRTC, with which the tests compile every GPU kernel. They run its PTX on the CPU.
 nvrtc() {
     local folder="$ci/nvrtc"
     if ! compgen -G "$folder/*/*/lib/libnvrtc.so.12" >/dev/null; then

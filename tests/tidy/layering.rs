@@ -24,6 +24,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-endpoint",
         "obelysk-shard",
         "obelysk-ptx",
+        "obelysk-test-driver",
         "obelysk-cuda",
         "obelysk-sdk",
         "obelysk-node",

@@ -23,6 +23,7 @@ mod faults;
 mod generation;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;
+mod gpu_faults;
 mod gpus;
 mod guidance;
 mod hidden;
@@ -43,6 +44,7 @@ mod run;
 mod sdk;
 mod secrets;
 mod seeds;
+mod stand_in;
 mod toy;
 mod transport;
 mod verdicts;

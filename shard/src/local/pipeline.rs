@@ -496,7 +496,9 @@ impl<B: Backend> AssignedSegment<B> {
 
     /// Returns `true` if answering the queries of mode 2 recomputes anything from the weights.
     fn needs_weights_to_answer(&self) -> bool {
-        self.cached.is_none() || self.weight_codewords.is_none()
+        let file = self.weight_codewords.as_ref();
+        let has_codewords = file.is_some_and(|file| file.leaves(&[]).is_some());
+        self.cached.is_none() || !has_codewords
     }
 
     fn evict_witness(&mut self) {

@@ -71,7 +71,7 @@ pub fn host_with_source(needed: &BTreeSet<&str>, text: &str, order: u64) -> Host
     Host::from_source(cache_folder(), &text, order).unwrap()
 }
 
-/// Returns the first GPU, if there is one.
+/// Returns the first GPU. Without one, the calling test runs on the stand-in driver instead.
 pub fn gpu() -> Option<Gpu> {
-    available_or_skip(Gpu::open(0, cache_folder(), None), "REQUIRE_GPU")
+    crate::stand_in::real_or_stand_in().map(|[gpu]| gpu)
 }

@@ -1,6 +1,6 @@
 //! Parity tests: every kernel must return the same bytes on a device as the reference backend. The
 //! tests always run on the CPU emulator, with several thread orders and split over several devices.
-//! They also run on a GPU if there is one.
+//! They also run on a GPU if there is one, and on the stand-in driver if not.
 //!
 //! With `REQUIRE_KERNELS=1`, a missing C++ compiler fails the tests instead of skipping them.
 //! `REQUIRE_GPU=1` does the same for a missing GPU.
@@ -31,6 +31,8 @@ mod rng;
 mod segments;
 mod self_test;
 mod split;
+mod stand_in;
+mod streams;
 mod tiles;
 mod weights;
 

@@ -1,13 +1,15 @@
-//! Tests direct copies between GPUs: with the real NCCL library as far as this machine allows.
+//! Tests direct copies between GPUs: with the real NCCL library as far as this machine allows, and
+//! in whole proofs with the stand-in for the driver and NCCL.
 //!
 //! With `REQUIRE_NCCL=1`, a missing library fails the test instead of skipping it.
 
 use crate::circuits::{default_decoder, default_input};
-use crate::devices::{available_or_skip, cache_folder};
+use crate::devices::available_or_skip;
 use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
+use crate::stand_in::{on_stand_in, open, real_or_stand_in};
 use obelysk_cuda::gpu::nccl::{Communicators, link, version};
 use obelysk_cuda::gpu::{Gpu, probe};
-use obelysk_cuda::{CudaBackend, DeviceError};
+use obelysk_cuda::{CudaBackend, Device as _, DeviceError, is_responsive};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_shard::hidden::hidden_len;
@@ -15,10 +17,16 @@ use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove_across_devices};
 use obelysk_shard::registration::{Codewords, register};
+use obelysk_test_driver::{Counts, LinkFault, Setting, StandIn};
+
+/// Copies that `link` makes to test two GPUs.
+const TEST_COPIES: usize = 2;
+/// Bytes of those copies.
+const TEST_BYTES: usize = TEST_COPIES << 16;
 
 /// Proves a decoder with `layers` layers on these GPUs in parallel, and asserts that the proof
-/// equals the CPU's. Returns the number of bytes that must be copied between two GPUs.
-fn assert_matches_cpu(gpus: &[CudaBackend<Gpu>], layers: usize) -> usize {
+/// equals the CPU's.
+fn assert_matches_cpu(gpus: &[CudaBackend<Gpu>], layers: usize) {
     let model = default_decoder(layers);
     let dir = tempfile::tempdir().unwrap();
     let input = default_input(&model);
@@ -49,39 +57,156 @@ fn assert_matches_cpu(gpus: &[CudaBackend<Gpu>], layers: usize) -> usize {
                 Codewords::Recomputed
             )
     );
-    // The hidden state after each layer, and the rows of the second GPU's two segments.
-    2 * 4 * hidden_len(&model.descriptor, &input) + 2 * (16 << model.descriptor.row_log())
 }
 
+fn open_linked(ordinals: [usize; 2]) -> [Gpu; 2] {
+    let mut gpus = ordinals.map(|ordinal| open(ordinal).unwrap());
+    link(&mut gpus).unwrap();
+    gpus
+}
+
+/// Returns one backend that splits all that it can between two GPUs.
+fn split_between([first, second]: [Gpu; 2]) -> CudaBackend<Gpu> {
+    CudaBackend::new(first)
+        .with_peers(&[CudaBackend::new(second)])
+        .with_shard_threshold(0)
+}
+
+fn is_linked(group: &CudaBackend<Gpu>) -> bool {
+    group.devices().any(|gpu| gpu.reaches(group.device()))
+}
+
+fn two_gpus() -> StandIn {
+    StandIn::default().with(Setting::Gpus, 2)
+}
+
+fn assert_all_communicators_closed(counts: &Counts) {
+    assert_eq!(
+        counts.get("ncclCommAbort"),
+        counts.get("ncclCommInitRankConfig")
+    );
+}
+
+/// `version` also checks that the library has every function that is called.
 #[test]
-fn nccl_links_two_gpus_or_reports_the_reason() {
+fn the_real_nccl_loads_and_refuses_missing_gpus() {
     let Some((major, minor)) = available_or_skip(version(), "REQUIRE_NCCL") else {
         return;
     };
     println!("NCCL {major}.{minor}");
-    for call in "CommInitAll CommAbort CommGetAsyncError GetErrorString GroupStart GroupEnd Send \
-                 Recv"
-        .split(' ')
-    {
-        // SAFETY: the library is present, and the symbol is never called.
-        assert!(
-            unsafe {
-                cudarc::nccl::sys::culib().get::<*const ()>(format!("nccl{call}").as_bytes())
-            }
-            .is_ok(),
-            "{call}"
-        );
-    }
-    if probe::gpus().is_ok_and(|gpus| gpus > 1) {
-        let mut gpus = [0, 1].map(|ordinal| Gpu::open(ordinal, cache_folder(), None).unwrap());
+    let missing = probe::gpus().unwrap_or(0);
+    let opened = Communicators::open(&[missing, missing + 1]);
+    assert!(matches!(opened, Err(DeviceError::Link(_))));
+}
+
+#[test]
+fn a_split_proof_on_two_gpus_matches_the_cpu() {
+    let Some(mut gpus) = real_or_stand_in::<2>() else {
+        return;
+    };
+    if available_or_skip(version(), "REQUIRE_NCCL").is_some() {
         link(&mut gpus).unwrap();
-        let [first, second] = gpus.map(CudaBackend::new);
-        assert_matches_cpu(&[first.clone(), second.clone()], 2);
-        assert_matches_cpu(&[first.with_peers(&[second]).with_shard_threshold(0)], 2);
-    } else {
-        let Err(error @ DeviceError::Link(_)) = Communicators::open(&[0, 1]) else {
-            panic!("opening two communicators must fail with fewer than two GPUs")
-        };
-        println!("SKIPPED, nothing was copied: {error}");
     }
+    let group = split_between(gpus);
+    let was_linked = is_linked(&group);
+    assert_matches_cpu(std::slice::from_ref(&group), 1);
+    assert_eq!(is_linked(&group), was_linked);
+}
+
+#[test]
+fn segments_on_two_gpus_pass_their_states_through_nccl() {
+    // The ranks differ from the ordinals.
+    let machine = StandIn::default()
+        .with(Setting::Gpus, 3)
+        .with(Setting::OccupiedGpu, 1);
+    let counts = on_stand_in(&machine, || {
+        assert!(matches!(open(1), Err(DeviceError::Occupied { .. })));
+        assert_matches_cpu(&open_linked([2, 0]).map(CudaBackend::new), 2);
+    });
+    let Some(counts) = counts else { return };
+    let model = default_decoder(2);
+    let state_bytes = 4 * hidden_len(&model.descriptor, &default_input(&model));
+    // The hidden state after the embedding and each layer, and the rows of the second GPU's two
+    // segments.
+    let bytes = 3 * state_bytes + 2 * (16 << model.descriptor.row_log());
+    assert_eq!(
+        counts.get("bytes between GPUs"),
+        (TEST_BYTES + bytes) as u64
+    );
+    assert_all_communicators_closed(&counts);
+}
+
+#[test]
+fn a_copy_can_exceed_the_staging_buffer() {
+    on_stand_in(&two_gpus(), || {
+        let gpus = open_linked([0, 1]);
+        let sent = (0..251).collect::<Vec<u8>>().repeat(140_000);
+        let [from, to] = gpus.each_ref().map(|gpu| gpu.allocate(sent.len()).unwrap());
+        let mut received = vec![0; sent.len() - 8];
+        gpus[0].upload(&from, 0, &sent).unwrap();
+        gpus[0].synchronise().unwrap();
+        let fetch = |offset| gpus[1].fetch(&to, (&gpus[0], &from), offset, sent.len() - 8);
+        assert!(fetch(9).is_err());
+        assert_eq!(fetch(8), Ok(true));
+        gpus[1].download(&to, 0, &mut received).unwrap();
+        assert!(received == sent[8..]);
+    });
+}
+
+#[test]
+fn a_faulty_link_is_refused_and_leaves_the_gpus_usable() {
+    for fault in LinkFault::ALL {
+        let counts = on_stand_in(&two_gpus().with(Setting::LinkFault, fault), || {
+            let mut gpus = [0, 1].map(|ordinal| open(ordinal).unwrap());
+            let Err(DeviceError::Link(message)) = link(&mut gpus) else {
+                panic!("the fault must be found");
+            };
+            let cause = match fault {
+                LinkFault::HungCreation => "connecting the GPUs did not finish",
+                LinkFault::HungConnection => "starting a copy did not finish",
+                LinkFault::HungCopy => "a copy did not finish",
+                LinkFault::FailedCopy => "system error",
+                LinkFault::CorruptedCopy => "corrupted",
+            };
+            assert!(
+                message.contains(cause) && message.contains("NCCL_"),
+                "{message}"
+            );
+            assert!(gpus.iter().all(is_responsive) && !gpus[0].reaches(&gpus[1]));
+        });
+        counts.iter().for_each(assert_all_communicators_closed);
+    }
+}
+
+#[test]
+fn a_link_that_breaks_later_is_closed_and_the_host_takes_over() {
+    let breaking = |fault, copies| {
+        two_gpus()
+            .with(Setting::LinkFault, fault)
+            .with(Setting::LinkFaultFromCopy, TEST_COPIES + copies)
+    };
+    for fault in [
+        LinkFault::HungConnection,
+        LinkFault::HungCopy,
+        LinkFault::FailedCopy,
+    ] {
+        on_stand_in(&breaking(fault, 0), || {
+            let gpus = open_linked([0, 1]);
+            let [from, to] = gpus.each_ref().map(|gpu| gpu.allocate(4).unwrap());
+            gpus[0].upload(&from, 0, &[1; 4]).unwrap();
+            gpus[0].synchronise().unwrap();
+            assert_eq!(gpus[1].fetch(&to, (&gpus[0], &from), 0, 4), Ok(false));
+            // The abandoned copy must not overwrite what comes through the host.
+            let mut received = [0; 4];
+            gpus[1].upload(&to, 0, &[2; 4]).unwrap();
+            gpus[1].download(&to, 0, &mut received).unwrap();
+            assert!(received == [2; 4] && !gpus[1].reaches(&gpus[0]));
+        });
+    }
+    let counts = on_stand_in(&breaking(LinkFault::HungCopy, 50), || {
+        let group = split_between(open_linked([0, 1]));
+        assert_matches_cpu(std::slice::from_ref(&group), 1);
+        assert!(!is_linked(&group), "the link should fail during the proof");
+    });
+    counts.iter().for_each(assert_all_communicators_closed);
 }
