@@ -4,6 +4,7 @@
 
 use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
 use crate::end_to_end::prove_and_verify;
+use obelysk_cuda::gpu::probe;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::graph::decoder::DecoderGraph;
@@ -86,7 +87,11 @@ fn pocket_decoder_proof_on_the_emulator_matches_the_cpu() {
 
 #[test]
 fn pocket_decoder_proof_on_a_gpu_matches_the_cpu() {
-    if let Some(gpu) = gpu() {
+    // The stand-in would interpret the same PTX as the test above, and the toy proofs cover what it
+    // adds: the driver's calls. So only a real GPU repeats this long proof.
+    if probe::gpus().is_ok()
+        && let Some(gpu) = gpu()
+    {
         assert_matches_cpu(&CudaBackend::new(gpu));
     }
 }
