@@ -8,6 +8,8 @@
 
 mod encoding;
 mod generation;
+#[cfg(test)]
+mod group_tests;
 
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::model_folder::ModelFolder;

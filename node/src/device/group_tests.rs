@@ -1,0 +1,208 @@
+//! Tests a node that splits its segments across a group of emulated GPUs.
+
+use super::tests::emulated_device;
+use super::*;
+use crate::job_bytes::{Challenge, CommitBlob, JobSpec};
+use crate::model_folder::REGISTERED_FILE;
+use crate::{NodeSuite, WorkKind, hidden};
+use obelysk_cuda::groups::form_group;
+use obelysk_cuda::host::Host;
+use obelysk_model::IntegerModel;
+use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::{Sequence, segment_count};
+use obelysk_protocol::verifier::proof::MODE_FORKED;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_shard::registration::{Codewords, register_with_codewords};
+use std::path::Path;
+
+/// Few queries and bits of grinding, so that the emulated devices finish quickly.
+const SECURITY: SecurityParams = SecurityParams {
+    queries: 12,
+    g_seed: 3,
+    g_fold: 2,
+    g_query: 4,
+};
+/// The segment of the first layer.
+const LAYER: u32 = 1;
+
+type TestEngine = DeviceEngine<NodeSuite, Host>;
+
+/// Returns an engine on these devices that shards everything, or on the CPU if there are none.
+fn engine(devices: Vec<Host>, models: &[ModelFolder]) -> TestEngine {
+    let group = form_group(devices).map(|group| group.with_shard_threshold(0));
+    DeviceEngine::on_backend(group, true, models.to_vec(), CacheLimits::default())
+}
+
+/// Returns the number of kernels that each GPU has launched since the last call.
+fn take_launches(engine: &TestEngine) -> Vec<usize> {
+    let DeviceEngine::Card(engine) = engine else {
+        return Vec::new();
+    };
+    let devices = engine.gpu.backend().devices();
+    devices.map(|gpu| gpu.take_counts().launches).collect()
+}
+
+fn save(model: &IntegerModel, registered: &Registered, dir: &Path) -> ModelFolder {
+    model.save(dir, None).unwrap();
+    std::fs::write(dir.join(REGISTERED_FILE), registered.write()).unwrap();
+    ModelFolder::open_any(dir).unwrap()
+}
+
+fn run(
+    engine: &TestEngine,
+    spec: &JobSpec,
+    kind: WorkKind,
+    segment: u32,
+    inputs: &[Vec<u8>],
+    challenge: &[u8],
+) -> Result<Vec<u8>, EngineError> {
+    let request = WorkRequest {
+        job: [0; 32],
+        model: spec.model,
+        kind,
+        segment,
+        spec: spec.encode(),
+        extra: challenge.to_vec(),
+    };
+    Ok(engine.run(&request, inputs, &|_| ())?.blob)
+}
+
+/// Commits every segment on `engine`, and returns the job's challenge.
+fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8> {
+    let mut challenge = Challenge {
+        output: Vec::new(),
+        roots: Vec::new(),
+        seed_nonce: 0,
+    };
+    let mut state = Vec::new();
+    let descriptor = &model.registered.descriptor;
+    let segments = segment_count(descriptor) as u32;
+    for segment in 0..segments {
+        // Only the last segment of an encoder has an output.
+        let channels = descriptor.width() as usize * usize::from(segment + 1 == segments);
+        let run = |kind| run(engine, spec, kind, segment, &state, &[]).unwrap();
+        let commit = CommitBlob::decode(&run(WorkKind::Commit), channels).unwrap();
+        challenge.roots.push(commit.root);
+        challenge.output = commit.output;
+        state = vec![run(WorkKind::Forward)];
+    }
+    while (challenge.open::<NodeSuite>(&model.registered, spec)).is_err() {
+        challenge.seed_nonce += 1;
+        assert!(challenge.seed_nonce < 1000, "the statement is invalid");
+    }
+    challenge.encode()
+}
+
+/// Registers a model with the group's encoder, then runs a layer's items on the group.
+fn assert_public_weights_use_every_gpu(group: &TestEngine, dir: &Path) {
+    let model = toy::model(5);
+    let cpu = engine(Vec::new(), &[]);
+    let [registered, on_gpu] = [&cpu, group].map(|engine| {
+        let encoder = engine.encoder();
+        let codewords = Codewords::default();
+        register_with_codewords::<NodeSuite, _>(
+            &encoder,
+            &model,
+            SECURITY,
+            [7; 32],
+            dir,
+            codewords,
+            &|_| (),
+        )
+        .unwrap()
+    });
+    assert!(on_gpu.id() == registered.id() && take_launches(group)[0] > 0);
+    let folder = save(&model, &registered, dir);
+    cpu.adopt(folder.clone());
+    group.adopt(folder.clone());
+    let spec = JobSpec {
+        model: folder.id,
+        mode: MODE_FORKED,
+        ids: vec![1, 2, 3, 4],
+        sequences: Vec::new(),
+        permit: None,
+    };
+    let challenge = challenge(&cpu, &folder, &spec);
+    let mut inputs = vec![run(&cpu, &spec, WorkKind::Forward, 0, &[], &[]).unwrap()];
+    for kind in [
+        WorkKind::Forward,
+        WorkKind::Commit,
+        WorkKind::Prove,
+        WorkKind::Open,
+    ] {
+        let [expected, output] = [&cpu, group]
+            .map(|engine| run(engine, &spec, kind, LAYER, &inputs, &challenge).unwrap());
+        assert!(output == expected, "{kind:?}");
+        let launches = take_launches(group);
+        assert!(!launches.contains(&0), "{kind:?}: {launches:?}");
+        if kind == WorkKind::Prove {
+            inputs.push(output);
+        }
+    }
+}
+
+fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
+    let mut model = toy::int16(&Int16Toy {
+        layers: 1,
+        hidden_weights: true,
+        ..Int16Toy::default()
+    });
+    if let Descriptor::Language(decoder) = &mut model.descriptor {
+        // Rows must be long enough for the random tails.
+        decoder.row_log = 16;
+    }
+    let registered = hidden::register(&model, [7; 32], dir, &|_| ());
+    let folder = save(&model, &registered.unwrap().unwrap(), dir);
+    let mut spec = JobSpec {
+        model: folder.id,
+        mode: MODE_FORKED,
+        ids: vec![3, 14, 15, 9],
+        sequences: vec![Sequence::greedy(3, 1)],
+        permit: None,
+    };
+    spec.permit = Some(hidden::permit(&folder, &spec, None).unwrap());
+    group.adopt(folder.clone());
+    let cpu = engine(Vec::new(), &[folder]);
+    let inputs = [run(&cpu, &spec, WorkKind::Forward, 0, &[], &[]).unwrap()];
+    let [expected, output] = [&cpu, group]
+        .map(|engine| run(engine, &spec, WorkKind::Forward, LAYER, &inputs, &[]).unwrap());
+    assert!(output == expected);
+    let launches = take_launches(group);
+    assert!(launches[0] > 0 && launches[1] == 0, "{launches:?}");
+}
+
+#[test]
+fn a_group_gives_the_outputs_of_the_cpu() {
+    let [kernels, public, hidden] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let Some(device) = emulated_device(kernels.path(), obelysk_cuda::source::text()) else {
+        return;
+    };
+    let group = engine(device.linked_devices(2, usize::MAX), &[]);
+    assert_public_weights_use_every_gpu(&group, public.path());
+    assert_hidden_weights_use_the_first_gpu(&group, hidden.path());
+}
+
+#[test]
+fn a_full_gpu_suggests_a_split_and_a_lost_member_loses_the_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let model = calibration::open_or_create(&dir.path().join("calibration")).unwrap();
+    let Some(device) = emulated_device(dir.path(), "") else {
+        return;
+    };
+    let spec = calibration::spec(model.id, 7);
+    let commit = |engine: &TestEngine| {
+        let outcome = run(engine, &spec, WorkKind::Commit, 0, &[], &[]);
+        outcome.unwrap_err().to_string()
+    };
+    let models = [model];
+    let error = commit(&engine(vec![device.with_budget(0)], &models));
+    assert!(error.contains("--split 2"), "{error}");
+    // A device without kernels fails an item, but still responds.
+    let healthy = || device.with_thread_order(0);
+    for (second, is_lost) in [(healthy(), false), (device.as_lost(), true)] {
+        let group = engine(vec![healthy(), second], &models);
+        assert!(!commit(&group).contains("--split"));
+        assert_eq!(group.lost().is_some(), is_lost);
+    }
+}
