@@ -1,14 +1,12 @@
-// Types and macros that every kernel uses. On a GPU, SHARED refers to the launch's dynamic shared
+// Types and macros that every kernel uses. SHARED refers to the launch's dynamic shared
 // memory, aligned for any element type.
 typedef unsigned int u32;
 typedef int i32;
 typedef unsigned long long u64;
 typedef long long i64;
-#ifndef SHARED
 #define SHARED(type, name) \
     extern __shared__ __align__(16) unsigned char shared_bytes[]; \
     type* name = (type*)shared_bytes
-#endif
 // Whether int8 products use tensor cores.
 #ifndef TENSOR_CORES
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800

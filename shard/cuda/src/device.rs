@@ -137,8 +137,8 @@ pub enum DeviceError {
     /// GPUs cannot copy directly to each other.
     #[error("NCCL cannot be used, so the GPUs of a proof copy through the host: {0}")]
     Link(String),
-    /// The kernels cannot be compiled for the emulated device on the CPU.
-    #[error("kernels cannot be compiled for this CPU: {0}; install g++, version 9 or newer")]
+    /// The emulated device cannot store or interpret the kernels' PTX.
+    #[error("the emulated GPU cannot load its kernels: {0}; if that file is writable, report this")]
     HostCompiler(String),
 }
 

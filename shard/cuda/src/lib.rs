@@ -4,8 +4,8 @@
 //! trait.
 //!
 //! [`gpu`] drives a real GPU through the CUDA driver and its run-time compiler. Both are loaded on
-//! demand, so the project builds and starts without them. [`host`] compiles the same kernels for
-//! the CPU and runs them thread by thread; tests compare its output byte for byte with the backends
+//! demand, so the project builds and starts without them. [`host`] interprets the PTX of the
+//! same kernels on the CPU; tests compare its output byte for byte with the backends
 //! of `obelysk-shard`.
 //!
 //! This is the only crate that calls foreign code. No kernel has access to a Fiat-Shamir

@@ -1,152 +1,155 @@
-//! Compiles CUDA kernels for the CPU into a shared library, once per source text. A generated
-//! wrapper for each kernel reads its arguments in the same way as the CUDA driver.
+//! Compiles CUDA source to PTX with NVRTC, once per source text, and loads it into the interpreter.
 
-use crate::device::DeviceError;
-use crate::source::declarations;
-use libloading::Library;
+use crate::device::{Arg, DeviceError, LaunchShape};
+use crate::gpu::compile;
 use obelysk_protocol::transcript::Blake2s;
+use obelysk_ptx::{Counts, Fault, Launch, Memory, Module};
 use std::collections::BTreeMap;
-use std::ffi::c_void;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
-/// C++ header that emulates CUDA's execution model on the CPU.
-const SHIM: &str = include_str!("shim.h");
-/// Compiler options. The fibers' thread-local state is stored in the library's own small TLS block.
-const OPTIONS: [&str; 7] = [
-    "-std=c++17",
-    "-O2",
-    "-g1",
-    "-shared",
-    "-fPIC",
-    "-fno-strict-aliasing",
-    "-ftls-model=initial-exec",
-];
-/// Source that starts with this line is compiled without optimisation. Use it for kernels that take
-/// longer to compile than to run.
+/// A first line for kernel source that has no effect: NVRTC always optimises.
 pub const UNOPTIMISED: &str = "// Not optimised.\n";
-/// Compilers to try.
-const COMPILERS: [&str; 3] = ["g++", "c++", "clang++"];
+/// The oldest architecture that NVRTC 13 supports. Like sm_70, it has no int8 tensor cores of the
+/// shape that the kernels use.
+const OLDEST_IN_NVRTC_13: u32 = 75;
+/// Number of modules that a process retains after use. Tests load the same few many times.
+const MAX_RETAINED_MODULES: usize = 32;
 
-/// Entry point that runs blocks `from..to` of a launch. Its arguments are: block count, threads per
-/// block, shared-memory bytes, kernel arguments, `from`, `to`, and the seed for the thread order.
-pub(super) type EntryPoint =
-    unsafe extern "C" fn(u32, u32, usize, *mut *mut c_void, u32, u32, u64) -> i32;
+/// A module that has been loaded, or that one thread is loading while it holds the lock.
+type ModuleSlot = Arc<Mutex<Option<Arc<Module>>>>;
 
-/// Kernels in a shared library.
+/// Kernels that the interpreter can run.
 pub struct Kernels {
-    entry_points: BTreeMap<String, EntryPoint>,
+    module: Arc<Module>,
+    /// The CUDA source, from which error messages quote.
+    text: String,
+    /// The cached PTX.
     pub(super) path: PathBuf,
-    // Declared last, so that it is dropped after the function pointers into it.
-    _library: Library,
 }
 
-fn compiler_error(reason: impl std::fmt::Display) -> DeviceError {
+fn load_error(reason: impl std::fmt::Display) -> DeviceError {
     DeviceError::HostCompiler(reason.to_string())
 }
 
+/// Returns the PTX target that is closest to an architecture.
+fn ptx_target(architecture: u32) -> Result<String, DeviceError> {
+    let target = compile::target(architecture)
+        .or_else(|_| compile::target(architecture.max(OLDEST_IN_NVRTC_13)))?;
+    Ok(target.replace("sm_", "compute_"))
+}
+
+fn module_slot(path: &Path) -> ModuleSlot {
+    static SLOTS: Mutex<BTreeMap<PathBuf, ModuleSlot>> = Mutex::new(BTreeMap::new());
+    let mut slots = SLOTS.lock().unwrap_or_else(PoisonError::into_inner);
+    if slots.len() >= MAX_RETAINED_MODULES && !slots.contains_key(path) {
+        slots.pop_first();
+    }
+    slots.entry(path.to_owned()).or_default().clone()
+}
+
+/// Loads the PTX at `path`, which is first compiled if it is missing or damaged.
+fn load(path: &Path, text: &str, target: &str) -> Result<Module, DeviceError> {
+    // NVRTC ends its output with a NUL, so a file without one is incomplete.
+    if let Ok(ptx) = std::fs::read_to_string(path)
+        && ptx.ends_with('\0')
+        && let Ok(module) = Module::parse(&ptx)
+    {
+        return Ok(module);
+    }
+    let image = compile::compile(text, target)?;
+    let file_error =
+        |error: &dyn std::fmt::Display| load_error(format!("{}: {error}", path.display()));
+    std::fs::create_dir_all(path.parent().unwrap_or(path)).map_err(|error| file_error(&error))?;
+    obelysk_files::replace(path, &image.bytes, obelysk_files::Access::Umask)
+        .map_err(|error| file_error(&error))?;
+    Module::parse(&String::from_utf8_lossy(&image.bytes)).map_err(|error| file_error(&error))
+}
+
 impl Kernels {
-    /// Compiles the source `text` into `folder`, unless the library already exists, and loads it.
-    pub(super) fn compile(folder: &Path, text: &str) -> Result<Self, DeviceError> {
-        let unit = translation_unit(text);
-        let path = folder.join(format!("obelysk-kernels-{}.so", cache_key(&unit)));
-        if !path.exists() {
-            // The lock keeps several threads from compiling the same source at once.
-            static COMPILE_LOCK: Mutex<()> = Mutex::new(());
-            let _guard = COMPILE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-            std::fs::create_dir_all(folder).map_err(compiler_error)?;
-            if !path.exists() {
-                build(&unit, &path, text.starts_with(UNOPTIMISED).then_some("-O0"))?;
-            }
-        }
-        // SAFETY: the library was compiled from our own source and has no initialisers.
-        let library = unsafe { Library::new(&path) }.map_err(compiler_error)?;
-        let mut entry_points = BTreeMap::new();
-        for kernel in declarations(text).into_keys() {
-            // SAFETY: every kernel's wrapper has this type.
-            let run = unsafe { library.get::<EntryPoint>(format!("run_{kernel}").as_bytes()) }
-                .map_err(compiler_error)?;
-            entry_points.insert(kernel.to_owned(), *run);
-        }
+    /// Compiles the source `text` for an architecture into `folder`, unless it is cached there.
+    pub(crate) fn compile(
+        folder: &Path,
+        text: &str,
+        architecture: u32,
+    ) -> Result<Self, DeviceError> {
+        let target = ptx_target(architecture)?;
+        let key = format!(
+            "{:?} {:?}\n{text}",
+            compile::options(&target),
+            compile::version()?
+        );
+        let digest = hex::encode(&Blake2s::hash(0, key.as_bytes())[..12]);
+        let path = folder.join(format!("obelysk-kernels-{digest}.ptx"));
+        let slot = module_slot(&path);
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let module = match slot.clone() {
+            Some(module) => module,
+            None => slot.insert(Arc::new(load(&path, text, &target)?)).clone(),
+        };
         Ok(Self {
-            entry_points,
+            module,
+            text: text.to_owned(),
             path,
-            _library: library,
         })
     }
 
-    pub(super) fn get(&self, kernel: &str) -> Result<&EntryPoint, DeviceError> {
-        let missing = || DeviceError::Kernel {
-            kernel: kernel.to_owned(),
-            reason: "no kernel has this name".to_owned(),
+    /// Interprets a launch.
+    pub(crate) fn run(
+        &self,
+        memory: &mut Memory,
+        kernel: &str,
+        launch: &Launch,
+        args: &[Arg],
+    ) -> Result<Counts, DeviceError> {
+        let code = self
+            .module
+            .kernel(kernel)
+            .ok_or_else(|| DeviceError::Kernel {
+                kernel: kernel.to_owned(),
+                reason: "no kernel has this name".to_owned(),
+            })?;
+        let arguments: Vec<&[u8]> = args.iter().map(arg_bytes).collect();
+        memory
+            .launch(code, launch, &arguments)
+            .map_err(|fault| DeviceError::Failed {
+                at: kernel.to_owned(),
+                reason: self.describe(&fault),
+            })
+    }
+
+    /// Describes a fault with its source line, whose number counts through all concatenated files.
+    fn describe(&self, fault: &Fault) -> String {
+        let quote = |line: u32| {
+            Some(
+                self.text
+                    .lines()
+                    .nth((line as usize).checked_sub(1)?)?
+                    .trim(),
+            )
         };
-        self.entry_points.get(kernel).ok_or_else(missing)
-    }
-}
-
-/// Builds the translation unit: the shim, the kernels, and a wrapper for each kernel.
-fn translation_unit(text: &str) -> String {
-    let mut unit = format!("{SHIM}\n{text}\n");
-    for kernel in declarations(text).into_keys() {
-        let _ = writeln!(
-            unit,
-            "extern \"C\" int run_{kernel}(uint32_t g, uint32_t t, size_t s, void** a, uint32_t \
-             from, uint32_t to, uint64_t seed) {{ return shim::launch(&{kernel}, g, t, s, a, \
-             from, to, seed); }}"
-        );
-    }
-    unit
-}
-
-fn cache_key(unit: &str) -> String {
-    let key = format!("{OPTIONS:?}{unit}");
-    hex::encode(&Blake2s::hash(0, key.as_bytes())[..12])
-}
-
-/// Compiles to a temporary file and renames it atomically, so that concurrent builds are safe.
-fn build(unit: &str, target: &Path, option: Option<&str>) -> Result<(), DeviceError> {
-    static COUNT: AtomicU32 = AtomicU32::new(0);
-    let unique_id = format!(
-        "{}-{}",
-        std::process::id(),
-        COUNT.fetch_add(1, Ordering::Relaxed)
-    );
-    let source = target.with_extension(format!("{unique_id}.cpp"));
-    let library_path = target.with_extension(format!("{unique_id}.so"));
-    std::fs::write(&source, unit).map_err(compiler_error)?;
-    let result = compile(&source, &library_path, option)
-        .and_then(|()| std::fs::rename(&library_path, target).map_err(compiler_error));
-    let _ = std::fs::remove_file(&source);
-    result
-}
-
-fn compile(
-    source: &PathBuf,
-    library_path: &PathBuf,
-    option: Option<&str>,
-) -> Result<(), DeviceError> {
-    for compiler in COMPILERS {
-        match Command::new(compiler)
-            .args(OPTIONS)
-            .args(option)
-            .arg("-o")
-            .arg(library_path)
-            .arg(source)
-            .output()
-        {
-            Ok(output) if output.status.success() => return Ok(()),
-            Ok(output) => {
-                return Err(compiler_error(format!(
-                    "{compiler}: {}",
-                    String::from_utf8_lossy(&output.stderr)
-                )));
+        let Some(site) = fault.site() else {
+            return fault.to_string();
+        };
+        match (quote(site.line), quote(site.call_line)) {
+            (Some(line), Some(call)) if site.line != site.call_line => {
+                format!("{fault}: `{line}` in `{call}`")
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(compiler_error(format!("{compiler}: {error}"))),
+            (Some(line), _) => format!("{fault}: `{line}`"),
+            (None, _) => fault.to_string(),
         }
     }
-    Err(compiler_error("there is no C++ compiler"))
+}
+
+/// Returns the interpreter's description of a launch.
+pub(crate) fn launch_of(shape: LaunchShape) -> Launch {
+    Launch::new(shape.blocks, shape.threads, shape.shared)
+}
+
+fn arg_bytes(arg: &Arg) -> &[u8] {
+    match arg {
+        Arg::Address(value) | Arg::U64(value) => bytemuck::bytes_of(value),
+        Arg::U32(value) => bytemuck::bytes_of(value),
+        Arg::Ext(value) => bytemuck::bytes_of(value),
+    }
 }

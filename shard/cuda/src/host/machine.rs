@@ -1,24 +1,22 @@
-//! Emulates a machine with several devices. On the CPU any kernel could read any memory, so this
-//! module tracks allocations in order to reject another device's addresses, as a real GPU would.
+//! The state that the emulated devices of one machine share: their memory, and the link between
+//! them.
 
-use std::collections::BTreeMap;
+use obelysk_ptx::Memory;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// State shared by the emulated devices of one machine.
 pub(super) struct Machine {
     /// Countdown of direct copies between devices. The copy that brings it to zero fails, and the
     /// link then stays down.
     copies_until_failure: AtomicUsize,
-    /// End address and device number of each allocation, keyed by start address.
-    allocations: Mutex<BTreeMap<u64, (u64, usize)>>,
+    memory: Mutex<Memory>,
 }
 
 impl Machine {
     pub(super) fn new(copies: usize) -> Self {
         Self {
             copies_until_failure: AtomicUsize::new(copies),
-            allocations: Mutex::default(),
+            memory: Mutex::default(),
         }
     }
 
@@ -35,29 +33,7 @@ impl Machine {
             .is_ok_and(|left| left > 1)
     }
 
-    fn allocations(&self) -> MutexGuard<'_, BTreeMap<u64, (u64, usize)>> {
-        self.allocations
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn record_allocation(&self, start: u64, bytes: usize, device: usize) {
-        self.allocations()
-            .insert(start, (start + bytes as u64, device));
-    }
-
-    pub(super) fn record_free(&self, start: u64) {
-        self.allocations().remove(&start);
-    }
-
-    /// Checks whether any of these values is an address in another device's memory.
-    pub(super) fn is_foreign(&self, device: usize, mut values: impl Iterator<Item = u64>) -> bool {
-        let allocations = self.allocations();
-        values.any(|address| {
-            allocations
-                .range(..=address)
-                .next_back()
-                .is_some_and(|(_, &(end, owner))| address < end && owner != device)
-        })
+    pub(super) fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -44,16 +44,24 @@ pub fn group(host: &Host, count: usize, failing_copy: usize) -> CudaBackend<Host
     form_groups(host.linked_devices(count, failing_copy), count)[0].with_shard_threshold(0)
 }
 
-/// Returns two emulated backends with shuffled threads: one device that runs blocks in reverse
-/// order, and a group of three that runs them in forward order. The test that all kernels are
-/// launched covers the natural thread order.
+/// Returns the emulator for the oldest architecture, which has no tensor cores.
+pub fn oldest_host() -> Option<Host> {
+    available_or_skip(Host::oldest(cache_folder(), 0), "REQUIRE_KERNELS")
+}
+
+/// Returns the emulator for the newest architecture, for which NVRTC uses another compiler.
+pub fn newest_host() -> Option<Host> {
+    available_or_skip(Host::newest(cache_folder(), 0), "REQUIRE_KERNELS")
+}
+
+/// Returns three emulated backends: one device of the oldest architecture, one of the newest that
+/// runs blocks in reverse order, and a group of three of the default architecture that shuffles its
+/// warps.
 pub fn hosts() -> Vec<CudaBackend<Host>> {
-    host().map_or_else(Vec::new, |host| {
-        vec![
-            CudaBackend::new(host.with_thread_order(3)),
-            group(&host.with_thread_order(6), 3, LINK_NEVER_FAILS),
-        ]
-    })
+    let oldest = oldest_host().map(CudaBackend::new);
+    let newest = newest_host().map(|host| CudaBackend::new(host.with_thread_order(3)));
+    let several = host().map(|host| group(&host.with_thread_order(6), 3, LINK_NEVER_FAILS));
+    [oldest, newest, several].into_iter().flatten().collect()
 }
 
 /// Returns the CPU emulator with modified kernel source. Only the kernels in `needed` are compiled.
@@ -65,7 +73,7 @@ pub fn host_with_source(needed: &BTreeSet<&str>, text: &str, order: u64) -> Host
     {
         text = text.replace(
             &format!("extern \"C\" __global__ void {kernel}("),
-            &format!("inline void {kernel}("),
+            &format!("__device__ inline void {kernel}("),
         );
     }
     Host::from_source(cache_folder(), &text, order).unwrap()

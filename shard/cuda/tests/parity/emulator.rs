@@ -46,7 +46,8 @@ fn device(barrier: &str, order: u64) -> Option<Host> {
     // Skip or fail under the same conditions as the tests of the real kernels.
     host()?;
     let text = format!(
-        "typedef unsigned int u32;\n{}",
+        "{}\n{}",
+        include_str!("../../kernels/prelude.cuh"),
         TEST_KERNELS.replace("BARRIER", barrier)
     );
     Some(Host::from_source(cache_folder(), &text, order).unwrap())
@@ -63,24 +64,15 @@ fn run_with_shape(
 ) -> Result<Vec<u32>, DeviceError> {
     let memory = device.allocate(256)?;
     let args = [Arg::Address(device.address(&memory))];
-    // SAFETY: each of these kernels takes one pointer to 64 words. `beside` writes one word more,
-    // which lands in the guard region.
+    // SAFETY: the emulator checks every access.
     unsafe { device.launch(None, kernel, shape, &args) }?;
-    let mut out = vec![0u8; 256];
-    let read = device.download(&memory, 0, &mut out);
-    if read.is_err() {
-        // The guard region was overwritten on purpose; dropping the memory would panic about it.
-        std::mem::forget(memory);
-    }
-    read.map(|()| {
-        out.chunks_exact(4)
-            .map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]))
-            .collect()
-    })
+    let mut out = vec![0u32; shape.threads as usize];
+    device.download(&memory, 0, bytemuck::cast_slice_mut(&mut out))?;
+    Ok(out)
 }
 
 #[test]
-fn result_is_wrong_only_when_the_barrier_is_missing() {
+fn missing_barrier_is_reported_with_its_source_line() {
     let expected: Vec<u32> = (0..64).map(|i| (i + 1) % 64).collect();
     for order in [0, 1, 2, 3, 4, 5] {
         let (Some(with_barrier), Some(without_barrier)) =
@@ -89,10 +81,10 @@ fn result_is_wrong_only_when_the_barrier_is_missing() {
             return;
         };
         assert_eq!(run(&with_barrier, "neighbour").unwrap(), expected);
-        assert_ne!(
-            run(&without_barrier, "neighbour").unwrap(),
-            expected,
-            "order {order}"
+        let error = run(&without_barrier, "neighbour").unwrap_err().to_string();
+        assert!(
+            error.contains("shared memory") && error.contains("`out[threadIdx.x] = values["),
+            "order {order}: {error}"
         );
     }
 }
@@ -124,6 +116,26 @@ fn out_of_bounds_write_is_detected() {
         run(&device, "beside"),
         Err(DeviceError::Failed { .. })
     ));
+}
+
+#[test]
+fn memory_of_another_device_and_unwritten_memory_cannot_be_read() {
+    let Some(device) = device("__syncthreads();", 0) else {
+        return;
+    };
+    let devices = device.linked_devices(2, 0);
+    let memory = devices[1].allocate(256).unwrap();
+    assert!(devices[1].download(&memory, 0, &mut [0; 4]).is_err());
+    let args = [Arg::Address(devices[1].address(&memory))];
+    // SAFETY: the emulator checks every access.
+    let launch = |device: &Host| unsafe { device.launch(None, "sums", SHAPE, &args) };
+    assert!(
+        launch(&devices[0])
+            .unwrap_err()
+            .to_string()
+            .contains("another device")
+    );
+    assert_eq!(launch(&devices[1]), Ok(()));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! tests always run on the CPU emulator, with several thread orders and split over several devices.
 //! They also run on a GPU if there is one, and on the stand-in driver if not.
 //!
-//! With `REQUIRE_KERNELS=1`, a missing C++ compiler fails the tests instead of skipping them.
+//! With `REQUIRE_KERNELS=1`, a missing NVRTC fails the tests instead of skipping them.
 //! `REQUIRE_GPU=1` does the same for a missing GPU.
 
 mod awkward_circuits;
