@@ -7,11 +7,15 @@ use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::points::weight_rows;
 use serde::Serialize;
 
-/// Number of 32-bit multiplications in a product of two extension field elements.
-const MULS_PER_EXT_PRODUCT: f64 = 16.0;
-/// Number of 32-bit multiplications in a product of an extension field element and a base field
-/// element.
-const MULS_PER_BASE_PRODUCT: f64 = 4.0;
+/// Cost of a product of two extension field elements, in 32-bit multiplications with 64-bit
+/// accumulation. With a prepared factor it compiles to 16 of those and to 24 simpler instructions,
+/// which run twice as fast.
+const MULS_PER_EXT_PRODUCT: f64 = 28.0;
+/// The same for a product of an extension field element and a base field element: 4 multiplications
+/// and 8 simpler instructions.
+const MULS_PER_BASE_PRODUCT: f64 = 8.0;
+/// Byte products per weight and opened position: one for each byte of a base field element.
+const PRODUCTS_PER_SYMBOL_TERM: f64 = 4.0;
 /// Extension field products per fraction of a LogUp tree: 3 to add fractions, 8 in the rounds of
 /// the layer's sumcheck, and 4 for binding.
 const PRODUCTS_PER_FRACTION: f64 = 15.0;
@@ -147,6 +151,24 @@ pub fn work(circuit: &Circuit, row_log: usize, blowup_log: usize) -> [(&'static 
         ("final", final_sumcheck),
         ("open", open),
     ]
+}
+
+/// Returns the further work of a segment's opening if its weights' codewords are not stored. Each
+/// of the `digits` bytes of every weight is read once and contributes to a symbol for each of the
+/// `queries` opened positions.
+#[must_use]
+pub fn recomputed_symbols(circuit: &Circuit, digits: usize, queries: usize) -> Work {
+    let weights: usize = circuit
+        .matrices
+        .iter()
+        .map(|matrix| matrix.inputs * matrix.outputs)
+        .sum();
+    let bytes = (weights * digits) as f64;
+    Work {
+        bytes,
+        byte_products: bytes * queries as f64 * PRODUCTS_PER_SYMBOL_TERM,
+        ..Work::default()
+    }
 }
 
 #[cfg(test)]

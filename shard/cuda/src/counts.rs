@@ -160,6 +160,32 @@ pub fn count_driver_calls(
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
 ) -> Result<Vec<(SegmentCounts, DriverCalls)>, JobError> {
+    let counted = prove_counted_with_calls(backend, model, input)?;
+    Ok(counted.segments.into_iter().zip(counted.calls).collect())
+}
+
+/// A proof with all counts of its device operations.
+#[non_exhaustive]
+pub struct CountedProof {
+    /// The proof.
+    pub proof: Proof,
+    /// Counts per segment, summed over all devices.
+    pub segments: Vec<SegmentCounts>,
+    /// Counts per device.
+    pub gpus: Vec<GpuCounts>,
+    /// Driver calls per segment, summed over all devices.
+    pub calls: Vec<DriverCalls>,
+}
+
+/// Like [`prove_counted_by_gpu`], but also returns the driver calls.
+///
+/// # Errors
+/// Same as [`prove_counted`].
+pub fn prove_counted_with_calls(
+    backend: &CudaBackend<Host>,
+    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
+    input: &PublicInput,
+) -> Result<CountedProof, JobError> {
     let segments = segment_count(&model.registered.descriptor);
     let calls = Mutex::new(vec![DriverCalls::default(); segments]);
     let take_calls = || backend.devices().map(Host::take_driver_calls);
@@ -168,9 +194,14 @@ pub fn count_driver_calls(
         let mut calls = calls.lock().unwrap_or_else(PoisonError::into_inner);
         take_calls().for_each(|step| calls[segment].add(&step));
     };
-    let (_, counts, _) = prove_and_count(backend, model, input, &after_step)?;
+    let (proof, segments, gpus) = prove_and_count(backend, model, input, &after_step)?;
     let calls = calls.into_inner().unwrap_or_else(PoisonError::into_inner);
-    Ok(counts.into_iter().zip(calls).collect())
+    Ok(CountedProof {
+        proof,
+        segments,
+        gpus,
+        calls,
+    })
 }
 
 /// Like [`prove_counted`], but also returns the counts of each device.

@@ -20,6 +20,7 @@ pub mod ceilings;
 mod compat;
 pub mod counts;
 pub mod device;
+pub mod estimate;
 pub mod generation;
 pub mod gpu;
 pub mod groups;

@@ -16,6 +16,7 @@ mod driver_calls;
 mod emulator;
 mod encoding;
 mod end_to_end;
+mod estimate;
 mod faults;
 mod field;
 mod generation;

@@ -1,0 +1,139 @@
+//! Estimates the proof of one layer of a decoder.
+
+use super::spec::GpuSpec;
+use super::timeline::{COPY_BYTES_PER_SECOND, Estimate};
+use super::tracer::Tracer;
+use crate::host::Host;
+use crate::{CudaBackend, Device, DeviceError, attempt};
+use obelysk_model::WeightSource;
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_shard::job::{JobError, LoadedModel};
+use obelysk_shard::local::prove_with_mode;
+use obelysk_shard::registration::{Codewords, register_with_codewords};
+use serde::Serialize;
+use std::path::Path;
+
+/// Cached weights get this fraction of a GPU's memory, as on a node.
+const TILE_BUDGET_DIVISOR: usize = 4;
+
+/// Why a layer could not be estimated.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum EstimateError {
+    /// The kernels do not compile or run, or the layer does not fit the GPU.
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    /// The model cannot be registered, or the input cannot be proved with it.
+    #[error("the layer cannot be proved: {0}")]
+    Job(String),
+}
+
+fn job_error(error: impl std::fmt::Display) -> EstimateError {
+    EstimateError::Job(error.to_string())
+}
+
+/// The estimates for one layer, from its forward pass to its opening.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct LayerEstimate {
+    /// With the layer's weights already on the GPU.
+    pub resident: Estimate,
+    /// On a GPU that starts empty. One core produces and rearranges the weights, and uploads them
+    /// before the layer begins.
+    pub first_use: Estimate,
+    /// Wall time if the weights are uploaded on a second stream, during an equal layer.
+    pub overlapped_seconds: f64,
+}
+
+/// Proves `input` in mode 1. Calls `on_layer(true)` before each step of the first layer, which is
+/// the second segment, and `on_layer(false)` after it.
+///
+/// # Errors
+/// [`JobError`] if the input cannot be proved. A device failure aborts the step instead; see
+/// [`attempt`].
+pub fn prove_around_layer<D: Device>(
+    backend: &CudaBackend<D>,
+    model: &LoadedModel<Blake2s, CudaBackend<D>>,
+    input: &PublicInput,
+    on_layer: &(dyn Fn(bool) + Sync),
+) -> Result<(), JobError> {
+    let progress = |_, done: usize, _| {
+        if done == 1 || done == 2 {
+            on_layer(done == 1);
+        }
+    };
+    prove_with_mode(backend, model, input, Mode::Forked, &progress).map(|_| ())
+}
+
+/// Estimates the first layer of a decoder for a prompt of `tokens` tokens. The model is registered
+/// in the empty folder `scratch`, and kernels are cached in `kernel_cache`.
+///
+/// # Errors
+/// See [`EstimateError`].
+pub fn estimate_layer(
+    spec: &'static GpuSpec,
+    source: impl WeightSource + 'static,
+    tokens: u32,
+    codewords: Codewords,
+    kernel_cache: &Path,
+    scratch: &Path,
+) -> Result<LayerEstimate, EstimateError> {
+    let backend = CudaBackend::new(Tracer::new(spec, kernel_cache)?);
+    let tracer = backend.device();
+    let vocabulary = source.descriptor().vocab();
+    let security = SecurityParams::standard(source.descriptor().blowup_log());
+    let counting = CudaBackend::new(Host::counting());
+    let registered = attempt(|| {
+        register_with_codewords::<Blake2s, _>(
+            &counting,
+            &source,
+            security,
+            [0; 32],
+            scratch,
+            codewords,
+            &|_| (),
+        )
+    })?;
+    let tile_bytes = spec.budget() / TILE_BUDGET_DIVISOR;
+    let model = LoadedModel::with_tile_limit(
+        registered.map_err(job_error)?,
+        source,
+        scratch.to_owned(),
+        tile_bytes,
+    );
+    // The two prompts differ, so that nothing that depends on the prompt is cached. No kernel
+    // computes, so the head predicts token 0.
+    let estimate = |first_token: u32| {
+        let input = PublicInput {
+            ids: (0..tokens)
+                .map(|i| (first_token + i) % vocabulary)
+                .chain([0])
+                .collect(),
+            sequences: vec![Sequence::greedy(tokens, 1)],
+            output: Vec::new(),
+        };
+        let prove = || {
+            attempt(|| {
+                prove_around_layer(&backend, &model, &input, &|is_layer| {
+                    tracer.set_recording(is_layer)
+                })
+            })
+        };
+        tracer
+            .observe(prove)
+            .map_err(job_error)??
+            .map_err(job_error)?;
+        Ok::<_, EstimateError>(tracer.take_estimate())
+    };
+    let first_use = estimate(0)?;
+    let resident = estimate(1)?;
+    let upload_seconds = first_use.uploaded_bytes as f64 / COPY_BYTES_PER_SECOND;
+    Ok(LayerEstimate {
+        overlapped_seconds: resident.total.wall_seconds.max(upload_seconds),
+        resident,
+        first_use,
+    })
+}

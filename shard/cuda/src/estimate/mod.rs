@@ -1,0 +1,76 @@
+//! A cost model that estimates how long a proof takes on a named GPU, without using one.
+//!
+//! The real prover runs on a [`Tracer`]. For each launch, the tracer interprets the PTX of a few
+//! blocks, scales their counts to the grid, and takes the largest of the launch's bounds. It
+//! replays launches, copies, waits and the host's measured CPU time as a GPU's queue would run
+//! them. [`assumptions`] lists what the result rests on.
+
+mod cost;
+mod layer;
+mod phases;
+mod sample;
+mod spec;
+mod timeline;
+mod tracer;
+
+pub use cost::machine_instructions;
+pub use layer::{EstimateError, LayerEstimate, estimate_layer, prove_around_layer};
+pub use spec::GpuSpec;
+pub use timeline::{Estimate, KernelEstimate, PhaseEstimate};
+pub use tracer::{TracedMemory, Tracer};
+
+/// Returns the assumptions behind an estimate for this GPU, one sentence each.
+#[must_use]
+pub fn assumptions(spec: &GpuSpec) -> Vec<String> {
+    vec![
+        format!(
+            "{} SMs at {} GHz reach {:.0}% of these rates per cycle: {} warp instructions, of \
+             which {} integer and {} multiplications (64-bit results count twice); {} int8 tensor \
+             products; 128 bytes from L1 or shared memory; one global atomic in {} cycles.",
+            spec.multiprocessors,
+            spec.clock_ghz,
+            100.0 * cost::EFFICIENCY,
+            cost::ISSUE_WIDTH,
+            cost::PIPE_WIDTH,
+            cost::PIPE_WIDTH,
+            spec.tensor_products,
+            cost::ATOMIC_CYCLES,
+        ),
+        format!(
+            "Memory delivers {:.1} TB/s and the L2 cache of {} MiB {:.1} TB/s. A block fetches \
+             each sector once; data larger than L2 is read again by each wave of blocks.",
+            spec.memory_bytes_per_second() / 1e12,
+            spec.l2_mib,
+            spec.l2_bytes_per_second() / 1e12,
+        ),
+        format!(
+            "A warp needs {} cycles an instruction and {} for each group of loads; an SM runs {} \
+             threads at once. A launch takes the largest of these bounds, and at least {:.0} µs.",
+            cost::INSTRUCTION_LATENCY,
+            cost::LOAD_LATENCY,
+            cost::RESIDENT_THREADS,
+            cost::MIN_KERNEL_SECONDS * 1e6,
+        ),
+        format!(
+            "Instructions are counted in the PTX of up to {} blocks a launch. Moves are free, \
+             simple arithmetic becomes {} machine instructions for each 32 bits, and nothing \
+             spills.",
+            sample::MAX_SAMPLES,
+            cost::ARITHMETIC_WEIGHT,
+        ),
+        "Kernels read zeros in place of computed data, so table lookups hit the cache, and \
+         atomics and shared memory have no conflicts. Grinding takes its expected time."
+            .to_owned(),
+        format!(
+            "The driver takes {:.0} µs a launch or upload, {:.0} µs an allocation with its free, \
+             and {:.0} µs a wait. Copies reach {:.0} GB/s.",
+            timeline::CALL_SECONDS * 1e6,
+            timeline::ALLOCATION_SECONDS * 1e6,
+            timeline::WAIT_SECONDS * 1e6,
+            timeline::COPY_BYTES_PER_SECOND / 1e9,
+        ),
+        "Host time is measured on one core of this machine. The model has not been compared with \
+         a real GPU: trust it to a factor of two."
+            .to_owned(),
+    ]
+}

@@ -1,0 +1,240 @@
+//! Replays a stream of device calls on two clocks, the host's and the GPU's, and adds up where the
+//! time goes.
+
+use super::cost::LaunchCost;
+use crate::counts::DriverCalls;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Host time in the driver for a launch or an upload.
+pub(super) const CALL_SECONDS: f64 = 3e-6;
+/// Host time for an allocation together with its free.
+pub(super) const ALLOCATION_SECONDS: f64 = 2e-6;
+/// Time from the end of the queued work until a waiting host goes on.
+pub(super) const WAIT_SECONDS: f64 = 10e-6;
+/// Bytes per second between host and GPU. One core fills the pinned buffers no faster.
+pub(super) const COPY_BYTES_PER_SECOND: f64 = 12e9;
+
+/// The estimated times of one phase, or of all. Kernels, copies and idle time add up to the wall
+/// time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct PhaseEstimate {
+    /// Name of the phase.
+    pub phase: &'static str,
+    /// Number of kernel launches.
+    pub launches: usize,
+    /// Time in kernels.
+    pub kernel_seconds: f64,
+    /// Time in copies that no kernel overlaps.
+    pub copy_seconds: f64,
+    /// Time in which the GPU waits for the host or the driver.
+    pub idle_seconds: f64,
+    /// The sum of the three.
+    pub wall_seconds: f64,
+    /// Time that the host spends computing and in the driver, whether the GPU waits for it or not.
+    pub host_seconds: f64,
+}
+
+/// The estimated times of one kernel within one phase.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct KernelEstimate {
+    /// Name of the phase.
+    pub phase: &'static str,
+    /// Name of the kernel.
+    pub kernel: &'static str,
+    /// Number of launches.
+    pub launches: usize,
+    /// Time of all launches.
+    pub seconds: f64,
+    /// Time of the slowest launch.
+    pub slowest_seconds: f64,
+    /// The resource that limits the slowest launch.
+    pub bound: &'static str,
+    /// The most PTX instructions of any sampled warp.
+    pub longest_warp: u64,
+    /// Bytes read from and written to the GPU's memory, past the caches.
+    pub memory_bytes: f64,
+}
+
+/// The estimated times of a stream of device calls.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Estimate {
+    /// The phases, in the order in which they began.
+    pub phases: Vec<PhaseEstimate>,
+    /// The sums over all phases.
+    pub total: PhaseEstimate,
+    /// The kernels, slowest first.
+    pub kernels: Vec<KernelEstimate>,
+    /// The calls of the driver.
+    pub calls: DriverCalls,
+    /// Bytes copied to the GPU.
+    pub uploaded_bytes: usize,
+}
+
+impl Estimate {
+    /// Returns the share of the wall time in which the GPU waits for the host.
+    #[must_use]
+    pub fn idle_share(&self) -> f64 {
+        self.total.idle_seconds / self.total.wall_seconds
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Timeline {
+    /// How long the work that is queued now will keep the GPU busy.
+    backlog_seconds: f64,
+    phases: Vec<PhaseEstimate>,
+    kernels: BTreeMap<[&'static str; 2], KernelEstimate>,
+    calls: DriverCalls,
+    uploaded_bytes: usize,
+}
+
+impl Timeline {
+    fn phase(&mut self, phase: &'static str) -> &mut PhaseEstimate {
+        let index = self
+            .phases
+            .iter()
+            .position(|known| known.phase == phase)
+            .unwrap_or_else(|| {
+                self.phases.push(PhaseEstimate {
+                    phase,
+                    ..PhaseEstimate::default()
+                });
+                self.phases.len() - 1
+            });
+        &mut self.phases[index]
+    }
+
+    /// Lets time pass on the host, and returns the part of it in which the GPU has no work.
+    fn pass(&mut self, seconds: f64) -> f64 {
+        let hidden = seconds.min(self.backlog_seconds);
+        self.backlog_seconds -= hidden;
+        seconds - hidden
+    }
+
+    pub(super) fn compute_on_host(&mut self, phase: &'static str, seconds: f64) {
+        let idle_seconds = self.pass(seconds);
+        let phase = self.phase(phase);
+        phase.host_seconds += seconds;
+        phase.idle_seconds += idle_seconds;
+    }
+
+    pub(super) fn launch(&mut self, phase: &'static str, kernel: &'static str, cost: LaunchCost) {
+        self.compute_on_host(phase, CALL_SECONDS);
+        self.backlog_seconds += cost.seconds;
+        self.phase(phase).launches += 1;
+        self.phase(phase).kernel_seconds += cost.seconds;
+        *self.calls.launches.entry(kernel).or_default() += 1;
+        let sum = self
+            .kernels
+            .entry([phase, kernel])
+            .or_insert(KernelEstimate {
+                phase,
+                kernel,
+                ..KernelEstimate::default()
+            });
+        sum.launches += 1;
+        sum.seconds += cost.seconds;
+        sum.memory_bytes += cost.memory_bytes;
+        sum.longest_warp = sum.longest_warp.max(cost.longest_warp);
+        if cost.seconds > sum.slowest_seconds {
+            sum.slowest_seconds = cost.seconds;
+            sum.bound = cost.bound;
+        }
+    }
+
+    pub(super) fn allocate(&mut self, phase: &'static str) {
+        self.calls.allocations += 1;
+        self.compute_on_host(phase, ALLOCATION_SECONDS);
+    }
+
+    fn queue_copy(&mut self, phase: &'static str, bytes: usize) {
+        let seconds = bytes as f64 / COPY_BYTES_PER_SECOND;
+        self.backlog_seconds += seconds;
+        self.phase(phase).copy_seconds += seconds;
+    }
+
+    /// Copies to the GPU. An overlapped copy is on a second stream, beside the queued kernels.
+    pub(super) fn upload(&mut self, phase: &'static str, bytes: usize, is_overlapped: bool) {
+        self.calls.uploads += 1;
+        self.uploaded_bytes += bytes;
+        self.compute_on_host(phase, CALL_SECONDS);
+        if !is_overlapped {
+            self.queue_copy(phase, bytes);
+        }
+        // The host fills pinned buffers for as long as the copy lasts.
+        let uncovered_seconds = self.pass(bytes as f64 / COPY_BYTES_PER_SECOND);
+        self.phase(phase).copy_seconds += uncovered_seconds;
+    }
+
+    pub(super) fn download(&mut self, phase: &'static str, bytes: usize) {
+        self.calls.downloads += 1;
+        self.queue_copy(phase, bytes);
+        self.wait(phase);
+    }
+
+    pub(super) fn wait(&mut self, phase: &'static str) {
+        self.backlog_seconds = 0.0;
+        self.compute_on_host(phase, WAIT_SECONDS);
+    }
+
+    pub(super) fn finish(mut self) -> Estimate {
+        let mut total = PhaseEstimate {
+            phase: "layer",
+            ..PhaseEstimate::default()
+        };
+        for phase in &mut self.phases {
+            phase.wall_seconds = phase.kernel_seconds + phase.copy_seconds + phase.idle_seconds;
+            total.launches += phase.launches;
+            total.kernel_seconds += phase.kernel_seconds;
+            total.copy_seconds += phase.copy_seconds;
+            total.idle_seconds += phase.idle_seconds;
+            total.wall_seconds += phase.wall_seconds;
+            total.host_seconds += phase.host_seconds;
+        }
+        let mut kernels: Vec<KernelEstimate> = self.kernels.into_values().collect();
+        kernels.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+        Estimate {
+            phases: self.phases,
+            total,
+            kernels,
+            calls: self.calls,
+            uploaded_bytes: self.uploaded_bytes,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_work_and_overlapped_copies_hide_behind_queued_kernels() {
+        let cost = LaunchCost {
+            seconds: 5.0,
+            bound: "issue",
+            longest_warp: 1,
+            memory_bytes: 0.0,
+        };
+        let one_second = COPY_BYTES_PER_SECOND as usize;
+        let mut timeline = Timeline::default();
+        timeline.compute_on_host("first", 1.0);
+        timeline.launch("first", "kernel", cost);
+        timeline.compute_on_host("second", 2.0);
+        timeline.upload("second", one_second, true);
+        timeline.compute_on_host("second", 4.0);
+        timeline.launch("third", "kernel", cost);
+        timeline.upload("third", one_second, false);
+        timeline.download("third", 2 * one_second);
+        timeline.compute_on_host("third", 1.0);
+        let estimate = timeline.finish();
+        let rounded =
+            |p: &PhaseEstimate| [p.kernel_seconds, p.copy_seconds, p.idle_seconds].map(f64::round);
+        let times: Vec<_> = estimate.phases.iter().map(rounded).collect();
+        assert_eq!(times, [[5.0, 0.0, 1.0], [0.0, 0.0, 2.0], [5.0, 3.0, 1.0]]);
+        assert_eq!(estimate.total.wall_seconds.round(), 17.0);
+    }
+}

@@ -1,0 +1,325 @@
+//! A device that computes nothing, but estimates how long each call would take on a GPU. It works
+//! at any problem size, because it stores only small uploads. Every download returns zeros.
+
+use super::cost::{LaunchCost, launch_cost};
+use super::sample::sample_blocks;
+use super::spec::GpuSpec;
+use super::timeline::{Estimate, Timeline};
+use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
+use crate::host::Kernels;
+use crate::source;
+use obelysk_ptx::{Fault, Memory};
+use rustix::time::{ClockId, clock_gettime};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::ThreadId;
+
+/// The largest upload whose contents kernels see. Tables of descriptors are smaller.
+const MAX_STORED_BYTES: usize = 4 << 20;
+/// The phase of calls outside any span.
+const NO_PHASE: &str = "other";
+
+/// Everything that determines the cost of a launch that reads no uploaded data.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LaunchKey {
+    kernel: &'static str,
+    /// The shape, the scalar arguments, and whether each address is null.
+    numbers: Vec<u64>,
+}
+
+impl LaunchKey {
+    fn new(kernel: &'static str, shape: LaunchShape, args: &[Arg]) -> Self {
+        let mut numbers = [shape.blocks, shape.threads, shape.shared]
+            .map(u64::from)
+            .to_vec();
+        numbers.extend(args.iter().map(|arg| match *arg {
+            Arg::Address(address) => u64::from(address != 0),
+            Arg::U32(number) => number.into(),
+            Arg::U64(number) => number,
+            // Field elements do not steer a kernel.
+            Arg::Ext(_) => 0,
+        }));
+        Self { kernel, numbers }
+    }
+}
+
+/// The CPU time of a thread when it last returned from the tracer.
+struct Departure {
+    thread: ThreadId,
+    cpu_seconds: f64,
+}
+
+pub(super) struct State {
+    memory: Memory,
+    used_bytes: usize,
+    costs: BTreeMap<LaunchKey, LaunchCost>,
+    is_recording: bool,
+    timeline: Timeline,
+    /// The names of the spans that have been entered, outermost first.
+    pub(super) spans: Vec<&'static str>,
+    departure: Option<Departure>,
+}
+
+impl State {
+    /// Returns the running phase: the name of the innermost span, up to its first dot.
+    fn phase(&self) -> &'static str {
+        self.spans
+            .last()
+            .and_then(|span| span.split('.').next())
+            .unwrap_or(NO_PHASE)
+    }
+
+    fn record(&mut self, event: impl FnOnce(&mut Timeline, &'static str)) {
+        if self.is_recording {
+            let phase = self.phase();
+            event(&mut self.timeline, phase);
+        }
+    }
+}
+
+fn thread_cpu_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9
+}
+
+/// The tracer's state, which its allocations and its span listener share.
+#[derive(Clone)]
+pub(super) struct SharedState(Arc<Mutex<State>>);
+
+impl SharedState {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Charges the host for its CPU time since the last call, but not for the time of `call`.
+    pub(super) fn call<T>(&self, call: impl FnOnce(&mut State) -> T) -> T {
+        let arrival = thread_cpu_seconds();
+        let thread = std::thread::current().id();
+        let mut state = self.lock();
+        if let Some(departure) = state
+            .departure
+            .take()
+            .filter(|departure| departure.thread == thread)
+        {
+            state.record(|timeline, phase| {
+                timeline.compute_on_host(phase, arrival - departure.cpu_seconds)
+            });
+        }
+        let result = call(&mut state);
+        state.departure = Some(Departure {
+            thread,
+            cpu_seconds: thread_cpu_seconds(),
+        });
+        result
+    }
+}
+
+/// A device that estimates the times of its calls on a given GPU; see [`Self::observe`].
+pub struct Tracer {
+    spec: &'static GpuSpec,
+    folder: PathBuf,
+    kernels: Kernels,
+    pub(super) state: SharedState,
+}
+
+/// An allocation of a [`Tracer`].
+pub struct TracedMemory {
+    address: u64,
+    bytes: usize,
+    state: SharedState,
+}
+
+impl Drop for TracedMemory {
+    fn drop(&mut self) {
+        self.state.call(|state| {
+            state.used_bytes -= self.bytes;
+            // This value is the allocation's only owner, so freeing it cannot fail.
+            let _ = state.memory.free(self.address);
+        });
+    }
+}
+
+fn failed(operation: &str, fault: &Fault) -> DeviceError {
+    DeviceError::Failed {
+        at: operation.to_owned(),
+        reason: fault.to_string(),
+    }
+}
+
+impl Tracer {
+    /// Creates a tracer that is not recording. It compiles the kernels into `folder`, unless they
+    /// are cached there.
+    ///
+    /// # Errors
+    /// Same as [`Host::new`](crate::host::Host::new).
+    pub fn new(spec: &'static GpuSpec, folder: &Path) -> Result<Self, DeviceError> {
+        let state = State {
+            memory: Memory::sparse(),
+            used_bytes: 0,
+            costs: BTreeMap::new(),
+            is_recording: false,
+            timeline: Timeline::default(),
+            spans: Vec::new(),
+            departure: None,
+        };
+        Ok(Self {
+            spec,
+            folder: folder.to_owned(),
+            kernels: Kernels::compile(folder, source::text(), spec.architecture)?,
+            state: SharedState(Arc::new(Mutex::new(state))),
+        })
+    }
+
+    /// Starts or pauses recording.
+    pub fn set_recording(&self, is_recording: bool) {
+        self.state.call(|state| state.is_recording = is_recording);
+    }
+
+    /// Returns the estimate for the calls recorded since the last call of this function.
+    pub fn take_estimate(&self) -> Estimate {
+        self.state
+            .call(|state| std::mem::take(&mut state.timeline).finish())
+    }
+
+    fn write(
+        &self,
+        memory: &TracedMemory,
+        offset: usize,
+        bytes: &[u8],
+        is_overlapped: bool,
+    ) -> Result<(), DeviceError> {
+        self.state.call(|state| {
+            state.record(|timeline, phase| timeline.upload(phase, bytes.len(), is_overlapped));
+            let address = memory.address + offset as u64;
+            let result = if bytes.len() <= MAX_STORED_BYTES {
+                state.memory.write(address, bytes)
+            } else {
+                state.memory.mark_unwritten(address, bytes.len())
+            };
+            result.map_err(|fault| failed("upload", &fault))
+        })
+    }
+}
+
+impl Device for Tracer {
+    type Memory = TracedMemory;
+    type Mark = ();
+    type Module = Kernels;
+
+    fn facts(&self) -> DeviceInfo {
+        DeviceInfo {
+            name: self.spec.device_name.clone(),
+            architecture: self.spec.architecture,
+            memory: self.spec.budget(),
+            budget: self.spec.budget(),
+        }
+    }
+
+    fn used(&self) -> usize {
+        self.state.lock().used_bytes
+    }
+
+    fn allocate(&self, bytes: usize) -> Result<TracedMemory, DeviceError> {
+        let address = self.state.call(|state| {
+            let budget = self.spec.budget();
+            if state.used_bytes.saturating_add(bytes) > budget {
+                return Err(DeviceError::Full {
+                    wanted: bytes,
+                    used: state.used_bytes,
+                    budget,
+                });
+            }
+            let address = state
+                .memory
+                .allocate(0, bytes)
+                .map_err(|fault| failed("allocation", &fault))?;
+            state.used_bytes += bytes;
+            state.record(Timeline::allocate);
+            Ok(address)
+        })?;
+        Ok(TracedMemory {
+            address,
+            bytes,
+            state: self.state.clone(),
+        })
+    }
+
+    fn address(&self, memory: &TracedMemory) -> u64 {
+        memory.address
+    }
+
+    fn upload(
+        &self,
+        memory: &TracedMemory,
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<(), DeviceError> {
+        self.write(memory, offset, bytes, false)
+    }
+
+    fn upload_overlapped(
+        &self,
+        memory: &TracedMemory,
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<(), DeviceError> {
+        self.write(memory, offset, bytes, true)
+    }
+
+    fn download(&self, _: &TracedMemory, _: usize, out: &mut [u8]) -> Result<(), DeviceError> {
+        self.state.call(|state| {
+            state.record(|timeline, phase| timeline.download(phase, out.len()));
+            out.fill(0);
+        });
+        Ok(())
+    }
+
+    fn compile(&self, text: &str) -> Result<Kernels, DeviceError> {
+        self.state
+            .call(|_| Kernels::compile(&self.folder, text, self.spec.architecture))
+    }
+
+    unsafe fn launch(
+        &self,
+        module: Option<&Kernels>,
+        kernel: &'static str,
+        shape: LaunchShape,
+        args: &[Arg],
+    ) -> Result<(), DeviceError> {
+        self.state.call(|state| {
+            if !state.is_recording || shape.blocks == 0 {
+                return Ok(());
+            }
+            let key = LaunchKey::new(kernel, shape, args);
+            let cost = match state.costs.get(&key).filter(|_| module.is_none()) {
+                Some(&cost) => cost,
+                None => {
+                    let kernels = module.unwrap_or(&self.kernels);
+                    let samples = sample_blocks(kernels, &mut state.memory, kernel, shape, args)?;
+                    let cost = launch_cost(self.spec, shape, &samples);
+                    // Kernels of different modules may have the same name, so those are not cached.
+                    if module.is_none() && !samples.iter().any(|block| block.read_host_data) {
+                        state.costs.insert(key, cost);
+                    }
+                    cost
+                }
+            };
+            state.record(|timeline, phase| timeline.launch(phase, kernel, cost));
+            Ok(())
+        })
+    }
+
+    fn synchronise(&self) -> Result<(), DeviceError> {
+        self.state.call(|state| state.record(Timeline::wait));
+        Ok(())
+    }
+
+    fn mark(&self) -> Result<(), DeviceError> {
+        Ok(())
+    }
+
+    fn seconds(&self, (): &(), (): &()) -> Result<f64, DeviceError> {
+        Ok(0.0)
+    }
+}
