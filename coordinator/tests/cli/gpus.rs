@@ -191,3 +191,70 @@ fn the_shim_device_counts_gpu_operations_without_a_gpu() {
         bench_layer(invalid_args).expect(2);
     }
 }
+
+#[test]
+fn bench_layer_estimates_a_named_gpu() {
+    let sandbox = TestHome::empty();
+    let estimate = |gpu, extra_args: &[&str]| {
+        let args = [
+            "bench",
+            "layer",
+            "--shape",
+            "128,4,2,32,320",
+            "--weights",
+            "int16",
+            "--tokens",
+            "8",
+            "--estimate",
+            gpu,
+        ];
+        sandbox.run(&[&args, extra_args].concat())
+    };
+    let unknown = estimate("h9", &[]).expect(2);
+    assert!(
+        unknown.stderr.contains("a100-40, a100-80, b200"),
+        "{}",
+        unknown.stderr
+    );
+    for invalid_args in [["--layers", "2"], ["--device", "shim"]] {
+        estimate("h100", &invalid_args).expect(2);
+    }
+    if let Err(error) = obelysk_cuda::gpu::compile::version() {
+        assert!(
+            std::env::var("REQUIRE_KERNELS").as_deref() != Ok("1"),
+            "REQUIRE_KERNELS=1, and {error}"
+        );
+        println!("SKIPPED, nothing was estimated: {error}");
+        return;
+    }
+    let result = estimate("h100", &["--json"]).expect(0).json();
+    let row = &result["rows"][0];
+    let number = |value: &serde_json::Value| value.as_f64().expect("a number");
+    let total = &row["resident"]["total"];
+    assert!(
+        number(&total["kernel_seconds"]) > 0.0
+            && number(&total["wall_seconds"]) > number(&total["kernel_seconds"]),
+        "{row}"
+    );
+    assert!(
+        number(&row["driver_calls"]) > number(&total["launches"]),
+        "{row}"
+    );
+    assert!(
+        number(&row["first_use"]["uploaded_bytes"]) > number(&row["resident"]["uploaded_bytes"]),
+        "{row}"
+    );
+    assert!(
+        row["measured"].is_null() && result["gpu"]["multiprocessors"] == 132,
+        "{result}"
+    );
+    let text = estimate("H100", &[]).expect(0).stdout;
+    for expected in [
+        "estimate for NVIDIA H100",
+        "logup",
+        "waiting for the host",
+        "132 SMs at 1.75 GHz",
+    ] {
+        assert!(text.contains(expected), "{text}");
+    }
+}

@@ -1,7 +1,9 @@
 //! Defines the arguments of `obelysk bench` and its subcommands.
 
 use crate::cli::args::{CodewordStorage, Weights, parse_token_count};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use std::ffi::OsStr;
 use std::path::PathBuf;
 
 /// Arguments of `bench`.
@@ -136,6 +138,33 @@ pub struct SchedulerArgs {
     pub segments: u32,
 }
 
+/// Accepts `shim` and GPUs as the device of `bench layer`.
+#[derive(Clone)]
+struct LayerDeviceParser;
+
+/// The values that help and errors list. Any `cuda:` device stands for `cuda:N`.
+const LAYER_DEVICES: [&str; 2] = [super::shim::DEVICE_NAME, "cuda:N"];
+
+impl TypedValueParser for LayerDeviceParser {
+    type Value = String;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<String, clap::Error> {
+        match value.to_str() {
+            Some(gpu) if gpu.starts_with("cuda:") => Ok(gpu.to_owned()),
+            _ => PossibleValuesParser::new(LAYER_DEVICES).parse_ref(command, arg, value),
+        }
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(LAYER_DEVICES.into_iter().map(PossibleValue::new)))
+    }
+}
+
 /// Arguments of `bench layer`.
 #[derive(Debug, Args)]
 pub struct LayerArgs {
@@ -158,10 +187,13 @@ pub struct LayerArgs {
     /// Whether to store the encoded weights on disk or recompute them during proving.
     #[arg(long, value_enum, default_value_t = CodewordStorage::Auto)]
     pub codewords: CodewordStorage,
-    /// Pass `shim` to count the GPU launches and copies for a shape of any size, without computing
-    /// or timing anything.
-    #[arg(long, value_name = "DEVICE", value_parser = [super::shim::DEVICE_NAME])]
+    /// `shim` counts the GPU launches and copies for a shape of any size, without computing or
+    /// timing anything. `cuda:N` measures one layer on GPU N, beside the estimate for it.
+    #[arg(long, value_name = "DEVICE", value_parser = LayerDeviceParser)]
     pub device: Option<String>,
+    /// Estimate the time of one layer on a GPU such as h100, without using one. Needs NVRTC.
+    #[arg(long, value_name = "GPU", conflicts_with = "peer")]
+    pub estimate: Option<String>,
     /// Buffer memory of the simulated GPU, in GiB [default: 128, as on an H200].
     #[arg(long = "gpu-gib", alias = "card-gib", value_name = "GIB", requires = "device", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub card_gib: Option<u32>,

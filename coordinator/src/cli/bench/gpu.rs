@@ -9,7 +9,7 @@ use super::super::output::{Out, format_size};
 use super::args::BenchArgs;
 use super::spans::{Spans, record};
 use super::{Model, PHASES, PHASES_WITHOUT_CEILING, input_variant};
-use obelysk_cuda::ceilings::{Ceilings, Work, work};
+use obelysk_cuda::ceilings::{Ceilings, Work, recomputed_symbols, work};
 use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{BenchmarkSize, CudaBackend, Device, attempt};
 use obelysk_node::local_prover::{self, MeteredProver};
@@ -18,6 +18,7 @@ use obelysk_protocol::circuit::{PublicInput, build, exp_tables, segment_count};
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::job::JobError;
 use obelysk_shard::local::Phases;
+use obelysk_shard::registration::{Codewords, committed_bytes, oracle_path};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -127,7 +128,7 @@ fn measure<D: Device>(
     let gpu_prover = load(backend, folder, tile_bytes)?;
     let model: Model = folder.load()?;
     let measure_length = |&tokens: &usize| {
-        let row = measure_row(out, &*gpu_prover, &model, &ceilings, tokens, runs)?;
+        let row = measure_row(out, folder, &*gpu_prover, &model, &ceilings, tokens, runs)?;
         print_row(out, &row);
         Ok::<_, Failure>(row)
     };
@@ -160,6 +161,7 @@ fn time_proof(
 
 fn measure_row(
     out: &Out,
+    folder: &ModelFolder,
     gpu_prover: &dyn MeteredProver,
     model: &Model,
     ceilings: &Ceilings,
@@ -192,7 +194,7 @@ fn measure_row(
             error: anyhow::anyhow!(text),
         });
     }
-    let work_by_phase = phase_work(model, &input)?;
+    let work_by_phase = phase_work(folder, model, &input)?;
     let phase = |&phase: &&'static str| {
         let seconds = median(
             timed_runs
@@ -241,7 +243,11 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 /// Sums the work of all segments by phase. Each segment's work depends on `row_log`, the log2 of a
 /// committed row's length, and on `blowup_log`, the log2 of the code's expansion factor.
-fn phase_work(model: &Model, input: &PublicInput) -> Result<BTreeMap<&'static str, Work>, Failure> {
+fn phase_work(
+    folder: &ModelFolder,
+    model: &Model,
+    input: &PublicInput,
+) -> Result<BTreeMap<&'static str, Work>, Failure> {
     let descriptor = &model.registered.descriptor;
     let exponential_tables = exp_tables();
     let mut sums = BTreeMap::new();
@@ -254,6 +260,17 @@ fn phase_work(model: &Model, input: &PublicInput) -> Result<BTreeMap<&'static st
         ) {
             let sum: &mut Work = sums.entry(phase).or_default();
             *sum = sum.plus(&segment_work);
+        }
+        let stored_bytes =
+            std::fs::metadata(oracle_path(&folder.path, segment)).map_or(0, |file| file.len());
+        if stored_bytes < committed_bytes(descriptor, Codewords::Kept, segment) {
+            let sum: &mut Work = sums.entry("open").or_default();
+            let queries = usize::from(model.registered.security.queries);
+            *sum = sum.plus(&recomputed_symbols(
+                &circuit,
+                descriptor.weight_digits(),
+                queries,
+            ));
         }
     }
     Ok(sums)

@@ -71,6 +71,13 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
         Err(error) if args.shape.contains(',') => return Err(Failure::input(error.to_string())),
         Err(_) => Shape::from(&preset::named(&args.shape)?),
     };
+    let is_on_gpu = args
+        .device
+        .as_ref()
+        .is_some_and(|device| device != super::shim::DEVICE_NAME);
+    if is_on_gpu || args.estimate.is_some() {
+        return super::estimate::run(out, home, args, &shape);
+    }
     if args.device.is_some() {
         return super::shim::count_layers(out, home, args, &shape);
     }

@@ -8,11 +8,13 @@
 
 pub mod args;
 mod cluster;
+mod estimate;
 mod fit;
 mod fleet;
 mod generate;
 mod gpu;
 mod layer;
+mod layer_on_gpu;
 mod peer;
 mod register;
 mod scale;

@@ -9,7 +9,9 @@ use super::args::{BenchArgs, LayerArgs};
 use super::gpu::TILE_BUDGET_DIVISOR;
 use super::layer::random_model;
 use super::{Model, bench_input};
-use obelysk_cuda::counts::{BUDGET_BYTES, Counts, GpuCounts, SegmentCounts, prove_counted_by_gpu};
+use obelysk_cuda::counts::{
+    BUDGET_BYTES, CountedProof, Counts, GpuCounts, SegmentCounts, prove_counted_with_calls,
+};
 use obelysk_cuda::groups::form_groups;
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, attempt};
@@ -37,6 +39,8 @@ struct Row {
     segments: Vec<SegmentCounts>,
     /// Counts per GPU.
     cards: Vec<GpuCounts>,
+    /// Driver calls per segment, including the frees, summed over all GPUs.
+    driver_calls: Vec<usize>,
 }
 
 /// Runs the GPU kernels on the CPU, and checks that the proof equals the CPU backend's.
@@ -171,15 +175,22 @@ fn count_operations(
 ) -> Result<(Vec<u8>, Row), Failure> {
     let backend = form_groups(devices, usize::MAX).swap_remove(0);
     let spinner = out.spinner(format!("counting {} tokens", input.tokens()));
-    let outcome = attempt(|| prove_counted_by_gpu(&backend, model, input));
+    let outcome = attempt(|| prove_counted_with_calls(&backend, model, input));
     spinner.finish_and_clear();
-    let (proof, segments, gpus) = outcome??;
+    let CountedProof {
+        proof,
+        segments,
+        gpus,
+        driver_calls,
+        ..
+    } = outcome??;
     let gpu_bytes = gpus.iter().map(|gpu| gpu.card_bytes).max().unwrap_or(0);
     let row = Row {
         tokens: input.tokens(),
         card_bytes: gpu_bytes,
         segments,
         cards: gpus,
+        driver_calls,
     };
     print_row(out, &row);
     Ok((proof.write(), row))
@@ -193,11 +204,12 @@ fn print_row(out: &Out, row: &Row) {
     };
     out.heading(&format!("{} tokens{gpu_suffix}", row.tokens));
     out.line(
-        "  segment  launches   waits      copied vs minimum  uploaded twice  committed twice  \
-         encoded twice",
+        "  segment  launches  driver calls   waits      copied vs minimum  uploaded twice  \
+         committed twice  encoded twice",
     );
     for (segment, stats) in row.segments.iter().enumerate() {
         let launches = stats.counts.launches;
+        let calls = row.driver_calls[segment];
         let waits = stats.counts.waits;
         let copy_ratio = stats.counts.copied_bytes() as f64 / stats.fewest_bytes as f64;
         let bytes = [
@@ -208,7 +220,7 @@ fn print_row(out: &Out, row: &Row) {
         ];
         let [copied, uploaded, committed, encoded] = bytes.map(|bytes| format_size(bytes as u64));
         out.line(format_args!(
-            "  {segment:>7} {launches:>9} {waits:>7} {copied:>11} {copy_ratio:>9.2}x \
+            "  {segment:>7} {launches:>9} {calls:>13} {waits:>7} {copied:>11} {copy_ratio:>9.2}x \
              {uploaded:>15} {committed:>16} {encoded:>14}"
         ));
     }

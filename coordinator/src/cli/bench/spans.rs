@@ -25,6 +25,28 @@ pub struct SpanTime {
 pub struct Spans(BTreeMap<String, SpanTime>);
 
 impl Spans {
+    /// Inside [`record`], returns the times of the spans that have ended so far, and resets them.
+    pub fn take_recorded() -> Self {
+        tracing::dispatcher::get_default(|dispatch| {
+            dispatch
+                .downcast_ref::<Recorder>()
+                .map_or_else(Self::default, |recorder| {
+                    std::mem::take(
+                        &mut recorder
+                            .0
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .spans,
+                    )
+                })
+        })
+    }
+
+    /// Iterates over the names of the spans and their times.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &SpanTime)> {
+        self.0.iter()
+    }
+
     /// Returns the total for spans with exactly this name.
     pub fn time_of(&self, name: &str) -> SpanTime {
         self.0.get(name).copied().unwrap_or_default()

@@ -1,0 +1,238 @@
+//! Implements `obelysk bench layer --estimate GPU`, which prints the cost model's estimate for one
+//! layer, and `bench layer --device cuda:N`, which prints a measurement beside it.
+
+use super::super::device;
+use super::super::exit::{Code, ExitCodeExt as _, Failure};
+use super::super::home::Home;
+use super::super::output::{Out, format_size};
+use super::args::LayerArgs;
+use super::layer::random_model;
+use super::layer_on_gpu::{LayerOnGpu, Measurement};
+use obelysk_cuda::Device as _;
+use obelysk_cuda::estimate::{
+    Estimate, EstimateError, GpuSpec, LayerEstimate, assumptions, estimate_layer,
+};
+use obelysk_cuda::gpu::Gpu;
+use obelysk_model::random_model::Shape;
+use obelysk_node::DeviceChoice;
+use serde::Serialize;
+
+/// Number of kernels printed, slowest first. `--json` lists all of them.
+const MAX_PRINTED_KERNELS: usize = 12;
+
+/// Results for one token count.
+#[derive(Serialize)]
+struct Row {
+    tokens: usize,
+    #[serde(flatten)]
+    estimate: LayerEstimate,
+    /// Driver calls with resident weights, including the frees.
+    driver_calls: usize,
+    /// Share of the wall time, with resident weights, in which the GPU waits for the host.
+    idle_share: f64,
+    /// Null without a GPU.
+    measured: Option<Measurement>,
+}
+
+fn known_gpus() -> String {
+    let names: Vec<&str> = GpuSpec::all()
+        .iter()
+        .map(|spec| spec.name.as_str())
+        .collect();
+    names.join(", ")
+}
+
+/// Opens the one GPU that `--device` names.
+fn open_gpu(out: &Out, home: &Home, name: &str) -> Result<Gpu, Failure> {
+    let choice: DeviceChoice = name.parse().map_err(Failure::input)?;
+    let gpus = device::open(home, &choice)?;
+    device::print_gpus(out, &gpus);
+    match <[Gpu; 1]>::try_from(gpus) {
+        Ok([gpu]) => Ok(gpu),
+        Err(_) => Err(Failure::input(
+            "a layer is measured on one GPU: run with --device cuda:0, then with cuda:1",
+        )),
+    }
+}
+
+/// Returns the GPU that `--estimate` names, or else the kind of the GPU that is measured.
+fn choose_spec(name: Option<&str>, gpu: Option<&Gpu>) -> Result<&'static GpuSpec, Failure> {
+    let facts = gpu.map(Gpu::facts);
+    let spec = match (name, &facts) {
+        (Some(name), _) => GpuSpec::named(name),
+        (None, Some(facts)) => GpuSpec::of_device(&facts.name, facts.architecture),
+        (None, None) => None,
+    };
+    spec.ok_or_else(|| {
+        let name = name
+            .or(facts.as_ref().map(|facts| facts.name.as_str()))
+            .unwrap_or_default();
+        Failure::input(format!(
+            "the cost model does not know the GPU `{name}`: pass --estimate with one of {}",
+            known_gpus()
+        ))
+    })
+}
+
+/// Runs `bench layer` with `--estimate`, a GPU, or both.
+pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<(), Failure> {
+    if args.device.as_deref() == Some(super::shim::DEVICE_NAME) {
+        return Err(Failure::input(
+            "--estimate needs no device: remove --device shim",
+        ));
+    }
+    if args.layers != [1] || !args.split.is_empty() || args.card_gib.is_some() {
+        return Err(Failure::input(
+            "an estimate is for one layer on one whole GPU: remove --layers, --split and --gpu-gib",
+        ));
+    }
+    let gpu = args
+        .device
+        .as_deref()
+        .map(|name| open_gpu(out, home, name))
+        .transpose()?;
+    let spec = choose_spec(args.estimate.as_deref(), gpu.as_ref())?;
+    let source = random_model(
+        &Shape {
+            layers: 1,
+            vocab: args.vocab,
+            ..*shape
+        },
+        args.weights,
+    );
+    std::fs::create_dir_all(home.root())?;
+    let scratch = || {
+        tempfile::Builder::new()
+            .prefix(".bench-")
+            .tempdir_in(home.root())
+    };
+    let on_gpu = gpu
+        .map(|gpu| LayerOnGpu::register(gpu, &source, args.codewords.into(), scratch()?))
+        .transpose()?;
+    let mut rows = Vec::new();
+    for &tokens in &args.tokens {
+        let spinner = out.spinner(format!("estimating {tokens} tokens"));
+        let estimate = estimate_layer(
+            spec,
+            source.clone(),
+            tokens as u32,
+            args.codewords.into(),
+            &home.cache().join("shim"),
+            scratch()?.path(),
+        );
+        spinner.finish_and_clear();
+        let estimate = match estimate {
+            Err(EstimateError::Device(error)) => return Err(error.into()),
+            other => other.code(Code::Input)?,
+        };
+        let row = Row {
+            tokens,
+            driver_calls: estimate.resident.calls.total(),
+            idle_share: estimate.resident.idle_share(),
+            estimate,
+            measured: on_gpu
+                .as_ref()
+                .map(|layer| layer.measure(tokens))
+                .transpose()?,
+        };
+        print_row(out, spec, &row);
+        rows.push(row);
+    }
+    let assumptions = assumptions(spec);
+    out.heading("Assumptions");
+    assumptions
+        .iter()
+        .for_each(|assumption| out.line(format_args!("  - {assumption}")));
+    out.json(&serde_json::json!({ "shape": args.shape, "gpu": spec, "rows": rows, "assumptions": assumptions }));
+    Ok(())
+}
+
+fn milliseconds(seconds: f64) -> String {
+    format!("{:.1} ms", seconds * 1e3)
+}
+
+fn print_phases(out: &Out, estimate: &Estimate, measured: Option<&Measurement>) {
+    let measured_heading = if measured.is_some() {
+        "  | measured: GPU      wall"
+    } else {
+        ""
+    };
+    out.line(format_args!(
+        "  phase, ms  launches   kernels    copies  GPU idle      wall{measured_heading}"
+    ));
+    let cell = |seconds: f64| format!("{:>10.1}", seconds * 1e3);
+    for phase in estimate.phases.iter().chain([&estimate.total]) {
+        let estimated = [
+            phase.kernel_seconds,
+            phase.copy_seconds,
+            phase.idle_seconds,
+            phase.wall_seconds,
+        ]
+        .map(cell)
+        .concat();
+        let beside = measured.map_or_else(String::new, |measured| {
+            let times = if phase.phase == estimate.total.phase {
+                measured.total
+            } else {
+                measured.phase(phase.phase)
+            };
+            format!(
+                "  |    {}{}",
+                cell(times.gpu_seconds),
+                cell(times.wall_seconds)
+            )
+        });
+        out.line(format_args!(
+            "  {:<10} {:>8}{estimated}{beside}",
+            phase.phase, phase.launches
+        ));
+    }
+}
+
+fn print_row(out: &Out, spec: &GpuSpec, row: &Row) {
+    let LayerEstimate {
+        resident,
+        first_use,
+        ..
+    } = &row.estimate;
+    out.heading(&format!(
+        "One layer, {} tokens: estimate for {}, with resident weights",
+        row.tokens, spec.device_name
+    ));
+    print_phases(out, resident, row.measured.as_ref());
+    out.line("  slowest kernels          phase     launches        ms  limited by");
+    for kernel in resident.kernels.iter().take(MAX_PRINTED_KERNELS) {
+        out.line(format_args!(
+            "  {:<24} {:<9} {:>8} {:>9.2}  {}",
+            kernel.kernel,
+            kernel.phase,
+            kernel.launches,
+            kernel.seconds * 1e3,
+            kernel.bound
+        ));
+    }
+    out.field(
+        "driver calls",
+        format_args!(
+            "{}, of which {} are launches",
+            row.driver_calls, resident.total.launches
+        ),
+    );
+    out.field(
+        "GPU idle",
+        format_args!(
+            "{:.0}% of the time, waiting for the host",
+            100.0 * row.idle_share
+        ),
+    );
+    out.field(
+        "with upload",
+        format_args!(
+            "{} if {} arrive during the layer before; {} on first use, when one core also \
+             prepares them",
+            milliseconds(row.estimate.overlapped_seconds),
+            format_size(first_use.uploaded_bytes as u64),
+            milliseconds(first_use.total.wall_seconds),
+        ),
+    );
+}
