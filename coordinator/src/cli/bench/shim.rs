@@ -10,7 +10,8 @@ use super::gpu::TILE_BUDGET_DIVISOR;
 use super::layer::random_model;
 use super::{Model, bench_input};
 use obelysk_cuda::counts::{
-    BUDGET_BYTES, CountedProof, Counts, GpuCounts, SegmentCounts, prove_counted_with_calls,
+    BUDGET_BYTES, CountedProof, Counts, DriverCalls, GpuCounts, SegmentCounts,
+    prove_counted_with_calls,
 };
 use obelysk_cuda::groups::form_groups;
 use obelysk_cuda::host::Host;
@@ -181,7 +182,7 @@ fn count_operations(
         proof,
         segments,
         gpus,
-        driver_calls,
+        calls,
         ..
     } = outcome??;
     let gpu_bytes = gpus.iter().map(|gpu| gpu.card_bytes).max().unwrap_or(0);
@@ -190,7 +191,7 @@ fn count_operations(
         card_bytes: gpu_bytes,
         segments,
         cards: gpus,
-        driver_calls,
+        driver_calls: calls.iter().map(DriverCalls::total).collect(),
     };
     print_row(out, &row);
     Ok((proof.write(), row))
