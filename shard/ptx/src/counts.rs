@@ -6,7 +6,8 @@ use std::ops::{Index, IndexMut, Range};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Class {
-    /// Moves, parameter loads, and conversions that only rename registers.
+    /// Instructions that need none of their own on a GPU: moves, parameter loads, selections of a
+    /// whole word, and additions that become part of a multiplication.
     Move,
     /// Additions, logic, shifts, comparisons and selections of up to 32 bits.
     Arithmetic,

@@ -85,8 +85,7 @@ impl Instructions {
 }
 
 /// Estimates the number of machine (SASS) instructions that PTX instructions become.
-#[must_use]
-pub fn machine_instructions(counts: &ClassCounts) -> f64 {
+fn machine_instructions(counts: &ClassCounts) -> f64 {
     Instructions::of(counts).total()
 }
 

@@ -13,7 +13,6 @@ mod spec;
 mod timeline;
 mod tracer;
 
-pub use cost::machine_instructions;
 pub use layer::{EstimateError, LayerEstimate, estimate_layer, prove_around_layer};
 pub use spec::GpuSpec;
 pub use timeline::{Estimate, KernelEstimate, PhaseEstimate};
@@ -52,9 +51,9 @@ pub fn assumptions(spec: &GpuSpec) -> Vec<String> {
             cost::MIN_KERNEL_SECONDS * 1e6,
         ),
         format!(
-            "Instructions are counted in the PTX of up to {} blocks a launch. Moves are free, \
-             simple arithmetic becomes {} machine instructions for each 32 bits, and nothing \
-             spills.",
+            "Instructions are counted in the PTX of up to {} blocks a launch. Moves and the \
+             addition of a multiply-add are free, simple arithmetic becomes {} machine \
+             instructions for each 32 bits, and nothing spills.",
             sample::MAX_SAMPLES,
             cost::ARITHMETIC_WEIGHT,
         ),

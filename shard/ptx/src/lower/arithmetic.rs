@@ -58,7 +58,15 @@ impl Builder<'_> {
             self.subtract(a, b, kind)
         };
         self.assign(d, result)?;
-        Ok(arithmetic_class(kind))
+        // A GPU multiplies and adds in one instruction.
+        let is_fused = name == "add"
+            && kind.is_wide()
+            && (self.wide_products.remove(&a.low) || self.wide_products.remove(&b.low));
+        Ok(if is_fused {
+            Class::Move
+        } else {
+            arithmetic_class(kind)
+        })
     }
 
     fn with_carry(&mut self, code: Code, a: Value, b: Value, kind: Type, usage: CarryUse) -> Value {
@@ -153,6 +161,9 @@ impl Builder<'_> {
             };
         }
         self.assign(d, result)?;
+        if name == "mul" && part == "wide" {
+            self.wide_products.insert(self.destination(d)?.start);
+        }
         Ok(match (part, kind.bits) {
             (_, 64) => Class::Multiply64,
             ("hi" | "wide", 32) => Class::MultiplyWide,

@@ -41,7 +41,12 @@ impl Builder<'_> {
         let values = [self.typed(a, kind)?, self.typed(b, kind)?];
         let result = self.wordwise(logic_code(name), values, kind);
         self.assign(d, result)?;
-        Ok(arithmetic_class(kind))
+        Ok(match (name, b) {
+            ("and", Operand::Number(0xffff_ffff)) => Class::Move,
+            // The high word is left as it is, or cleared.
+            (_, Operand::Number(0..=0xffff_ffff)) => Class::Arithmetic,
+            _ => arithmetic_class(kind),
+        })
     }
 
     pub(super) fn complement(
@@ -111,7 +116,11 @@ impl Builder<'_> {
             self.shift_by(direction, a, amount, kind)
         };
         self.assign(d, result)?;
-        Ok(arithmetic_class(kind))
+        Ok(if matches!(amount, Operand::Number(32)) {
+            Class::Move
+        } else {
+            arithmetic_class(kind)
+        })
     }
 
     pub(super) fn funnel_shift(
@@ -205,7 +214,15 @@ impl Builder<'_> {
                 self.scalar(Function::InsertField, kind, &values)
             };
         self.assign(d, result)?;
-        Ok(arithmetic_class(kind))
+        let joins_words = matches!(
+            (position, length),
+            (Operand::Number(32), Operand::Number(32))
+        );
+        Ok(if joins_words {
+            Class::Move
+        } else {
+            arithmetic_class(kind)
+        })
     }
 
     /// Translates `bmsk` and `szext`, which are bit fields whose bounds wrap or clamp at 32.

@@ -15,7 +15,7 @@ use crate::program::{Code, Exit, Input, Register, SourceLine};
 use crate::syntax::{Function, Instruction, Operand, Statement, Unit};
 use modifiers::Modifiers;
 use names::{Scope, Symbol};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// An operation on virtual registers.
@@ -81,6 +81,8 @@ struct Builder<'a> {
     offsets: BTreeMap<(u32, &'a str), u32>,
     /// The carry flag of `add.cc` and its relatives.
     carry: Register,
+    /// The results of `mul.wide` that no addition has used yet.
+    wide_products: BTreeSet<Register>,
 }
 
 pub(crate) fn kernel<'a>(
@@ -97,6 +99,7 @@ pub(crate) fn kernel<'a>(
         frames: Vec::new(),
         offsets: BTreeMap::new(),
         carry: 0,
+        wide_products: BTreeSet::new(),
     };
     builder.carry = builder.fresh();
     builder.new_block();
