@@ -11,9 +11,6 @@ pub(super) const EFFICIENCY: f64 = 0.8;
 pub(super) const ISSUE_WIDTH: f64 = 4.0;
 /// Warp instructions per cycle of its integer units, and also of its multipliers.
 pub(super) const PIPE_WIDTH: f64 = 2.0;
-/// Machine instructions for each simple PTX instruction. The assembler merges some into
-/// instructions with three inputs or into addresses.
-pub(super) const ARITHMETIC_WEIGHT: f64 = 0.8;
 /// Cycles between two instructions of one warp, of which most depend on the one before.
 pub(super) const INSTRUCTION_LATENCY: f64 = 4.0;
 /// Cycles that a warp waits for global memory, between the latencies of L2 and of memory.
@@ -44,7 +41,8 @@ pub(super) struct LaunchCost {
     pub(super) memory_bytes: f64,
 }
 
-/// Estimated machine instructions, by the unit that executes them.
+/// Estimated machine (SASS) instructions, by the unit that executes them. With these weights, the
+/// estimate for a kernel's text is typically 0.6 to 1.3 times the length of its code for sm_90.
 #[derive(Default)]
 struct Instructions {
     integer: f64,
@@ -60,8 +58,8 @@ impl Instructions {
         for class in Class::ALL {
             let [integer, multiplier, wide, other] = match class {
                 Class::Move => [0.0; 4],
-                Class::Arithmetic => [ARITHMETIC_WEIGHT, 0.0, 0.0, 0.0],
-                Class::Arithmetic64 => [2.0 * ARITHMETIC_WEIGHT, 0.0, 0.0, 0.0],
+                Class::Arithmetic => [1.0, 0.0, 0.0, 0.0],
+                Class::Arithmetic64 => [2.0, 0.0, 0.0, 0.0],
                 Class::Multiply => [0.0, 1.0, 0.0, 0.0],
                 Class::MultiplyWide => [0.0, 1.0, 1.0, 0.0],
                 Class::Multiply64 => [1.0, 3.0, 1.0, 0.0],

@@ -52,10 +52,9 @@ pub fn assumptions(spec: &GpuSpec) -> Vec<String> {
         ),
         format!(
             "Instructions are counted in the PTX of up to {} blocks a launch. Moves and the \
-             addition of a multiply-add are free, simple arithmetic becomes {} machine \
-             instructions for each 32 bits, and nothing spills.",
+             addition of a multiply-add are free, simple arithmetic is one machine instruction \
+             for each 32 bits, and nothing spills.",
             sample::MAX_SAMPLES,
-            cost::ARITHMETIC_WEIGHT,
         ),
         "Kernels read zeros in place of computed data, so table lookups hit the cache, and \
          atomics and shared memory have no conflicts. Grinding takes its expected time."
