@@ -54,14 +54,13 @@ pub fn newest_host() -> Option<Host> {
     available_or_skip(Host::newest(cache_folder(), 0), "REQUIRE_KERNELS")
 }
 
-/// Returns three emulated backends: one device of the oldest architecture, one of the newest that
-/// runs blocks in reverse order, and a group of three of the default architecture that shuffles its
-/// warps.
+/// Returns two emulated backends with shuffled warps: one device of the oldest architecture that
+/// runs blocks in reverse order, and a group of three of the newest. The test that all kernels are
+/// launched covers the default architecture and the natural order.
 pub fn hosts() -> Vec<CudaBackend<Host>> {
-    let oldest = oldest_host().map(CudaBackend::new);
-    let newest = newest_host().map(|host| CudaBackend::new(host.with_thread_order(3)));
-    let several = host().map(|host| group(&host.with_thread_order(6), 3, LINK_NEVER_FAILS));
-    [oldest, newest, several].into_iter().flatten().collect()
+    let single = oldest_host().map(|host| CudaBackend::new(host.with_thread_order(3)));
+    let several = newest_host().map(|host| group(&host.with_thread_order(6), 3, LINK_NEVER_FAILS));
+    single.into_iter().chain(several).collect()
 }
 
 /// Returns the CPU emulator with modified kernel source. Only the kernels in `needed` are compiled.

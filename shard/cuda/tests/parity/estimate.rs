@@ -93,7 +93,7 @@ fn assert_within(estimate: &Estimate, kernel_ms: f64, longest_warp: u64) {
 #[test]
 fn layer_of_llama_3_8b_stays_within_its_kernel_time() {
     if let Some(estimate) = estimate("llama3-8b") {
-        assert_within(&estimate, 1000.0, 100_000_000);
+        assert_within(&estimate, 120.0, 500_000);
     }
 }
 

@@ -45,7 +45,8 @@ macro_rules! checks {
                 $(#[test]
                 fn $name() {
                     for k in crate::devices::hosts() {
-                        crate::$module::$name(&k);
+                        // A device error unwinds without a message, unless it is caught.
+                        obelysk_cuda::attempt(|| crate::$module::$name(&k)).unwrap();
                     }
                 })+
             }

@@ -95,6 +95,7 @@ fn tiles_are_multiplied_without_tensor_cores_too() {
         "chunk_symbols",
         "join_symbols",
         "tail_symbols",
+        "key_symbols",
     ]
     .into();
     let backend = CudaBackend::new(host_with_source(&kernels, &text, 3));
