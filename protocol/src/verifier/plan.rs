@@ -15,7 +15,7 @@ use super::tables;
 use super::value::Value;
 use crate::circuit::expr::{Expr, Source, Term};
 use crate::circuit::segment::{self, Circuit, LeafKind};
-use crate::field::{ONE, QM31, ZERO, eq_at_offset, eq_vector, mle_eval_ints, signed_ext};
+use crate::field::{ONE, QM31, ZERO, eq_at_offset, eq_vector, mle_eval_ints, signed, signed_ext};
 use std::collections::BTreeMap;
 
 /// The linear terms that share one point: `sum_x eq(point, x) sum_i coef_i column_i(x)`.
@@ -80,12 +80,13 @@ struct PlanBuilder<'a, V: Value> {
     points: &'a Points,
     accumulators: &'a [V],
     claim: V::Form,
-    /// The coefficient of each column, keyed by the length and the index of its evaluation point.
-    linear: BTreeMap<(usize, usize), BTreeMap<u32, QM31>>,
-    /// The distinct evaluation points of the linear terms.
-    group_points: Vec<Vec<QM31>>,
-    /// The coefficient of each non-linear monomial, keyed by log2 of its rows and by its factors.
-    monomials: BTreeMap<(usize, Vec<Source>), QM31>,
+    /// The linear terms of each distinct point. A column may occur more than once in a group.
+    linear: Vec<LinearGroup>,
+    /// The non-linear monomials with their coefficients, by log2 of their rows. They too may
+    /// repeat.
+    monomials: BTreeMap<usize, Vec<(&'a [Source], QM31)>>,
+    /// The values at `rho` of the public sources that have been evaluated. Many terms share one.
+    public_values: BTreeMap<Source, QM31>,
 }
 
 /// Returns the number of batched items: the LogUp numerator and denominator, the constraints and
@@ -106,18 +107,14 @@ pub fn plan<V: Value>(
     points: &Points,
     input: &PlanInput<'_, V>,
 ) -> Result<Plan<V::Form>, VerifyError> {
-    let accumulators = input.accumulators;
-    let linear = BTreeMap::new();
-    let group_points = Vec::new();
-    let monomials = BTreeMap::new();
     let mut builder = PlanBuilder {
         circuit,
         points,
-        accumulators,
+        accumulators: input.accumulators,
         claim: V::Form::from(ZERO),
-        linear,
-        group_points,
-        monomials,
+        linear: Vec::new(),
+        monomials: BTreeMap::new(),
+        public_values: BTreeMap::new(),
     };
     let lambda = powers(input.lambda, item_count(circuit));
     builder.add_lookups(input, lambda[0], lambda[1])?;
@@ -166,7 +163,7 @@ pub fn plan<V: Value>(
     builder.finish()
 }
 
-impl<V: Value> PlanBuilder<'_, V> {
+impl<'a, V: Value> PlanBuilder<'a, V> {
     /// Adds the claims on the numerators and denominators of all LogUp leaves.
     fn add_lookups(
         &mut self,
@@ -185,14 +182,15 @@ impl<V: Value> PlanBuilder<'_, V> {
         // `beta - tag - sum_k alpha^(k+1) entry_k`, where the tag identifies the table. Its
         // numerators are 1 or a public 0/1 mask for a lookup, and minus the multiplicity for a
         // table. Terms that are already known are subtracted from the claim.
-        for leaf in self.circuit.leaves() {
+        let circuit = self.circuit;
+        for leaf in circuit.leaves() {
             let n = leaf.log_size;
             let (lo, hi) = rho.split_at(n);
             let block_weight = eq_at_offset(leaf.offset >> n, hi);
             covered_weight += block_weight;
             match leaf.kind {
                 LeafKind::Lookup(i) => {
-                    let lookup = &self.circuit.lookups[i];
+                    let lookup = &circuit.lookups[i];
                     let table = &self.circuit.tables[lookup.table];
                     let found = lookup.inputs.len();
                     let expected = table.columns.len();
@@ -248,33 +246,42 @@ impl<V: Value> PlanBuilder<'_, V> {
 
     /// Adds `coef * expr` at `rho`, over `2^n` rows. Public monomials are subtracted from the claim
     /// instead of entering the sum.
-    fn add_expr(&mut self, expr: &Expr, n: usize, coef: QM31) -> Result<(), VerifyError> {
+    fn add_expr(&mut self, expr: &'a Expr, n: usize, coef: QM31) -> Result<(), VerifyError> {
         for Term {
             coef: term_coef,
             factors,
         } in expr.terms()
         {
-            let weight = coef * signed_ext(term_coef);
+            let weight = coef * signed(term_coef);
             match factors {
                 [] => self.claim -= weight.into(),
                 [Source::Col(column)] => {
                     let log = self.circuit.columns[*column as usize].log_size;
-                    let point = self.points.rho_range(0, log)?.to_vec();
-                    self.add_linear_term(&point, *column, weight);
+                    let point = self.points.rho_range(0, log)?;
+                    self.add_linear_term(point, *column, weight);
                 }
                 [Source::Sum(i)] => {
                     let sum = self.virtual_column_value(*i)?;
                     self.claim -= sum * weight;
                 }
                 [public] if public.is_public() => {
-                    self.claim -= (weight
-                        * source_eval(self.circuit, &self.points.rho, *public, &[])?)
-                    .into();
+                    let value = self.public_value(*public)?;
+                    self.claim -= (weight * value).into();
                 }
-                _ => *self.monomials.entry((n, factors.to_vec())).or_insert(ZERO) += weight,
+                _ => self.monomials.entry(n).or_default().push((factors, weight)),
             }
         }
         Ok(())
+    }
+
+    /// Returns the value of a public source at `rho`.
+    fn public_value(&mut self, source: Source) -> Result<QM31, VerifyError> {
+        if let Some(&cached) = self.public_values.get(&source) {
+            return Ok(cached);
+        }
+        let value = source_eval(self.circuit, &self.points.rho, source, &[])?;
+        self.public_values.insert(source, value);
+        Ok(value)
     }
 
     /// Returns the claimed value of a virtual column at `rho`: the sum of its products'
@@ -294,41 +301,33 @@ impl<V: Value> PlanBuilder<'_, V> {
 
     /// Adds `coef` times the value of column `col` at `point`.
     fn add_linear_term(&mut self, point: &[QM31], col: u32, coef: QM31) {
-        let existing = self.group_points.iter().position(|g| g == point);
-        let id = existing.unwrap_or_else(|| {
-            self.group_points.push(point.to_vec());
-            self.group_points.len() - 1
-        });
-        *self
-            .linear
-            .entry((point.len(), id))
-            .or_default()
-            .entry(col)
-            .or_insert(ZERO) += coef;
+        match self.linear.iter_mut().find(|group| group.point == point) {
+            Some(group) => group.terms.push((col, coef)),
+            None => self.linear.push(LinearGroup {
+                point: point.to_vec(),
+                terms: vec![(col, coef)],
+            }),
+        }
     }
 
     fn finish(self) -> Result<Plan<V::Form>, VerifyError> {
-        let linear = self
-            .linear
-            .into_iter()
-            .map(|((_, id), terms)| LinearGroup {
-                point: self.group_points[id].clone(),
-                terms: terms.into_iter().collect(),
-            })
-            .collect();
-        let mut chips: Vec<ChipGroup> = Vec::new();
-        for ((log_size, factors), coef) in self.monomials {
-            match chips.last_mut() {
-                Some(g) if g.log_size == log_size => g.terms.push((coef, factors)),
-                _ => {
-                    let point = self.points.rho_range(0, log_size)?.to_vec();
-                    chips.push(ChipGroup {
-                        log_size,
-                        point,
-                        terms: vec![(coef, factors)],
-                    });
-                }
-            }
+        let mut linear = self.linear;
+        // The sort is stable, so points of equal length stay in the order of their first use.
+        linear.sort_by_key(|group| group.point.len());
+        for group in &mut linear {
+            merge_equal_terms(&mut group.terms);
+        }
+        let mut chips = Vec::new();
+        for (log_size, mut monomials) in self.monomials {
+            merge_equal_terms(&mut monomials);
+            let terms = monomials.into_iter();
+            chips.push(ChipGroup {
+                log_size,
+                point: self.points.rho_range(0, log_size)?.to_vec(),
+                terms: terms
+                    .map(|(factors, coef)| (coef, factors.to_vec()))
+                    .collect(),
+            });
         }
         Ok(Plan {
             claim: self.claim,
@@ -336,6 +335,18 @@ impl<V: Value> PlanBuilder<'_, V> {
             chips,
         })
     }
+}
+
+/// Sorts terms by their keys, and adds up the coefficients of equal keys.
+fn merge_equal_terms<K: Copy + Ord>(terms: &mut Vec<(K, QM31)>) {
+    terms.sort_by_key(|&(key, _)| key);
+    terms.dedup_by(|next, previous| {
+        let is_equal = next.0 == previous.0;
+        if is_equal {
+            previous.1 += next.1;
+        }
+        is_equal
+    });
 }
 
 /// Returns the claimed value of column `i`.
