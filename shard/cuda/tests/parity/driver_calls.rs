@@ -77,11 +77,11 @@ fn assert_within_budget(
 #[test]
 fn int8_layer_of_llama_3_8b_stays_within_its_budget() {
     let budget = Budget {
-        launches: 3000,
-        uploads: 3000,
-        allocations: 1000,
-        driver_calls: 6000,
-        waits: 500,
+        launches: 850,
+        uploads: 470,
+        allocations: 200,
+        driver_calls: 1980,
+        waits: 285,
     };
     assert_within_budget(RandomModel::new, 8, 218_000_000, &budget);
 }
@@ -89,11 +89,11 @@ fn int8_layer_of_llama_3_8b_stays_within_its_budget() {
 #[test]
 fn int16_layer_of_llama_3_8b_stays_within_its_budget() {
     let budget = Budget {
-        launches: 3000,
-        uploads: 3000,
-        allocations: 1000,
-        driver_calls: 6000,
-        waits: 500,
+        launches: 810,
+        uploads: 380,
+        allocations: 265,
+        driver_calls: 1980,
+        waits: 270,
     };
     assert_within_budget(RandomModel::int16, 3, 436_000_000, &budget);
 }
