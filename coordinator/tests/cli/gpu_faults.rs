@@ -139,7 +139,12 @@ fn a_gpu_that_fails_during_a_proof_gives_an_error_or_the_cpus_proof() {
             4,
             ["did not finish its work", "restart"],
         ),
-        (Setting::WrongFromLaunch, 2 * launch, 4, ["proof", "report"]),
+        (
+            Setting::WrongFromLaunch,
+            2 * launch,
+            4,
+            ["computes", "driver and memory"],
+        ),
     ];
     for (setting, start, code, phrases) in cases {
         let machine = healthy.with(setting, start);
@@ -151,6 +156,12 @@ fn a_gpu_that_fails_during_a_proof_gives_an_error_or_the_cpus_proof() {
         assert_mentions(&output.expect(0).stderr, &[FALLBACK_NOTE, phrases[0]]);
         assert_proof_is(&home, &expected);
     }
+    let one_wrong_kernel = healthy
+        .with(Setting::WrongFromLaunch, launch)
+        .with(Setting::WrongKernel, "gkr_sums_ext");
+    let output = home.run_on(&one_wrong_kernel, &gpu_only).expect(4);
+    assert_mentions(&output.stderr, &["computes wrongly", "node doctor"]);
+    assert!(!home.path(PROOF_FILE).exists());
 }
 
 #[test]
