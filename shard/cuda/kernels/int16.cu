@@ -4,8 +4,9 @@
 
 // Maps index i of a channel-major array of n cells to its index in the blocked column layout.
 __device__ __forceinline__ u64 by_blocks(u64 i, u64 n, u64 rows, u32 token_log) {
-    u64 channel = i / rows, row = i % rows;
-    return (((row >> token_log) * (n / rows) + channel) << token_log) | (row & ((1ull << token_log) - 1));
+    // Counted in blocks of rows, the indices fit in 32 bits, which divide several times faster.
+    u32 blocks = (u32)(rows >> token_log), channels = (u32)(n >> token_log) / blocks, run = (u32)(i >> token_log);
+    return ((u64)(run % blocks * channels + run / blocks) << token_log) | (i & ((1ull << token_log) - 1));
 }
 
 // Splits values into limbs of `bits` bits and writes one column per limb. In all kernels, `at`

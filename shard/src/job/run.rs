@@ -15,10 +15,16 @@ use crate::kernels::layer::{
 use obelysk_model::WeightSource;
 use obelysk_model::infer::decoder::{check_rows, positions_of};
 use obelysk_model::infer::{int16, padded_length};
+use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::verifier::aggregate::check_input;
+use std::sync::LazyLock;
+
+/// The tables from which all circuits are built. They cache the rotary coefficients of the most
+/// recent input, so those are computed once for a job instead of once for each layer.
+static TABLES: LazyLock<ExpTables> = LazyLock::new(exp_tables);
 
 /// One segment of a job, with everything that it is computed from.
 pub(crate) struct SegmentRun<'a> {
@@ -54,7 +60,7 @@ impl SegmentRun<'_> {
         let descriptor = self.model.descriptor();
         Ok(circuit::build(
             descriptor,
-            &exp_tables(),
+            &TABLES,
             self.public_input,
             self.segment,
         )?)
@@ -94,7 +100,7 @@ impl SegmentRun<'_> {
         let compute =
             |input: WitnessInput<'_>| backend.segment_witness(input, weights, random_rows);
         let input = self.input;
-        let tables = &exp_tables();
+        let tables = &*TABLES;
         let x = self.input_state;
         let layer = self.segment.checked_sub(1);
         match self.model.descriptor() {
