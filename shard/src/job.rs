@@ -8,6 +8,7 @@
 //! matrices are committed.
 
 mod boundary;
+mod circuits;
 mod committed;
 mod opening;
 mod prefetch;
@@ -31,6 +32,7 @@ use crate::prover::segment;
 use crate::registration::{RegisterError, code_shape, matrix_rows, open_oracle};
 use crate::witness::WitnessError;
 use boundary::BoundaryValues;
+use circuits::PrebuiltCircuit;
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_model::infer::decoder::{
     self as decode, DecoderLayerTrace, HeadTrace, TokenEmbedTrace,
@@ -157,6 +159,7 @@ pub struct LoadedModel<S: HashSuite, B: Backend> {
     /// The cached weight oracle of each segment, or `None` for a segment without matrices.
     oracles: BoundedCache<Option<RegisteredOracle<B>>, usize>,
     load_lock: Mutex<()>,
+    prebuilt: Mutex<Option<PrebuiltCircuit>>,
     suite: std::marker::PhantomData<S>,
 }
 
@@ -188,6 +191,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             dir,
             oracles,
             load_lock: Mutex::new(()),
+            prebuilt: Mutex::default(),
             suite,
         }
     }
@@ -545,9 +549,16 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         0
     };
     let bytes = ((4 * rows) << code.h) + extra_column_bytes + codeword_bytes + values.tree_bytes();
-    let uses_function_tables = model.registered.tables.is_some()
-        && claimed_functions(&for_opening(circuit)).next().is_some();
-    let input_state = backend.own_memory().is_none().then(|| input_state.to_vec());
+    let has_own_memory = backend.own_memory().is_some();
+    // With committed function tables, the proof is for another form of the circuit.
+    let mut retained_circuit = None;
+    let mut uses_function_tables = false;
+    if model.registered.tables.is_some() {
+        uses_function_tables = claimed_functions(&for_opening(circuit)).next().is_some();
+    } else if has_own_memory {
+        retained_circuit = Some(circuit);
+    }
+    let input_state = (!has_own_memory).then(|| input_state.to_vec());
     Ok(Committed {
         columns,
         values,
@@ -557,6 +568,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         codeword_bytes,
         extra_column_bytes,
         uses_function_tables,
+        retained_circuit,
         tile_evaluations: Mutex::default(),
     })
 }
@@ -640,7 +652,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     committed: &Committed<B>,
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let ForkSeeds { seed, start, .. } = &seeds;
-    let circuit = statement.circuit(&model.registered, segment)?;
+    let circuit = committed.circuit(&model.registered, statement, segment)?;
     let BoundaryValues { before, after } = tracing::info_span!("boundary").in_scope(|| {
         boundary::evaluate(
             backend, model, statement, seed, segment, &circuit, committed,

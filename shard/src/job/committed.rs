@@ -5,6 +5,7 @@ use crate::kernels::compact::CompactWitness;
 use crate::kernels::layer::WitnessBuffers;
 use crate::kernels::proof::ProofKernels;
 use crate::prover::commitment::{CommittedTree, CommittedValues};
+use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::field::{QM31, ZERO};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::opening::Claim;
@@ -24,6 +25,8 @@ pub struct Committed<B: Backend> {
     pub(super) extra_column_bytes: usize,
     /// Whether the segment has claims on the model's committed function tables.
     pub(super) uses_function_tables: bool,
+    /// The circuit from which the witness was computed, if the proof can reuse it.
+    pub(super) retained_circuit: Option<Circuit>,
     /// The point at which the weight tiles will be opened and their evaluations at that point. Set
     /// once the segment is proved.
     pub(super) tile_evaluations: Mutex<Option<(Vec<QM31>, Vec<QM31>)>>,
@@ -202,6 +205,7 @@ impl<B: Backend> CachedSegment<B> {
             codeword_bytes: 0,
             extra_column_bytes,
             uses_function_tables,
+            retained_circuit: None,
             tile_evaluations: partials,
         })
     }

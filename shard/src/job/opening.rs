@@ -236,7 +236,7 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
 ) -> Result<Fork<S>, JobError> {
     let ForkSeeds { seed, start, .. } = &seeds;
     let _span = tracing::info_span!("open").entered();
-    let circuit = statement.circuit(&model.registered, segment)?;
+    let circuit = committed.circuit(&model.registered, statement, segment)?;
     let boundary_values = SegmentBoundaries::default()
         .with_incoming(&claims.boundaries.0)
         .with_outgoing(&claims.boundaries.1);

@@ -26,6 +26,16 @@ use std::sync::LazyLock;
 /// recent input, so those are computed once for a job instead of once for each layer.
 static TABLES: LazyLock<ExpTables> = LazyLock::new(exp_tables);
 
+/// Builds a segment's circuit, or returns `None` if the input is invalid or there is no circuit.
+pub(super) fn build_if_valid(
+    descriptor: &Descriptor,
+    input: &PublicInput,
+    segment: usize,
+) -> Option<Circuit> {
+    check_input(descriptor, input).ok()?;
+    circuit::build(descriptor, &TABLES, input, segment).ok()
+}
+
 /// One segment of a job, with everything that it is computed from.
 pub(crate) struct SegmentRun<'a> {
     pub model: &'a dyn WeightSource,
@@ -51,9 +61,13 @@ impl SegmentRun<'_> {
     /// Returns the segment's circuit if the backend computes witnesses and the input is valid.
     /// Otherwise the segment is for the CPU, which also explains what is wrong with an input.
     pub fn circuit_for<B: Backend>(&self, backend: &B) -> Option<Circuit> {
+        self.runs_on(backend).then(|| self.circuit().ok())?
+    }
+
+    /// Returns whether the backend computes witnesses and the input is valid.
+    pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
-        backend.multiplier()?;
-        self.is_input_valid().then(|| self.circuit().ok())?
+        backend.multiplier().is_some() && self.is_input_valid()
     }
 
     fn circuit(&self) -> Result<Circuit, JobError> {

@@ -48,7 +48,10 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         input_state,
     };
     let mut missed = None;
-    if let Some(circuit) = run.circuit_for(backend) {
+    let prebuilt = model
+        .take_prebuilt(input, segment)
+        .filter(|_| run.runs_on(backend));
+    if let Some(circuit) = prebuilt.or_else(|| run.circuit_for(backend)) {
         match compute_on_backend(backend, model, &run, &circuit)? {
             Ok(values) => {
                 return Ok(SegmentWitness {
