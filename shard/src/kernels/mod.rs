@@ -262,6 +262,10 @@ pub trait CommitKernels: Send + Sync {
     }
     /// Binds the lowest variable to `r`.
     fn bind(&self, v: &Self::Ext, r: QM31) -> Self::Ext;
+    /// Runs [`Self::bind`] on every vector in one batch, so that a GPU needs only one launch.
+    fn bind_all(&self, vectors: &[&Self::Ext], r: QM31) -> Vec<Self::Ext> {
+        vectors.iter().map(|v| self.bind(v, r)).collect()
+    }
 
     /// Encodes one message.
     fn encode_ext(&self, message: &Self::Ext, code: CodeShape) -> Self::ExtWord;

@@ -329,8 +329,9 @@ pub(crate) fn joint_rounds<S: HashSuite, B: CommitKernels>(
         let poly = RoundPoly(evals);
         transcript.absorb_felts(label::JOINT_POLY, &poly.0);
         let z = transcript.draw(label::ZETA);
-        bound = current.iter().map(|f| backend.bind(f, z)).collect();
-        kernels = kernels.iter().map(|k| backend.bind(k, z)).collect();
+        let vectors: Vec<&B::Ext> = current.iter().chain(&kernels).collect();
+        bound = backend.bind_all(&vectors, z);
+        kernels = bound.split_off(folded_rows.len());
         polys.push(poly);
         zeta.push(z);
     }
