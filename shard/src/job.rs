@@ -556,7 +556,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     if model.registered.tables.is_some() {
         uses_function_tables = claimed_functions(&for_opening(circuit)).next().is_some();
     } else if has_own_memory {
-        retained_circuit = Some(circuit);
+        retained_circuit = Some(Box::new(circuit));
     }
     let input_state = (!has_own_memory).then(|| input_state.to_vec());
     Ok(Committed {

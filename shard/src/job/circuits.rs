@@ -71,7 +71,7 @@ impl<B: Backend> Committed<B> {
         statement: &'a impl StatementView,
         segment: usize,
     ) -> Result<Cow<'a, Circuit>, VerifyError> {
-        self.retained_circuit.as_ref().map_or_else(
+        self.retained_circuit.as_deref().map_or_else(
             || statement.circuit(registered, segment),
             |circuit| Ok(Cow::Borrowed(circuit)),
         )

@@ -247,6 +247,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     send_output,
                 )
             };
+            let run_commit = || model.prebuilding(backend, input, next_segment, run_commit);
             let committed = self.phases.time("commit", || {
                 model.prefetching(self.backend, assigned.segment, next_segment, run_commit)
             })?;

@@ -8,6 +8,7 @@ use super::fold::{EntryType, Matrix};
 use super::launch::{Column, Ext};
 use super::multi_gpu::GpuGroup;
 use super::tree::{DeviceSuite, LeafHasher, Tree};
+use super::vectors::Halving;
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::field::{M31, QM31};
@@ -266,6 +267,10 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
 
     fn bind(&self, v: &Ext<D>, r: QM31) -> Ext<D> {
         self.local_bind(v, r)
+    }
+
+    fn bind_all(&self, vectors: &[&Ext<D>], r: QM31) -> Vec<Ext<D>> {
+        self.halve_local(vectors, Halving::Bind(r))
     }
 
     fn encode_ext(&self, message: &Ext<D>, code: CodeShape) -> Ext<D> {
