@@ -127,7 +127,12 @@ extern "C" __global__ void logup_leaves(const Source* sources, const BaseTerm* t
             if (j - done < rows.count) leaves[j] = {numerators.v[j], qfold(sums[j])};
         done += rows.count;
     }
-    for (u32 j = 0; j < 4; j++)
-        if (j < wanted) LayerOutput<u32>{num, den}.put(4 * i + j, leaves[j]);
+    if (num && wanted == 4) {
+        ((Quad*)num)[i] = Quad{{leaves[0].num, leaves[1].num, leaves[2].num, leaves[3].num}};
+        for (u32 j = 0; j < 4; j++) den[4 * i + j] = leaves[j].den;
+    } else {
+        for (u32 j = 0; j < 3; j++)
+            if (j < wanted) LayerOutput<u32>{num, den}.put(4 * i + j, leaves[j]);
+    }
     add_four(leaves, i, n, {num1, den1}, {num2, den2});
 }
