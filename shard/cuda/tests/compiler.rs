@@ -5,7 +5,7 @@
 
 use cudarc::nvrtc::result;
 use obelysk_cuda::gpu::compile::{compile, options, target, version};
-use obelysk_cuda::{DeviceError, source};
+use obelysk_cuda::{DeviceError, generation, source};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
 use std::path::Path;
@@ -13,7 +13,7 @@ use std::time::Instant;
 
 /// Returns the source of every module that a GPU may load.
 fn modules() -> Vec<&'static str> {
-    vec![source::text()]
+    vec![source::text(), source::poseidon_text(), generation::text()]
 }
 
 fn has_compiler() -> bool {

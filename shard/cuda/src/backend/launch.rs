@@ -2,7 +2,7 @@
 //! directly.
 
 use super::CudaBackend;
-use super::evaluator::Evaluator;
+use super::module::KernelModule;
 use super::memory::DeviceMemory;
 use super::pool::Block;
 use crate::device::{Arg, Device, DeviceError, LaunchShape, abort_step};
@@ -388,7 +388,7 @@ impl<D: Device> CudaBackend<D> {
     /// is given.
     pub(super) fn launch_grid_in(
         &self,
-        evaluator: Option<&Evaluator<D>>,
+        module: Option<&KernelModule<D>>,
         kernel: &'static str,
         blocks: u64,
         threads: u32,
@@ -399,7 +399,7 @@ impl<D: Device> CudaBackend<D> {
             return;
         }
         let signature =
-            evaluator.map_or_else(|| source::kernels().get(kernel), |e| e.kinds.get(kernel));
+            module.map_or_else(|| source::kernels().get(kernel), |m| m.kinds.get(kernel));
         or_abort(source::check_args(signature, kernel, args));
         let grid = || {
             Some(LaunchShape {
@@ -420,7 +420,7 @@ impl<D: Device> CudaBackend<D> {
         // around its buffers, check that lengths fit the buffers.
         or_abort(unsafe {
             self.device
-                .launch(evaluator.map(|e| &e.module), kernel, shape, args)
+                .launch(module.map(|m| &m.module), kernel, shape, args)
         });
     }
 

@@ -2,7 +2,7 @@
 //! on first use, because only models that are verified on chain need them.
 
 use super::CudaBackend;
-use super::evaluator::Evaluator;
+use super::module::KernelModule;
 use super::launch::{Buffer, or_abort};
 use crate::device::{Arg, Device};
 use crate::source;
@@ -28,7 +28,7 @@ const GRIND_TAG: u64 = 5 << 32;
 
 /// The compiled kernels, and their constants on the device.
 pub(super) struct PoseidonModule<D: Device> {
-    kernels: Evaluator<D>,
+    kernels: KernelModule<D>,
     constants: Buffer<D>,
 }
 
@@ -105,7 +105,7 @@ impl<D: Device> CudaBackend<D> {
                 .collect();
             let module = or_abort(self.device.compile(text));
             Arc::new(PoseidonModule {
-                kernels: Evaluator { module, kinds },
+                kernels: KernelModule { module, kinds },
                 constants: self.upload(cast_slice(&constants())),
             })
         };

@@ -28,6 +28,7 @@ mod nccl;
 mod pocket;
 mod prefetch;
 mod proof;
+mod real_chips;
 mod rng;
 mod segments;
 mod self_test;
@@ -70,6 +71,7 @@ mod kernel_parity {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);
     checks!(weights: registration_trees);
+    checks!(real_chips: llama_chips);
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(encoding: long_rows);

@@ -5,7 +5,7 @@ use crate::source::ParamKind;
 use std::collections::BTreeMap;
 
 /// A compiled module, and the signatures of its kernels.
-pub(super) struct Evaluator<D: Device> {
+pub(super) struct KernelModule<D: Device> {
     pub(super) module: D::Module,
     pub(super) kinds: BTreeMap<String, Vec<ParamKind>>,
 }
