@@ -7,25 +7,33 @@
 #define OVER 3
 #define FIELDS 5
 
-// Returns the table row that should contain a tuple, given its first two entries. `rule` encodes
-// the protocol's `RowIndex`: the variant's tag, then its parameters.
-__device__ __forceinline__ i64 row_of(const i64* rule, i64 first, i64 second) {
+// The protocol's `RowIndex`, encoded as `words`: the variant's tag, then its parameters. The first
+// three words are also held in registers, because they are all that most variants need.
+struct RowRule {
+    i64 tag, a, b;
+    const i64* words;
+};
+
+__device__ __forceinline__ RowRule read_rule(const i64* words) { return {words[0], words[1], words[2], words}; }
+
+// Returns the table row that should contain a tuple, given its first two entries.
+__device__ __forceinline__ i64 row_of(const RowRule& rule, i64 first, i64 second) {
     // For REMAINDER, a is a rounding shift: the row is the entry's low a bits, below its bits from
     // 16 + a up, which are offset to be non-negative. For SPLIT, the second entry sits above the
     // first one's a bits. For OVER, the entry is high 2^a - r with r < 2^b, and the row is high
     // 2^b + r.
-    i64 a = rule[1], b = rule[2];
-    if (rule[0] == FIRST_ENTRY) return first - a;
-    if (rule[0] == REMAINDER) return (first & ((1ll << a) - 1)) + ((first >> (16 + a)) + (1ll << (14 - a))) * (1ll << a);
-    if (rule[0] == SPLIT) return first + second * (1ll << a);
-    if (rule[0] == OVER) {
+    i64 a = rule.a, b = rule.b;
+    if (rule.tag == FIRST_ENTRY) return first - a;
+    if (rule.tag == REMAINDER) return (first & ((1ll << a) - 1)) + ((first >> (16 + a)) + (1ll << (14 - a))) * (1ll << a);
+    if (rule.tag == SPLIT) return first + second * (1ll << a);
+    if (rule.tag == OVER) {
         i64 high = (first + (1ll << b) - 1) >> a;
         return high * (1ll << a) - first + high * (1ll << b);
     }
     // RowIndex::Runs: the parameters are the number of runs, then the first row of each run.
     if (first < 0 || second < 0 || first >= a) return -1;
-    i64 row = rule[2 + first] + second;
-    return row < rule[3 + first] ? row : -1;
+    i64 row = rule.words[2 + first] + second;
+    return row < rule.words[3 + first] ? row : -1;
 }
 
 // Returns a tuple entry's contribution to the row index. `rule` holds the entry's offset, its
@@ -59,12 +67,12 @@ struct __align__(16) CountedTable {
 };
 
 // Returns the row of the table that holds a tuple, or -1. The tuple's entries are `stride` apart.
-__device__ __forceinline__ i64 find_row(const CountedTable& table, const i64* rule, const u32* tuple, u32 stride, u32 entries) {
+__device__ __forceinline__ i64 find_row(const CountedTable& table, const RowRule& rule, const u32* tuple, u32 stride, u32 entries) {
     i64 row = 0;
-    if (rule[0] == FIELDS) {
-        const i64* fields = rule + 2;
+    if (rule.tag == FIELDS) {
+        const i64* fields = rule.words + 2;
 #pragma unroll 1
-        for (u32 k = 0; k < entries && k < rule[1]; k++) row += fields_of(fields, centred(tuple[k * stride]));
+        for (u32 k = 0; k < entries && k < rule.a; k++) row += fields_of(fields, centred(tuple[k * stride]));
     } else {
         row = row_of(rule, entries > 0 ? centred(tuple[0]) : 0, entries > 1 ? centred(tuple[stride]) : 0);
     }
@@ -117,6 +125,7 @@ extern "C" __global__ void count_rows(const Source* sources, const BaseTerm* ter
         while (b + 1 < block_count && blocks[b + 1].start <= position) b++;
         const RowBlock block = blocks[b];
         const CountedTable table = tables[block.table];
+        const RowRule rule = read_rule(rules + table.rule);
         QuadRows rows = quad_rows(block, position);
 #pragma unroll 1
         for (u32 k = 0; k < block.inputs; k++) {
@@ -129,7 +138,7 @@ extern "C" __global__ void count_rows(const Source* sources, const BaseTerm* ter
 #pragma unroll 1
         for (u32 j = 0; j < rows.count; j++) {
             if (!(looked_up >> j & 1)) continue;
-            i64 row = find_row(table, rules + table.rule, tuples + j * blockDim.x, stride, block.inputs);
+            i64 row = find_row(table, rule, tuples + j * blockDim.x, stride, block.inputs);
             if (row < 0) is_missing = true;
             else if (block.table != near_table || !near->count((u32)row)) atomicAdd(table.counts + row, 1u);
         }

@@ -43,7 +43,8 @@ fn implied_entries(table: &Table) -> u32 {
 }
 
 /// Encodes the rule that maps a tuple to its table row, in the format that `count.cu` reads: a
-/// number that identifies the kind of rule, followed by its parameters.
+/// number that identifies the kind of rule, followed by its parameters, of which there are at
+/// least two.
 fn encode_row_rule(index: &RowIndex) -> Vec<i64> {
     match index {
         RowIndex::First { offset } => vec![0, *offset, 0],
@@ -61,6 +62,7 @@ fn encode_row_rule(index: &RowIndex) -> Vec<i64> {
                         .flat_map(|f| [f.from.into(), f.len.into(), f.scale]),
                 );
             }
+            rule.resize(rule.len().max(3), 0);
             rule
         }
         RowIndex::Runs { starts } => {
