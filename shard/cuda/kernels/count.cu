@@ -84,9 +84,9 @@ __device__ __forceinline__ i64 find_row(const CountedTable& table, const RowRule
 }
 
 // Counters in shared memory for the rows that a thread block meets first. Atomic additions to one
-// address in global memory run one after the other, and most lookups may hit a few rows, such as the
-// row of zeros. A frequent row almost surely takes its slot before a rare one does, and every row
-// of a short table has its own slot. The number of slots must match `multiplicities.rs`.
+// address in global memory run one after the other, and most lookups may hit a few rows, such as
+// the row of zeros. A frequent row almost surely takes its slot before a rare one does, and every
+// row of a short table has its own slot. The number of slots must match `multiplicities.rs`.
 #define COUNTER_SLOTS 2048u
 #define FREE_SLOT 0xffffffffu
 struct NearCounters {

@@ -1,5 +1,5 @@
-// Kernels that build the LogUp tree: tables and masks, the leaves, and the layers of fractions above
-// them. A thread holds four adjacent fractions, so one pass writes two more layers.
+// Kernels that build the LogUp tree: tables and masks, the leaves, and the layers of fractions
+// above them. A thread holds four adjacent fractions, so one pass writes two more layers.
 
 // Writes the attention mask as a column over (i, head, j): 1 if row i may attend to key j.
 // `visible` holds the key range [first, end) of each row.

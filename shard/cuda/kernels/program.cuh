@@ -2,9 +2,9 @@
 // evaluates four adjacent rows at once, so that it decodes each term once and loads 16 bytes at a
 // time.
 
-// Rows [first_row, first_row + rows) of one lookup or table, which lie at position `start` among the
-// rows of all blocks. Their tuples are the `inputs` expressions from `first_input` on. `numerator`
-// is the expression for their leaves' numerators, or ALL_ONES.
+// Rows [first_row, first_row + rows) of one lookup or table, which lie at position `start` among
+// the rows of all blocks. Their tuples are the `inputs` expressions from `first_input` on.
+// `numerator` is the expression for their leaves' numerators, or ALL_ONES.
 struct __align__(16) RowBlock {
     u64 start;
     u32 first_row, rows, first_input, inputs, numerator, table;

@@ -22,8 +22,8 @@ pub(super) const SQUARE_LOG: usize = 3;
 /// Number of sums that the kernel computes: those of a [`Grid`], then the total weight of the
 /// stored squares. Must match `gkr.cu`.
 pub(super) const SUM_COUNT: usize = 10;
-/// log2 of the largest number of squares that a thread sums. Weighting and reducing its sums costs a
-/// thread about as much as two squares. The last pass before the host takes over has this many
+/// log2 of the largest number of squares that a thread sums. Weighting and reducing its sums costs
+/// a thread about as much as two squares. The last pass before the host takes over has this many
 /// squares.
 pub(super) const SQUARES_PER_THREAD_LOG: usize = MAX_HOST_LOG + 1 - SQUARE_LOG;
 /// Number of threads below which each thread sums only one square. It gives every multiprocessor of

@@ -1,5 +1,5 @@
-//! Tests the chips of a layer of Llama 3 8B, with their real monomials but at most 128 rows. That is
-//! the real size of the int16 norms' chip, which has almost ten thousand monomials.
+//! Tests the chips of a layer of Llama 3 8B, with their real monomials but at most 128 rows. That
+//! is the real size of the int16 norms' chip, which has almost ten thousand monomials.
 
 use crate::devices::{cache_folder, host};
 use crate::proof::{check_chip, random_columns};
