@@ -1,4 +1,5 @@
-// Kernels that read single weights instead of multiplying by them: embeddings and hidden biases.
+// Kernels that select a few of many values: the weights of embeddings and hidden biases, the
+// positions of hidden tokens, and the cells that a sparse product reads.
 
 // Marks a column that reads nothing, and a row without a token.
 #define NO_INDEX 0xffffffffu
@@ -43,4 +44,12 @@ extern "C" __global__ void position_columns(const u32* positions, u32 token_log,
         u64 position = i >> token_log, own = positions[i & ((1ull << token_log) - 1)];
         put(at, 1, 0, log, i, below ? position < own : position == own);
     }
+}
+
+// Lays `count` runs of 2^run_log base-field elements side by side as extension elements, followed by
+// zeros. `runs` holds their addresses.
+extern "C" __global__ void gather_runs(const u64* runs, u64 count, u32 run_log, u64 n, QM31* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
+        out[i] = qbase(i >> run_log < count ? ((const u32*)runs[i >> run_log])[i & ((1ull << run_log) - 1)] : 0);
 }

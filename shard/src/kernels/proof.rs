@@ -163,6 +163,24 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn in_memory<'a>(&self, _column: &'a Self::Base) -> Option<&'a [M31]> {
         None
     }
+    /// Returns whether the backend can read parts of this column with [`Self::gather_runs`].
+    fn gathers_runs(&self, column: &Self::Base) -> bool {
+        self.in_memory(column).is_some()
+    }
+    /// Returns a vector of `len` elements that starts with runs of `2^run_log` elements each, and
+    /// is zero elsewhere. A run is given as a column and the index of its first element there.
+    fn gather_runs(&self, runs: &[(&Self::Base, usize)], run_log: usize, len: usize) -> Self::Ext {
+        let mut values = vec![ZERO; len];
+        for (out, &(column, first)) in values.chunks_exact_mut(1 << run_log).zip(runs) {
+            let run = self
+                .in_memory(column)
+                .map_or(&[][..], |column| &column[first..]);
+            out.iter_mut()
+                .zip(run)
+                .for_each(|(out, v)| *out = M31::partial_reduce(v.0).into());
+        }
+        self.vector(&values)
+    }
     /// Copies an extension vector into the backend's memory.
     fn vector(&self, values: &[QM31]) -> Self::Ext;
     /// Returns a vector of `len` zeros to which each entry's value is added at its index.

@@ -283,7 +283,7 @@ fn build_vectors<'a, K: ProofKernels>(
     let mut sparse_products = Vec::new();
     for (product, sparse) in circuit.products.iter().zip(sparse) {
         if let Some(sparse) = sparse {
-            let [selection, values] = sparse.initial_vectors(backend);
+            let [selection, values] = sparse.initial_vectors(backend, columns);
             claims[sparse.claim_index] = values;
             terms.push(vec![
                 FactorIndex::Public(public.len()),

@@ -14,7 +14,7 @@ use obelysk_protocol::circuit::segment::{
     Circuit, Coord, Eval, Factor, Product, Selection, log2_ceil,
 };
 use obelysk_protocol::circuit::shape::{kappa, rho};
-use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector};
+use obelysk_protocol::field::{QM31, eq_vector};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 
@@ -30,7 +30,6 @@ pub(super) struct SparseProduct<'a> {
     selection: &'a Selection,
     /// The columns as equal blocks, with coordinates `lo` within a block and `hi` across blocks.
     eval: &'a Eval,
-    blocks: Vec<&'a [M31]>,
     /// The weight of each row of the selection.
     row_weights: Vec<QM31>,
     /// The slabs that contain a selected entry, in ascending order.
@@ -39,7 +38,7 @@ pub(super) struct SparseProduct<'a> {
 
 impl<'a> SparseProduct<'a> {
     /// Returns `product` as a sparse product if it has this form, some slabs can be skipped, and
-    /// the backend's columns can be read in place.
+    /// the backend can read single slabs of its columns.
     ///
     /// # Errors
     /// `points` has no coordinates for the circuit's rows.
@@ -48,7 +47,7 @@ impl<'a> SparseProduct<'a> {
         circuit: &'a Circuit,
         product: &Product,
         points: &Points,
-        columns: &'a [K::Base],
+        columns: &[K::Base],
     ) -> Result<Option<Self>, VerifyError> {
         let [Factor::OneHot(selection), Factor::Claim(claim)] = product.factors[..] else {
             return Ok(None);
@@ -75,23 +74,18 @@ impl<'a> SparseProduct<'a> {
             .collect();
         slabs.sort_unstable();
         slabs.dedup();
-        let blocks: Option<Vec<_>> = eval
-            .blocks
-            .iter()
-            .map(|&id| backend.in_memory(&columns[id as usize]))
-            .collect();
-        let Some(blocks) =
-            blocks.filter(|_| slab_log + log2_ceil(slabs.len().max(1)) < product.vars)
-        else {
+        let can_gather = |&id: &u32| backend.gathers_runs(&columns[id as usize]);
+        if !eval.blocks.iter().all(can_gather)
+            || slab_log + log2_ceil(slabs.len().max(1)) >= product.vars
+        {
             return Ok(None);
-        };
+        }
         let row_weights = eq_vector(points.rho_range(0, circuit.token_log)?);
         Ok(Some(Self {
             claim_index: claim,
             slab_log,
             selection,
             eval,
-            blocks,
             row_weights,
             slabs,
         }))
@@ -99,29 +93,34 @@ impl<'a> SparseProduct<'a> {
 
     /// Returns the selection and column vectors for the first round, restricted to the selected
     /// slabs.
-    pub fn initial_vectors<K: ProofKernels>(&self, backend: &K) -> [K::Ext; 2] {
+    pub fn initial_vectors<K: ProofKernels>(
+        &self,
+        backend: &K,
+        columns: &[K::Base],
+    ) -> [K::Ext; 2] {
         let slab_len = 1usize << self.slab_log;
         let slab_vars = self.eval.lo.len() - self.slab_log;
-        let [mut selection, mut values] =
-            [(); 2].map(|()| vec![ZERO; slab_len * self.slabs.len().next_power_of_two()]);
-        for &(row, index) in &self.selection.entries {
+        let len = slab_len * self.slabs.len().next_power_of_two();
+        let entry = |&(row, index): &(u32, u32)| {
             let slot = self
                 .slabs
                 .partition_point(|&other| other < index as usize >> self.slab_log);
-            selection[slot * slab_len + index as usize % slab_len] +=
-                self.row_weights[row as usize];
-        }
-        for (out, &slab_index) in values.chunks_exact_mut(slab_len).zip(&self.slabs) {
-            // Blocks that do not exist are zero.
-            let Some(block) = self.blocks.get(slab_index >> slab_vars) else {
-                continue;
-            };
-            let from = (slab_index % (1 << slab_vars)) * slab_len;
-            out.iter_mut()
-                .zip(&block[from..])
-                .for_each(|(out, v)| *out = M31::partial_reduce(v.0).into());
-        }
-        [backend.vector(&selection), backend.vector(&values)]
+            (
+                slot * slab_len + index as usize % slab_len,
+                self.row_weights[row as usize],
+            )
+        };
+        let selection: Vec<_> = self.selection.entries.iter().map(entry).collect();
+        // Blocks that do not exist are zero. Their slabs come last.
+        let run = |&slab: &usize| {
+            let &id = self.eval.blocks.get(slab >> slab_vars)?;
+            Some((&columns[id as usize], (slab % (1 << slab_vars)) * slab_len))
+        };
+        let runs: Vec<_> = self.slabs.iter().map_while(run).collect();
+        [
+            backend.sparse_vector(len, &selection),
+            backend.gather_runs(&runs, self.slab_log, len),
+        ]
     }
 
     /// Returns the selection and column vectors over all slabs, with the variables within a slab
@@ -138,11 +137,11 @@ impl<'a> SparseProduct<'a> {
         let slab_vars = self.eval.lo.len() - self.slab_log;
         let block_vars = self.eval.hi.len();
         let weights = eq_vector(challenges);
-        let mut selection = vec![ZERO; 1 << (slab_vars + block_vars)];
-        for &(row, index) in &self.selection.entries {
-            selection[index as usize >> self.slab_log] +=
-                self.row_weights[row as usize] * weights[index as usize % weights.len()];
-        }
+        let entry = |&(row, index): &(u32, u32)| {
+            let weight = self.row_weights[row as usize] * weights[index as usize % weights.len()];
+            (index as usize >> self.slab_log, weight)
+        };
+        let selection: Vec<_> = self.selection.entries.iter().map(entry).collect();
         // The kernels expect bound coordinates to be given as coordinates of rho.
         let lo: Vec<Coord> = [rho(0, self.slab_log), kappa(0, slab_vars)].concat();
         let eval = Eval {
@@ -155,7 +154,7 @@ impl<'a> SparseProduct<'a> {
             ..Points::default()
         };
         Ok([
-            backend.vector(&selection),
+            backend.sparse_vector(1 << (slab_vars + block_vars), &selection),
             backend.claim_vector(&eval, columns, &points, slab_vars + block_vars)?,
         ])
     }

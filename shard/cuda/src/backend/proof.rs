@@ -12,7 +12,7 @@ use super::leaves::LeafRange;
 use super::sources::RowShard;
 use super::vectors::{Halving, LinearCombination, TensorProduct, TermField, WeightedTerm};
 use super::{CudaBackend, launch};
-use crate::device::Device;
+use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape, log2_ceil};
@@ -61,6 +61,28 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
                 .unwrap_or(data),
             len: values.len(),
         }
+    }
+
+    // A group proves sparse products as dense ones, which it shards.
+    fn gathers_runs(&self, _column: &Column<D>) -> bool {
+        self.group.is_none()
+    }
+
+    fn gather_runs(&self, runs: &[(&Column<D>, usize)], run_log: usize, len: usize) -> Ext<D> {
+        let address = |&(column, first): &(&Column<D>, usize)| {
+            column.data.address() + (size_of::<M31>() * first) as u64
+        };
+        let addresses = self.upload_u64(&runs.iter().map(address).collect::<Vec<_>>());
+        let out = self.empty_ext(len);
+        let args = [
+            addresses.arg(),
+            Arg::U64(runs.len() as u64),
+            Arg::U32(run_log as u32),
+            Arg::U64(len as u64),
+            out.data.arg(),
+        ];
+        self.launch_over("gather_runs", len as u64, &args);
+        out
     }
 
     fn vector(&self, values: &[QM31]) -> Ext<D> {

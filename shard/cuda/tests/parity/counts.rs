@@ -18,7 +18,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::registration::{Codewords, register};
 
 /// Registers and proves the model on the device. Returns the proof and each segment's counts.
-fn prove_and_count(
+pub fn prove_and_count(
     device: Host,
     model: IntegerModel,
     input: &PublicInput,

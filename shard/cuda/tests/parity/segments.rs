@@ -2,7 +2,10 @@
 //! embeddings, the heads, and the segments of hidden weights.
 
 use crate::circuits::{decoders, input_with_lengths, int16_decoders, with_long_rows};
+use crate::counts::prove_and_count;
 use crate::devices::host;
+use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
+use crate::hidden::assert_no_cpu_columns;
 use crate::layers::assert_same_columns;
 use obelysk_cuda::counts::BUDGET_BYTES;
 use obelysk_cuda::host::Host;
@@ -12,15 +15,18 @@ use obelysk_model::infer::{self, int16};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, Sampling, Sequence, exp_tables};
-use obelysk_protocol::field::M31;
+use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_shard::kernels::layer::{
     Int16Input, LayerKernels, LayerValues, NoWitness, WitnessInput,
 };
+use obelysk_shard::kernels::proof::ProofKernels as _;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CommitKernels, Masks};
-use obelysk_shard::registration::weight_stack;
+use obelysk_shard::registration::{Codewords, weight_stack};
 use obelysk_shard::witness::{self, decoder, encoder};
 
 /// The vocabulary of Llama 3.
@@ -377,9 +383,38 @@ pub fn key_streams<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
+/// The vocabulary is large enough that the head's products skip most logits.
+#[test]
+fn sampled_proof_with_sparse_products_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let model = with_long_rows(toy::int16(&Int16Toy {
+        vocab: 301,
+        head_dim: 2,
+        ..int16_decoders()[0]
+    }));
+    let input = input_with_lengths(&model, &[(1, 3)]);
+    let backend = CudaBackend::new(host.with_thread_order(3));
+    let mode = Mode::Forked;
+    let codewords = Codewords::Recomputed;
+    let expected = prove_and_verify::<Blake2s, _>(
+        &Simd::default(),
+        &model,
+        &input,
+        TOY_SECURITY,
+        mode,
+        codewords,
+    );
+    assert!(
+        prove_and_verify::<Blake2s, _>(&backend, &model, &input, TOY_SECURITY, mode, codewords)
+            == expected
+    );
+    assert!(backend.device().launched().contains("gather_runs"));
+    assert_no_cpu_columns(backend.device());
+}
+
 /// Returns a narrow model with a real vocabulary, biases and sampling.
 fn large_vocabulary_model() -> IntegerModel {
-    let mut model = with_long_rows(toy::int16(&Int16Toy {
+    let mut model = toy::int16(&Int16Toy {
         vocab: LARGE_VOCAB,
         ffn: 16,
         positions: 2048,
@@ -387,8 +422,9 @@ fn large_vocabulary_model() -> IntegerModel {
         biases: true,
         fraction: Some(24),
         ..Int16Toy::default()
-    }));
+    });
     if let Descriptor::Language(descriptor) = &mut model.descriptor {
+        descriptor.row_log = 16;
         // The number of tiles along a matrix side is limited.
         descriptor.tile_k_log = 4;
     }
@@ -431,8 +467,35 @@ fn embedding_and_head_copy_nothing_for_each_logit() {
                 .is_ok()
         );
         let counts = backend.device().take_counts();
-        let calls = backend.device().take_driver_calls();
-        println!("segment {segment}: {counts:?} {calls:?}");
+        println!("witness of segment {segment}: {counts:?}");
         assert!(counts.launches <= 22 && counts.copied_bytes() <= 8 << 20);
+    }
+    let device = Host::counting().with_budget(BUDGET_BYTES);
+    let (_, segments) = prove_and_count(device, model.clone(), &job.input, TOY_SECURITY);
+    for counts in [segments[0].counts, segments[2].counts] {
+        println!("whole proof: {counts:?}");
+        assert!(counts.launches <= 1000 && counts.copied_bytes() <= 12 << 20);
+    }
+}
+
+/// Checks the gathering of runs, with which a single device skips the zeros of a sparse product.
+pub fn runs<D: Device>(backend: &CudaBackend<D>) {
+    let mut rng = crate::rng::Rng::new(32);
+    let values = [rng.bases(64), rng.bases(16)];
+    let columns = values.each_ref().map(|values| backend.column(values));
+    if !backend.gathers_runs(&columns[0]) {
+        return;
+    }
+    for starts in [&[][..], &[(0, 48), (1, 0), (0, 16)]] {
+        let runs: Vec<_> = starts
+            .iter()
+            .map(|&(i, first)| (&columns[i], first))
+            .collect();
+        let cells = starts
+            .iter()
+            .flat_map(|&(i, first)| &values[i][first..first + 16]);
+        let mut expected: Vec<QM31> = cells.map(|&cell| cell.into()).collect();
+        expected.resize(64, ZERO);
+        assert!(backend.to_host(&backend.gather_runs(&runs, 4, 64)) == expected);
     }
 }

@@ -120,6 +120,7 @@ fn parity_tests_launch_every_kernel() {
         proof::matrices,
         proof::forwards,
         crate::segments::hidden_weights,
+        crate::segments::runs,
         ceilings::rates,
         layers::int8_layers,
         layers::encoders,

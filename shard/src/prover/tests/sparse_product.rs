@@ -99,7 +99,7 @@ fn sparse_proofs_equal_dense_proofs() {
                     .expect("some slabs are skipped");
             assert!(
                 sparse_product
-                    .initial_vectors(&backend)
+                    .initial_vectors(&backend, &packed)
                     .iter()
                     .all(|v| backend.len(v) <= (rows << sparse_product.slab_log) as usize)
             );
