@@ -93,15 +93,15 @@ fn assert_within(estimate: &Estimate, kernel_ms: f64, longest_warp: u64) {
 #[test]
 fn layer_of_llama_3_8b_stays_within_its_kernel_time() {
     if let Some(estimate) = estimate("llama3-8b") {
-        assert_within(&estimate, 120.0, 500_000);
+        assert_within(&estimate, 85.0, 200_000);
     }
 }
 
 #[test]
-#[ignore = "needs several GB of memory"]
+#[ignore = "takes longer than the smaller layer, and launches the same kernels"]
 fn layer_of_llama_3_70b_stays_within_its_kernel_time() {
     if let Some(estimate) = estimate("llama3-70b") {
-        assert_within(&estimate, 2000.0, 100_000_000);
+        assert_within(&estimate, 185.0, 300_000);
     }
 }
 
