@@ -82,7 +82,8 @@ pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
         args.client.as_deref(),
         GenerateOn::Cluster,
     )?;
-    let model = remote::open_model(out, home, remote.as_ref(), &args.model)?;
+    let first_use = args.device.register_options()?;
+    let model = remote::open_model(out, home, remote.as_ref(), &args.model, first_use)?;
     let source = PromptSource::try_from(args)?;
     let generated = complete_all(
         out,

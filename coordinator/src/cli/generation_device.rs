@@ -5,6 +5,7 @@ use super::device;
 use super::exit::Failure;
 use super::home::Home;
 use super::output::Out;
+use super::register::{self, RegisterOptions};
 use clap::Args;
 use obelysk_sdk::internal::generation_devices::GenerationDevices;
 
@@ -23,12 +24,21 @@ pub struct GenerationDeviceArgs {
 impl GenerationDeviceArgs {
     /// Opens and prints the selected GPUs, if any.
     pub fn open(&self, out: &Out, home: &Home) -> Result<GenerationDevices, Failure> {
-        let choice = device::parse_choice(&DeviceArgs {
-            device: self.device.clone(),
-            gpu_only: self.gpu_only,
-        })?;
+        let choice = device::parse_choice(&self.selection())?;
         let gpus = device::open(home, &choice)?;
         device::print_gpus(out, &gpus);
         Ok(GenerationDevices::dedicated(gpus, self.gpu_only))
+    }
+
+    /// Returns the options that register a model on the selected device, for its first use.
+    pub fn register_options(&self) -> Result<RegisterOptions, Failure> {
+        register::options_on(&self.selection())
+    }
+
+    fn selection(&self) -> DeviceArgs {
+        DeviceArgs {
+            device: self.device.clone(),
+            gpu_only: self.gpu_only,
+        }
     }
 }

@@ -51,10 +51,8 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         args.client.as_deref(),
         args.generate_on,
     )?;
-    let model = match &remote {
-        Some(remote) => remote::open_model(out, home, Some(remote), &args.model)?,
-        None => register::open_with(out, home, &args.model, register::options_on(&args.device)?)?,
-    };
+    let first_use = register::options_on(&args.device)?;
+    let model = remote::open_model(out, home, remote.as_ref(), &args.model, first_use)?;
     let hide = hidden_text::hidden_parts(&args.hide);
     let is_sampled = args
         .completions

@@ -24,6 +24,7 @@ mod generation;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;
 mod gpu_faults;
+mod gpu_registration;
 mod gpus;
 mod guidance;
 mod hidden;

@@ -54,7 +54,8 @@ impl Stopwatch {
 /// Runs the benchmark and prints a row for each batch size.
 pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failure> {
     let devices = args.device.open(out, home)?;
-    let folder = crate::cli::register::open(out, home, &args.model)?;
+    let first_use = args.device.register_options()?;
+    let folder = crate::cli::register::open_with(out, home, &args.model, first_use)?;
     if !folder.registered.descriptor.generates() {
         return Err(Failure::input(
             "this model is an encoder and cannot generate text; choose a decoder",

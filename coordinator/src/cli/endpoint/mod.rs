@@ -67,10 +67,11 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let cache_bytes = remote::generation_cache_bytes()
         / config.models.len()
         / if remote.is_some() { 1 } else { 2 };
+    let first_use = args.device.register_options()?;
     let mut cluster_model_ids = Vec::new();
     let mut options = EndpointOptions::default();
     for name in &config.models {
-        let model = remote::open_model(out, home, remote.as_ref(), name)?;
+        let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
         let weights = if remote
             .as_ref()
             .is_some_and(|remote| remote.generates_on_cluster(&model))

@@ -10,6 +10,7 @@ pub mod args;
 mod chat;
 pub mod command_line;
 mod commands;
+mod device;
 mod interrupt;
 mod legacy;
 mod model_spec;

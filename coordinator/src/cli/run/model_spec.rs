@@ -55,7 +55,7 @@ impl ModelSpec {
             (.., Some(name), _) if home.names().contains(name) => {
                 (name.clone(), registered_origin(name))
             }
-            (.., Some(text), _) | (.., Some(text)) => resolve_source(out, home, text)?,
+            (.., Some(text), _) | (.., Some(text)) => resolve_source(out, home, args, text)?,
             (None, None, None, None) => {
                 return Err(Failure::input(
                     "name a model: --model pocket needs no download",
@@ -173,7 +173,12 @@ fn resolve_hub(name: &str) -> Result<(String, Origin), Failure> {
     ))
 }
 
-fn resolve_source(out: &Out, home: &Home, text: &str) -> Result<(String, Origin), Failure> {
+fn resolve_source(
+    out: &Out,
+    home: &Home,
+    args: &RunArgs,
+    text: &str,
+) -> Result<(String, Origin), Failure> {
     let path = Path::new(text);
     if path.join(REGISTERED_FILE).is_file()
         || path.file_name().is_some_and(|name| name == REGISTERED_FILE) && path.is_file()
@@ -193,7 +198,8 @@ fn resolve_source(out: &Out, home: &Home, text: &str) -> Result<(String, Origin)
             .map_err(Into::into),
         // The shared lookup handles all other names, and explains what is wrong with an unknown
         // one.
-        _ => register::open(out, home, text).map(|_| (text.to_owned(), Origin::Registered)),
+        _ => register::open_with(out, home, text, args.register_options()?)
+            .map(|_| (text.to_owned(), Origin::Registered)),
     }
 }
 

@@ -6,7 +6,6 @@ use super::args::{RunArgs, Step};
 use super::chat::converse;
 use super::command_line::to_args;
 use super::is_conversation;
-use super::legacy::GpuSelection;
 use super::model_spec::{ModelSpec, Origin};
 use super::reporter::Reporter;
 use super::state::{FileFingerprint, Inputs, RunState};
@@ -260,7 +259,10 @@ impl<'a> Run<'a> {
     /// Checks this machine, the memory needed by a preset that is yet to be downloaded, and the
     /// contract if the proof is to be submitted.
     fn setup(&mut self) -> Result<StepResult, Failure> {
-        let device = self.device()?.unwrap_or_else(|| "cpu".to_owned());
+        let device = self
+            .args
+            .requested_device()?
+            .unwrap_or_else(|| "cpu".to_owned());
         let registered_names: Vec<String> = self
             .open_model()
             .is_ok()
@@ -593,28 +595,9 @@ impl<'a> Run<'a> {
         Ok((files, output))
     }
 
-    /// Returns the device requested with `--device` or with the legacy GPU flags.
-    fn device(&self) -> Result<Option<String>, Failure> {
-        let legacy_gpus = self.args.older.gpus;
-        if self.args.device.is_some() && legacy_gpus != GpuSelection::Unspecified {
-            return Err(Failure::input(
-                "--device already selects the device: remove --gpu, --multi-gpu and --no-gpu",
-            ));
-        }
-        Ok(match (&self.args.device, legacy_gpus) {
-            (Some(device), _) => Some(device.clone()),
-            (None, GpuSelection::All) => Some("cuda:all".to_owned()),
-            (None, GpuSelection::One) if self.args.gpu_only || doctor::has_gpu() => {
-                Some("cuda:0".to_owned())
-            }
-            (None, GpuSelection::Unspecified) if self.args.gpu_only => Some("cuda:0".to_owned()),
-            (None, _) => None,
-        })
-    }
-
     /// Returns the options that pass the requested device on to a step's command.
     pub(super) fn device_args(&self) -> Result<Vec<OsString>, Failure> {
-        let Some(device) = self.device()? else {
+        let Some(device) = self.args.requested_device()? else {
             return Ok(Vec::new());
         };
         let mut line = to_args(&[&"--device", &device]);

@@ -7,6 +7,7 @@ use super::host::{Host, format_bytes};
 use super::model_files::ModelFiles;
 use super::model_folder::ModelFolder;
 use super::pocket::POCKET;
+use super::register::RegisterOptions;
 use super::{machine, resolve};
 use crate::error::{ClusterError, Error};
 use obelysk_model::source::WEIGHT_BYTES;
@@ -168,18 +169,20 @@ impl ClusterClient {
 }
 
 /// Opens a model by name or folder. A model that is not on this machine is looked up at the
-/// coordinator before it is downloaded from the hub.
+/// coordinator before it is downloaded from the hub and registered on the device that `options`
+/// select.
 pub fn open_model(
     host: &dyn Host,
     home: &HomeFolder,
     remote: Option<&ClusterClient>,
     name: &str,
+    options: RegisterOptions,
 ) -> Result<ModelFolder, Error> {
     let is_local = name == POCKET
         || Path::new(name).exists()
         || home.names().iter().any(|known| known == name);
     let Some(remote) = remote.filter(|_| !is_local && catalog::is_valid_name(name)) else {
-        return resolve::open(host, home, name);
+        return resolve::open_with(host, home, name, options);
     };
     // The inner result is the model's id, or else the names that the coordinator does have.
     match block_on(catalog::find(&mut remote.dialer(), name))? {
@@ -196,7 +199,7 @@ pub fn open_model(
         }
         Err(error) => return Err(ClusterError::Service(error).into()),
     }
-    resolve::open(host, home, name)
+    resolve::open_with(host, home, name, options)
 }
 
 /// Opens a model folder, and checks that it has the expected id and that its files match that id.
