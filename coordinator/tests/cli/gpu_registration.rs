@@ -8,7 +8,8 @@ use obelysk_test_driver::Setting;
 /// A GPU index that does not exist.
 const MISSING_GPU: &str = "cuda:4095";
 const FALLBACK_NOTE: &str = "encoding and hashing weights on the CPU";
-/// The first kernel that reads weights. The self-test does not run it.
+/// The first kernel that reads weights. The self-test does not run it. When it is faulty, only
+/// the first word of each vector store is wrong, which a check of single leaves would often miss.
 const WEIGHT_KERNEL: &str = "encode_int8_first";
 
 fn register_args<'a>(name: &'a str, more: &[&'a str]) -> Vec<&'a str> {

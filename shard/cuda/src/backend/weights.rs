@@ -6,12 +6,12 @@
 //!
 //! - It is computed twice, with different tiles. This catches faults that do not repeat, wherever
 //!   they strike.
-//! - The CPU recomputes a few leaves from the weights, with their paths to the root. This catches
-//!   faults that repeat and change many leaves, such as a miscompiled kernel. One wrong weight
-//!   changes about half of all leaves or more, and typically all.
+//! - The CPU recomputes runs of adjacent leaves from the weights, and a run of nodes above them at
+//!   every level. This catches faults that repeat and change many nodes, such as a kernel that is
+//!   wrong in one lane or for one weight.
 //!
-//! A fault that changes the same few nodes in both runs is not caught. Stored codewords are
-//! compared only at the recomputed leaves.
+//! A fault that changes the same few nodes both times is not caught. Stored codewords are compared
+//! only at the recomputed leaves.
 
 use super::CudaBackend;
 use super::codewords::Rows;
@@ -37,8 +37,12 @@ const MAX_TILE_BYTES: usize = 128 << 20;
 /// A tile's codewords take at most the free memory divided by this number. The rest is for the
 /// tile's rows and messages, the hash states and the tree.
 const TILE_MEMORY_DIVISOR: usize = 4;
-/// Number of leaves that the CPU recomputes. Each costs it one more pass over all weights.
-const CHECKED_LEAVES: usize = 2;
+/// Number of runs of leaves that the CPU recomputes. Each costs it about one pass over all weights.
+const CHECKED_RUNS: usize = 2;
+/// Number of adjacent nodes in a checked run. It covers every thread of a block and every word of a
+/// vector store, and costs little more than one leaf, because adjacent symbols share most of the
+/// FFT.
+const RUN_LEN: usize = 256;
 /// Size of a symbol in bytes.
 const SYMBOL_BYTES: usize = 4;
 
@@ -48,7 +52,8 @@ impl<D: Device> CudaBackend<D> {
     /// group uses its first GPU.
     ///
     /// If the task has an expected root, the tree is computed once and the caller must compare its
-    /// root. Otherwise it is computed twice, and the CPU recomputes a few leaves and their paths.
+    /// root. Otherwise it is computed twice, and the CPU recomputes some leaves and nodes above
+    /// them.
     ///
     /// # Errors
     /// [`DeviceError::Differs`] if one of these checks fails, or any error from the device.
@@ -73,7 +78,7 @@ impl<D: Device> CudaBackend<D> {
             return Ok(nodes);
         }
         // With other tiles, a faulty memory cell holds other symbols than in the first run.
-        if sampled_leaves_match(suite, task, &nodes, leaves.as_deref())
+        if sampled_runs_match(suite, task, &nodes, leaves.as_deref())
             && compute(max_tile_rows.min(row_count(task)) / 2, None)? == nodes
         {
             return Ok(nodes);
@@ -219,9 +224,9 @@ fn copy_to_leaves<D: Device>(words: &Buffer<D>, rows: Range<usize>, log_n: u32, 
         });
 }
 
-/// Recomputes a few leaves and their paths on the CPU, and returns whether the tree and the stored
-/// leaves agree with them. The root selects the leaves, so each tree is checked elsewhere.
-fn sampled_leaves_match(
+/// Recomputes runs of leaves, and of the nodes above them, on the CPU. Returns whether the tree and
+/// the stored leaves agree with them. The root selects the runs, so each tree is checked elsewhere.
+fn sampled_runs_match(
     suite: DeviceSuite,
     task: &EncodeTask,
     nodes: &[Digest],
@@ -229,33 +234,37 @@ fn sampled_leaves_match(
 ) -> bool {
     let code = task.code;
     let depth = code.log_n();
-    let node = |level: u32, index: usize| nodes[flat_index(depth, level, index)];
-    // The last bytes of a digest are uniform in every suite.
-    let positions: Vec<usize> = (node(depth, 0).as_chunks().0.iter().rev())
-        .take(CHECKED_LEAVES)
-        .map(|&bytes| u32::from_le_bytes(bytes) as usize % (1 << depth))
-        .collect();
+    let level_nodes = |level: u32| &nodes[flat_index(depth, level, 0)..][..1 << (depth - level)];
+    // Returns the run of a level that holds the ancestor of a leaf.
+    let run_above = |leaf: usize, level: u32| {
+        let len = RUN_LEN.min(1 << (depth - level));
+        let start = (leaf >> level) / len * len;
+        start..start + len
+    };
     let cpu = Simd::default();
-    let rows = &task.rows;
-    let symbols = match &rows.masks {
-        Some(masks) => cpu.masked_digits(&rows.bytes, rows.digits, code, masks, &positions),
-        None => cpu.symbols_digits(&rows.bytes, rows.digits, code, &positions),
-    };
     let hasher = suite.cpu_hasher();
-    let leaf_matches = |(&position, leaf): (&usize, &[M31])| {
-        let bytes: &[u8] = cast_slice(leaf);
-        let is_stored = |stored: &[u8]| stored[position * bytes.len()..].starts_with(bytes);
-        let parent_matches = |level: u32| {
-            let parent = position >> (level + 1);
-            let children = [node(level, 2 * parent), node(level, 2 * parent + 1)];
-            hasher.level(&children) == [node(level + 1, parent)]
+    let rows = &task.rows;
+    let leaves_match = |run: Range<usize>| {
+        let positions: Vec<usize> = run.clone().collect();
+        let symbols = match &rows.masks {
+            Some(masks) => cpu.masked_digits(&rows.bytes, rows.digits, code, masks, &positions),
+            None => cpu.symbols_digits(&rows.bytes, rows.digits, code, &positions),
         };
-        stored_leaves.is_none_or(is_stored)
-            && hasher.blocks(leaf, leaf.len()) == [node(0, position)]
-            && (0..depth).all(parent_matches)
+        let width = symbols.len() / run.len();
+        let is_stored = |stored: &[u8]| {
+            stored[SYMBOL_BYTES * width * run.start..].starts_with(cast_slice(&symbols))
+        };
+        stored_leaves.is_none_or(is_stored) && hasher.blocks(&symbols, width) == level_nodes(0)[run]
     };
-    positions
-        .iter()
-        .zip(symbols.chunks_exact(symbols.len() / CHECKED_LEAVES))
-        .all(leaf_matches)
+    let parents_match = |level: u32, run: Range<usize>| {
+        let parents = &level_nodes(level + 1)[run.start / 2..run.end / 2];
+        hasher.level(&level_nodes(level)[run]) == parents
+    };
+    // The last bytes of a digest are uniform in every suite.
+    let root_words = level_nodes(depth)[0].as_chunks().0.iter().rev();
+    root_words.take(CHECKED_RUNS).all(|&word| {
+        let leaf = u32::from_le_bytes(word) as usize % (1 << depth);
+        leaves_match(run_above(leaf, 0))
+            && (0..depth).all(|level| parents_match(level, run_above(leaf, level)))
+    })
 }

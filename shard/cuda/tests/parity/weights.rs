@@ -150,7 +150,7 @@ fn change_marked_weight(bytes: &mut [u8]) {
 #[test]
 fn a_wrong_tree_is_not_returned() {
     let Some(host) = host() else { return };
-    let mut task = task(8, 3, 1);
+    let mut task = task(10, 3, 1);
     task.rows.bytes[300..][..MARK.len()].copy_from_slice(&MARK.map(u8::cast_signed));
     let is_rejected = |on_upload: fn(&mut [u8]), on_download: fn(usize, &mut [u8]), leaves| {
         let device = FaultyDevice {
