@@ -1,8 +1,9 @@
 //! Compares the kernels built on the tiled matrix product with the CPU: the products of a forward
 //! pass, and the opened symbols of weights.
 
-use crate::devices::{host, host_with_source};
+use crate::devices::{cache_folder, host, host_with_source};
 use crate::rng::Rng;
+use obelysk_cuda::estimate::{GpuSpec, Tracer};
 use obelysk_cuda::{CudaBackend, Device, source};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::masks::Key;
@@ -102,4 +103,29 @@ fn tiles_are_multiplied_without_tensor_cores_too() {
     weight_products(&backend);
     weight_symbols(&backend);
     assert_eq!(backend.device().launched(), kernels);
+}
+
+/// The weights are larger than the L2 cache, so the cost model counts repeated loads as memory
+/// traffic. The basis and the chunks' sums add a few percent.
+#[test]
+fn opening_loads_the_weights_once_for_every_32_positions() {
+    const WEIGHT_BYTES: usize = 128 << 20;
+    let Some(_) = host() else { return };
+    let tracer = Tracer::new(GpuSpec::named("h100").unwrap(), cache_folder()).unwrap();
+    let backend = CudaBackend::new(tracer);
+    let weights = backend.int8(vec![0; WEIGHT_BYTES]);
+    let code = CodeShape {
+        h: 20,
+        blowup_log: 2,
+    };
+    backend.device().set_recording(true);
+    for (position_count, max_ratio) in [(32, 1.25), (240, 8.5)] {
+        let positions: Vec<usize> = (0..position_count).map(|i| 17_389 * i).collect();
+        backend.symbols_int8(&weights, code, &positions);
+        let kernels = backend.device().take_estimate().kernels;
+        let bytes: f64 = kernels.iter().map(|kernel| kernel.memory_bytes).sum();
+        let ratio = bytes / WEIGHT_BYTES as f64;
+        println!("{position_count} positions: {ratio:.2} times the weights");
+        assert!((0.9..max_ratio).contains(&ratio), "{kernels:?}");
+    }
 }
