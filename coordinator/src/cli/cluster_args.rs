@@ -330,7 +330,7 @@ pub enum NodeCommand {
         admin: AdminArgs,
     },
     /// Check that this machine can join (token, identity, network, clock, release, disk, memory);
-    /// changes nothing.
+    /// with --full, also test its GPUs.
     Doctor(DoctorArgs),
 }
 
@@ -439,6 +439,13 @@ pub struct DoctorArgs {
     /// with cpu [default: cpu].
     #[arg(long, value_name = "DEVICE")]
     pub device: Option<String>,
+    /// Also run every kernel of the selected GPUs against the CPU, measure the GPUs, and write a
+    /// report that can be attached to a public issue. Needs no token and no model.
+    #[arg(long)]
+    pub full: bool,
+    /// File to which `--full` writes its report [default: obelysk-gpu-report.json].
+    #[arg(long, value_name = "FILE", requires = "full")]
+    pub report: Option<PathBuf>,
 }
 
 /// Parses a duration such as `90s`, `10m`, `1h` or `2d` into seconds.

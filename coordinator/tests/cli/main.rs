@@ -17,6 +17,7 @@ mod commands;
 mod compat;
 mod credentials;
 mod determinism;
+mod doctor_full;
 mod embedding_settings;
 mod endpoint;
 mod faults;

@@ -21,6 +21,7 @@ mod compat;
 pub mod counts;
 pub mod device;
 pub mod estimate;
+pub mod full_check;
 pub mod generation;
 pub mod gpu;
 pub mod groups;

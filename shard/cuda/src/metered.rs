@@ -2,7 +2,7 @@
 //! span that launched it.
 
 use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
@@ -54,6 +54,8 @@ pub struct Metered<D: Device> {
     device: D,
     is_enabled: AtomicBool,
     meter: Mutex<Meter<D::Mark>>,
+    /// Recorded also while profiling is off, and also if the launch fails.
+    launched: Mutex<BTreeSet<&'static str>>,
 }
 
 impl<D: Device> Metered<D> {
@@ -68,7 +70,13 @@ impl<D: Device> Metered<D> {
             device,
             is_enabled: AtomicBool::new(false),
             meter: Mutex::new(meter),
+            launched: Mutex::default(),
         }
+    }
+
+    /// Returns the names of the kernels that were launched since the last call.
+    pub fn take_launched(&self) -> BTreeSet<&'static str> {
+        std::mem::take(&mut self.launched.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Resets the statistics and starts profiling.
@@ -226,6 +234,10 @@ impl<D: Device> Device for Metered<D> {
         shape: LaunchShape,
         args: &[Arg],
     ) -> Result<(), DeviceError> {
+        self.launched
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(kernel);
         // SAFETY: the caller's guarantees are exactly those that the inner device requires.
         self.measure(kernel, 0, || unsafe {
             self.device.launch(module, kernel, shape, args)

@@ -12,6 +12,15 @@ use obelysk_node::DeviceChoice;
 /// Remedy shown for a GPU problem when no GPU was requested.
 const OPTIONAL_GPU_REMEDY: &str = "no action is needed if this node proves on its CPU";
 
+/// Remedy shown if NCCL is missing or does not work.
+pub const NCCL_REMEDY: &str = "only `prove` on several GPUs and nodes with `--split` use NCCL; \
+                               they also work without it, but more slowly";
+
+/// Formats a driver's version, which CUDA encodes as `1000 * major + 10 * minor`.
+pub fn cuda_version(version: u32) -> String {
+    format!("{}.{}", version / 1000, version % 1000 / 10)
+}
+
 /// Probes this machine and checks it against the `requested` device.
 pub fn check_machine(requested: &DeviceChoice) -> Vec<Check> {
     let report = probe::report();
@@ -23,11 +32,7 @@ pub fn check_machine(requested: &DeviceChoice) -> Vec<Check> {
     {
         checks.push(match nccl::version() {
             Ok((major, minor)) => Check::passed("nccl", format_args!("{major}.{minor}")),
-            Err(error) => Check::warned(
-                "nccl",
-                error,
-                "no action is needed for nodes: only `prove` on several GPUs uses NCCL",
-            ),
+            Err(error) => Check::warned("nccl", error, NCCL_REMEDY),
         });
     }
     checks
@@ -40,8 +45,7 @@ fn check_report(requested: &DeviceChoice, report: &Report) -> Vec<Check> {
     match &report.driver {
         Ok(version) => checks.push(Check::passed(
             "driver",
-            // CUDA encodes its version as `1000 * major + 10 * minor`.
-            format_args!("CUDA {}.{}", version / 1000, version % 1000 / 10),
+            format_args!("CUDA {}", cuda_version(*version)),
         )),
         Err(DeviceError::NoDriver) if !is_requested => {
             checks.push(Check::passed(

@@ -1,10 +1,13 @@
 //! Implements `obelysk node doctor`, which checks everything that a node needs to join a cluster,
-//! without changing anything. Each warning or failure comes with a remedy.
+//! without changing anything. Each warning or failure comes with a remedy. With `--full`, it also
+//! runs every GPU kernel against the CPU, and writes a report.
 
+mod full;
 mod gpu;
 mod machine;
 mod membership;
 mod network;
+mod report;
 
 pub use machine::low_memory_warning;
 
@@ -41,13 +44,19 @@ impl Outcome {
 }
 
 /// The result of one check.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 struct Check {
     name: String,
     outcome: Outcome,
     detail: String,
     /// Suggested fix; `None` if the check passed.
     remedy: Option<String>,
+    /// The GPU kernels that the check launched.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    kernels: Vec<&'static str>,
+    /// The duration of a check of `--full`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds: Option<f64>,
 }
 
 impl Check {
@@ -57,6 +66,8 @@ impl Check {
             outcome: Outcome::Passed,
             detail: detail.to_string(),
             remedy: None,
+            kernels: Vec::new(),
+            seconds: None,
         }
     }
 
@@ -66,10 +77,9 @@ impl Check {
         remedy: impl Into<String>,
     ) -> Self {
         Self {
-            name: name.into(),
             outcome: Outcome::Warned,
-            detail: detail.to_string(),
             remedy: Some(remedy.into()),
+            ..Self::passed(name, detail)
         }
     }
 
@@ -79,10 +89,9 @@ impl Check {
         remedy: impl Into<String>,
     ) -> Self {
         Self {
-            name: name.into(),
             outcome: Outcome::Failed,
-            detail: detail.to_string(),
             remedy: Some(remedy.into()),
+            ..Self::passed(name, detail)
         }
     }
 }
@@ -94,6 +103,11 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
     config.state = args.state.clone().unwrap_or(config.state);
     config.device = args.device.clone().unwrap_or(config.device);
     let device: DeviceChoice = config.device.parse().map_err(Failure::input)?;
+    if args.full && device == DeviceChoice::Cpu {
+        return Err(Failure::input(
+            "--full checks GPUs: give --device cuda:0 or --device cuda:all, or remove --full",
+        ));
+    }
     let mut checks = Vec::new();
     // As in `node join`, the token file may be missing once the node has joined.
     let configured_token_file = Some(config.token_file.as_path())
@@ -138,12 +152,16 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
             "no token was given and {} holds no identity",
             state.display()
         );
-        checks.push(Check::failed(
-            "membership",
-            detail,
-            "run `obelysk token create` on the coordinator's machine, and pass the token that it \
-             prints",
-        ));
+        checks.push(if args.full {
+            Check::passed("membership", format_args!("skipped: {detail}"))
+        } else {
+            Check::failed(
+                "membership",
+                detail,
+                "run `obelysk token create` on the coordinator's machine, and pass the token that \
+                 it prints",
+            )
+        });
     }
     let (addresses, cluster) = match (&identity, &token) {
         // Choose between token and identity as `node join` does.
@@ -177,8 +195,18 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
     checks.push(machine::check_disk_space(home.root()));
     checks.push(machine::check_writable(&state));
     checks.extend(machine::check_memory(home, &args.model));
-    checks.extend(gpu::check_machine(&device));
-    print_checks(out, &checks)
+    if !args.full {
+        checks.extend(gpu::check_machine(&device));
+        return print_checks(out, &checks, None);
+    }
+    let path = args
+        .report
+        .as_deref()
+        .unwrap_or(Path::new(report::DEFAULT_PATH));
+    let written = full::run(out, home, &device, path, &mut checks);
+    // The results are printed even if the report could not be written.
+    let verdict = print_checks(out, &checks, written.is_ok().then_some(path));
+    written.and(verdict)
 }
 
 /// Checks what local proving needs: disk space for models, a writable `folder`, memory for
@@ -199,7 +227,7 @@ pub fn check_local_machine(
         checks.extend(machine::check_memory(home, models));
     }
     checks.extend(gpu::check_machine(&device));
-    print_checks(out, &checks)
+    print_checks(out, &checks, None)
 }
 
 /// Returns whether this machine has a usable GPU.
@@ -210,9 +238,13 @@ pub fn has_gpu() -> bool {
         && report.cards.first().is_some_and(Result::is_ok)
 }
 
-fn print_checks(out: &Out, checks: &[Check]) -> Result<(), Failure> {
+fn print_checks(out: &Out, checks: &[Check], report: Option<&Path>) -> Result<(), Failure> {
     let all_passed = checks.iter().all(|check| check.outcome != Outcome::Failed);
-    out.json(&serde_json::json!({ "passed": all_passed, "checks": checks }));
+    let mut result = serde_json::json!({ "passed": all_passed, "checks": checks });
+    if let Some(path) = report {
+        result["report"] = path.to_string_lossy().into();
+    }
+    out.json(&result);
     for check in checks {
         out.line(format_args!(
             "{:7} {:24} {}",
@@ -223,6 +255,9 @@ fn print_checks(out: &Out, checks: &[Check]) -> Result<(), Failure> {
         if let Some(remedy) = &check.remedy {
             out.line(format_args!("{:32} -> {remedy}", ""));
         }
+    }
+    if let Some(path) = report {
+        out.field("report", path.display());
     }
     if all_passed {
         Ok(())

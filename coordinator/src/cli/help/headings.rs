@@ -118,6 +118,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
         ],
     ),
+    (&["node doctor"], &[("GPUs", "device full report")]),
     (
         &["bench layer"],
         &[

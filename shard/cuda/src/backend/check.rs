@@ -22,6 +22,14 @@ const CODE: CodeShape = CodeShape {
 };
 /// Number of rows in the test commitment.
 const ROWS: usize = 5;
+/// Code of a second commitment, whose rows are short so that it can have many.
+const SHORT_CODE: CodeShape = CodeShape {
+    h: 5,
+    blowup_log: 1,
+};
+/// Number of rows in the second commitment. A leaf hashes 16 symbols to a block, so this takes
+/// several blocks, the last of them partial.
+const MANY_ROWS: usize = 69;
 /// Shape of a test matrix that exercises the packed int8 fold.
 const MATRIX: MatrixShape = MatrixShape {
     inputs: 64,
@@ -65,7 +73,7 @@ fn extension_element(i: usize) -> QM31 {
 
 impl<D: Device> CudaBackend<D> {
     /// Returns the name of the first result in which this device differs from the CPU, if any.
-    fn first_mismatch(&self) -> Option<&'static str> {
+    pub(crate) fn first_mismatch(&self) -> Option<&'static str> {
         let [on_host, on_device] = self.layouts();
         if on_host != on_device {
             return Some("the layout of structs");
@@ -89,12 +97,14 @@ impl<D: Device> CudaBackend<D> {
 #[derive(PartialEq)]
 struct CommitmentResults {
     root: [u8; 32],
+    root_of_long_leaves: [u8; 32],
     symbols: Vec<M31>,
     combined: Vec<QM31>,
     nonce: u64,
 }
 
-/// Computes a small commitment's root, opened symbols and row combination, and a grinding nonce.
+/// Computes a small commitment's root, opened symbols and row combination, a grinding nonce, and
+/// the root of a commitment with long leaves.
 fn commitment_results<K: CommitKernels>(backend: &K) -> CommitmentResults {
     let rows = backend.base((0..ROWS << CODE.h).map(element).collect());
     let codewords = backend.encode_base(&rows, CODE);
@@ -102,8 +112,12 @@ fn commitment_results<K: CommitKernels>(backend: &K) -> CommitmentResults {
     let symbols = backend.words_at(&codewords, CODE, &[0, 1, (1 << CODE.log_n()) - 1]);
     let coefficients: Vec<QM31> = (0..ROWS).map(extension_element).collect();
     let combined = backend.to_host(&backend.combine_base(&rows, CODE.h, &coefficients));
+    let short_rows = backend.base((0..MANY_ROWS << SHORT_CODE.h).map(element).collect());
+    let short_codewords = backend.encode_base(&short_rows, SHORT_CODE);
     CommitmentResults {
         root,
+        root_of_long_leaves: backend
+            .root(&backend.words_tree::<Blake2s>(&short_codewords, SHORT_CODE)),
         symbols,
         combined,
         nonce: backend.grind::<Blake2s>(&root, MAX_HOST_GRIND_BITS + 1),

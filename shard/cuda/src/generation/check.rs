@@ -16,6 +16,8 @@ use std::sync::Arc;
 const SEGMENTS: usize = 3;
 /// Rows of the prefill: enough for a second page of the KV cache, and for the tiled matrix product.
 const PROMPT_ROWS: usize = 66;
+/// Rows of padding: too many for the narrow matrix product, and too few for the tiled one.
+const PADDING_ROWS: usize = 5;
 /// Number of tokens that are sampled after the prefill.
 const SAMPLED_TOKENS: usize = 3;
 
@@ -57,7 +59,7 @@ fn matches_cpu(gpu: &GenerationGpu) -> Result<bool, DeviceError> {
     }
 }
 
-/// Runs a prefill, some sampled tokens and a row of padding, and returns the tokens and all hidden
+/// Runs a prefill, some sampled tokens and rows of padding, and returns the tokens and all hidden
 /// states.
 fn results(
     model: &IntegerModel,
@@ -81,8 +83,8 @@ fn results(
         values.extend(next);
     }
     let text = Prefix::new(0, rows);
-    run(Chunk::new(1, 0, &[0]).padding(text))?;
-    let saved = stage.take_rows(descriptor, &[text, Prefix::new(1, 1)])?;
+    run(Chunk::new(1, 0, &[0; PADDING_ROWS]).padding(text))?;
+    let saved = stage.take_rows(descriptor, &[text, Prefix::new(1, PADDING_ROWS)])?;
     values.extend((1..SEGMENTS).flat_map(|segment| saved.hidden_state_before(segment)));
     Ok(values)
 }

@@ -3,7 +3,10 @@
 
 use crate::devices::{LINK_NEVER_FAILS, group, host, host_with_source};
 use crate::{batches, ceilings, commit, layers, proof};
+use obelysk_cuda::full_check::check_group;
+use obelysk_cuda::groups::form_group;
 use obelysk_cuda::host::{Host, UNOPTIMISED};
+use obelysk_cuda::metered::Metered;
 use obelysk_cuda::{CudaBackend, DeviceError, is_responsive, self_test, source};
 use std::collections::BTreeSet;
 
@@ -58,6 +61,20 @@ fn device_is_responsive_until_it_is_lost() {
             && is_responsive(&device.with_budget(0))
             && !is_responsive(&device.as_lost())
     );
+}
+
+/// The CLI's tests run the full check of a single GPU.
+#[test]
+fn full_check_of_a_group_copies_between_devices_and_splits_a_proof() {
+    let Some(host) = host() else { return };
+    let devices = host.linked_devices(2, LINK_NEVER_FAILS).into_iter();
+    let pair = form_group(devices.map(Metered::new).collect()).unwrap();
+    let checks = check_group(&pair, &|_| ());
+    assert!(
+        checks.iter().all(|check| check.error.is_none()),
+        "{checks:?}"
+    );
+    assert!(checks[1].kernels.contains("copy_runs"), "{checks:?}");
 }
 
 /// GPUs before sm_80 have no int8 tensor cores, so the kernels that use them are compiled with a

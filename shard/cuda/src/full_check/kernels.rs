@@ -1,0 +1,240 @@
+//! Compares families of kernels directly with the CPU, on sizes that toy proofs do not reach.
+
+use super::{CheckError, ensure_equal};
+use crate::generation::Generator;
+use crate::{CudaBackend, Device};
+use obelysk_model::toy::{self, Int16Toy, Prng};
+use obelysk_protocol::circuit::segment::MatrixShape;
+use obelysk_protocol::field::{M31, P, QM31};
+use obelysk_protocol::masks::Key;
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite as _, Poseidon252};
+use obelysk_shard::job::Backend;
+use obelysk_shard::kernels::layer::LayerKernels as _;
+use obelysk_shard::kernels::proof::ProofKernels;
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks};
+use obelysk_shard::prover::commitment::ByteRows;
+use obelysk_shard::registration::{EncodeTask, WeightEncoder as _};
+
+/// A code whose rows take several passes to encode.
+const LONG_CODE: CodeShape = code(13);
+/// A code for checks with many rows.
+const SHORT_CODE: CodeShape = code(6);
+/// The smallest code, because a Poseidon permutation takes tens of thousands of instructions.
+const POSEIDON_CODE: CodeShape = code(2);
+/// A number of rows that ends inside the third hash block of a leaf.
+const ROWS: usize = 35;
+/// Number of base-256 digits of an int16 weight.
+const DIGITS: usize = 2;
+/// The lowest difficulty of a proof of work that is searched on the device.
+const GRIND_BITS: u32 = 9;
+
+const fn code(row_log: u32) -> CodeShape {
+    CodeShape {
+        h: row_log,
+        blowup_log: 1,
+    }
+}
+
+/// Generates the same inputs for the device and for the CPU.
+struct Inputs(Prng);
+
+impl Inputs {
+    fn new() -> Self {
+        Self(Prng::new(1))
+    }
+
+    /// Returns a base field element. One in eight is the largest, which is closest to overflowing.
+    fn base(&mut self) -> M31 {
+        match self.0.next_u64() {
+            word if word.is_multiple_of(8) => M31::from_u32_unchecked(P - 1),
+            word => M31::reduce(word >> 3),
+        }
+    }
+
+    fn bases(&mut self, len: usize) -> Vec<M31> {
+        (0..len).map(|_| self.base()).collect()
+    }
+
+    fn extension(&mut self) -> QM31 {
+        QM31::from_m31_array(std::array::from_fn(|_| self.base()))
+    }
+
+    fn extensions(&mut self, len: usize) -> Vec<QM31> {
+        (0..len).map(|_| self.extension()).collect()
+    }
+
+    fn bytes(&mut self, len: usize) -> Vec<i8> {
+        (0..len).map(|_| self.0.next_u64() as i8).collect()
+    }
+}
+
+fn masks() -> Masks {
+    Masks {
+        key: Key::new([1; 32]),
+        tail: 12,
+        salt: 5,
+    }
+}
+
+/// Runs the comparisons of the start-up self-test.
+pub(super) fn self_test<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    gpu.first_mismatch()
+        .map_or(Ok(()), |what| Err(CheckError::Differs(what)))
+}
+
+/// Checks products, sums, bindings and codewords of extension field vectors.
+pub(super) fn vectors<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let expected = vector_results(&Simd::default());
+    ensure_equal("extension field vectors", vector_results(gpu), expected)
+}
+
+fn vector_results<K: CommitKernels>(backend: &K) -> Vec<Vec<QM31>> {
+    let mut inputs = Inputs::new();
+    let [f, g] = [(); 2].map(|()| backend.ext(inputs.extensions(1 << LONG_CODE.h)));
+    let [r, s] = [(); 2].map(|()| inputs.extension());
+    let codeword = backend.encode_ext(&f, LONG_CODE);
+    let vectors = [
+        backend.outer(&inputs.extensions(8), &inputs.extensions(50)),
+        backend.outer(&inputs.extensions(3), &inputs.extensions(50)),
+        backend.weighted_sum(&[(&f, r), (&g, s)]),
+        backend.bind(&f, r),
+        backend.fold_word(&codeword, LONG_CODE, 0, r),
+        codeword,
+    ];
+    vectors.iter().map(|v| backend.to_host(v)).collect()
+}
+
+/// Checks the codewords of masked rows and of weights, both stored and recomputed in batches.
+pub(super) fn codewords<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let expected = codeword_results(&Simd::default());
+    ensure_equal("stored codewords", &codeword_results(gpu), &expected)?;
+    let recomputed = codeword_results(&gpu.with_memory_limit(0));
+    ensure_equal("recomputed codewords", recomputed, expected)
+}
+
+#[derive(PartialEq)]
+struct CodewordResults {
+    roots: [Digest; 2],
+    symbols: [Vec<M31>; 2],
+    evaluations: [Vec<QM31>; 2],
+}
+
+fn codeword_results<K: CommitKernels>(backend: &K) -> CodewordResults {
+    let mut inputs = Inputs::new();
+    let rows = backend.base(inputs.bases(ROWS << SHORT_CODE.h));
+    let weights = backend.int8(inputs.bytes((DIGITS * ROWS) << SHORT_CODE.h));
+    let point = inputs.extensions(SHORT_CODE.h as usize - 1);
+    let positions: Vec<usize> = (0..1 << SHORT_CODE.log_n()).step_by(9).collect();
+    let masked = backend.encode_masked(&rows, SHORT_CODE, &masks());
+    CodewordResults {
+        roots: [
+            backend.root(&backend.words_tree::<Blake2s>(&masked, SHORT_CODE)),
+            backend.root(&backend.encode_int8::<Blake2s>(&weights, DIGITS, SHORT_CODE, None)),
+        ],
+        symbols: [
+            backend.words_at(&masked, SHORT_CODE, &positions),
+            backend.symbols_digits(&weights, DIGITS, SHORT_CODE, &positions),
+        ],
+        evaluations: [
+            backend.partials_base(&rows, &point),
+            backend.partials_int8(&weights, &point),
+        ],
+    }
+}
+
+/// Checks products and folds of weight matrices, with tiles that do and do not suit tensor cores.
+pub(super) fn matrices<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let cpu = Simd::default();
+    for (inputs, outputs, tile_log) in [(128, 160, 5), (6, 10, 1)] {
+        let shape = MatrixShape { inputs, outputs };
+        let expected = matrix_product(&cpu, shape, tile_log);
+        ensure_equal("a product", matrix_product(gpu, shape, tile_log), expected)?;
+        ensure_equal("a fold", matrix_fold(gpu, shape), matrix_fold(&cpu, shape))?;
+    }
+    Ok(())
+}
+
+fn matrix_product<K: Backend>(backend: &K, shape: MatrixShape, tile_log: usize) -> Vec<i32> {
+    const COLUMNS: usize = 70;
+    let mut inputs = Inputs::new();
+    let weights = backend.int8(inputs.bytes(shape.inputs * shape.outputs));
+    let x: Vec<i16> = (0..shape.inputs * COLUMNS)
+        .map(|_| inputs.0.next_u64() as i16)
+        .collect();
+    backend.multiply_kept(shape, &weights, (0, (tile_log, tile_log)), (&x, COLUMNS))
+}
+
+fn matrix_fold<K: ProofKernels>(backend: &K, shape: MatrixShape) -> Vec<QM31> {
+    let mut inputs = Inputs::new();
+    let weights = inputs.bytes(shape.inputs * shape.outputs);
+    let coefficients = inputs.extensions(shape.outputs.next_power_of_two());
+    let vars = shape.inputs.next_power_of_two().ilog2() as usize;
+    let folded = backend.fold_matrix(shape, &weights, &coefficients, vars);
+    backend.tile_values(&folded, &inputs.extensions(1))
+}
+
+/// Checks the upload of columns that the CPU has computed, and their division among a group.
+pub(super) fn columns<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    const LEN: usize = 1024;
+    let mut inputs = Inputs::new();
+    let columns = vec![inputs.bases(LEN), inputs.bases(LEN)];
+    // A group that has the same GPU twice reaches the kernels of groups on any machine.
+    let group = gpu.with_peers(std::slice::from_ref(gpu));
+    let witness = group
+        .with_shard_threshold(0)
+        .laid(columns.clone(), &[0, LEN], 2 * LEN);
+    ensure_equal("rows", witness.rows.to_host(), columns.concat())?;
+    let on_device: Vec<_> = witness.columns.iter().map(|c| c.to_host()).collect();
+    ensure_equal("columns", on_device, columns)
+}
+
+/// Checks the trees of public and of hidden weights, which are streamed in the smallest tiles.
+pub(super) fn registration<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let public = ByteRows {
+        bytes: Inputs::new().bytes((DIGITS * ROWS) << SHORT_CODE.h),
+        digits: DIGITS,
+        masks: None,
+    };
+    for rows in [public.clone().masked(masks()), public] {
+        let task = EncodeTask::new(rows, SHORT_CODE);
+        let nodes = gpu
+            .with_memory_limit(0)
+            .weight_tree(Blake2s::ID, &task, None)?;
+        let expected = Simd::default()
+            .encode_weights::<Blake2s>(task, None)
+            .map_err(CheckError::stopped)?;
+        ensure_equal("a tree of weights", nodes, expected)?;
+    }
+    Ok(())
+}
+
+/// Checks the Poseidon252 module: trees over rows and over blocks, and a proof of work.
+pub(super) fn poseidon<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let cpu = Simd::default();
+    ensure_equal("trees", poseidon_roots(gpu), poseidon_roots(&cpu))?;
+    let prefix = [3; 32];
+    ensure_equal(
+        "a proof of work",
+        gpu.grind::<Poseidon252>(&prefix, GRIND_BITS),
+        cpu.grind::<Poseidon252>(&prefix, GRIND_BITS),
+    )
+}
+
+fn poseidon_roots<K: CommitKernels>(backend: &K) -> [Digest; 2] {
+    let mut inputs = Inputs::new();
+    let rows = backend.base(inputs.bases(ROWS << POSEIDON_CODE.h));
+    let codewords = backend.encode_base(&rows, POSEIDON_CODE);
+    let vector = backend.ext(inputs.extensions(8));
+    [
+        backend.root(&backend.words_tree::<Poseidon252>(&codewords, POSEIDON_CODE)),
+        backend.root(&backend.blocks_tree::<Poseidon252>(&vector, 1)),
+    ]
+}
+
+/// Checks the generation module. The first generator on a GPU compares it with the CPU.
+pub(super) fn generation<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let model = toy::int16(&Int16Toy::default());
+    Generator::new(&gpu.generation_gpus(), toy::int16_of(&model), 0..1)?;
+    Ok(())
+}

@@ -1,0 +1,214 @@
+//! Proves a toy model of each kind on the device and on the CPU, and compares the proofs' bytes.
+
+use super::{CheckError, ensure_equal};
+use crate::{CudaBackend, Device};
+use obelysk_model::IntegerModel;
+use obelysk_model::infer::sample_batch;
+use obelysk_model::toy::{self, DecoderToy, Int16Toy};
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_protocol::masks::Key;
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
+use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
+use obelysk_shard::job::{Backend, LoadedModel};
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::local::prove_with_mode;
+use obelysk_shard::registration::{Codewords, register_with_codewords};
+use std::path::Path;
+
+/// Few queries and proof-of-work bits. They are not secure, but these proofs are only compared.
+const TOY_SECURITY: SecurityParams = SecurityParams {
+    queries: 12,
+    g_seed: 3,
+    g_fold: 2,
+    g_query: 4,
+};
+/// Stands for the digest of a model's manifest.
+const MANIFEST: [u8; 32] = [7; 32];
+/// log2 of the length of a committed row. The toys' own rows are too short to fill a thread block.
+const ROW_LOG: u8 = 10;
+/// The same for hidden weights, whose rows must also hold the pads of a short text.
+const HIDDEN_ROW_LOG: u8 = 14;
+/// A memory limit in bytes under which a toy's lookups are computed in tiles.
+const LOW_MEMORY_BYTES: usize = 1 << 22;
+const PROMPT: [u32; 3] = [5, 1, 20];
+const COMPLETION_TOKENS: u32 = 2;
+
+fn int16_toy() -> Int16Toy {
+    Int16Toy {
+        layers: 1,
+        biases: true,
+        fraction: Some(24),
+        ..Int16Toy::default()
+    }
+}
+
+/// Checks an int16 decoder with public weights and sampled tokens.
+pub(super) fn int16<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let model = with_row_log(toy::int16(&int16_toy()), ROW_LOG);
+    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
+}
+
+/// Checks an int8 decoder with the options that need kernels of their own.
+pub(super) fn int8<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let options = DecoderToy {
+        layers: 1,
+        accumulators: 2,
+        limbs: 2,
+        head_norm: true,
+        branch_norm: true,
+        ..DecoderToy::default()
+    };
+    let model = with_row_log(toy::decoder(&options), ROW_LOG);
+    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
+}
+
+/// Checks an encoder, on the path that a segment takes if its lookups do not fit the GPU.
+pub(super) fn encoder_in_tiles<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let model = with_row_log(toy::model(5), ROW_LOG);
+    let input = PublicInput::text(vec![1, 2, 3]);
+    compare_public_proofs(&gpu.with_memory_limit(LOW_MEMORY_BYTES), &model, &input)
+}
+
+/// Checks an int16 decoder with hidden weights and hidden text.
+pub(super) fn hidden<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let options = Int16Toy {
+        hidden_weights: true,
+        fraction: None,
+        ..int16_toy()
+    };
+    let model = with_row_log(toy::int16(&options), HIDDEN_ROW_LOG);
+    let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+    let mut hidden = HiddenModel {
+        registered: Registered {
+            descriptor: model.descriptor.clone(),
+            roots: Vec::new(),
+            tables: None,
+            security: TOY_SECURITY,
+            manifest: MANIFEST,
+            epoch: Some([1; 16]),
+        },
+        model,
+        folder: folder.path(),
+        secret: Key::new([1; 32]),
+    };
+    let cpu = Simd::default();
+    let roots = hiding::commit_weights::<Blake2s, _>(&hidden.prover(&cpu), &|_| ());
+    hidden.registered.roots = roots.map_err(CheckError::stopped)?;
+    ensure_equal("a proof", hidden.proof(gpu)?, hidden.proof(&cpu)?)
+}
+
+/// A registered model with hidden weights.
+struct HiddenModel<'a> {
+    model: IntegerModel,
+    registered: Registered,
+    folder: &'a Path,
+    secret: Key,
+}
+
+impl HiddenModel<'_> {
+    fn prover<'a, B: Backend>(&'a self, backend: &'a B) -> HidingProver<'a, B> {
+        HidingProver {
+            backend,
+            registered: &self.registered,
+            model: &self.model,
+            dir: self.folder,
+            secret: &self.secret,
+        }
+    }
+
+    /// Returns a proof that hides all tokens. Its keys are fixed, so that its masks are too.
+    fn proof<B: Backend>(&self, backend: &B) -> Result<Vec<u8>, CheckError> {
+        let mut input = completed_prompt(&self.model)?;
+        let parts = HiddenParts {
+            prompt: true,
+            completion: true,
+        };
+        let shared = SharedKeys {
+            key: Key::new([2; 32]),
+            text: Some(TextOpening::take(&mut input, parts, Key::new([3; 32]))),
+        };
+        let keys = ProofKeys::from_permit(&self.secret, shared);
+        let (proof, _) = self
+            .prover(backend)
+            .prove_with_keys::<Blake2s>(&input, &keys, &|_, _, _| ())
+            .map_err(CheckError::stopped)?;
+        Ok(proof.write())
+    }
+}
+
+fn with_row_log(mut model: IntegerModel, row_log: u8) -> IntegerModel {
+    match &mut model.descriptor {
+        Descriptor::Encoder(encoder) => encoder.row_log = row_log,
+        Descriptor::Decoder(decoder) => decoder.row_log = row_log,
+        Descriptor::Language(decoder) => decoder.row_log = row_log,
+    }
+    model
+}
+
+/// Returns the prompt with a decoder's completion, which is sampled if the model can sample.
+fn completed_prompt(model: &IntegerModel) -> Result<PublicInput, CheckError> {
+    let sampling = model.descriptor.logit_fraction().map(|_| Sampling {
+        temperature: 900,
+        seed: 3,
+    });
+    let completions = sample_batch(
+        &model.descriptor,
+        &model.weights,
+        &[&PROMPT],
+        sampling,
+        COMPLETION_TOKENS as usize,
+        &[],
+    )
+    .map_err(CheckError::stopped)?;
+    Ok(PublicInput {
+        ids: [PROMPT.to_vec(), completions.concat()].concat(),
+        sequences: vec![Sequence {
+            prompt: PROMPT.len() as u32,
+            completion: COMPLETION_TOKENS,
+            sampling,
+        }],
+        output: Vec::new(),
+    })
+}
+
+fn compare_public_proofs<D: Device>(
+    gpu: &CudaBackend<D>,
+    model: &IntegerModel,
+    input: &PublicInput,
+) -> Result<(), CheckError> {
+    let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+    let cpu = Simd::default();
+    let registered = register_with_codewords::<Blake2s, _>(
+        &cpu,
+        model,
+        TOY_SECURITY,
+        MANIFEST,
+        folder.path(),
+        Codewords::Recomputed,
+        &|_| (),
+    )
+    .map_err(CheckError::stopped)?;
+    ensure_equal(
+        "a proof",
+        public_proof(gpu, &registered, model, folder.path(), input)?,
+        public_proof(&cpu, &registered, model, folder.path(), input)?,
+    )
+}
+
+fn public_proof<B: Backend>(
+    backend: &B,
+    registered: &Registered,
+    model: &IntegerModel,
+    folder: &Path,
+    input: &PublicInput,
+) -> Result<Vec<u8>, CheckError> {
+    let loaded =
+        LoadedModel::<Blake2s, B>::new(registered.clone(), model.clone(), folder.to_owned());
+    let (proof, _) = prove_with_mode(backend, &loaded, input, Mode::Aggregated, &|_, _, _| ())
+        .map_err(CheckError::stopped)?;
+    Ok(proof.write())
+}
