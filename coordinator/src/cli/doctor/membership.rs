@@ -1,7 +1,7 @@
 //! Checks a node's join token and stored identity (its key and cluster certificate), and whether
 //! another process or folder uses the same identity.
 
-use super::{Check, Outcome};
+use super::Check;
 use obelysk_files::FileLock;
 use obelysk_node::identity::{
     Credential, MAX_CREDENTIAL_BYTES, NodeKeyId, Token, read_private, unix_now,
@@ -151,14 +151,10 @@ pub fn check_copies(root: &Path, state: &Path, id: NodeKeyId) -> Option<Check> {
     let duplicate = folders
         .map(|entry| entry.path())
         .find(|path| path.canonicalize().ok() != own_folder && has_same_id(path))?;
-    Some(Check {
-        name: "copies".to_owned(),
-        outcome: Outcome::Failed,
-        detail: format!("{} holds the same identity", duplicate.display()),
-        remedy: Some(
-            "two nodes with the same identity disconnect each other: remove it from one folder, \
-             and let that node join again with a token"
-                .to_owned(),
-        ),
-    })
+    Some(Check::failed(
+        "copies",
+        format_args!("{} holds the same identity", duplicate.display()),
+        "two nodes with the same identity disconnect each other: remove it from one folder, and \
+         let that node join again with a token",
+    ))
 }

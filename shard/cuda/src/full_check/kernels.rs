@@ -4,17 +4,19 @@ use super::{CheckError, ensure_equal};
 use crate::generation::Generator;
 use crate::{CudaBackend, Device};
 use obelysk_model::toy::{self, Int16Toy, Prng};
-use obelysk_protocol::circuit::segment::MatrixShape;
+use obelysk_protocol::circuit::expr::Source;
+use obelysk_protocol::circuit::segment::{Circuit, MatrixShape, PublicColumn};
 use obelysk_protocol::field::{M31, P, QM31};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite as _, Poseidon252};
-use obelysk_shard::job::Backend;
 use obelysk_shard::kernels::layer::LayerKernels as _;
-use obelysk_shard::kernels::proof::ProofKernels;
+use obelysk_shard::kernels::proof::{Evals, ProofKernels};
+use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks};
 use obelysk_shard::prover::commitment::ByteRows;
 use obelysk_shard::registration::{EncodeTask, WeightEncoder as _};
+use std::sync::Arc;
 
 /// A code whose rows take several passes to encode.
 const LONG_CODE: CodeShape = code(13);
@@ -99,10 +101,12 @@ fn vector_results<K: CommitKernels>(backend: &K) -> Vec<Vec<QM31>> {
         backend.outer(&inputs.extensions(3), &inputs.extensions(50)),
         backend.weighted_sum(&[(&f, r), (&g, s)]),
         backend.bind(&f, r),
-        backend.fold_word(&codeword, LONG_CODE, 0, r),
-        codeword,
     ];
-    vectors.iter().map(|v| backend.to_host(v)).collect()
+    let mut results: Vec<_> = vectors.iter().map(|v| backend.to_host(v)).collect();
+    let folded = backend.fold_word(&codeword, LONG_CODE, 0, r);
+    // Each half of the folded codeword is one block.
+    results.push(backend.blocks_at(&folded, LONG_CODE.log_n() - 2, &[0, 1]));
+    results
 }
 
 /// Checks the codewords of masked rows and of weights, both stored and recomputed in batches.
@@ -145,17 +149,27 @@ fn codeword_results<K: CommitKernels>(backend: &K) -> CodewordResults {
 
 /// Checks products and folds of weight matrices, with tiles that do and do not suit tensor cores.
 pub(super) fn matrices<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
-    let cpu = Simd::default();
     for (inputs, outputs, tile_log) in [(128, 160, 5), (6, 10, 1)] {
         let shape = MatrixShape { inputs, outputs };
-        let expected = matrix_product(&cpu, shape, tile_log);
+        let expected = matrix_product(&Reference, shape, tile_log);
         ensure_equal("a product", matrix_product(gpu, shape, tile_log), expected)?;
-        ensure_equal("a fold", matrix_fold(gpu, shape), matrix_fold(&cpu, shape))?;
+        let expected = matrix_fold(&Reference, shape, tile_log);
+        let folded = matrix_fold(gpu, shape, tile_log);
+        ensure_equal("a fold", &gpu.to_host(&folded), &expected)?;
+        let point = Inputs::new().extensions(tile_log);
+        ensure_equal(
+            "values of tiles",
+            gpu.tile_values(&folded, &point),
+            Reference.tile_values(&expected, &point),
+        )?;
     }
     Ok(())
 }
 
-fn matrix_product<K: Backend>(backend: &K, shape: MatrixShape, tile_log: usize) -> Vec<i32> {
+fn matrix_product<K>(backend: &K, shape: MatrixShape, tile_log: usize) -> Vec<i32>
+where
+    K: CommitKernels + ProofKernels<Weights = <K as CommitKernels>::Int8>,
+{
     const COLUMNS: usize = 70;
     let mut inputs = Inputs::new();
     let weights = backend.int8(inputs.bytes(shape.inputs * shape.outputs));
@@ -165,13 +179,41 @@ fn matrix_product<K: Backend>(backend: &K, shape: MatrixShape, tile_log: usize) 
     backend.multiply_kept(shape, &weights, (0, (tile_log, tile_log)), (&x, COLUMNS))
 }
 
-fn matrix_fold<K: ProofKernels>(backend: &K, shape: MatrixShape) -> Vec<QM31> {
+fn matrix_fold<K: ProofKernels>(backend: &K, shape: MatrixShape, tile_log: usize) -> K::Ext {
     let mut inputs = Inputs::new();
     let weights = inputs.bytes(shape.inputs * shape.outputs);
-    let coefficients = inputs.extensions(shape.outputs.next_power_of_two());
+    let tiles = backend.fold_tiles(shape, &weights, &inputs.extensions(1 << tile_log));
+    let coefficients = inputs.extensions((shape.outputs >> tile_log).next_power_of_two());
     let vars = shape.inputs.next_power_of_two().ilog2() as usize;
-    let folded = backend.fold_matrix(shape, &weights, &coefficients, vars);
-    backend.tile_values(&folded, &inputs.extensions(1))
+    backend.sum_tiles(shape, &tiles, &coefficients, vars)
+}
+
+/// Checks a sumcheck round over threshold columns, which the toys' proofs do not compute.
+pub(super) fn thresholds<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    ensure_equal("a round", threshold_round(gpu), threshold_round(&Reference))
+}
+
+fn threshold_round<K: ProofKernels>(backend: &K) -> Evals {
+    const TOKEN_LOG: usize = 2;
+    const CHANNELS_LOG: usize = 7;
+    const ROWS_LOG: usize = TOKEN_LOG + CHANNELS_LOG;
+    let below = |thresholds| PublicColumn::Below {
+        thresholds: Arc::new(thresholds),
+        log_channels: CHANNELS_LOG,
+    };
+    let circuit = Circuit {
+        token_log: TOKEN_LOG,
+        public: vec![below(vec![0, 1, 77, 128]), below(vec![128, 90, 33, 101])],
+        ..Circuit::default()
+    };
+    let mut inputs = Inputs::new();
+    let terms = [(
+        inputs.extension(),
+        vec![Source::Public(0), Source::Public(1)],
+    )];
+    let chip = backend.chip(&circuit, ROWS_LOG, &terms, &[]);
+    let weights = backend.vector(&inputs.extensions(1 << (ROWS_LOG - 1)));
+    backend.chip_round(&chip, &weights)
 }
 
 /// Checks the upload of columns that the CPU has computed, and their division among a group.
@@ -225,10 +267,11 @@ fn poseidon_roots<K: CommitKernels>(backend: &K) -> [Digest; 2] {
     let mut inputs = Inputs::new();
     let rows = backend.base(inputs.bases(ROWS << POSEIDON_CODE.h));
     let codewords = backend.encode_base(&rows, POSEIDON_CODE);
-    let vector = backend.ext(inputs.extensions(8));
+    let vector = backend.ext(inputs.extensions(1 << POSEIDON_CODE.h));
+    let codeword = backend.encode_ext(&vector, POSEIDON_CODE);
     [
         backend.root(&backend.words_tree::<Poseidon252>(&codewords, POSEIDON_CODE)),
-        backend.root(&backend.blocks_tree::<Poseidon252>(&vector, 1)),
+        backend.root(&backend.blocks_tree::<Poseidon252>(&codeword, 1)),
     ]
 }
 

@@ -115,6 +115,7 @@ pub fn check_device<D: Device>(
     runner.run("vectors", kernels::vectors);
     runner.run("codewords", kernels::codewords);
     runner.run("matrices", kernels::matrices);
+    runner.run("thresholds", kernels::thresholds);
     runner.run("columns", kernels::columns);
     runner.run("registration", kernels::registration);
     runner.run("poseidon", kernels::poseidon);

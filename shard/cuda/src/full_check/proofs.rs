@@ -57,9 +57,8 @@ pub(super) fn int8<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let options = DecoderToy {
         layers: 1,
         accumulators: 2,
-        limbs: 2,
-        head_norm: true,
-        branch_norm: true,
+        group: 1,
+        head_dim: 12,
         ..DecoderToy::default()
     };
     let model = with_row_log(toy::decoder(&options), ROW_LOG);
