@@ -216,6 +216,24 @@ fn threshold_round<K: ProofKernels>(backend: &K) -> Evals {
     backend.chip_round(&chip, &weights)
 }
 
+/// Checks the gathering of runs, with which a product skips the zeros of a large vocabulary.
+pub(super) fn sparse_runs<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    const RUN_LOG: usize = 4;
+    const LEN: usize = 64;
+    let values = Inputs::new().bases(LEN);
+    let column = gpu.column(&values);
+    let starts = [48, 0, 16];
+    let runs = starts.map(|start| (&column, start));
+    let mut expected: Vec<QM31> = starts
+        .iter()
+        .flat_map(|&start| &values[start..start + (1 << RUN_LOG)])
+        .map(|&value| value.into())
+        .collect();
+    expected.resize(LEN, QM31::default());
+    let gathered = gpu.to_host(&gpu.gather_runs(&runs, RUN_LOG, LEN));
+    ensure_equal("gathered runs", gathered, expected)
+}
+
 /// Checks the upload of columns that the CPU has computed, and their division among a group.
 pub(super) fn columns<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     const LEN: usize = 1024;

@@ -116,6 +116,7 @@ pub fn check_device<D: Device>(
     runner.run("codewords", kernels::codewords);
     runner.run("matrices", kernels::matrices);
     runner.run("thresholds", kernels::thresholds);
+    runner.run("sparse runs", kernels::sparse_runs);
     runner.run("columns", kernels::columns);
     runner.run("registration", kernels::registration);
     runner.run("poseidon", kernels::poseidon);
