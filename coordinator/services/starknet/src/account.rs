@@ -9,8 +9,11 @@ use crate::terminal::{note, secret};
 use crate::variables::variable;
 use crate::{ChainError, keystore};
 use serde::Deserialize;
-use starknet_rust_core::crypto::ecdsa_sign;
+use starknet_rust_core::crypto::{EcdsaSignError, Signature};
 use starknet_rust_core::types::Felt;
+use starknet_rust_signers::{
+    Infallible, Signer, SignerInteractivityContext, SigningKey, VerifyingKey,
+};
 use std::fmt;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -259,7 +262,11 @@ impl Account {
 
     /// Returns the public key, in the form that account contracts store.
     pub fn public_key(&self) -> Felt {
-        starknet_rust_crypto::get_public_key(&Felt::from_bytes_be(&self.key))
+        self.signing_key().verifying_key().scalar()
+    }
+
+    fn signing_key(&self) -> SigningKey {
+        SigningKey::from_secret_scalar(Felt::from_bytes_be(&self.key))
     }
 
     /// Signs a hash. Signing is deterministic, so an identical transaction can be rebuilt after a
@@ -269,12 +276,34 @@ impl Account {
     /// Fails if the hash is not below 2^251, which happens for a transaction hash only with
     /// negligible probability.
     pub fn sign(&self, hash: Felt) -> Result<Vec<Felt>, ChainError> {
-        let signature = ecdsa_sign(&Felt::from_bytes_be(&self.key), &hash).map_err(|e| {
+        let signature = self.signing_key().sign(&hash).map_err(|e| {
             ChainError::Input(format!(
                 "hash {hash:#x} cannot be signed ({e}): repeat the command"
             ))
         })?;
         Ok(vec![signature.r, signature.s])
+    }
+}
+
+/// Signs for starknet-rust's accounts. Unlike its `LocalWallet`, this borrows the key, so no copy
+/// is left on the heap without being wiped.
+pub(crate) struct AccountSigner<'a>(pub(crate) &'a Account);
+
+#[async_trait::async_trait]
+impl Signer for AccountSigner<'_> {
+    type GetPublicKeyError = Infallible;
+    type SignError = EcdsaSignError;
+
+    async fn get_public_key(&self) -> Result<VerifyingKey, Infallible> {
+        Ok(self.0.signing_key().verifying_key())
+    }
+
+    async fn sign_hash(&self, hash: &Felt) -> Result<Signature, EcdsaSignError> {
+        self.0.signing_key().sign(hash)
+    }
+
+    fn is_interactive(&self, _context: SignerInteractivityContext<'_>) -> bool {
+        false
     }
 }
 

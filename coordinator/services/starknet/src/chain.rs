@@ -4,11 +4,15 @@
 use crate::ChainError;
 use crate::abi::Abi;
 pub use crate::network::Network;
+use crate::provider::{NodeProvider, chain_error, provider};
 use crate::rpc::{Rpc, code, parse_result};
 use crate::transaction::{Call, SignedTransaction};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use starknet_rust_core::types::{Event, FeeEstimate, Felt};
+use starknet_rust_core::types::{
+    BlockId, BlockTag, BroadcastedTransaction, Event, FeeEstimate, Felt, FunctionCall,
+};
+use starknet_rust_providers::Provider as _;
 
 #[doc(hidden)]
 pub use crate::compat::chain::*;
@@ -25,6 +29,8 @@ const FIRST_SIERRA_VERSION_WITH_GAS: [u128; 2] = [1, 7];
 const MAX_LAG_BLOCKS: u64 = 32;
 /// Block tag of the state that includes everything the sequencer has executed.
 const PRE_CONFIRMED: &str = "pre_confirmed";
+/// The same state, for the provider.
+const CURRENT_STATE: BlockId = BlockId::Tag(BlockTag::PreConfirmed);
 
 /// Finality level of an accepted transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -90,6 +96,7 @@ pub(crate) enum SendOutcome {
 #[derive(Clone, Debug)]
 pub struct Chain {
     pub(crate) rpc: Rpc,
+    pub(crate) provider: NodeProvider,
     network: Network,
 }
 
@@ -107,14 +114,15 @@ impl Chain {
         rpc: Rpc,
         expected: &Network,
     ) -> Result<Self, ChainError> {
-        let method = "starknet_specVersion";
-        let version: String = rpc
-            .read(method, json!([]))
+        let provider = provider(rpc.clone());
+        let version = provider
+            .spec_version()
             .await
-            .map_err(|error| match error {
+            .map_err(|error| match chain_error(error) {
                 // Nodes of other blockchains also speak JSON-RPC, but lack this method.
                 ChainError::Rpc {
                     code: code::NO_METHOD,
+                    method,
                     ..
                 } => ChainError::Answer {
                     method,
@@ -129,7 +137,7 @@ impl Chain {
         {
             return Err(ChainError::OldNode(version.chars().take(40).collect()));
         }
-        let id: Felt = rpc.read("starknet_chainId", json!([])).await?;
+        let id = provider.chain_id().await.map_err(chain_error)?;
         // Local nodes reuse the chain IDs of public networks, but only local nodes implement this
         // method.
         let local = match rpc.read::<Value>("devnet_getConfig", json!({})).await {
@@ -146,7 +154,11 @@ impl Chain {
                 found: network.to_string(),
             });
         }
-        Ok(Self { rpc, network })
+        Ok(Self {
+            rpc,
+            provider,
+            network,
+        })
     }
 
     /// Returns the network that the node serves.
@@ -175,7 +187,7 @@ impl Chain {
     /// # Errors
     /// Fails if the node is unreachable.
     pub async fn block(&self) -> Result<u64, ChainError> {
-        self.rpc.read("starknet_blockNumber", json!([])).await
+        self.provider.block_number().await.map_err(chain_error)
     }
 
     /// Returns the timestamp of the latest block, in seconds since the Unix epoch.
@@ -274,11 +286,8 @@ impl Chain {
     /// Returns `NoContract` if the account is not deployed on this network. Also fails if the node
     /// is unreachable.
     pub async fn nonce(&self, account: Felt) -> Result<Felt, ChainError> {
-        let params = json!({ "block_id": PRE_CONFIRMED, "contract_address": account });
-        self.rpc
-            .read("starknet_getNonce", params)
-            .await
-            .map_err(|e| map_no_contract(e, code::CONTRACT_NOT_FOUND, account))
+        let nonce = self.provider.get_nonce(CURRENT_STATE, account).await;
+        nonce.map_err(|e| map_no_contract(chain_error(e), code::CONTRACT_NOT_FOUND, account))
     }
 
     /// Returns the account's next nonce after `block`, or after the latest block if `None`. Returns
@@ -288,13 +297,13 @@ impl Chain {
         account: Felt,
         block: Option<u64>,
     ) -> Result<Felt, ChainError> {
-        let block = block.map_or(json!("latest"), |number| json!({ "block_number": number }));
-        let params = json!({ "block_id": block, "contract_address": account });
-        Ok(none_if_not_found(
-            self.rpc.read("starknet_getNonce", params).await,
-            code::CONTRACT_NOT_FOUND,
-        )?
-        .unwrap_or(Felt::ZERO))
+        let block = block.map_or(BlockId::Tag(BlockTag::Latest), BlockId::Number);
+        let nonce = self
+            .provider
+            .get_nonce(block, account)
+            .await
+            .map_err(chain_error);
+        Ok(none_if_not_found(nonce, code::CONTRACT_NOT_FOUND)?.unwrap_or(Felt::ZERO))
     }
 
     /// Returns the account's STRK balance in fri, saturating at 2^128 - 1.
@@ -323,12 +332,26 @@ impl Chain {
     /// # Errors
     /// Fails if the contract does not exist, the call reverts, or the node is unreachable.
     pub async fn call(&self, call: &Call) -> Result<Vec<Felt>, ChainError> {
-        let request = json!({ "contract_address": call.to, "entry_point_selector": call.selector, "calldata": call.data });
-        let params = json!({ "request": request, "block_id": PRE_CONFIRMED });
-        self.rpc
-            .read("starknet_call", params)
+        self.call_in(call, CURRENT_STATE)
             .await
             .map_err(|e| map_no_contract(e, code::CONTRACT_NOT_FOUND, call.to))
+    }
+
+    /// Executes a read-only call against the state after `block`.
+    pub(crate) async fn call_in(
+        &self,
+        call: &Call,
+        block: BlockId,
+    ) -> Result<Vec<Felt>, ChainError> {
+        let request = FunctionCall {
+            contract_address: call.to,
+            entry_point_selector: call.selector,
+            calldata: call.data.clone(),
+        };
+        self.provider
+            .call(request, block)
+            .await
+            .map_err(chain_error)
     }
 
     /// Returns the class hash of the contract at `address`, or `None` if there is no contract.
@@ -336,11 +359,17 @@ impl Chain {
     /// # Errors
     /// Fails if the node is unreachable.
     pub async fn class_hash_at(&self, address: Felt) -> Result<Option<Felt>, ChainError> {
-        let params = json!({ "block_id": PRE_CONFIRMED, "contract_address": address });
-        none_if_not_found(
-            self.rpc.read("starknet_getClassHashAt", params).await,
-            code::CONTRACT_NOT_FOUND,
-        )
+        self.class_hash_in(address, CURRENT_STATE).await
+    }
+
+    /// Like [`Self::class_hash_at`], in the state after `block`.
+    pub(crate) async fn class_hash_in(
+        &self,
+        address: Felt,
+        block: BlockId,
+    ) -> Result<Option<Felt>, ChainError> {
+        let hash = self.provider.get_class_hash_at(block, address).await;
+        none_if_not_found(hash.map_err(chain_error), code::CONTRACT_NOT_FOUND)
     }
 
     /// Returns whether the class is declared.
@@ -398,13 +427,15 @@ impl Chain {
         &self,
         transactions: &[SignedTransaction],
     ) -> Result<Vec<FeeEstimate>, ChainError> {
-        let bodies: Vec<&Value> = transactions
+        let bodies: Vec<_> = transactions
             .iter()
-            .map(|transaction| &transaction.body)
+            .map(|transaction| transaction.body.clone())
             .collect();
-        let params =
-            json!({ "request": bodies, "simulation_flags": [], "block_id": PRE_CONFIRMED });
-        let estimates: Vec<FeeEstimate> = self.rpc.read("starknet_estimateFee", params).await?;
+        let estimates = self
+            .provider
+            .estimate_fee(bodies, [], CURRENT_STATE)
+            .await
+            .map_err(chain_error)?;
         if estimates.len() != transactions.len() {
             let reason = format!(
                 "{} estimates for {} transactions",
@@ -419,42 +450,28 @@ impl Chain {
         Ok(estimates)
     }
 
-    /// Sends an invoke transaction, without retrying.
-    pub(crate) async fn send_invoke(&self, transaction: &SignedTransaction) -> SendOutcome {
-        let params = json!({ "invoke_transaction": transaction.body });
-        self.send("starknet_addInvokeTransaction", params, transaction.hash)
-            .await
-    }
-
-    /// Sends a declare transaction, without retrying.
-    pub(crate) async fn send_declare(&self, transaction: &SignedTransaction) -> SendOutcome {
-        let params = json!({ "declare_transaction": transaction.body });
-        self.send("starknet_addDeclareTransaction", params, transaction.hash)
-            .await
-    }
-
-    /// Sends a deploy-account transaction, without retrying.
-    pub(crate) async fn send_deploy_account(&self, transaction: &SignedTransaction) -> SendOutcome {
-        let params = json!({ "deploy_account_transaction": transaction.body });
-        self.send(
-            "starknet_addDeployAccountTransaction",
-            params,
-            transaction.hash,
-        )
-        .await
-    }
-
-    async fn send(&self, method: &'static str, params: Value, hash: Felt) -> SendOutcome {
-        match self
-            .rpc
-            .request_once::<RawSendResponse>(method, &params)
-            .await
-        {
-            Ok(response) if response.transaction_hash == hash => SendOutcome::Accepted,
-            Ok(response) => SendOutcome::HashMismatch(format!(
-                "the node calls it {:#x}, which is not the signed hash: look up both hashes on \
-                 another node",
-                response.transaction_hash
+    /// Sends a transaction, without retrying.
+    pub(crate) async fn send(&self, transaction: &SignedTransaction) -> SendOutcome {
+        let provider = &self.provider;
+        let reported_hash = match &transaction.body {
+            BroadcastedTransaction::Invoke(body) => provider
+                .add_invoke_transaction(body)
+                .await
+                .map(|sent| sent.transaction_hash),
+            BroadcastedTransaction::Declare(body) => provider
+                .add_declare_transaction(body)
+                .await
+                .map(|sent| sent.transaction_hash),
+            BroadcastedTransaction::DeployAccount(body) => provider
+                .add_deploy_account_transaction(body)
+                .await
+                .map(|sent| sent.transaction_hash),
+        };
+        match reported_hash.map_err(chain_error) {
+            Ok(hash) if hash == transaction.hash => SendOutcome::Accepted,
+            Ok(hash) => SendOutcome::HashMismatch(format!(
+                "the node calls it {hash:#x}, which is not the signed hash: look up both hashes \
+                 on another node"
             )),
             Err(ChainError::Rpc {
                 code: code::DUPLICATE,
@@ -595,11 +612,6 @@ impl Chain {
     ) -> Result<Value, ChainError> {
         self.rpc.request_once(method, &params).await
     }
-}
-
-#[derive(Deserialize)]
-struct RawSendResponse {
-    transaction_hash: Felt,
 }
 
 #[derive(Deserialize)]

@@ -35,7 +35,8 @@ pub async fn estimate(
         account,
         artifact,
         &TransactionParams::for_simulation(chain.id(), nonce),
-    )?;
+    )
+    .await?;
     let fees = match chain.estimate(std::slice::from_ref(&signed)).await {
         Err(ChainError::Rpc {
             code: code::ALREADY_DECLARED,
@@ -101,12 +102,13 @@ pub(crate) async fn send(
             tip: account.bid().tip,
             is_estimate: false,
         },
-    )?;
+    )
+    .await?;
     let rejection_error = |reason| ChainError::Refused {
         label: LABEL.to_owned(),
         reason,
     };
-    let is_accepted = match chain.send_declare(&signed).await {
+    let is_accepted = match chain.send(&signed).await {
         SendOutcome::Accepted => true,
         SendOutcome::Unknown(_) => false,
         SendOutcome::HashMismatch(reason) => {
@@ -137,7 +139,7 @@ pub(crate) async fn send(
         sibling_hashes: Vec::new(),
         just_accepted: is_accepted,
     };
-    match wait_for_outcome(chain, &pending, timeout, || chain.send_declare(&signed)).await? {
+    match wait_for_outcome(chain, &pending, timeout, || chain.send(&signed)).await? {
         Outcome::Landed(landed) => Ok(Some(landed)),
         Outcome::Rejected(_) if chain.is_declared(artifact.hash()).await? => Ok(None),
         Outcome::Rejected(reason) => Err(rejection_error(reason)),
@@ -164,16 +166,18 @@ async fn settled_nonce(
     }
 }
 
-fn sign_declaration(
+async fn sign_declaration(
     chain: &Chain,
     account: &Account,
     artifact: &Artifact,
     params: &TransactionParams,
 ) -> Result<SignedTransaction, ChainError> {
     sign(
+        &chain.provider,
         account,
         params,
         &artifact.for_declaration(chain.is_local()),
         artifact.casm_hash(),
     )
+    .await
 }

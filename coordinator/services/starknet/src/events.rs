@@ -9,6 +9,7 @@ use crate::transaction::Call;
 use crate::{ChainError, Felt};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use starknet_rust_core::types::BlockId;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -212,13 +213,7 @@ impl Chain {
             let Some(block) = block else {
                 return self.call(&call).await;
             };
-            let request = json!({ "contract_address": call.to, "entry_point_selector": call.selector, "calldata": call.data });
-            self.rpc
-                .read(
-                    "starknet_call",
-                    json!({ "request": request, "block_id": { "block_number": block } }),
-                )
-                .await
+            self.call_in(&call, BlockId::Number(block)).await
         })
     }
 }

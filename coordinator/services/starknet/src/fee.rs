@@ -5,7 +5,7 @@
 //! instead of wrapping.
 
 use serde::{Deserialize, Serialize};
-use starknet_rust_core::types::{FeeEstimate, ResourceBounds, ResourceBoundsMapping};
+use starknet_rust_core::types::FeeEstimate;
 
 #[doc(hidden)]
 pub use crate::compat::fee::*;
@@ -154,18 +154,6 @@ impl Bounds {
             .try_fold(0_u128, |sum, bound| {
                 sum.checked_add(u128::from(bound.amount).checked_mul(bound.price)?)
             })
-    }
-
-    pub(crate) fn to_rpc_bounds(self) -> ResourceBoundsMapping {
-        let bound = |bound: Bound| ResourceBounds {
-            max_amount: bound.amount,
-            max_price_per_unit: bound.price,
-        };
-        ResourceBoundsMapping {
-            l1_gas: bound(self.l1_gas),
-            l1_data_gas: bound(self.l1_data_gas),
-            l2_gas: bound(self.l2_gas),
-        }
     }
 }
 

@@ -33,6 +33,7 @@ mod number;
 pub mod origin;
 pub mod outside_execution;
 pub mod paymaster;
+mod provider;
 pub mod receipt;
 pub mod release;
 pub mod rpc;

@@ -1,7 +1,7 @@
 //! Creates and deploys a new account. Its address is derived from the key and the class, so it can
 //! be funded with STRK first and then pay for its own deployment.
 
-use crate::account::{Account, is_valid_key};
+use crate::account::Account;
 use crate::chain::{Chain, LandedTransaction, SendOutcome, TransactionStatus};
 use crate::confirmation::PROPAGATION_GRACE;
 use crate::fee::MAX_L2_GAS;
@@ -9,7 +9,7 @@ use crate::rpc::code;
 use crate::session::{Estimate, Options, affordable_bounds};
 use crate::transaction::{TransactionParams, contract_address, sign_deploy_account};
 use crate::{ChainError, Felt};
-use ring::rand::{SecureRandom as _, SystemRandom};
+use starknet_rust_signers::SigningKey;
 use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
@@ -31,27 +31,13 @@ pub fn address(public_key: Felt, class: Felt) -> Felt {
 /// Generates a private key, and returns its account and the key in hexadecimal.
 ///
 /// # Errors
-/// Fails if the operating system's random number generator fails.
+/// Fails if the generated key is not valid for the curve, which the generator rules out.
 pub fn create(class: Felt) -> Result<(Account, Zeroizing<String>), ChainError> {
-    loop {
-        let mut bytes = Zeroizing::new([0; 32]);
-        let random = SystemRandom::new().fill(&mut *bytes);
-        random.map_err(|_| {
-            ChainError::Input(
-                "the system's random number generator failed: try again later".to_owned(),
-            )
-        })?;
-        // Sampling below `2^251` covers all valid keys except for a fraction of about `2^-55`.
-        bytes[0] &= 7;
-        let key = Felt::from_bytes_be(&bytes);
-        if is_valid_key(&key) {
-            let without_address = Account::new(Felt::ZERO, &key)?;
-            return Ok((
-                Account::new(address(without_address.public_key(), class), &key)?,
-                Zeroizing::new(format!("{key:#x}")),
-            ));
-        }
-    }
+    let key = SigningKey::from_random();
+    let address = address(key.verifying_key().scalar(), class);
+    let account = Account::new(address, &key.secret_scalar())?;
+    let text = account.key_text();
+    Ok((account, text))
 }
 
 /// Checks that the account's address is the one derived from its key and `class`.
@@ -91,7 +77,7 @@ pub async fn estimate(
     }
     let params = TransactionParams::for_simulation(chain.id(), Felt::ZERO);
     let fees = chain
-        .estimate(&[sign_deploy_account(account, &params, class)?])
+        .estimate(&[sign_deploy_account(&chain.provider, account, &params, class).await?])
         .await
         .map_err(|error| match error {
             ChainError::Rpc {
@@ -133,13 +119,13 @@ pub async fn deploy(
         tip: account.bid().tip,
         is_estimate: false,
     };
-    let signed = sign_deploy_account(account, &params, class)?;
+    let signed = sign_deploy_account(&chain.provider, account, &params, class).await?;
     let unknown_outcome_error = |reason: String| ChainError::Unknown {
         label: LABEL.to_owned(),
         hash: signed.hash,
         reason,
     };
-    let send_error = match chain.send_deploy_account(&signed).await {
+    let send_error = match chain.send(&signed).await {
         SendOutcome::Accepted => None,
         SendOutcome::Unknown(reason) => Some(reason),
         SendOutcome::HashMismatch(reason) => return Err(unknown_outcome_error(reason)),

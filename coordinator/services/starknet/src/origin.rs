@@ -6,14 +6,13 @@
 //! had another class. The RPC node is trusted here to the same extent as it is for the verdicts
 //! themselves.
 
-use crate::chain::{Chain, none_if_not_found};
+use crate::chain::Chain;
 use crate::deploy::{self, DEPLOYER};
 use crate::events::EmittedEvent;
 use crate::release::{RECORDS, VERIFIER};
-use crate::rpc::code;
 use crate::transaction::contract_address;
 use crate::{Account, ChainError, Felt};
-use serde_json::json;
+use starknet_rust_core::types::BlockId;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -200,11 +199,7 @@ async fn deployment_block_range(
     let mut last_candidate = chain.block().await?;
     while low < last_candidate {
         let middle = low.midpoint(last_candidate);
-        let params = json!({ "block_id": { "block_number": middle }, "contract_address": address });
-        match none_if_not_found::<Felt>(
-            chain.rpc.read("starknet_getClassHashAt", params).await,
-            code::CONTRACT_NOT_FOUND,
-        ) {
+        match chain.class_hash_in(address, BlockId::Number(middle)).await {
             Ok(Some(_)) => last_candidate = middle,
             Ok(None) => (first_candidate, low) = (middle + 1, middle + 1),
             Err(ChainError::Rpc { .. }) => low = middle + 1,

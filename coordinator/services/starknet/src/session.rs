@@ -436,7 +436,7 @@ impl<'a> Session<'a> {
             let Some(attempt) = self.sign_step(step, bounds).await? else {
                 return Ok(());
             };
-            match self.chain.send_invoke(&attempt).await {
+            match self.chain.send(&attempt).await {
                 SendOutcome::Accepted => self.last_accepted = Some(attempt.hash),
                 SendOutcome::Unknown(reason) => {
                     tracing::warn!(step, hash = %format!("{:#x}", attempt.hash), reason, "transaction sent, but the node did not respond")
@@ -515,7 +515,7 @@ impl<'a> Session<'a> {
             }
         }
         let tip = self.account.bid().tip;
-        let signed = self.build_transaction(step, nonce, bounds, tip)?;
+        let signed = self.build_transaction(step, nonce, bounds, tip).await?;
         self.journal.push(Entry::Signed {
             step,
             attempt: Attempt {
@@ -573,7 +573,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn build_transaction(
+    async fn build_transaction(
         &self,
         step: usize,
         nonce: Felt,
@@ -587,7 +587,13 @@ impl<'a> Session<'a> {
             tip,
             is_estimate: false,
         };
-        sign_invoke(self.account, &params, encode(&self.steps[step].calls))
+        sign_invoke(
+            &self.chain.provider,
+            self.account,
+            &params,
+            &self.steps[step].calls,
+        )
+        .await
     }
 
     /// Determines the outcome of the step's attempts that are still unresolved.
@@ -619,7 +625,9 @@ impl<'a> Session<'a> {
         if let Some(offer) = &attempt.offer {
             return self.resolve_paymaster_attempt(step, attempt, offer).await;
         }
-        let signed = self.build_transaction(step, attempt.nonce, attempt.bounds, attempt.tip)?;
+        let signed = self
+            .build_transaction(step, attempt.nonce, attempt.bounds, attempt.tip)
+            .await?;
         if signed.hash != attempt.hash {
             let reason = "a transaction in it cannot be rebuilt, so the file was modified; look \
                           up its transaction hashes, then move it away";
@@ -645,7 +653,7 @@ impl<'a> Session<'a> {
         };
         let chain = self.chain;
         let entry = match wait_for_outcome(chain, &pending, self.options.patience, || {
-            chain.send_invoke(&signed)
+            chain.send(&signed)
         })
         .await?
         {

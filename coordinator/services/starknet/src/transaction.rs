@@ -1,16 +1,19 @@
-//! Encodes, hashes and signs Starknet version 3 transactions.
+//! Builds and signs Starknet version 3 transactions with starknet-rust's accounts.
 //!
 //! The hash and the signature are computed locally from the data that is sent. A Starknet node is
-//! never relied on for the hash.
+//! never relied on for the hash. Nothing is sent from here, because a transaction must be written
+//! to the journal first.
 
+use crate::account::AccountSigner;
 use crate::fee::Bounds;
+use crate::provider::NodeProvider;
 use crate::{Account, ChainError};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use starknet_rust_core::types::{
-    BroadcastedDeclareTransactionV3, BroadcastedDeployAccountTransactionV3,
-    BroadcastedInvokeTransactionV3, DataAvailabilityMode, Felt, FlattenedSierraClass,
+use starknet_rust_accounts::{
+    Account as _, AccountFactory as _, ExecutionEncoding, OpenZeppelinAccountFactory,
+    SingleOwnerAccount,
 };
+use starknet_rust_core::types::{self, BroadcastedTransaction, Felt, FlattenedSierraClass};
 use starknet_rust_core::utils::get_selector_from_name;
 use starknet_rust_crypto::poseidon_hash_many;
 use std::sync::Arc;
@@ -19,14 +22,6 @@ use std::sync::Arc;
 pub const MAX_CALLDATA: usize = 5_000;
 /// Number of felts that precede the data of each call: address, selector and length.
 pub const CALL_OVERHEAD: usize = 3;
-
-// Prefixes that distinguish the kinds of transaction in the hash.
-const INVOKE: &[u8] = b"invoke";
-const DECLARE: &[u8] = b"declare";
-const DEPLOY_ACCOUNT: &[u8] = b"deploy_account";
-const VERSION: Felt = Felt::THREE;
-/// The query-only version, 2^128 + 3. It is used for estimates, and the network never executes it.
-const VERSION_ESTIMATE: Felt = Felt::from_hex_unchecked("0x100000000000000000000000000000003");
 
 /// One call of a contract.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,148 +95,119 @@ impl TransactionParams {
             is_estimate: true,
         }
     }
-
-    /// Computes the transaction hash. `kind` is the hash prefix, and `content` holds the fields
-    /// that are specific to that kind.
-    fn hash(&self, kind: &[u8], sender: Felt, content: &[Felt]) -> Felt {
-        let empty_hash = poseidon_hash_many(&[]);
-        let pack_resource_bound = |name: &[u8; 7], bound: crate::fee::Bound| {
-            let mut bytes = [0_u8; 32];
-            bytes[1..8].copy_from_slice(name);
-            bytes[8..16].copy_from_slice(&bound.amount.to_be_bytes());
-            bytes[16..].copy_from_slice(&bound.price.to_be_bytes());
-            Felt::from_bytes_be(&bytes)
-        };
-        let fee_hash = poseidon_hash_many(&[
-            Felt::from(self.tip),
-            pack_resource_bound(b"\0L1_GAS", self.bounds.l1_gas),
-            pack_resource_bound(b"\0L2_GAS", self.bounds.l2_gas),
-            pack_resource_bound(b"L1_DATA", self.bounds.l1_data_gas),
-        ]);
-        let version = if self.is_estimate {
-            VERSION_ESTIMATE
-        } else {
-            VERSION
-        };
-        // There is no paymaster data, and both data availability modes are L1.
-        let mut fields = vec![
-            Felt::from_bytes_be_slice(kind),
-            version,
-            sender,
-            fee_hash,
-            empty_hash,
-            self.chain_id,
-            self.nonce,
-            Felt::ZERO,
-        ];
-        if kind != DEPLOY_ACCOUNT {
-            // There is no account deployment data.
-            fields.push(empty_hash);
-        }
-        fields.extend_from_slice(content);
-        poseidon_hash_many(&fields)
-    }
 }
 
 /// A signed transaction, ready to be sent, with its hash.
 #[derive(Clone, Debug)]
 pub(crate) struct SignedTransaction {
     pub(crate) hash: Felt,
-    /// The transaction in the JSON format of the RPC API.
-    pub(crate) body: Value,
+    pub(crate) body: BroadcastedTransaction,
+}
+
+/// Sets the nonce and all fees of a transaction builder, so that it asks the node for nothing. The
+/// three builders have the same setters but no common trait.
+macro_rules! prepare {
+    ($builder:expr, $params:expr) => {
+        $builder
+            .nonce($params.nonce)
+            .l1_gas($params.bounds.l1_gas.amount)
+            .l1_gas_price($params.bounds.l1_gas.price)
+            .l2_gas($params.bounds.l2_gas.amount)
+            .l2_gas_price($params.bounds.l2_gas.price)
+            .l1_data_gas($params.bounds.l1_data_gas.amount)
+            .l1_data_gas_price($params.bounds.l1_data_gas.price)
+            .tip($params.tip)
+            .prepared()
+            .map_err(signing_error)
+    };
+}
+
+/// Even simulated transactions are signed, so that the account's validation is part of the
+/// estimate.
+const SKIP_SIGNATURE: bool = false;
+
+fn signing_error(reason: impl std::fmt::Display) -> ChainError {
+    ChainError::Input(format!(
+        "a transaction cannot be signed ({reason}): repeat the command"
+    ))
+}
+
+fn sender<'a>(
+    provider: &'a NodeProvider,
+    account: &'a Account,
+    chain_id: Felt,
+) -> SingleOwnerAccount<&'a NodeProvider, AccountSigner<'a>> {
+    SingleOwnerAccount::new(
+        provider,
+        AccountSigner(account),
+        account.address(),
+        chain_id,
+        ExecutionEncoding::New,
+    )
 }
 
 /// Signs an invoke transaction. Its hash is known before anything is sent.
-pub(crate) fn sign_invoke(
+pub(crate) async fn sign_invoke(
+    provider: &NodeProvider,
     account: &Account,
     params: &TransactionParams,
-    calldata: Vec<Felt>,
+    calls: &[Call],
 ) -> Result<SignedTransaction, ChainError> {
-    let sender = account.address();
-    let hash = params.hash(INVOKE, sender, &[poseidon_hash_many(&calldata)]);
-    let transaction = BroadcastedInvokeTransactionV3 {
-        sender_address: sender,
-        calldata,
-        signature: account.sign(hash)?,
-        nonce: params.nonce,
-        resource_bounds: params.bounds.to_rpc_bounds(),
-        tip: params.tip,
-        paymaster_data: Vec::new(),
-        account_deployment_data: Vec::new(),
-        nonce_data_availability_mode: DataAvailabilityMode::L1,
-        fee_data_availability_mode: DataAvailabilityMode::L1,
-        proof_facts: None,
-        is_query: params.is_estimate,
-    };
+    let calls = calls.iter().map(|call| types::Call {
+        to: call.to,
+        selector: call.selector,
+        calldata: call.data.clone(),
+    });
+    let sender = sender(provider, account, params.chain_id);
+    let prepared = prepare!(sender.execute_v3(calls.collect()), params)?;
+    let body = prepared
+        .get_invoke_request(params.is_estimate, SKIP_SIGNATURE)
+        .await;
     Ok(SignedTransaction {
-        hash,
-        body: to_json(&transaction)?,
+        hash: prepared.transaction_hash(params.is_estimate),
+        body: BroadcastedTransaction::Invoke(body.map_err(signing_error)?),
     })
 }
 
 /// Signs the declaration of a class.
-pub(crate) fn sign_declare(
+pub(crate) async fn sign_declare(
+    provider: &NodeProvider,
     account: &Account,
     params: &TransactionParams,
     class: &Arc<FlattenedSierraClass>,
     casm_hash: Felt,
 ) -> Result<SignedTransaction, ChainError> {
-    let sender = account.address();
-    let hash = params.hash(DECLARE, sender, &[class.class_hash(), casm_hash]);
-    let transaction = BroadcastedDeclareTransactionV3 {
-        sender_address: sender,
-        compiled_class_hash: casm_hash,
-        signature: account.sign(hash)?,
-        nonce: params.nonce,
-        contract_class: class.clone(),
-        resource_bounds: params.bounds.to_rpc_bounds(),
-        tip: params.tip,
-        paymaster_data: Vec::new(),
-        account_deployment_data: Vec::new(),
-        nonce_data_availability_mode: DataAvailabilityMode::L1,
-        fee_data_availability_mode: DataAvailabilityMode::L1,
-        is_query: params.is_estimate,
-    };
+    let sender = sender(provider, account, params.chain_id);
+    let prepared = prepare!(sender.declare_v3(class.clone(), casm_hash), params)?;
+    let body = prepared
+        .get_declare_request(params.is_estimate, SKIP_SIGNATURE)
+        .await;
     Ok(SignedTransaction {
-        hash,
-        body: to_json(&transaction)?,
+        hash: prepared.transaction_hash(params.is_estimate),
+        body: BroadcastedTransaction::Declare(body.map_err(signing_error)?),
     })
 }
 
-/// Signs the deployment of the account itself, whose constructor takes its public key.
-pub(crate) fn sign_deploy_account(
+/// Signs the deployment of the account itself. Its public key is both the constructor's argument
+/// and the salt.
+pub(crate) async fn sign_deploy_account(
+    provider: &NodeProvider,
     account: &Account,
     params: &TransactionParams,
     class: Felt,
 ) -> Result<SignedTransaction, ChainError> {
-    let key = account.public_key();
-    let hash = params.hash(
-        DEPLOY_ACCOUNT,
-        account.address(),
-        &[poseidon_hash_many(&[key]), class, key],
-    );
-    let transaction = BroadcastedDeployAccountTransactionV3 {
-        signature: account.sign(hash)?,
-        nonce: params.nonce,
-        contract_address_salt: key,
-        constructor_calldata: vec![key],
-        class_hash: class,
-        resource_bounds: params.bounds.to_rpc_bounds(),
-        tip: params.tip,
-        paymaster_data: Vec::new(),
-        nonce_data_availability_mode: DataAvailabilityMode::L1,
-        fee_data_availability_mode: DataAvailabilityMode::L1,
-        is_query: params.is_estimate,
-    };
+    let factory =
+        OpenZeppelinAccountFactory::new(class, params.chain_id, AccountSigner(account), provider)
+            .await
+            .map_err(signing_error)?;
+    let prepared = prepare!(factory.deploy_v3(account.public_key()), params)?;
+    let body = prepared
+        .get_deploy_request(params.is_estimate, SKIP_SIGNATURE)
+        .await;
     Ok(SignedTransaction {
-        hash,
-        body: to_json(&transaction)?,
+        hash: prepared.transaction_hash(params.is_estimate),
+        body: BroadcastedTransaction::DeployAccount(body.map_err(signing_error)?),
     })
-}
-
-fn to_json(value: &impl Serialize) -> Result<Value, ChainError> {
-    serde_json::to_value(value)
-        .map_err(|e| ChainError::Input(format!("a transaction cannot be written: {e}")))
 }
 
 /// Returns the address at which the universal deployer deploys a contract when the address does not
@@ -295,62 +261,83 @@ mod tests {
         );
     }
 
-    #[test]
-    fn every_signed_field_changes_the_hash() {
-        let bound = Bound {
-            amount: 7,
-            price: 9,
-        };
-        let params = TransactionParams {
+    /// Journals identify a transaction by the felts of [`encode`], and find it again by its hash.
+    #[tokio::test]
+    async fn the_signed_calldata_is_our_encoding_and_every_field_changes_the_hash() {
+        let provider = crate::provider::provider(
+            crate::rpc::Rpc::new("http://node.invalid").expect("an address"),
+        );
+        let account = Account::new(Felt::ONE, &Felt::THREE).expect("a key");
+        let calls = [
+            Call::new(Felt::TWO, "transfer", vec![Felt::ONE; 3]).expect("ASCII"),
+            Call::new(Felt::ONE, "pause", Vec::new()).expect("ASCII"),
+        ];
+        let base = TransactionParams {
             chain_id: Felt::ONE,
             nonce: Felt::TWO,
-            bounds: Bounds {
-                l2_gas: bound,
-                ..Bounds::default()
-            },
+            bounds: Bounds::default(),
             tip: 0,
             is_estimate: false,
         };
-        let base = params.hash(INVOKE, Felt::ONE, &[Felt::ZERO]);
-        let changed_hashes = [
+        let mut variants = vec![
+            base,
             TransactionParams {
                 chain_id: Felt::TWO,
-                ..params
-            }
-            .hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
+                ..base
+            },
             TransactionParams {
                 nonce: Felt::ONE,
-                ..params
-            }
-            .hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
-            TransactionParams { tip: 1, ..params }.hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
+                ..base
+            },
+            TransactionParams { tip: 1, ..base },
             TransactionParams {
                 is_estimate: true,
-                ..params
-            }
-            .hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
-            TransactionParams {
-                bounds: Bounds {
-                    l1_gas: bound,
-                    ..Bounds::default()
-                },
-                ..params
-            }
-            .hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
-            TransactionParams {
-                bounds: Bounds {
-                    l1_data_gas: bound,
-                    ..Bounds::default()
-                },
-                ..params
-            }
-            .hash(INVOKE, Felt::ONE, &[Felt::ZERO]),
-            params.hash(DECLARE, Felt::ONE, &[Felt::ZERO]),
-            params.hash(INVOKE, Felt::TWO, &[Felt::ZERO]),
-            params.hash(INVOKE, Felt::ONE, &[Felt::ONE]),
+                ..base
+            },
         ];
-        for (i, other) in changed_hashes.iter().enumerate() {
-            assert!(*other != base && !changed_hashes[..i].contains(other));
+        for bound in [
+            Bound {
+                amount: 7,
+                price: 0,
+            },
+            Bound {
+                amount: 0,
+                price: 7,
+            },
+        ] {
+            let bounds = [
+                Bounds {
+                    l1_gas: bound,
+                    ..base.bounds
+                },
+                Bounds {
+                    l2_gas: bound,
+                    ..base.bounds
+                },
+                Bounds {
+                    l1_data_gas: bound,
+                    ..base.bounds
+                },
+            ];
+            variants.extend(bounds.map(|bounds| TransactionParams { bounds, ..base }));
+        }
+        let mut hashes = std::collections::BTreeSet::new();
+        for params in &variants {
+            let signed = sign_invoke(&provider, &account, params, &calls)
+                .await
+                .expect("signed");
+            let BroadcastedTransaction::Invoke(body) = signed.body else {
+                panic!("an invoke transaction")
+            };
+            let body = body.broadcasted_invoke_txn_v3;
+            assert_eq!(body.calldata, encode(&calls));
+            assert_eq!(body.signature, account.sign(signed.hash).expect("signed"));
+            let l2_gas = body.resource_bounds.l2_gas;
+            assert_eq!(
+                (l2_gas.max_amount, l2_gas.max_price_per_unit),
+                (params.bounds.l2_gas.amount, params.bounds.l2_gas.price)
+            );
+            assert!(hashes.insert(signed.hash), "{params:?}");
         }
     }
 }

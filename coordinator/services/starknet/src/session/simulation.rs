@@ -158,7 +158,7 @@ pub async fn estimate(
     steps: &[Step],
 ) -> Result<Vec<Estimate>, ChainError> {
     let mut signed =
-        sign_first_batch(chain, account, steps, chain.nonce(account.address()).await?)?;
+        sign_first_batch(chain, account, steps, chain.nonce(account.address()).await?).await?;
     if steps.is_empty() {
         return Ok(Vec::new());
     }
@@ -193,7 +193,7 @@ pub async fn estimate(
 
 /// Signs, for simulation, the leading steps that fit in one request. Checks the calldata length of
 /// every step.
-fn sign_first_batch(
+async fn sign_first_batch(
     chain: &Chain,
     account: &Account,
     steps: &[Step],
@@ -206,11 +206,15 @@ fn sign_first_batch(
         check_felts(&step.label, calldata.len())?;
         felts += calldata.len();
         if felts <= MAX_BATCH_FELTS {
-            signed.push(sign_invoke(
-                account,
-                &TransactionParams::for_simulation(chain.id(), first_nonce + Felt::from(index)),
-                calldata,
-            )?);
+            signed.push(
+                sign_invoke(
+                    &chain.provider,
+                    account,
+                    &TransactionParams::for_simulation(chain.id(), first_nonce + Felt::from(index)),
+                    &step.calls,
+                )
+                .await?,
+            );
         }
     }
     Ok(signed)
@@ -263,10 +267,12 @@ pub(crate) async fn check_signer(chain: &Chain, account: &Account) -> Result<(),
     let address = account.address();
     let params = TransactionParams::for_simulation(chain.id(), chain.nonce(address).await?);
     let signed = sign_invoke(
+        &chain.provider,
         account,
         &params,
-        encode(&[Call::new(STRK, "balanceOf", vec![address])?]),
-    )?;
+        &[Call::new(STRK, "balanceOf", vec![address])?],
+    )
+    .await?;
     match chain.estimate(&[signed]).await {
         // Another sender may have advanced the account's nonce, which says nothing about the key.
         Err(ChainError::Rpc { message, .. }) if message.to_ascii_lowercase().contains("nonce") => {
