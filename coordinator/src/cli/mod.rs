@@ -39,6 +39,7 @@ mod model_check;
 mod node_settings;
 mod observe;
 mod observe_args;
+mod old_spellings;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod output;

@@ -85,3 +85,26 @@ fn a_result_that_cannot_be_written_is_an_error_and_payments_take_an_id() {
         );
     }
 }
+
+#[test]
+fn the_shell_pipelines_spellings_work() {
+    let sandbox = TestHome::empty();
+    let run = |line: &str, code: i32| {
+        let mut command = sandbox.command(&line.split(' ').collect::<Vec<_>>());
+        command
+            .env("OBELYSK_WALLET_PASSWORD", "correct horse")
+            .env("VM31_POOL_ADDRESS", "nowhere");
+        RunOutput::from(command.output().expect("runs")).expect(code)
+    };
+    let address =
+        |line| serde_json::from_str::<Value>(&run(line, 0).stdout).expect("JSON")["address"].take();
+    let created = address("wallet --create --json");
+    assert!(created.is_string() && created == address("--json wallet --info"));
+    let status = run("pool-status --network devnet --rpc none", 2);
+    assert!(
+        status.stderr.contains("VM31_POOL_ADDRESS: "),
+        "{}",
+        status.stderr
+    );
+    assert!(!run("--help", 0).stdout.contains("pool-status"));
+}

@@ -3,6 +3,7 @@
 
 mod args;
 mod balances;
+mod default_pool;
 mod duplicates;
 mod invocation;
 mod operate;
@@ -17,7 +18,7 @@ pub use obelysk_starknet::command::Report;
 use crate::contract::{self, Pool};
 use crate::{PoolError, Wallet, text};
 use duplicates::RetryPolicy;
-use obelysk_starknet::command::{NodeArgs, PayArgs, felt};
+use obelysk_starknet::command::{NodeArgs, PayArgs};
 use obelysk_starknet::sender::Sender;
 use obelysk_starknet::terminal::{Terminal, secret};
 use obelysk_starknet::variables::{WALLET_PASSWORD, variable};
@@ -108,10 +109,10 @@ fn dispatch<'a>(
         }
         (_, ShieldedCommand::Scan(args)) => without_payment(Box::pin(balances::scan(args, home))),
         (_, ShieldedCommand::Pool(PoolCommand::Status(args))) => {
-            without_payment(Box::pin(status::status(args)))
+            without_payment(Box::pin(status::status(args, home)))
         }
         (_, ShieldedCommand::Pool(PoolCommand::Check(args))) => {
-            without_payment(Box::pin(status::check(args)))
+            without_payment(Box::pin(status::check(args, home)))
         }
         (_, ShieldedCommand::Pool(PoolCommand::Deploy(args))) => {
             without_payment(Box::pin(operate::deploy(args, home)))
@@ -201,17 +202,10 @@ fn no_password() -> PoolError {
 }
 
 impl PoolLocationArgs {
-    async fn open(&self, node: &NodeArgs) -> Result<Pool, PoolError> {
-        let address = match (self.pool, variable(POOL)) {
-            (Some(address), _) => address,
-            (None, Some(text)) => {
-                felt(text.trim()).map_err(|reason| PoolError::Input(format!("{POOL}: {reason}")))?
-            }
-            (None, None) => {
-                return Err(PoolError::Input(format!(
-                    "no pool: give --pool ADDRESS, or set {POOL}"
-                )));
-            }
+    async fn open(&self, node: &NodeArgs, home: &Path) -> Result<Pool, PoolError> {
+        let address = match self.pool {
+            Some(address) => address,
+            None => default_pool::find(home, &node.network)?,
         };
         Pool::open(
             contract::connect(node, self.proxy.as_deref()).await?,

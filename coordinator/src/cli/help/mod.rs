@@ -50,7 +50,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
 /// Parses the process's arguments. Exits with 0 after printing help, and with 2 for bad usage.
 pub fn parse() -> Cli {
     let mut command = command();
-    let mut matches = command.get_matches_mut();
+    let words = super::old_spellings::translate(&command, std::env::args_os().collect());
+    let mut matches = command
+        .try_get_matches_from_mut(words)
+        .unwrap_or_else(|error| error.exit());
     Cli::from_arg_matches_mut(&mut matches)
         .unwrap_or_else(|error| error.format(&mut command).exit())
 }

@@ -88,8 +88,9 @@ pub struct WalletArgs {
 /// Options that select the pool.
 #[derive(Args, Clone, Debug)]
 pub struct PoolLocationArgs {
-    /// Address of the pool contract. Otherwise it is read from OBELYSK_POOL.
-    #[arg(long, value_name = "HEX", value_parser = felt)]
+    /// Address of the pool contract. Defaults to OBELYSK_POOL, then to the pool that `pool deploy`
+    /// last recorded for the network.
+    #[arg(long, alias = "pool-contract", value_name = "HEX", value_parser = felt)]
     pub pool: Option<Felt>,
     /// Proxy for connections to the RPC node and the relayer, such as Tor at
     /// socks5h://127.0.0.1:9050.

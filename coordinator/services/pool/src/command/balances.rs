@@ -23,7 +23,7 @@ pub async fn scan(args: &ScanArgs, home: &Path) -> Result<Report, PoolError> {
         .map(address::decode_opening)
         .transpose()?;
     let mut wallet = args.wallet.open(home, true)?;
-    let pool = args.look.place.open(&args.look.node).await?;
+    let pool = args.look.place.open(&args.look.node, home).await?;
     // The ledger is the wallet's stored view of this pool.
     let ledger_index = wallet.ledger_index(&pool.chain.network().to_string(), pool.address);
     let (keys, ledger) = wallet.keys_and_ledger(ledger_index);

@@ -84,6 +84,11 @@ pub async fn deploy(args: &NewPoolArgs, home: &Path) -> Result<Report, PoolError
     if sent.is_empty() {
         report.text += "\nthe pool is already deployed; nothing was sent";
     }
+    // The pool exists, so a failure to record it must not hide its address.
+    report.text += &match super::default_pool::record(home, &args.pay.node.network, address) {
+        Ok(()) => "\nlater commands use this pool unless you name another".to_owned(),
+        Err(error) => format!("\nwarning: {error}"),
+    };
     report.json["sent"] = json!(!sent.is_empty());
     report.json["transactions"] = Value::Array(transactions);
     Ok(report)
@@ -98,7 +103,7 @@ struct Operator<'a> {
 
 impl<'a> Operator<'a> {
     async fn open(args: &'a SendArgs, home: &Path) -> Result<Self, PoolError> {
-        let pool = args.place.open(&args.pay.node).await?;
+        let pool = args.place.open(&args.pay.node, home).await?;
         Ok(Self {
             sender: build_sender(&args.pay, &pool, home)?,
             pool,

@@ -157,7 +157,7 @@ async fn open_payer(
     with_account: bool,
 ) -> Result<Payer, PoolError> {
     let mut wallet = wallet.open(home, true)?;
-    let pool = send.place.open(&send.pay.node).await?;
+    let pool = send.place.open(&send.pay.node, home).await?;
     let sender = with_account
         .then(|| build_sender(&send.pay, &pool, home))
         .transpose()?;

@@ -12,6 +12,7 @@ use obelysk_notes::{Deposit, LEAVES};
 use obelysk_starknet::Felt;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 /// Maximum number of waiting deposits listed in the text report.
 const LISTED_DEPOSITS: usize = 20;
@@ -97,8 +98,8 @@ pub fn roles_report(pool: &Pool) -> Report {
     }
 }
 
-pub async fn status(args: &ReadArgs) -> Result<Report, PoolError> {
-    let pool = args.place.open(&args.node).await?;
+pub async fn status(args: &ReadArgs, home: &Path) -> Result<Report, PoolError> {
+    let pool = args.place.open(&args.node, home).await?;
     let activity = PoolActivity::read(&pool).await?;
     let tokens = list_tokens(&pool).await?;
     let Report { mut text, mut json } = roles_report(&pool);
@@ -171,7 +172,7 @@ pub async fn status(args: &ReadArgs) -> Result<Report, PoolError> {
     Ok(Report { text, json })
 }
 
-pub async fn check(args: &CheckArgs) -> Result<Report, PoolError> {
+pub async fn check(args: &CheckArgs, home: &Path) -> Result<Report, PoolError> {
     let note = address::decode_opening(&args.opening)?;
     if args
         .to
@@ -184,7 +185,7 @@ pub async fn check(args: &CheckArgs) -> Result<Report, PoolError> {
             "this opening belongs to a note of another wallet".to_owned(),
         ));
     }
-    let pool = args.look.place.open(&args.look.node).await?;
+    let pool = args.look.place.open(&args.look.node, home).await?;
     // The domain separates this pool's hashes from those of other pools.
     let leaf = note.commitment(&pool.domain)?;
     let head = pool.chain.head().await?;

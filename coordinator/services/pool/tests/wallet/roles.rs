@@ -31,6 +31,11 @@ pub async fn owner_screener_and_depositor_permissions_are_enforced(world: &Walle
         ),
         (&planned["pool"], owner, screener)
     );
+    let recorded = world
+        .run_on_node("pool status")
+        .await
+        .expect("finds the recorded pool");
+    assert_eq!(recorded.json["pool"], deployed["pool"]);
     let mia = world.funded_wallet("mia", &[]).await;
     let pool = format!("--pool {:#x}", felt(&deployed["pool"]));
     let run_as = async |account: usize, line: &str| {
