@@ -26,6 +26,7 @@ mod generation;
 mod golden;
 mod gpu_faults;
 mod gpu_registration;
+mod gpu_only;
 mod gpus;
 mod guidance;
 mod hidden;

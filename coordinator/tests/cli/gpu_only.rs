@@ -1,0 +1,84 @@
+//! Registers an int16 decoder, generates with it and proves the answer under `--gpu-only`, on the
+//! stand-in driver. Model id, tokens and proof must be the CPU's.
+
+use crate::stand_in::stand_in;
+use crate::toy::TestHome;
+use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_driver::StandIn;
+use serde_json::Value;
+
+const GPU_ONLY: [&str; 3] = ["--device", "cuda:0", "--gpu-only"];
+/// The proof counter of the model with hidden weights.
+const COUNTER: &str = "home/models/gpu/proofs.count";
+
+/// Returns a home folder with a tiny checkpoint, which has biases.
+fn home_with_checkpoint() -> TestHome {
+    let home = TestHome::empty();
+    std::fs::create_dir(home.path("source")).unwrap();
+    let options = Options {
+        width: 32,
+        heads: 2,
+        kv_heads: 1,
+        ffn: 32,
+        layers: 1,
+        positions: 128,
+        bias: true,
+        ..Options::for_family(Family::Llama)
+    };
+    tiny::write(Family::Llama, &home.path("source"), 1, &options).unwrap();
+    home
+}
+
+fn register_on_gpu(home: &TestHome, machine: &StandIn, flags: &[&str]) {
+    let args = ["model", "register", "source", "--name", "gpu"];
+    let (output, counts) = home.run_counted(machine, &[&args, flags, &GPU_ONLY].concat());
+    output.expect(0);
+    assert!(counts.get("kernel absorb_rows") > 0, "{counts:?}");
+}
+
+fn prove_args<'a>(model: &'a str, file: &'a str) -> Vec<&'a str> {
+    let text = ["--prompt", "Hi", "--max-tokens", "2", "--json"];
+    [&["prove", "--model", model, "--out", file], &text[..]].concat()
+}
+
+/// Proves on the GPU, and compares tokens and proof with the CPU's, which is in `cpu.obk`.
+fn assert_gpu_proof_matches(home: &TestHome, machine: &StandIn, on_cpu: &Value) {
+    let args = [prove_args("gpu", "gpu.obk"), GPU_ONLY.to_vec()].concat();
+    let (output, counts) = home.run_counted(machine, &args);
+    assert_eq!(output.expect(0).json()["ids"], on_cpu["ids"]);
+    assert!(home.read("gpu.obk") == home.read("cpu.obk"));
+    for kernel in ["gather_weights", "block_softmax", "logit_gaps"] {
+        assert!(counts.get(&format!("kernel {kernel}")) > 0, "{counts:?}");
+    }
+    // This kernel would expand columns that the CPU has computed.
+    assert_eq!(counts.get("kernel widen_cells"), 0);
+}
+
+#[test]
+fn public_weights_give_the_bytes_of_the_cpu() {
+    let Some(machine) = stand_in() else { return };
+    let home = home_with_checkpoint();
+    register_on_gpu(&home, &machine, &[]);
+    home.run(&["model", "register", "source", "--name", "cpu"])
+        .expect(0);
+    let [on_gpu, on_cpu] =
+        ["gpu", "cpu"].map(|name| home.read(&format!("home/models/{name}/registered.obr")));
+    assert!(on_gpu == on_cpu);
+    let on_cpu = home.run(&prove_args("cpu", "cpu.obk")).expect(0).json();
+    assert_gpu_proof_matches(&home, &machine, &on_cpu);
+}
+
+/// Each registration draws a new secret, so both devices prove with the GPU's. The CPU's proof
+/// verifies only if the GPU's commitments are those that the CPU would make.
+#[test]
+fn hidden_weights_give_the_bytes_of_the_cpu_for_the_same_permit() {
+    let Some(machine) = stand_in() else { return };
+    let home = home_with_checkpoint();
+    register_on_gpu(&home, &machine, &["--hidden"]);
+    let on_cpu = home.run(&prove_args("gpu", "cpu.obk")).expect(0).json();
+    // A permit depends on the number of its proof, so this test takes its first proof back.
+    let counter = String::from_utf8(home.read(COUNTER)).unwrap();
+    let identity = counter.strip_suffix(" 1\n").unwrap();
+    home.write(COUNTER, format!("{identity} 0\n").as_bytes());
+    assert_gpu_proof_matches(&home, &machine, &on_cpu);
+}
