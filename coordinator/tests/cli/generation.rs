@@ -2,6 +2,8 @@
 //! pipeline, which is its share of consecutive layers. Tokens and proof bytes must match a local
 //! run, even when nodes or the coordinator fail.
 
+mod on_gpu;
+
 use crate::endpoint::{Server, chat_request};
 use crate::faults::wait_until;
 use crate::nodes::{Running, coordinator_with, node, token};
