@@ -25,8 +25,8 @@ mod generation;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;
 mod gpu_faults;
-mod gpu_registration;
 mod gpu_only;
+mod gpu_registration;
 mod gpus;
 mod guidance;
 mod hidden;

@@ -2,8 +2,8 @@
 //! directly.
 
 use super::CudaBackend;
-use super::module::KernelModule;
 use super::memory::DeviceMemory;
+use super::module::KernelModule;
 use super::pool::Block;
 use crate::device::{Arg, Device, DeviceError, LaunchShape, abort_step};
 use crate::source;

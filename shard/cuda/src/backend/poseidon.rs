@@ -2,8 +2,8 @@
 //! on first use, because only models that are verified on chain need them.
 
 use super::CudaBackend;
-use super::module::KernelModule;
 use super::launch::{Buffer, or_abort};
+use super::module::KernelModule;
 use crate::device::{Arg, Device};
 use crate::source;
 use bytemuck::cast_slice;

@@ -37,7 +37,10 @@ fn layer_circuit(build_model: fn(&Shape, u64) -> RandomModel, tokens: u32) -> Ci
     };
     let model = build_model(&shape, 1);
     let mut circuit = circuit::build(model.descriptor(), &exp_tables(), &input, 1).unwrap();
-    let logs = circuit.columns.iter_mut().map(|column| &mut column.log_size);
+    let logs = circuit
+        .columns
+        .iter_mut()
+        .map(|column| &mut column.log_size);
     for log in logs.chain(circuit.sums.iter_mut().map(|sum| &mut sum.log_size)) {
         *log = ROWS_LOG.min(*log);
     }
@@ -57,7 +60,10 @@ fn chips(circuit: &Circuit, rng: &mut Rng) -> BTreeMap<usize, Terms> {
     }
     let mut chips = BTreeMap::<usize, Terms>::new();
     for (log, factors) in monomials {
-        chips.entry(log).or_default().push((rng.felt(), factors.to_vec()));
+        chips
+            .entry(log)
+            .or_default()
+            .push((rng.felt(), factors.to_vec()));
     }
     chips
 }
@@ -66,10 +72,20 @@ fn chips(circuit: &Circuit, rng: &mut Rng) -> BTreeMap<usize, Terms> {
 pub fn llama_chips<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(31);
     // An int8 layer has the same monomials for any number of tokens.
-    for circuit in [layer_circuit(RandomModel::int16, 1024), layer_circuit(RandomModel::new, 8)] {
+    for circuit in [
+        layer_circuit(RandomModel::int16, 1024),
+        layer_circuit(RandomModel::new, 8),
+    ] {
         let columns = random_columns(backend, &circuit, &mut rng);
         for (log, terms) in chips(&circuit, &mut rng) {
-            check_chip(backend, &circuit, log.min(ROWS_LOG), &terms, &columns, &mut rng);
+            check_chip(
+                backend,
+                &circuit,
+                log.min(ROWS_LOG),
+                &terms,
+                &columns,
+                &mut rng,
+            );
         }
     }
 }
@@ -92,7 +108,11 @@ fn no_thread_walks_through_all_monomials_of_a_short_chip() {
     }
     backend.chip_value(&chip);
     let kernels = backend.device().take_estimate().kernels;
-    assert!(kernels.iter().any(|kernel| kernel.kernel == "chip_round_ext"));
+    assert!(
+        kernels
+            .iter()
+            .any(|kernel| kernel.kernel == "chip_round_ext")
+    );
     for kernel in kernels {
         assert!(kernel.longest_warp <= MAX_WARP_INSTRUCTIONS, "{kernel:?}");
     }
