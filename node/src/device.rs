@@ -220,6 +220,9 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
         let reporter = MonotonicProgress::new(progress);
         if !self.is_lost() {
             let error = match self.run_on_gpu(request, inputs, &reporter) {
+                Ok(Err(EngineError::Disagrees(_) | EngineError::Internal(_))) => {
+                    return self.repeat_on_cpu(request, inputs, &reporter);
+                }
                 Ok(result) => return result,
                 Err(error) => error,
             };
@@ -240,6 +243,32 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
         }
         self.cpu
             .run(request, inputs, &|permille| reporter.report(permille))
+    }
+
+    /// Repeats an item whose result on the GPU contradicted its inputs or failed its own check. The
+    /// GPU is at fault if the CPU has no such problem.
+    fn repeat_on_cpu(
+        &self,
+        request: &WorkRequest,
+        inputs: &[Vec<u8>],
+        reporter: &MonotonicProgress<'_>,
+    ) -> Result<WorkOutput, EngineError> {
+        reporter.start_retry();
+        let output = self
+            .cpu
+            .run(request, inputs, &|permille| reporter.report(permille))?;
+        let error = DeviceError::Differs {
+            name: self.gpu.backend().device().facts().name,
+            what: "a segment's commitment or proof",
+        };
+        // Cached values may be the wrong ones.
+        self.gpu.forget_values();
+        self.handle_failure(&error);
+        if self.gpu_only {
+            return Err(engine_error(&error, ""));
+        }
+        tracing::error!(%error, segment = request.segment, "the GPU failed, so this item ran on the CPU");
+        Ok(output)
     }
 
     fn is_lost(&self) -> bool {
@@ -282,7 +311,7 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
             reporter.start_retry();
             outcome = run_once();
         }
-        if outcome.is_ok() {
+        if matches!(outcome, Ok(Ok(_))) {
             self.consecutive_failures.store(0, Ordering::Relaxed);
         }
         outcome

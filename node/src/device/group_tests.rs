@@ -8,6 +8,7 @@ use crate::{NodeSuite, WorkKind, hidden};
 use obelysk_cuda::groups::form_group;
 use obelysk_cuda::host::Host;
 use obelysk_model::IntegerModel;
+use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{Sequence, segment_count};
@@ -89,7 +90,7 @@ fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8
     }
     while (challenge.open::<NodeSuite>(&model.registered, spec)).is_err() {
         challenge.seed_nonce += 1;
-        assert!(challenge.seed_nonce < 1000, "the statement is invalid");
+        assert!(challenge.seed_nonce < 100_000, "the statement is invalid");
     }
     challenge.encode()
 }
@@ -142,7 +143,8 @@ fn assert_public_weights_use_every_gpu(group: &TestEngine, dir: &Path) {
     }
 }
 
-fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
+/// Registers a model with hidden weights, and returns it with a permitted job.
+fn hidden_job(dir: &Path) -> (ModelFolder, JobSpec) {
     let mut model = toy::int16(&Int16Toy {
         layers: 1,
         hidden_weights: true,
@@ -154,14 +156,21 @@ fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
     }
     let registered = hidden::register(&model, [7; 32], dir, &|_| ());
     let folder = save(&model, &registered.unwrap().unwrap(), dir);
+    let prompt = [3, 14, 15];
+    let completion = generate_batch(&model.descriptor, &model.weights, &[&prompt], 1, &[]).unwrap();
     let mut spec = JobSpec {
         model: folder.id,
         mode: MODE_FORKED,
-        ids: vec![3, 14, 15, 9],
+        ids: [&prompt[..], &completion[0]].concat(),
         sequences: vec![Sequence::greedy(3, 1)],
         permit: None,
     };
     spec.permit = Some(hidden::permit(&folder, &spec, None).unwrap());
+    (folder, spec)
+}
+
+fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
+    let (folder, spec) = hidden_job(dir);
     group.adopt(folder.clone());
     let cpu = engine(Vec::new(), &[folder]);
     let inputs = [run(&cpu, &spec, WorkKind::Forward, 0, &[], &[]).unwrap()];
@@ -205,4 +214,33 @@ fn a_full_gpu_suggests_a_split_and_a_lost_member_loses_the_group() {
         assert!(!commit(&group).contains("--split"));
         assert_eq!(group.lost().is_some(), is_lost);
     }
+}
+
+/// A second proof under the same pads would reveal weights, so an invalid first proof must stay on
+/// the node.
+#[test]
+fn an_invalid_proof_of_hidden_weights_never_leaves_the_node() {
+    let [kernels, dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    // With this bug, commitments are right and the sumcheck of the lookups is wrong.
+    let sound = obelysk_cuda::source::text();
+    let faulty = sound.replace(
+        "add_node(sums[1], weight, at1);",
+        "add_node(sums[0], weight, at1);",
+    );
+    assert_ne!(faulty, sound);
+    let Some(device) = emulated_device(kernels.path(), &faulty) else {
+        return;
+    };
+    let (folder, spec) = hidden_job(dir.path());
+    let models = [folder];
+    let cpu = engine(Vec::new(), &models);
+    let challenge = challenge(&cpu, &models[0], &spec);
+    let prove = |engine: &TestEngine| run(engine, &spec, WorkKind::Prove, 0, &[], &challenge);
+    let error = prove(&engine(vec![device.with_thread_order(0)], &models)).unwrap_err();
+    assert!(
+        error.to_string().contains("differently from the CPU"),
+        "{error}"
+    );
+    let with_fallback = DeviceEngine::new(Some(device), false, models.to_vec(), 1 << 30);
+    assert!(prove(&with_fallback).unwrap() == prove(&cpu).unwrap());
 }

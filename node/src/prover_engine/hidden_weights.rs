@@ -7,6 +7,9 @@ use crate::engine::{EngineError, WorkKind};
 use crate::hidden::{HiddenError, SegmentPermit, bind_seed};
 use crate::job_bytes::segment_to_bytes;
 use obelysk_protocol::transcript::HashSuite;
+use obelysk_protocol::verifier::aggregate::{
+    ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _, verify_segment,
+};
 use obelysk_shard::hiding::{HidingProver, MaskedSegment};
 use obelysk_shard::job::Backend;
 use obelysk_shard::registration::code_shape;
@@ -95,6 +98,27 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                 let (proof, boundaries) = prover
                     .prove_segment::<S>(&job.statement, &job.seed, item.segment, committed)
                     .map_err(job_error)?;
+                // An invalid proof must not leave this node. The item would be proved again with
+                // the same pads under other challenges, and the two proofs together reveal weights.
+                let circuit = job
+                    .statement
+                    .circuit(&model.registered, item.segment)
+                    .map_err(|error| job_error(error.into()))?;
+                verify_segment::<S>(
+                    &model.registered,
+                    &job.statement,
+                    ForkSeeds::new(job.seed),
+                    SegmentInstance::new(item.segment, &circuit, root),
+                    SegmentBoundaries::default()
+                        .with_incoming(&boundaries.0)
+                        .with_outgoing(&boundaries.1),
+                    &proof,
+                )
+                .map_err(|_| {
+                    EngineError::Internal(
+                        "the segment's proof is invalid, so it was withheld".to_owned(),
+                    )
+                })?;
                 segment_to_bytes(&boundaries, &proof)
             }
             // The result of the prove item already includes the opening.

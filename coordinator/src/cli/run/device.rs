@@ -16,6 +16,11 @@ impl RunArgs {
                 "--device already selects the device: remove --gpu, --multi-gpu and --no-gpu",
             ));
         }
+        if self.gpu_only && legacy_gpus == GpuSelection::None {
+            return Err(Failure::input(
+                "--gpu-only needs a GPU: remove it, or remove --no-gpu",
+            ));
+        }
         Ok(match (&self.device, legacy_gpus) {
             (Some(device), _) => Some(device.clone()),
             (None, GpuSelection::All) => Some("cuda:all".to_owned()),
@@ -29,10 +34,9 @@ impl RunArgs {
 
     /// Returns the options that register a model on the requested device.
     pub(super) fn register_options(&self) -> Result<RegisterOptions, Failure> {
-        let device = self.requested_device()?;
         register::options_on(&DeviceArgs {
-            gpu_only: self.gpu_only && device.is_some(),
-            device,
+            gpu_only: self.gpu_only,
+            device: self.requested_device()?,
         })
     }
 }

@@ -4,6 +4,7 @@
 
 use super::CudaBackend;
 use super::commit::MAX_HOST_GRIND_BITS;
+use super::key_stream::Streams;
 use crate::device::{Device, DeviceError, attempt};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::field::{M31, QM31};
@@ -39,6 +40,8 @@ const MATRIX: MatrixShape = MatrixShape {
 const VARIABLES: u32 = 12;
 /// Number of random symbols that are compared: more than one thread block generates.
 const MASK_SYMBOLS: usize = 2100;
+/// Number of rows whose masks are generated in one launch. No two rows may get the same masks.
+const MASK_STREAMS: u32 = 3;
 
 /// Runs the self-test, and returns the device if its results match the CPU's.
 ///
@@ -84,9 +87,12 @@ impl<D: Device> CudaBackend<D> {
         }
         // Masks that are wrong but consistent would give valid proofs that leak hidden weights.
         let key = Key::new(std::array::from_fn(|i| i as u8));
-        if self.random(&key, Stream::Tail(1), MASK_SYMBOLS)
-            != host.random(&key, Stream::Tail(1), MASK_SYMBOLS)
-        {
+        let tails = Streams::new(&key, Stream::Tail(1), MASK_STREAMS as usize, MASK_SYMBOLS);
+        let expected: Vec<u32> = (1..=MASK_STREAMS)
+            .flat_map(|row| host.random(&key, Stream::Tail(row), MASK_SYMBOLS))
+            .map(|symbol| symbol.0)
+            .collect();
+        if self.generate_streams(tails).read_words(0, expected.len()) != expected {
             return Some("random masks");
         }
         (sumcheck_results(self) != sumcheck_results(&host)).then_some("rounds of a sumcheck")

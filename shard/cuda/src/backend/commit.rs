@@ -281,7 +281,8 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
 
     fn encode_tailed(&self, message: &Ext<D>, tail: &[QM31], code: CodeShape) -> Ext<D> {
         let word = self.empty_ext(1 << code.log_n());
-        let tails = self.upload_ext(tail);
+        // A tail is secret, so it stays out of the cache of constants.
+        let tails = self.upload(cast_slice(&super::launch::ext_to_words(tail)));
 
         let (message, code) = self.append_tails(
             message.data.arg(),
