@@ -375,6 +375,10 @@ fn invalid_runs_are_refused_with_the_cause() {
             &["--model", "pocket", "--gpu", "--device", "cpu"],
             "--device already selects the device",
         ),
+        (
+            &["--model", "pocket", "--no-gpu", "--gpu-only"],
+            "--gpu-only needs a GPU",
+        ),
         (&[], "--model"),
         (&["--model", "pocket", "--out", "."], "has other files"),
         (

@@ -81,9 +81,7 @@ pub fn estimate_layer(
     kernel_cache: &Path,
     scratch: &Path,
 ) -> Result<LayerEstimate, EstimateError> {
-    let backend = CudaBackend::new(Tracer::new(spec, kernel_cache)?);
-    let tracer = backend.device();
-    let vocabulary = source.descriptor().vocab();
+    let tracer = Tracer::new(spec, kernel_cache)?;
     let security = SecurityParams::standard(source.descriptor().blowup_log());
     let counting = CudaBackend::new(Host::counting());
     let registered = attempt(|| {
@@ -104,6 +102,19 @@ pub fn estimate_layer(
         scratch.to_owned(),
         tile_bytes,
     );
+    trace_layer(tracer, &model, tokens)
+}
+
+/// Proves the model twice on the tracer. This function is not generic, so the prover whose host
+/// time it measures is compiled here, with the optimisation that a real proof gets.
+fn trace_layer(
+    tracer: Tracer,
+    model: &LoadedModel<Blake2s, CudaBackend<Tracer>>,
+    tokens: u32,
+) -> Result<LayerEstimate, EstimateError> {
+    let backend = CudaBackend::new(tracer);
+    let tracer = backend.device();
+    let vocabulary = model.registered.descriptor.vocab();
     // The two prompts differ, so that nothing that depends on the prompt is cached. No kernel
     // computes, so the head predicts token 0.
     let estimate = |first_token: u32| {
@@ -117,7 +128,7 @@ pub fn estimate_layer(
         };
         let prove = || {
             attempt(|| {
-                prove_around_layer(&backend, &model, &input, &|is_layer| {
+                prove_around_layer(&backend, model, &input, &|is_layer| {
                     tracer.set_recording(is_layer)
                 })
             })
