@@ -81,7 +81,7 @@ pub enum Command {
     #[command(subcommand)]
     Log(LogCommand),
     /// Re-run and prove a random sample of logged answers for an auditor.
-    Audit(AuditArgs),
+    Audit(Box<AuditArgs>),
     /// Verify a proof; exits with 0 only if it is accepted.
     Verify(VerifyArgs),
     /// Show the contents of a proof file without verifying it.

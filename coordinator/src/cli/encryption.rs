@@ -108,6 +108,15 @@ impl Key {
         }
     }
 
+    /// Returns the public keys of the identities, one per line. A passphrase has none.
+    pub fn public_keys(&self) -> Result<String, Failure> {
+        let mut lines = Vec::new();
+        if let Self::Identities(text) = self {
+            IdentityFile::from_buffer(text.as_bytes())?.write_recipients_file(&mut lines)?;
+        }
+        Ok(String::from_utf8(lines)?)
+    }
+
     fn age_identities(&self) -> Result<Vec<Box<dyn age::Identity + Send + Sync>>, Failure> {
         match self {
             Self::Passphrase(text) => {
@@ -199,22 +208,35 @@ fn strip_bom(bytes: &[u8]) -> &[u8] {
         .trim_ascii_start()
 }
 
+fn encryptor(recipients: &Recipients) -> Result<Encryptor, Failure> {
+    let recipients = recipients
+        .iter()
+        .map(|recipient| &**recipient as &dyn Recipient);
+    Encryptor::with_recipients(recipients).map_err(|error| {
+        Failure::input(format!(
+            "these recipients cannot be combined in one file: {error}"
+        ))
+    })
+}
+
+/// Encrypts a file of any size as a stream. The copy appears complete or not at all.
+pub fn encrypt_file(source: &Path, copy: &Path, recipients: &Recipients) -> Result<(), Failure> {
+    let encryptor = encryptor(recipients)?;
+    obelysk_files::replace_with(copy, obelysk_files::Access::Umask, |file| {
+        let mut writer = encryptor.wrap_output(file)?;
+        std::io::copy(&mut std::fs::File::open(source)?, &mut writer)?;
+        writer.finish().map(drop)
+    })
+    .map_err(|error| Failure::input(format!("cannot write {}: {error}", copy.display())))
+}
+
 /// Encrypts bytes to the recipients, in ASCII armor if `armored` is set.
 pub fn encrypt_bytes(
     bytes: &[u8],
     recipients: &Recipients,
     armored: bool,
 ) -> Result<Vec<u8>, Failure> {
-    let encryptor = Encryptor::with_recipients(
-        recipients
-            .iter()
-            .map(|recipient| &**recipient as &dyn Recipient),
-    );
-    let encryptor = encryptor.map_err(|error| {
-        Failure::input(format!(
-            "these recipients cannot be combined in one file: {error}"
-        ))
-    })?;
+    let encryptor = encryptor(recipients)?;
     let format = if armored {
         Format::AsciiArmor
     } else {

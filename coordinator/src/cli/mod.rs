@@ -27,6 +27,7 @@ mod generate;
 mod help;
 mod hidden_text;
 mod home;
+mod home_key;
 mod host;
 mod inspect;
 mod job;

@@ -38,6 +38,7 @@ mod onchain;
 mod pool;
 mod registering;
 mod replication;
+mod report_services;
 mod report_stores;
 mod run;
 mod sdk;

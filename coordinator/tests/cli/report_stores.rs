@@ -137,6 +137,9 @@ fn handle_request(
         Behaviour::Store | Behaviour::Corrupt => {}
     }
     let mut files = files.lock().expect("the lock is not poisoned");
+    if method == "get" && path.ends_with("/status") {
+        return respond(stream, 200, br#"{"status":"CONFIRMED"}"#);
+    }
     if method == "get" {
         return match files.get(&path) {
             Some(bytes) => respond(stream, 200, bytes),
@@ -151,6 +154,10 @@ fn handle_request(
     stream.read_exact(&mut body)?;
     if let Some(id) = path.strip_prefix("/api/v0/cat?arg=") {
         return respond(stream, 200, &files[id]);
+    }
+    if let Some(id) = path.strip_prefix("/api/v0/pin/ls?type=recursive&arg=") {
+        let pins = json!({ "Keys": { id: { "Type": "recursive" } } });
+        return respond(stream, 200, pins.to_string().as_bytes());
     }
     if behaviour == Behaviour::Corrupt {
         body[0] ^= 1;
@@ -173,7 +180,7 @@ fn handle_request(
             format!("{}\n", json!({ "Name": "it", "Hash": id, "Size": "1" })).as_bytes(),
         );
     }
-    if path == "/v1/tx/solana" {
+    if path == "/tx/solana" {
         // The signature follows the two bytes of the signature type. Its digest is the item's id.
         let id = BASE64URL_NOPAD.encode(digest(&SHA256, &body[2..66]).as_ref());
         // The content follows a header of 116 bytes: the signature type, signature, owner and empty
@@ -520,10 +527,11 @@ fn public_stores_require_encryption_or_explicit_consent() {
                 .values()
                 .any(|file| *file == report.read("report.json"))
     );
-    assert_eq!(
-        arweave_service.take_requests(),
-        vec!["post /v1/tx/solana"; 2],
-        "no token is sent, and nothing is read back"
+    let requests = arweave_service.take_requests();
+    assert_eq!(requests[0], "post /tx/solana");
+    assert!(
+        requests.len() == 4 && requests[3].ends_with("/status"),
+        "{requests:?}"
     );
 
     // Each invalid store follows a store that accepts everything, and any endpoint is this test's
@@ -607,6 +615,14 @@ fn folder_stores_write_atomically_and_a_full_one_is_skipped() {
         return;
     };
     assert!(std::fs::write(mount_point.join("filling"), vec![1; 1 << 20]).is_err());
+    let refused = report
+        .run(&["--store", "dir:full-4", "--check", "ended"])
+        .expect(2);
+    assert!(
+        refused.stderr.contains("free some space"),
+        "{}",
+        refused.stderr
+    );
     let fell_back = report
         .run(&["--store", "dir:full-4", "--store", "dir:copies-5"])
         .expect(0);

@@ -223,7 +223,7 @@ impl Bucket {
     }
 
     /// Returns a byte range of an object, and the object's total length.
-    async fn read_range(
+    pub(super) async fn read_range(
         &self,
         key: &str,
         range: std::ops::Range<u64>,

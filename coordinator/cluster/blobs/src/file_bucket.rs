@@ -1,14 +1,20 @@
 //! Reads and writes files in an S3 bucket under names that the caller chooses, for others to
 //! download. Nothing is listed, garbage-collected or deleted.
 
+use std::io::Read;
 use std::sync::Arc;
 
+use object_store::PutPayload;
+use object_store::multipart::MultipartStore as _;
 use zeroize::Zeroizing;
 
 use super::bucket::Bucket;
 use super::bucket_config::{BucketLocation, Credentials};
 use super::objects::{Fault, ObjectBackend as _};
 use super::{BlobError, StoreSettings};
+
+/// Size of a part of a streamed file. Servers accept parts from 5 MiB, and 10,000 of them.
+const PART_BYTES: u64 = 8 << 20;
 
 /// A bucket and key prefix used as a plain file store.
 #[derive(Debug)]
@@ -79,5 +85,86 @@ impl FileBucket {
             .put(name.to_owned(), Arc::new(bytes))
             .await
             .map_err(|fault| fault.into_error(&self.location, length, 0))
+    }
+
+    /// Like [`Self::get_bounded`], but passes the file to `visit` in parts, so that only one part
+    /// is in memory. Returns whether the file exists.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    pub async fn get_in_parts(
+        &self,
+        name: &str,
+        max_bytes: u64,
+        mut visit: impl FnMut(&[u8]),
+    ) -> Result<bool, BlobError> {
+        let limit = max_bytes.saturating_add(1);
+        let mut offset = 0;
+        loop {
+            let range = offset..limit.min(offset + PART_BYTES);
+            let (part, length) = match self.bucket.read_range(name, range).await {
+                Err(Fault::Missing) => return Ok(false),
+                result => result.map_err(|fault| fault.into_error(&self.location, 0, 0))?,
+            };
+            visit(&part);
+            offset += part.len() as u64;
+            if part.is_empty() || offset >= length.min(limit) {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Like [`Self::put`], but reads `length` bytes from `source`, blocking, so that only one part
+    /// is in memory. It needs no right to delete objects.
+    ///
+    /// # Errors
+    /// Same as [`Self::put`], or the source cannot be read.
+    pub async fn put_in_parts(
+        &self,
+        name: &str,
+        source: impl Read,
+        length: u64,
+    ) -> Result<(), BlobError> {
+        self.upload_parts(name, source, length)
+            .await
+            .map_err(|fault| fault.into_error(&self.location, length, 0))
+    }
+
+    async fn upload_parts(
+        &self,
+        name: &str,
+        mut source: impl Read,
+        length: u64,
+    ) -> Result<(), Fault> {
+        let mut read_part = |offset: u64| {
+            let mut part = vec![0; PART_BYTES.min(length - offset) as usize];
+            let result = source.read_exact(&mut part);
+            result
+                .map(|()| part)
+                .map_err(|e| Fault::Source(e.to_string()))
+        };
+        if length <= PART_BYTES {
+            return self.bucket.put_single(name, read_part(0)?).await;
+        }
+        let store = &self.bucket.store;
+        let classify = |error| self.bucket.classify_error(&error);
+        let key = self.bucket.key(name)?;
+        let id = store.create_multipart(&key).await.map_err(classify)?;
+        let upload = async {
+            let mut parts = Vec::new();
+            for offset in (0..length).step_by(PART_BYTES as usize) {
+                let payload = PutPayload::from(read_part(offset)?);
+                let part = store.put_part(&key, &id, parts.len(), payload).await;
+                parts.push(part.map_err(classify)?);
+            }
+            let completed = store.complete_multipart(&key, &id, parts).await;
+            completed.map(drop).map_err(classify)
+        };
+        let outcome = upload.await;
+        if outcome.is_err() {
+            // If this fails too, the bucket's lifecycle rule removes the parts.
+            let _ = store.abort_multipart(&key, &id).await;
+        }
+        outcome
     }
 }

@@ -381,6 +381,13 @@ pub struct AuditArgs {
     /// Options for uploading a copy of the report.
     #[command(flatten)]
     pub keep: StoreArgs,
+    /// Coordinator of the cluster whose relay stores the report [default: the cluster that this
+    /// home folder belongs to].
+    #[arg(long, value_name = "ADDRESS", requires = "store")]
+    pub coordinator: Option<String>,
+    /// Credential file for that cluster, from `client create`.
+    #[arg(long, value_name = "FILE", requires = "store")]
+    pub client: Option<PathBuf>,
     /// File from `secrets encrypt` with credentials for the stores, used for environment variables
     /// that are not set.
     #[arg(long, value_name = "FILE")]
@@ -390,14 +397,39 @@ pub struct AuditArgs {
 /// Options for uploading a report in addition to writing it locally.
 #[derive(Clone, Debug, Default, Args)]
 pub struct StoreArgs {
-    /// Also upload the report and its proofs to this store: dir:PATH, s3://BUCKET/PREFIX,
-    /// https://HOST/PATH/, ipfs:ADDRESS (an IPFS node) or arweave:HOST. Can be repeated; the first
-    /// available store receives all files.
+    /// Also upload the report and its proofs to this store: auto (Irys, a marketplace or the
+    /// cluster's relay, whichever is set up), irys, marketplace, relay, dir:PATH,
+    /// s3://BUCKET/PREFIX, https://HOST/PATH/, ipfs:ADDRESS (an IPFS node) or arweave:HOST. Can be
+    /// repeated; the first available store receives all files.
     #[arg(long, value_name = "URL")]
     pub store: Vec<String>,
-    /// Allow uploading an unencrypted report to a public, permanent store (IPFS or Arweave).
+    /// Whether to encrypt the whole report before uploading it [default: private for auto, irys,
+    /// marketplace and relay; public for other stores].
+    #[arg(long, value_enum, requires = "store")]
+    pub privacy: Option<Privacy>,
+    /// Allow uploading an unencrypted report to a public, permanent store, such as Arweave.
     #[arg(long = "permanent", alias = "for-ever", requires = "store")]
     pub for_ever: bool,
+}
+
+/// Values of `--privacy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Privacy {
+    /// Upload the files as they are.
+    Public,
+    /// Encrypt every file to `--recipient`, or else to `age.key` in the home folder, which is
+    /// created on first use.
+    Private,
+}
+
+impl Privacy {
+    /// Returns the value as it is written on the command line.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Public => "public",
+            Self::Private => "private",
+        }
+    }
 }
 
 /// Subcommands of `audit`.
@@ -411,7 +443,7 @@ pub enum AuditCommand {
 /// Arguments of `audit check`.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
-    /// Path of `report.json`.
+    /// Path of `report.json`, or of `report.json.age` from a private upload.
     pub report: PathBuf,
     /// Registered name or folder of the model, or a `registered.obr` file. Weights are not needed.
     /// Can be repeated.
@@ -432,7 +464,7 @@ pub struct CheckArgs {
     #[arg(long, value_name = "KEY")]
     pub log_key: Option<LogKey>,
     /// File from `age-keygen` with your secret key, for an encrypted report [default: the key in
-    /// $OBELYSK_SECRETS_KEY].
+    /// $OBELYSK_SECRETS_KEY; for `report.json.age`, `age.key` in the home folder].
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
     /// The randomness that you chose: hexadecimal, or `drand:ROUND`. Without it, the answers are

@@ -2,11 +2,13 @@
 //! and randomness, the proof files beside the report, and the models' registrations.
 
 use super::args::{CheckArgs, Randomness};
+use super::audit::private::ENCRYPTED_SUFFIX;
 use super::audit::{Assessor, Verdict, escape_control_chars, open_models};
 use super::randomness;
-use crate::cli::encryption::{Key, decrypt_bytes, key_for};
+use crate::cli::encryption::{Key, decrypt_bytes, is_encrypted, key_for};
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::{Home, read_bounded, write_atomic};
+use crate::cli::home_key;
 use crate::cli::output::{Out, hex};
 use obelysk_endpoint::audit::{
     Challenge, Report, Scope, check, folder_reader, render, render_rejection,
@@ -35,8 +37,23 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
             path.display()
         ))
     };
-    let mut report: Report = serde_json::from_slice(&read_bounded(path, MAX_REPORT_BYTES)?)
-        .map_err(|error| invalid_report(&error))?;
+    let mut bytes = read_bounded(path, MAX_REPORT_BYTES)?;
+    // In a private upload, every file is encrypted as a whole.
+    let mut file_key = None;
+    if is_encrypted(&bytes) {
+        let name = path.display().to_string();
+        let own_key = Some(home_key::path(home)).filter(|path| path.exists());
+        let key = key_for(
+            &bytes,
+            args.identity.as_deref().or(own_key.as_deref()),
+            &name,
+        )?;
+        bytes = decrypt_bytes(&bytes, &key, &name)?.to_vec();
+        file_key = Some(key);
+    }
+    let mut report: Report =
+        serde_json::from_slice(&bytes).map_err(|error| invalid_report(&error))?;
+    drop(bytes);
     // Clap requires `--log-key` whenever `--checkpoint` is given.
     let checkpoint_and_key = args.checkpoint.as_ref().zip(args.log_key.as_ref());
     let checkpoint = checkpoint_and_key
@@ -46,10 +63,14 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     if let Some(Randomness::Drand(round)) = &args.randomness {
         randomness::ensure_round_after_checkpoint(*round, checkpoint.as_ref())?;
     }
-    let key = decrypt_report(&mut report, args)?;
+    let (key, suffix) = match decrypt_report(&mut report, args)? {
+        Some(key) => (Some(key), ""),
+        None if file_key.is_some() => (file_key, ENCRYPTED_SUFFIX),
+        None => (None, ""),
+    };
     let read_file = folder_reader(path.parent().unwrap_or(Path::new("")));
     let read_file = |name: &str| {
-        let bytes = read_file(name)?;
+        let bytes = read_file(&format!("{name}{suffix}"))?;
         let Some(key) = &key else { return Ok(bytes) };
         decrypt_bytes(&bytes, key, name)
             .map(|bytes| bytes.to_vec())

@@ -7,9 +7,11 @@ use crate::cli::exit::{Code, Failure};
 use crate::cli::home::Home;
 use crate::cli::observe::format_timestamp;
 use crate::cli::output::{Out, hex};
+use obelysk_endpoint::audit::drand;
 use obelysk_endpoint::erase::erase;
 use obelysk_endpoint::log::{self, Line, LogError, excerpt};
 use obelysk_endpoint::{Tree, log::check};
+use obelysk_node::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -137,7 +139,9 @@ fn run_check(out: &Out, folder: &Path, entries: &[(u64, String)]) -> Result<(), 
     let key = log::key(folder)?.map(|key| key.to_string());
     let first = verified_log.lines.first();
     let last = verified_log.lines.last();
+    let next_round = drand::first_after(unix_now());
     out.json(&json!({
+        "next_drand_round": next_round,
         "holds": true, "answers": verified_log.lines.len(), "first_unix_ms": first.map(|(line, _)| line.t), "last_unix_ms": last.map(|(line, _)| line.t),
         "hash": last.map(|(_, hash)| hex(hash)), "root": verified_log.root, "erased": verified_log.erased_count, "signed": verified_log.checkpoint_size, "key": key,
     }));
@@ -161,6 +165,7 @@ fn run_check(out: &Out, folder: &Path, entries: &[(u64, String)]) -> Result<(), 
             ),
         );
         out.field("key", key);
+        out.field("next drand round", next_round);
     }
     Ok(())
 }

@@ -6,14 +6,24 @@ use super::args::Randomness;
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::read_bounded;
 use crate::cli::observe::format_timestamp;
+use crate::cli::output::Out;
+use crate::cli::stores::root_certificates;
 use obelysk_endpoint::audit::drand::{CHAIN, Round, first_after, published_unix_s};
 use obelysk_endpoint::checkpoint::{Checkpoint, LogKey};
+use obelysk_node::identity::unix_now;
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
+use ureq::tls::TlsConfig;
 
 /// Timeout for a drand server's whole response, which is one line.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// A round that is due within this time is waited for.
+const MAX_WAIT_S: u64 = 600;
+/// A server answers 425 until it has a round, which may be a moment after the round is due. It is
+/// asked this often, with these pauses.
+const MAX_ATTEMPTS: u32 = 6;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// Size limit, far above that of any real checkpoint.
 const MAX_CHECKPOINT_BYTES: u64 = 64 << 10;
@@ -30,6 +40,7 @@ pub struct SignatureSource<'a> {
 /// Returns the bytes that select the sample, and the drand round that they come from, if any. A
 /// round must have been published after `checkpoint` was signed.
 pub fn resolve(
+    out: &Out,
     randomness_choice: &Randomness,
     source: SignatureSource,
     checkpoint: Option<&Checkpoint>,
@@ -41,7 +52,7 @@ pub fn resolve(
     ensure_round_after_checkpoint(number, checkpoint)?;
     let signature = match (source.signature, source.server) {
         (Some(signature), _) => signature.to_owned(),
-        (None, Some(server)) => fetch_signature(server, number)?,
+        (None, Some(server)) => fetch_signature(out, server, number)?,
         (None, None) => {
             return Err(Failure::input(
                 "the drand round's signature is needed: give --drand URL, a server that has the \
@@ -91,14 +102,26 @@ pub fn ensure_round_after_checkpoint(
     )))
 }
 
-/// Fetches a round's signature from a drand server.
-fn fetch_signature(server: &str, round: u64) -> Result<String, Failure> {
+/// Fetches a round's signature from a drand server, waiting for a round that is due soon.
+fn fetch_signature(out: &Out, server: &str, round: u64) -> Result<String, Failure> {
     // Messages show only the host, because the rest of the URL may contain an API key.
     let host = crate::cli::run::command_line::redact_url(server);
     if !server.starts_with("http://") && !server.starts_with("https://") {
         return Err(Failure::input(format!(
             "`{host}` is not a server URL: begin it with https://"
         )));
+    }
+    let published_at = published_unix_s(round);
+    let wait_s = published_at.saturating_sub(unix_now());
+    if wait_s > MAX_WAIT_S {
+        return Err(Failure::input(format!(
+            "round {round} comes out at {}: run the command again then",
+            format_timestamp(published_at.saturating_mul(1000))
+        )));
+    }
+    if wait_s > 0 {
+        out.note(&format!("waiting {wait_s} s for round {round} of drand"));
+        std::thread::sleep(Duration::from_secs(wait_s));
     }
     let url = format!("{}/{CHAIN}/public/{round}", server.trim_end_matches('/'));
     let failed = |reason: &dyn std::fmt::Display| Failure {
@@ -112,9 +135,17 @@ fn fetch_signature(server: &str, round: u64) -> Result<String, Failure> {
     let agent: ureq::Agent = ureq::Agent::config_builder()
         .timeout_global(Some(TIMEOUT))
         .max_redirects(0)
+        .tls_config(TlsConfig::builder().root_certs(root_certificates()).build())
         .build()
         .into();
-    let mut response = agent.get(&url).call().map_err(|error| failed(&error))?;
+    let mut attempts = 1;
+    let mut response = loop {
+        match agent.get(&url).call() {
+            Err(ureq::Error::StatusCode(425)) if attempts < MAX_ATTEMPTS => attempts += 1,
+            result => break result.map_err(|error| failed(&error))?,
+        }
+        std::thread::sleep(RETRY_PAUSE);
+    };
     let bytes = response
         .body_mut()
         .with_config()

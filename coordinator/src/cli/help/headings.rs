@@ -52,7 +52,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             CLUSTER,
             ("Steps", "benchmark resume-from new skip-setup no-audit"),
-            ("Audit report", "recipient store permanent"),
+            ("Audit report", "recipient store privacy permanent"),
             (
                 "On-chain submission",
                 "submit dry-run contract network rpc account max-fee paymaster",
@@ -80,7 +80,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
             ("Checks", "evaluate check prove proof nodes"),
             SEED_POLICY,
-            ("Report", "recipient out store permanent secrets"),
+            (
+                "Report",
+                "recipient out store privacy permanent coordinator client secrets",
+            ),
         ],
     ),
     (

@@ -24,7 +24,7 @@ use super::home::Home;
 use super::observe::format_timestamp;
 use super::output::Out;
 use super::secrets::loaded;
-use super::stores::Stores;
+use super::stores::{ClusterSelection, ReportSize, Stores, estimate_proof_bytes};
 use args::{RunArgs, Step};
 use model_spec::ModelSpec;
 use obelysk_node::identity::{FolderLock, IdentityError, private_folder, unix_now};
@@ -81,7 +81,12 @@ pub fn run(out: &Out, home: &Home, args: &RunArgs) -> Result<(), Failure> {
         ..args.clone()
     };
     let _secrets_guard = loaded::load(args.secrets.as_deref())?;
-    Stores::open(&args.keep, !args.recipient.is_empty())?;
+    let cluster = ClusterSelection {
+        home: home.clone(),
+        coordinator: args.coordinator.clone(),
+        client_file: args.client.clone(),
+    };
+    let stores = Stores::open(&args.keep, !args.recipient.is_empty(), &cluster)?;
     let model = ModelSpec::from_args(out, home, args)?;
     let identity = run_identity(&model, args);
     let folder = run_folder(home, args, &model, &identity)?;
@@ -108,8 +113,16 @@ pub fn run(out: &Out, home: &Home, args: &RunArgs) -> Result<(), Failure> {
         None => RunState::new(id, identity),
     };
     remove_temporary_files(&folder);
+    // A missing store should be reported before a download. The size is checked before proving.
+    if state.finished_step(Step::Validate).is_none() {
+        stores.check_capacity(out, ReportSize::default())?;
+    }
     interrupt::install_handler();
-    run_steps(out, Run::new(out, home, args, model, folder, state))
+    run_steps(
+        out,
+        Run::new(out, home, args, model, folder, state),
+        &stores,
+    )
 }
 
 /// Removes the temporary files that an interrupted process left behind.
@@ -220,7 +233,7 @@ fn find_latest_run(runs: &Path, identity: &Value, is_chat: bool) -> Option<PathB
 }
 
 /// Executes every step that is not finished yet.
-fn run_steps(out: &Out, mut run: Run<'_>) -> Result<(), Failure> {
+fn run_steps(out: &Out, mut run: Run<'_>, stores: &Stores) -> Result<(), Failure> {
     out.field("run", run.folder.display());
     if let Some(step) = run.args.resume_from {
         run.state.invalidate_from(step);
@@ -242,6 +255,10 @@ fn run_steps(out: &Out, mut run: Run<'_>) -> Result<(), Failure> {
                 _ => run.state.invalidate_from(step),
             }
             run.state.write(&run.folder)?;
+        }
+        if step == Step::Prove && !stores.is_empty() {
+            let proof_bytes = estimate_proof_bytes(&run.home.open(&run.model.name)?);
+            stores.check_capacity(out, ReportSize::default().with_files(1, proof_bytes))?;
         }
         run.reporter.report_step(step, "running", &[]);
         let started = Instant::now();

@@ -182,7 +182,14 @@ impl<'a> Run<'a> {
                 ];
                 // Adding recipients or stores later changes the inputs, so the audit runs again and
                 // makes those copies.
+                let privacy = self
+                    .args
+                    .keep
+                    .privacy
+                    .map(|privacy| privacy.name().to_owned());
+                let privacy = Vec::from_iter(privacy);
                 let destinations = [
+                    ("privacy", &privacy),
                     ("recipients", &self.args.recipient),
                     ("stores", &self.args.keep.store),
                 ];
@@ -733,6 +740,21 @@ impl<'a> Run<'a> {
                 .iter()
                 .flat_map(|url| to_args(&[&"--store", url])),
         );
+        if let Some(privacy) = args.keep.privacy {
+            line.extend(to_args(&[&"--privacy", &privacy.name()]));
+        }
+        if let Some(coordinator) = args
+            .coordinator
+            .as_ref()
+            .filter(|_| !args.keep.store.is_empty())
+        {
+            line.extend(to_args(&[&"--coordinator", coordinator]));
+            line.extend(
+                args.client
+                    .iter()
+                    .flat_map(|file| to_args(&[&"--client", file])),
+            );
+        }
         line.extend(args.keep.for_ever.then(|| "--permanent".into()));
         let output = self.run_subcommand(Step::Audit, &line)?;
         let files = std::fs::read_dir(&out)?

@@ -7,6 +7,7 @@ use super::steps::{AUDIT_FOLDER, PROOF_FILE, Run};
 use crate::cli::exit::Failure;
 use crate::cli::observe::format_timestamp;
 use crate::cli::output::Out;
+use crate::cli::stores::Uploaded;
 use crate::cli::verify;
 use obelysk_node::identity::write_private;
 use serde::Serialize;
@@ -75,6 +76,7 @@ pub fn summary(run: &Run<'_>) -> Value {
         "benchmark": state.step_result(Step::Inference)["benchmark"], "mode": verify_result["mode"], "accepted": verify_result["accepted"],
         "security_bits": verify_result["security_bits"], "proof": run.path(PROOF_FILE), "proof_dir": run.folder,
         "proof_bytes": verify_result["proof_bytes"], "audit": audit["report"], "audit_holds": audit["holds"], "stored": audit["stored"],
+        "uploaded": audit["uploaded"],
         "submitted": chain_outcome(run).1, "steps": steps.collect::<Vec<_>>(),
         "warnings": verify_result["warnings"],
         "total_seconds": state.steps.iter().map(|record| record.seconds).sum::<f64>(), "timestamp": format_timestamp(last_end_unix_s * 1000),
@@ -141,6 +143,9 @@ pub fn print(out: &Out, run: &Run<'_>) {
             "audit",
             run.path(AUDIT_FOLDER).join("report.html").display(),
         );
+    }
+    if let Ok(uploaded) = serde_json::from_value::<Uploaded>(summary["uploaded"].clone()) {
+        uploaded.print(out);
     }
     if let Some(file) = summary["stored"].as_str() {
         out.field("uploads", format_args!("listed in {file}"));

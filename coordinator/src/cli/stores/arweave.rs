@@ -1,150 +1,359 @@
-//! The `arweave:HOST` store: uploads signed data items (ANS-104) to an Arweave upload service, such
-//! as ArDrive's Turbo, which accepts small items for free. Uploads are permanent.
+//! The `arweave:HOST` and `irys` stores: services that take signed data items and keep them
+//! permanently. ArDrive's Turbo and Irys share the upload route, but differ in how they write ids,
+//! state limits and confirm an item.
 //!
-//! Such a service cannot return an item immediately, so uploads are not read back. That is not
-//! needed: an item's id is the digest of the signature over its bytes, so the id cannot refer to
-//! other bytes.
+//! Uploads are confirmed by id and not read back: an id is the digest of the signature over the
+//! item's bytes, so it cannot refer to other bytes. The wallet's key signs locally, and the HTTP
+//! client never has it.
 
-use super::backend::{Store, StoreError};
-use super::credentials::Credential;
+use super::backend::{ReportUpload, Store, StoreError};
+use super::client::{BINARY, Client, JsonResponse, read_json, send_bytes, send_stream};
+use super::credentials::{ARWEAVE_KEY_VARIABLE, Credential, IRYS_KEY_VARIABLE};
+use super::data_item::{DataItem, HEADER_BYTES, parse_wallet};
+use super::local_file::LocalFile;
+use super::size::ReportSize;
 use super::store_url::StoreUrl;
-use super::web::{Client, read_body};
 use crate::cli::exit::Failure;
+use crate::cli::output::format_size;
+use crate::cli::secrets::loaded::variable;
 use data_encoding::BASE64URL_NOPAD;
-use ring::digest::{SHA256, SHA384, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::Value;
+use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// URI scheme that Arweave clients use to refer to an item.
-const SCHEME: &str = "ar://";
-/// The ANS-104 signature type for Ed25519.
-const ED25519_SIGNATURE_TYPE: u16 = 2;
-/// Size limit for the service's response, far above the normal size.
-const MAX_RESPONSE_BYTES: u64 = 1 << 20;
+/// Environment variable with the URL of an Irys node.
+const IRYS_URL_VARIABLE: &str = "IRYS_URL";
+/// The node that Irys's SDK uses for its main network, and the gateway that serves its items.
+const IRYS_URL: &str = "https://uploader.irys.xyz/";
+const IRYS_GATEWAY: &str = "https://gateway.irys.xyz/";
+/// Irys may accept smaller items without funds, so a low balance is no reason to refuse them.
+const IRYS_FREE_BYTES: u64 = 100 << 10;
+/// Irys's SDK sends items of this size or more in chunks, and these are its chunks.
+const IRYS_CHUNKING_BYTES: u64 = 50_000_000;
+const IRYS_CHUNK_BYTES: u64 = 25_000_000;
+/// A service may need a moment to index an item, so it is asked this often, with these pauses.
+const CONFIRM_ATTEMPTS: u32 = 5;
+const CONFIRM_PAUSE: Duration = Duration::from_millis(700);
 /// Error message for a key in an unknown format. It follows the name of the environment variable.
 const INVALID_KEY_MESSAGE: &str = "is not a Solana wallet key: give the JSON array from a \
                                    `solana-keygen` file, or the base58 key that a wallet exports";
 
-/// An Arweave upload service, and the wallet that signs the uploads.
+/// The API that a service speaks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Service {
+    Turbo,
+    Irys,
+}
+
+/// An upload service, and the wallet that signs the uploads.
 pub struct ArweaveStore {
+    service: Service,
     client: Client,
     url: StoreUrl,
     name: String,
     wallet: Ed25519KeyPair,
+    /// The variable with the wallet's key; `None` for a throwaway wallet, which has no funds.
+    key_variable: Option<String>,
 }
 
 impl ArweaveStore {
-    /// Creates a store for the service at this URL. If no key is set, a random throwaway key signs
-    /// the uploads.
+    /// Creates a store for the Turbo service at this URL. If no key is set, a random throwaway key
+    /// signs the uploads.
     ///
     /// # Errors
     /// The credential is not a Solana key.
-    pub fn new(url: StoreUrl, signing_key: Credential) -> Result<Self, Failure> {
-        let Credential {
-            value: key,
-            variable,
-        } = signing_key;
-        let wallet = match &key {
-            Some(key) => parse_wallet(key)
-                .ok_or_else(|| Failure::input(format!("{variable} {INVALID_KEY_MESSAGE}")))?,
-            None => {
-                let mut seed = Zeroizing::new([0; 32]);
-                SystemRandom::new().fill(&mut *seed).map_err(|e| {
-                    Failure::input(format!("cannot get randomness for a throwaway wallet: {e}"))
-                })?;
-                Ed25519KeyPair::from_seed_unchecked(&*seed)
-                    .map_err(|e| Failure::input(format!("cannot create a throwaway wallet: {e}")))?
-            }
+    pub fn turbo(url: StoreUrl, signing_key: Credential) -> Result<Self, Failure> {
+        let Credential { value, variable } = signing_key;
+        let Some(key) = value else {
+            return Ok(Self::new(Service::Turbo, url, throwaway_wallet()?, None));
         };
-        let name = format!("arweave:{}", url.base());
-        // The key only signs locally and must never be sent, so the HTTP client gets no token.
-        Ok(Self {
-            client: Client::new(
-                &url,
-                Credential {
-                    value: None,
-                    variable,
-                },
-            ),
+        let wallet = parse_wallet(&key)
+            .ok_or_else(|| Failure::input(format!("{variable} {INVALID_KEY_MESSAGE}")))?;
+        Ok(Self::new(Service::Turbo, url, wallet, Some(variable)))
+    }
+
+    /// Creates a store for the Irys node at this URL, else at `IRYS_URL`, else for the main
+    /// network.
+    ///
+    /// # Errors
+    /// `IRYS_TOKEN` is not a Solana key, or `IRYS_URL` is invalid.
+    pub fn irys(url: Option<StoreUrl>) -> Result<Self, Failure> {
+        let url = match url {
+            Some(url) => url,
+            None => StoreUrl::parse_host(
+                variable(IRYS_URL_VARIABLE)
+                    .as_deref()
+                    .map_or(IRYS_URL, String::as_str),
+            )
+            .map_err(|error| Failure::input(format!("{IRYS_URL_VARIABLE}: {error}")))?,
+        };
+        let key = variable(IRYS_KEY_VARIABLE).ok_or_else(|| {
+            Failure::input(format!(
+                "Irys needs a wallet: set {IRYS_KEY_VARIABLE} to a funded Solana key"
+            ))
+        })?;
+        let wallet = parse_wallet(&key).ok_or_else(|| {
+            Failure::input(format!(
+                "{IRYS_KEY_VARIABLE} {INVALID_KEY_MESSAGE}. Irys has no API tokens: a wallet \
+                 signs and pays for each upload. Unset the variable to use another store"
+            ))
+        })?;
+        let key_variable = Some(IRYS_KEY_VARIABLE.to_owned());
+        Ok(Self::new(Service::Irys, url, wallet, key_variable))
+    }
+
+    fn new(
+        service: Service,
+        url: StoreUrl,
+        wallet: Ed25519KeyPair,
+        key_variable: Option<String>,
+    ) -> Self {
+        let no_token = Credential {
+            value: None,
+            variable: String::new(),
+        };
+        Self {
+            service,
+            client: Client::new(&url, no_token),
+            name: format!("{}:{}", service.prefix(), url.base()),
             url,
-            name,
             wallet,
+            key_variable,
+        }
+    }
+
+    fn route(&self, route: &str) -> String {
+        format!("{}{route}", self.url.base())
+    }
+
+    fn wallet_address(&self) -> String {
+        bs58::encode(self.wallet.public_key()).into_string()
+    }
+
+    /// Says how to pay for an upload.
+    fn funding_remedy(&self) -> String {
+        match &self.key_variable {
+            Some(variable) => format!(
+                "fund {}, the wallet in {variable}, at that service",
+                self.wallet_address()
+            ),
+            None => format!("set {ARWEAVE_KEY_VARIABLE} to a funded Solana key"),
+        }
+    }
+
+    /// Uploads one file, and returns its address once the service has confirmed it.
+    pub fn upload_file(&self, file: &LocalFile) -> Result<String, StoreError> {
+        let item = DataItem::sign(&self.wallet, file).map_err(|error| file.read_error(&error))?;
+        let response = if self.service == Service::Irys && item.bytes >= IRYS_CHUNKING_BYTES {
+            self.send_in_chunks(&item, file)?
+        } else {
+            let request = self
+                .client
+                .post(&self.route("tx/solana"))
+                .content_type(BINARY);
+            read_json(send_stream(
+                request,
+                item.stream(file.reader()?),
+                item.bytes,
+            )?)?
+        };
+        self.require_success(&response, file)?;
+        // Irys writes ids in base58, except on its older nodes.
+        let base64_id = BASE64URL_NOPAD.encode(item.id.as_ref());
+        let base58_id = bs58::encode(item.id).into_string();
+        let ids = match response.body["id"].as_str() {
+            Some(id) if id == base64_id || id == base58_id => vec![id],
+            Some(_) => {
+                return Err(StoreError::Mismatch(format!(
+                    "returned an item id other than the expected {base64_id}: use another store"
+                )));
+            }
+            None if response.status == 200 => return Err(not_an_upload_service()),
+            // Irys's 201 and Turbo's 202 say that the item was seen before, but not whether that
+            // upload succeeded.
+            None if self.service == Service::Irys => vec![base58_id.as_str(), &base64_id],
+            None => vec![base64_id.as_str()],
+        };
+        for attempt in 0..CONFIRM_ATTEMPTS {
+            std::thread::sleep(CONFIRM_PAUSE * attempt.min(1));
+            for id in &ids {
+                if self.has_item(id)? {
+                    return Ok(self.address(id));
+                }
+            }
+        }
+        Err(if response.status == 200 {
+            StoreError::lost(&file.name())
+        } else {
+            StoreError::Unavailable(format!(
+                "has not confirmed {} ({}): check your funds there",
+                file.name(),
+                response.status.as_u16()
+            ))
         })
     }
-}
 
-/// Decodes a key given as a JSON array of bytes or in base58.
-pub fn decode_key(text: &str) -> Option<Zeroizing<Vec<u8>>> {
-    let text = text.trim();
-    serde_json::from_str(text)
-        .ok()
-        .or_else(|| bs58::decode(text).into_vec().ok())
-        .map(Zeroizing::new)
-}
+    fn require_success(&self, response: &JsonResponse, file: &LocalFile) -> Result<(), StoreError> {
+        match response.status.as_u16() {
+            200..=299 => Ok(()),
+            402 => Err(StoreError::NoCapacity(format!(
+                "requires payment (402) for a file of {}: {}",
+                format_size(file.bytes),
+                self.funding_remedy()
+            ))),
+            _ => Err(self.status_error(response)),
+        }
+    }
 
-/// Parses a wallet key: 64 bytes (seed and public key) or 32 bytes (seed only), as a JSON array or
-/// in base58.
-pub fn parse_wallet(text: &str) -> Option<Ed25519KeyPair> {
-    let bytes = decode_key(text)?;
-    match bytes.split_at_checked(32)? {
-        (seed, []) => Ed25519KeyPair::from_seed_unchecked(seed).ok(),
-        (seed, public) => Ed25519KeyPair::from_seed_and_public_key(seed, public).ok(),
+    fn status_error(&self, response: &JsonResponse) -> StoreError {
+        match response.status.as_u16() {
+            // These services take no token, so the usual remedy does not apply.
+            code @ (401 | 403) => StoreError::Refused(format!(
+                "denied access ({code}): check the host, or use another wallet"
+            )),
+            _ => self.client.status_error(response.status),
+        }
+    }
+
+    /// Sends a large item as Irys's SDK does: opens an upload, sends chunks by offset, and closes
+    /// it.
+    fn send_in_chunks(
+        &self,
+        item: &DataItem,
+        file: &LocalFile,
+    ) -> Result<JsonResponse, StoreError> {
+        let version = ("x-chunking-version", "2");
+        let opened = read_json(
+            self.client
+                .get_with(&self.route("chunks/solana/-1/-1"), &[version])?,
+        )?;
+        self.require_success(&opened, file)?;
+        let is_id = |id: &&str| {
+            id.bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        };
+        let id = opened.body["id"]
+            .as_str()
+            .filter(is_id)
+            .ok_or_else(not_an_upload_service)?;
+        let max_bytes = opened.body["max"].as_u64().filter(|bytes| *bytes > 0);
+        let chunk_bytes = IRYS_CHUNK_BYTES
+            .min(max_bytes.unwrap_or(u64::MAX))
+            .max(opened.body["min"].as_u64().unwrap_or(0));
+        let mut stream = item.stream(file.reader()?);
+        let mut offset = 0;
+        while offset < item.bytes {
+            let request = self
+                .client
+                .post(&self.route(&format!("chunks/solana/{id}/{offset}")));
+            let request = request.header(version.0, version.1).content_type(BINARY);
+            let length = chunk_bytes.min(item.bytes - offset);
+            self.require_success(
+                &read_json(send_stream(request, &mut stream, length)?)?,
+                file,
+            )?;
+            offset += length;
+        }
+        let request = self
+            .client
+            .post_finish(&self.route(&format!("chunks/solana/{id}/-1")));
+        read_json(send_bytes(
+            request.header(version.0, version.1).content_type(BINARY),
+            &[],
+        )?)
+    }
+
+    /// Asks the service whether it has an item.
+    fn has_item(&self, id: &str) -> Result<bool, StoreError> {
+        let route = match self.service {
+            Service::Turbo => format!("tx/{id}/status"),
+            Service::Irys => format!("tx/{id}"),
+        };
+        let response = self.client.get_json(&self.route(&route))?;
+        match (response.status.as_u16(), self.service) {
+            (200, Service::Turbo) => Ok(matches!(
+                response.body["status"].as_str(),
+                Some("CONFIRMED" | "FINALIZED")
+            )),
+            (200, Service::Irys) => Ok(response.body["id"] == id),
+            (400 | 404, _) => Ok(false),
+            _ => Err(self.status_error(&response)),
+        }
+    }
+
+    fn address(&self, id: &str) -> String {
+        match self.service {
+            Service::Turbo => format!("ar://{id}"),
+            Service::Irys if self.url.base() == IRYS_URL => format!("{IRYS_GATEWAY}{id}"),
+            Service::Irys => self.route(&format!("tx/{id}/data")),
+        }
+    }
+
+    /// Fetches a limit, price or balance. Returns null if the service does not publish it.
+    fn query(&self, route: &str) -> Result<Value, StoreError> {
+        let response = self.client.get_json(&self.route(route))?;
+        match response.status.as_u16() {
+            200 => Ok(response.body),
+            408 | 429 | 500.. => Err(self.status_error(&response)),
+            _ => Ok(Value::Null),
+        }
+    }
+
+    fn check_free_limit(&self, item_bytes: u64) -> Result<(), StoreError> {
+        match self.query("info")?["freeUploadLimitBytes"].as_u64() {
+            Some(limit) if item_bytes > limit => Err(StoreError::NoCapacity(format!(
+                "takes files of up to {} for free, and the report has one of about {}: {}",
+                format_size(limit),
+                format_size(item_bytes),
+                self.funding_remedy()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_balance(&self, bytes: u64) -> Result<(), StoreError> {
+        let amount = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
+        let price = self.query(&format!("price/solana/{bytes}"))?;
+        let address = self.wallet_address();
+        let account = self.query(&format!("account/balance/solana?address={address}"))?;
+        match (amount(&price), amount(&account["balance"])) {
+            (Some(price), Some(balance)) if balance < price => {
+                Err(StoreError::NoCapacity(format!(
+                    "charges {price} lamports for about {}, and the balance is {balance}: {}",
+                    format_size(bytes),
+                    self.funding_remedy()
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
-/// Computes the ANS-104 deep hash of a list of blobs.
-fn deep_hash(blobs: &[&[u8]]) -> [u8; 48] {
-    let hash = |parts: &[&[u8]]| -> [u8; 48] {
-        let mut context = ring::digest::Context::new(&SHA384);
-        parts.iter().for_each(|part| context.update(part));
-        let mut out = [0; 48];
-        out.copy_from_slice(context.finish().as_ref());
-        out
-    };
-    let hash_blob = |blob: &&[u8]| {
-        let tag = hash(&[format!("blob{}", blob.len()).as_bytes()]);
-        hash(&[&tag, &hash(&[blob])])
-    };
-    let list_tag = hash(&[format!("list{}", blobs.len()).as_bytes()]);
-    blobs.iter().fold(list_tag, |accumulator, blob| {
-        hash(&[&accumulator, &hash_blob(blob)])
-    })
+impl Service {
+    const fn prefix(self) -> &'static str {
+        match self {
+            Self::Turbo => "arweave",
+            Self::Irys => "irys",
+        }
+    }
 }
 
-/// Builds a signed data item without target, anchor or tags, and returns it with its id. The result
-/// is deterministic for a given wallet and content.
-fn signed_item(wallet: &Ed25519KeyPair, bytes: &[u8]) -> (Vec<u8>, String) {
-    let owner = wallet.public_key().as_ref();
-    let signature_type = ED25519_SIGNATURE_TYPE.to_string();
-    // ANS-104 signs the format's name and version, the signature type, the owner, the target, the
-    // anchor, the tags and the data.
-    let signature = wallet.sign(&deep_hash(&[
-        b"dataitem",
-        b"1",
-        signature_type.as_bytes(),
-        owner,
-        b"",
-        b"",
-        b"",
-        bytes,
-    ]));
-    let signature = signature.as_ref();
-    // The zeros mean: no target and no anchor (2 bytes), then a tag count and a tag length of zero
-    // (16 bytes).
-    let item = [
-        &ED25519_SIGNATURE_TYPE.to_le_bytes(),
-        signature,
-        owner,
-        &[0; 2],
-        &[0; 16],
-        bytes,
-    ]
-    .concat();
-    (
-        item,
-        BASE64URL_NOPAD.encode(digest(&SHA256, signature).as_ref()),
+fn throwaway_wallet() -> Result<Ed25519KeyPair, Failure> {
+    let mut seed = Zeroizing::new([0; 32]);
+    SystemRandom::new().fill(&mut *seed).map_err(|e| {
+        Failure::input(format!("cannot get randomness for a throwaway wallet: {e}"))
+    })?;
+    Ed25519KeyPair::from_seed_unchecked(&*seed)
+        .map_err(|e| Failure::input(format!("cannot create a throwaway wallet: {e}")))
+}
+
+fn not_an_upload_service() -> StoreError {
+    StoreError::Refused(
+        "does not respond like an upload service: use one such as arweave:upload.ardrive.io or \
+         irys:uploader.irys.xyz"
+            .to_owned(),
     )
 }
 
@@ -154,95 +363,31 @@ impl Store for ArweaveStore {
     }
 
     fn label(&self) -> String {
-        format!("arweave:{}", self.url.label())
+        format!("{}:{}", self.service.prefix(), self.url.label())
     }
 
     fn is_public_and_permanent(&self) -> bool {
         true
     }
 
-    fn supports_read_back(&self) -> bool {
-        false
+    fn has_secret_locations(&self) -> bool {
+        self.service == Service::Irys && self.url.has_path()
     }
 
-    fn location(&self, _sha256: &str) -> Option<String> {
-        None
-    }
-
-    fn get(&self, _location: &str, _max_bytes: u64) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(None)
-    }
-
-    fn put(&self, _sha256: &str, bytes: &[u8]) -> Result<String, StoreError> {
-        let (item, id) = signed_item(&self.wallet, bytes);
-        let response = self.client.post(
-            &format!("{}v1/tx/solana", self.url.base()),
-            "application/octet-stream",
-            &item,
-        )?;
-        let status = response.status();
-        // 202 and 204 mean that the service already has this item.
-        if !matches!(status.as_u16(), 200 | 202 | 204) {
-            return Err(self.client.status_error(status));
-        }
-        let reply: Value =
-            serde_json::from_slice(&read_body(response, MAX_RESPONSE_BYTES)?).unwrap_or_default();
-        match reply["id"].as_str() {
-            Some(other) if other != id => Err(StoreError::Mismatch(format!(
-                "returned an item id other than the expected {id}: use another store"
-            ))),
-            None if status == 200 => Err(StoreError::Refused(
-                "does not respond like an Arweave upload service: use one such as \
-                 upload.ardrive.io"
-                    .to_owned(),
-            )),
-            _ => Ok(format!("{SCHEME}{id}")),
+    fn check_capacity(&self, size: ReportSize) -> Result<(), StoreError> {
+        let largest_item_bytes = size.largest_file_bytes + HEADER_BYTES;
+        match self.service {
+            Service::Turbo if self.key_variable.is_none() => {
+                self.check_free_limit(largest_item_bytes)
+            }
+            // Turbo keeps balances on another host, which the user did not name.
+            Service::Turbo => Ok(()),
+            Service::Irys if largest_item_bytes < IRYS_FREE_BYTES => Ok(()),
+            Service::Irys => self.check_balance(size.total_bytes + size.files * HEADER_BYTES),
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wallet_keys_are_parsed_in_all_common_formats() {
-        // The first test vector of RFC 8032.
-        let bytes = |text: &str| hex::decode(text).unwrap();
-        let seed = bytes("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60");
-        let public = bytes("d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a");
-        let key_pair = [seed.clone(), public.clone()].concat();
-        for text in [
-            serde_json::to_string(&key_pair).unwrap(),
-            serde_json::to_string(&seed).unwrap(),
-            format!(" {}\n", bs58::encode(&key_pair).into_string()),
-        ] {
-            assert_eq!(
-                parse_wallet(&text).expect("a key").public_key().as_ref(),
-                public
-            );
-        }
-        // The expected length and id are those that turbo-sdk 0.1 produces for these bytes.
-        let (item, id) = signed_item(
-            &parse_wallet(&serde_json::to_string(&seed).unwrap()).unwrap(),
-            b"a report",
-        );
-        assert_eq!(
-            (item.len(), id.as_str()),
-            (
-                2 + 64 + 32 + 2 + 16 + 8,
-                "ZLkyb-M8PoDZlBNAmf0zMOcYb4NyBYp0rGSTMhXw6Fk"
-            )
-        );
-        let mismatched_pair = [seed, vec![1; 32]].concat();
-        for invalid_key in [
-            "",
-            "[]",
-            "[1,2]",
-            "0OIl",
-            &serde_json::to_string(&mismatched_pair).unwrap(),
-        ] {
-            assert!(parse_wallet(invalid_key).is_none(), "{invalid_key}");
-        }
+    fn upload(&self, report: &mut ReportUpload<'_>) -> Result<(), StoreError> {
+        report.each_missing_file(|file| self.upload_file(file))
     }
 }

@@ -2,11 +2,14 @@
 //! come from the standard AWS environment variables. If the credentials are not set, no other
 //! source is queried for them.
 
-use super::backend::{Store, StoreError};
+use super::backend::{ContentStore, ReportUpload, Store, StoreError};
+use super::local_file::LocalFile;
 use crate::cli::cluster::{Runtime, runtime};
 use crate::cli::exit::Failure;
+use crate::cli::output::hex;
 use crate::cli::secrets::loaded::variable;
 use obelysk_coordinator::blobs::{BlobError, FileBucket, StoreSettings};
+use ring::digest::{Context, SHA256};
 
 /// Environment variables with the credentials. Both must be set.
 const KEY_VARIABLES: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
@@ -71,12 +74,16 @@ impl BucketStore {
 
 /// The S3 client's error hints name coordinator settings, which do not apply here. Each pair is
 /// such a phrase and its replacement.
-const HINT_REPLACEMENTS: [(&str, &str); 3] = [
+const HINT_REPLACEMENTS: [(&str, &str); 4] = [
     (
         "`store_region` or `store_endpoint`",
         "AWS_REGION or AWS_ENDPOINT_URL",
     ),
     (", or the file in `store_credentials`", ""),
+    (
+        "allow it to list the bucket and to read, write and delete objects and uploads there",
+        "allow it s3:ListBucket, s3:GetObject and s3:PutObject",
+    ),
     ("the setting `store`", "the --store URL"),
 ];
 
@@ -91,7 +98,7 @@ fn store_error(error: BlobError) -> StoreError {
     match error {
         BlobError::Unreached { cause, .. } => StoreError::Unavailable(cause),
         BlobError::NoRoom { .. } | BlobError::Full { .. } => {
-            StoreError::Unavailable("is full".to_owned())
+            StoreError::NoCapacity("is full".to_owned())
         }
         BlobError::Refused { cause, .. } | BlobError::Store { cause, .. } => {
             StoreError::Refused(adapt_hints(cause))
@@ -109,21 +116,29 @@ impl Store for BucketStore {
         self.url.clone()
     }
 
-    fn location(&self, sha256: &str) -> Option<String> {
-        Some(format!("{}/{sha256}", self.url))
+    fn upload(&self, report: &mut ReportUpload<'_>) -> Result<(), StoreError> {
+        report.each_missing_file(|file| self.upload_and_verify(file))
+    }
+}
+
+impl ContentStore for BucketStore {
+    fn location(&self, file: &LocalFile) -> String {
+        format!("{}/{}", self.url, file.sha256)
     }
 
-    fn get(&self, location: &str, max_bytes: u64) -> Result<Option<Vec<u8>>, StoreError> {
-        let name = location.rsplit('/').next().unwrap_or_default();
-        self.runtime
-            .block_on(self.client.get_bounded(name, max_bytes))
-            .map_err(store_error)
+    fn compare(&self, file: &LocalFile) -> Result<Option<bool>, StoreError> {
+        let mut hash = Context::new(&SHA256);
+        let download = self
+            .client
+            .get_in_parts(&file.sha256, file.bytes, |part| hash.update(part));
+        let exists = self.runtime.block_on(download).map_err(store_error)?;
+        Ok(exists.then(|| hex(hash.finish().as_ref()) == file.sha256))
     }
 
-    fn put(&self, sha256: &str, bytes: &[u8]) -> Result<String, StoreError> {
-        self.runtime
-            .block_on(self.client.put(sha256, bytes.to_vec()))
-            .map_err(store_error)?;
-        Ok(format!("{}/{sha256}", self.url))
+    fn put(&self, file: &LocalFile) -> Result<(), StoreError> {
+        let upload = self
+            .client
+            .put_in_parts(&file.sha256, file.reader()?, file.bytes);
+        self.runtime.block_on(upload).map_err(store_error)
     }
 }

@@ -4,7 +4,7 @@
 //! A token comes from the host's own environment variable, or else from the generic
 //! `OBELYSK_STORE_TOKEN`.
 
-use super::arweave;
+use super::data_item;
 use super::store_url::{GENERIC_TOKEN_VARIABLE, StoreUrl};
 use crate::cli::exit::Failure;
 use crate::cli::secrets::loaded::variable;
@@ -13,6 +13,10 @@ use zeroize::Zeroizing;
 
 /// Environment variable with the Solana key that signs Arweave uploads.
 pub const ARWEAVE_KEY_VARIABLE: &str = "OBELYSK_ARWEAVE_KEY";
+/// Environment variable with the Solana key that signs and pays for uploads to Irys.
+pub const IRYS_KEY_VARIABLE: &str = "IRYS_TOKEN";
+/// Environment variable with a marketplace's API key.
+pub const MARKETPLACE_KEY_VARIABLE: &str = "MARKETPLACE_API_KEY";
 
 /// A secret, if it is set, and the environment variable that holds or would hold it.
 pub struct Credential {
@@ -70,14 +74,9 @@ impl Credentials {
     /// The generic token variable is set, but several hosts would receive it.
     pub fn bearer_token(&mut self, url: &StoreUrl) -> Result<Credential, Failure> {
         let mut token = self.read_token(url)?;
-        let is_arweave_key = |text: &str| {
-            self.arweave_key
-                .as_ref()
-                .is_some_and(|key| key.trim() == text.trim())
-        };
         if token
             .value
-            .take_if(|text| is_private_key(text) || is_arweave_key(text))
+            .take_if(|text| self.is_signing_key(text))
             .is_some()
         {
             self.warnings.push(format!(
@@ -88,6 +87,33 @@ impl Credentials {
             ));
         }
         Ok(token)
+    }
+
+    /// Returns the API key to send to a marketplace.
+    ///
+    /// # Errors
+    /// The variable is not set, or holds a private key.
+    pub fn marketplace_key(&self) -> Result<Credential, Failure> {
+        match variable(MARKETPLACE_KEY_VARIABLE) {
+            Some(key) if self.is_signing_key(&key) => Err(Failure::input(format!(
+                "{MARKETPLACE_KEY_VARIABLE} holds a private key, which must not be sent: set it \
+                 to the marketplace's API key"
+            ))),
+            Some(key) => Ok(Credential {
+                value: Some(key),
+                variable: MARKETPLACE_KEY_VARIABLE.to_owned(),
+            }),
+            None => Err(Failure::input(format!(
+                "--store marketplace needs a key: set {MARKETPLACE_KEY_VARIABLE}"
+            ))),
+        }
+    }
+
+    /// Returns whether a text looks like a private key, or equals one that signs uploads.
+    fn is_signing_key(&self, text: &str) -> bool {
+        let irys_key = variable(IRYS_KEY_VARIABLE);
+        let mut keys = self.arweave_key.iter().chain(&irys_key);
+        is_private_key(text) || keys.any(|key| key.trim() == text.trim())
     }
 
     /// Returns the key that signs uploads to an Arweave service. If `OBELYSK_ARWEAVE_KEY` is not
@@ -149,8 +175,8 @@ fn is_private_key(text: &str) -> bool {
         && text
             .chars()
             .all(|c| c.is_ascii_digit() || c.is_whitespace() || "[],".contains(c));
-    let is_key_pair = arweave::decode_key(text).is_some_and(|bytes| bytes.len() == 64)
-        && arweave::parse_wallet(text).is_some();
+    let is_key_pair = data_item::decode_key(text).is_some_and(|bytes| bytes.len() == 64)
+        && data_item::parse_wallet(text).is_some();
     let is_jwk = serde_json::from_str::<Value>(text)
         .is_ok_and(|key| key.get("kty").is_some() && key.get("d").is_some());
     is_byte_list

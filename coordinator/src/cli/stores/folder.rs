@@ -2,9 +2,13 @@
 //! the path is created. Otherwise, files meant for an unmounted disk would end up on the disk that
 //! holds the mount point.
 
-use super::backend::{Store, StoreError};
+use super::backend::{ContentStore, ReportUpload, Store, StoreError};
+use super::local_file::LocalFile;
+use super::size::ReportSize;
+use crate::cli::output::format_size;
 use obelysk_files::Access;
-use std::io::{Error, ErrorKind, Read as _};
+use std::fs::File;
+use std::io::{Error, ErrorKind};
 use std::path::{Path, PathBuf};
 
 /// A local folder used as a store.
@@ -23,12 +27,14 @@ impl FolderStore {
         })
     }
 
-    fn write(&self, destination: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    fn write(&self, destination: &Path, mut source: File) -> std::io::Result<()> {
         match std::fs::create_dir(&self.path) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        obelysk_files::replace(destination, bytes, Access::Umask)
+        obelysk_files::replace_with(destination, Access::Umask, |copy| {
+            std::io::copy(&mut source, copy).map(drop)
+        })
     }
 }
 
@@ -52,26 +58,44 @@ impl Store for FolderStore {
         self.name.clone()
     }
 
-    fn location(&self, sha256: &str) -> Option<String> {
-        Some(self.path.join(sha256).to_string_lossy().into_owned())
+    fn check_capacity(&self, size: ReportSize) -> Result<(), StoreError> {
+        // A missing parent may be a disk that is mounted later, so it is left to the upload.
+        let mut folders = self.path.ancestors().take(2);
+        let disk = folders.find_map(|folder| rustix::fs::statvfs(folder).ok());
+        // Some network file systems report no size at all.
+        let disk = disk.filter(|disk| disk.f_blocks > 0);
+        match disk.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)) {
+            Some(free_bytes) if free_bytes < size.total_bytes => {
+                Err(StoreError::NoCapacity(format!(
+                    "has {} free, and the report needs about {}: free some space",
+                    format_size(free_bytes),
+                    format_size(size.total_bytes)
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
-    fn get(&self, location: &str, max_bytes: u64) -> Result<Option<Vec<u8>>, StoreError> {
-        let mut bytes = Vec::new();
-        // A longer file cannot be the expected file, so read only one byte past the limit.
-        match std::fs::File::open(location)
-            .and_then(|file| file.take(max_bytes + 1).read_to_end(&mut bytes))
-        {
-            Ok(_) => Ok(Some(bytes)),
+    fn upload(&self, report: &mut ReportUpload<'_>) -> Result<(), StoreError> {
+        report.each_missing_file(|file| self.upload_and_verify(file))
+    }
+}
+
+impl ContentStore for FolderStore {
+    fn location(&self, file: &LocalFile) -> String {
+        self.path.join(&file.sha256).to_string_lossy().into_owned()
+    }
+
+    fn compare(&self, file: &LocalFile) -> Result<Option<bool>, StoreError> {
+        match File::open(self.path.join(&file.sha256)).and_then(|copy| file.matches(copy)) {
+            Ok(is_equal) => Ok(Some(is_equal)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(store_error(&error)),
         }
     }
 
-    fn put(&self, sha256: &str, bytes: &[u8]) -> Result<String, StoreError> {
-        let destination = self.path.join(sha256);
-        self.write(&destination, bytes)
-            .map_err(|error| store_error(&error))?;
-        Ok(destination.to_string_lossy().into_owned())
+    fn put(&self, file: &LocalFile) -> Result<(), StoreError> {
+        self.write(&self.path.join(&file.sha256), file.reader()?)
+            .map_err(|error| store_error(&error))
     }
 }

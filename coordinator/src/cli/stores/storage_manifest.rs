@@ -2,6 +2,7 @@
 //! their copies. It is rewritten after each upload, so that an interrupted command resumes without
 //! uploading anything twice.
 
+use super::local_file::LocalFile;
 use crate::cli::exit::Failure;
 use crate::cli::home::{read_bounded, write_atomic};
 use ring::digest::{SHA256, digest};
@@ -16,8 +17,6 @@ pub const FILE: &str = "stored.json";
 const FORMAT: &str = "obelysk.stored/1";
 /// Size limit for the manifest, far above the size of any report's file list.
 const MAX_MANIFEST_BYTES: u64 = 64 << 20;
-/// Size limit for one file of a report, far above the normal size.
-const MAX_FILE_BYTES: u64 = 4 << 30;
 
 /// The content of `stored.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -29,6 +28,9 @@ pub struct StorageManifest {
     pub found: Value,
     /// Name of the store that has, or is receiving, all files.
     pub place: Option<String>,
+    /// URL of that store's page that lists the report, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub page: Option<String>,
     /// Files of the report.
     pub files: Vec<StoredFile>,
     /// Locations of leftover copies: those in stores that became unavailable during an upload, and
@@ -56,32 +58,24 @@ pub fn sha256(bytes: &[u8]) -> String {
 }
 
 impl StoredFile {
-    /// Reads the file from the report's folder and checks its size and hash.
-    ///
-    /// # Errors
-    /// The file has changed, or its name points outside the folder. The name is checked because
-    /// `stored.json` is untrusted input.
-    pub fn read(&self, folder: &Path) -> Result<Vec<u8>, Failure> {
-        let path = folder.join(&self.name);
-        if Path::new(&self.name)
-            .file_name()
-            .is_none_or(|name| name != self.name.as_str())
-        {
-            return Err(Failure::input(format!(
-                "`{}` is not a file in {}",
-                self.name,
-                folder.display()
-            )));
+    /// Returns the file as it should be in the report's folder.
+    pub(super) fn in_folder(&self, folder: &Path) -> LocalFile {
+        LocalFile {
+            path: folder.join(&self.name),
+            sha256: self.sha256.clone(),
+            bytes: self.bytes,
         }
-        let bytes = read_bounded(&path, MAX_FILE_BYTES)?;
-        let is_unchanged = bytes.len() as u64 == self.bytes && sha256(&bytes) == self.sha256;
-        let changed_error = || {
-            Failure::input(format!(
-                "{} has changed since the report was created: create the report again",
-                path.display()
-            ))
-        };
-        is_unchanged.then_some(bytes).ok_or_else(changed_error)
+    }
+
+    /// Returns whether the file is in the report's folder, unchanged. The name is checked because
+    /// `stored.json` is untrusted input.
+    fn is_intact(&self, folder: &Path) -> bool {
+        let is_in_folder = Path::new(&self.name).file_name() == Some(self.name.as_ref());
+        let path = folder.join(&self.name);
+        is_in_folder
+            && path.is_file()
+            && LocalFile::open(&path)
+                .is_ok_and(|file| file.bytes == self.bytes && file.sha256 == self.sha256)
     }
 }
 
@@ -94,10 +88,13 @@ impl StorageManifest {
         verdict: Value,
     ) -> Result<Self, Failure> {
         let describe = |name: String| {
-            let bytes = read_bounded(&folder.join(&name), MAX_FILE_BYTES)?;
+            let path = folder.join(&name);
+            let file = LocalFile::open(&path).map_err(|error| {
+                Failure::input(format!("cannot read {}: {error}", path.display()))
+            })?;
             Ok(StoredFile {
-                sha256: sha256(&bytes),
-                bytes: bytes.len() as u64,
+                sha256: file.sha256,
+                bytes: file.bytes,
                 address: None,
                 name,
             })
@@ -108,6 +105,7 @@ impl StorageManifest {
             made_from: inputs_digest,
             found: verdict,
             place: None,
+            page: None,
             files,
             left: Vec::new(),
         })
@@ -136,7 +134,7 @@ impl StorageManifest {
 
     /// Returns whether the report was made from these inputs and all its files are intact.
     pub fn is_current(&self, folder: &Path, inputs_digest: &str) -> bool {
-        self.made_from == inputs_digest && self.files.iter().all(|file| file.read(folder).is_ok())
+        self.made_from == inputs_digest && self.files.iter().all(|file| file.is_intact(folder))
     }
 
     /// Deletes the files of a replaced report, except those in `except`. Files that were modified
@@ -145,7 +143,7 @@ impl StorageManifest {
         let old_files = self
             .files
             .iter()
-            .filter(|file| !except.contains(&file.name) && file.read(folder).is_ok());
+            .filter(|file| !except.contains(&file.name) && file.is_intact(folder));
         let paths: Vec<PathBuf> = old_files.map(|file| folder.join(&file.name)).collect();
         Ok(paths.iter().try_for_each(std::fs::remove_file)?)
     }
@@ -172,6 +170,7 @@ impl StorageManifest {
             self.left.sort();
             self.left.dedup();
             self.place = Some(store.to_owned());
+            self.page = None;
         }
     }
 

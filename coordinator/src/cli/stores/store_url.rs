@@ -33,7 +33,8 @@ pub enum UrlError {
     #[error("this is not a valid server URL")]
     Malformed,
     #[error(
-        "remove the user name and password from the URL: put a token into {GENERIC_TOKEN_VARIABLE} instead"
+        "remove the user name and password from the URL: put a token into \
+         {GENERIC_TOKEN_VARIABLE} instead"
     )]
     Credentials,
     #[error("plain HTTP is not encrypted, so it is allowed only on loopback: use https://")]
@@ -74,6 +75,17 @@ impl StoreUrl {
             scheme,
             is_loopback,
         })
+    }
+
+    /// Like [`Self::parse`], but assumes `https://` if the text has no scheme.
+    pub fn parse_host(text: &str) -> Result<Self, UrlError> {
+        let scheme = if text.contains("://") { "" } else { "https://" };
+        Self::parse(&format!("{scheme}{}", text.trim()))
+    }
+
+    /// Returns whether the URL has a path after its host.
+    pub fn has_path(&self) -> bool {
+        self.base.len() > self.label().len() + 1
     }
 
     /// Returns the full URL, with a trailing slash.

@@ -6,6 +6,7 @@
 
 mod assess;
 mod checks;
+pub mod private;
 mod rerun;
 mod verdict;
 
@@ -14,14 +15,15 @@ use super::randomness::{self, SignatureSource};
 use super::{audit_check, state_folder};
 use crate::cli::encryption::{self, Recipients, encrypt_bytes};
 use crate::cli::exit::Failure;
-use crate::cli::home::{Home, write_atomic};
+use crate::cli::home::{Home, name_of, write_atomic};
 use crate::cli::output::{Out, hex};
 use crate::cli::secrets::loaded;
-use crate::cli::stores::{self, StorageManifest, Stores};
+use crate::cli::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 pub use assess::Assessor;
 use obelysk_endpoint::audit::{Report, Scope, check, folder_reader, render, sample_log};
 use obelysk_endpoint::log::{self, LogError};
 use obelysk_node::ModelFolder;
+use private::ReportEncryption;
 use rerun::ModelAnswers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -52,7 +54,12 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
     })?;
     let recipients = encryption::parse_recipients(&args.recipient)?;
     let _secrets = loaded::load(args.secrets.as_deref())?;
-    let stores = Stores::open(&args.keep, !recipients.is_empty())?;
+    let cluster = ClusterSelection {
+        home: home.clone(),
+        coordinator: args.coordinator.clone(),
+        client_file: args.client.clone(),
+    };
+    let stores = Stores::open(&args.keep, !recipients.is_empty(), &cluster)?;
     let assessor = Assessor::new(
         home,
         &models,
@@ -64,12 +71,24 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         },
     )?;
     let report = select_sample(
+        out,
         &state_folder(home, args.folder.as_ref().or(args.state.as_ref())).join("log"),
         args,
         randomness,
     )?;
-    std::fs::create_dir_all(&args.out)?;
-    let digest = inputs_digest(&report, &models, args, &assessor)?;
+    let encryption = stores
+        .is_private()
+        .then(|| ReportEncryption::new(out, home, &args.recipient));
+    let encryption = encryption.transpose()?;
+    let digest = inputs_digest(&report, &models, args, &assessor, encryption.as_ref())?;
+    let upload = |manifest: &mut StorageManifest| {
+        let model_names: Vec<String> = models.iter().map(name_of).collect();
+        let mut uploaded = stores.upload(out, &args.out, manifest, &model_names.join(", "))?;
+        uploaded.key_file = encryption
+            .as_ref()
+            .and_then(|encryption| encryption.key_file.clone());
+        Ok::<_, Failure>(uploaded)
+    };
     // The storage manifest records a report's files, its verdict (`found`) and the locations of
     // uploaded copies. It is unrelated to a model's manifest.
     let previous_manifest = StorageManifest::read(&args.out)?;
@@ -81,14 +100,25 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
     {
         let mut verdict: Verdict = serde_json::from_value(stored.found.clone())?;
         verdict.stored = Some(args.out.join(stores::FILE));
-        stores.upload(out, &args.out, &mut stored)?;
+        verdict.uploaded = Some(upload(&mut stored)?);
         return verdict.print(out);
     }
-    let (mut verdict, files) =
-        build_report(out, home, &models, args, &recipients, &assessor, report)?;
+    if !stores.is_empty() {
+        stores.check_capacity(out, estimate_size(&report, &models, args)?)?;
+    }
+    std::fs::create_dir_all(&args.out)?;
+    let protection = Protection {
+        recipients: &recipients,
+        is_private: encryption.is_some(),
+    };
+    let (mut verdict, mut files) =
+        build_report(out, home, &models, args, &protection, &assessor, report)?;
     previous_manifest
         .iter()
         .try_for_each(|previous| previous.remove_files(&args.out, &files))?;
+    if let Some(encryption) = &encryption {
+        files = encryption.encrypt(&args.out, files)?;
+    }
     let earlier_copies = previous_manifest
         .map(StorageManifest::locations)
         .unwrap_or_default();
@@ -105,9 +135,9 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         )?;
         stored.left = earlier_copies;
         if stores.is_empty() {
-            stored.write(&args.out)?
+            stored.write(&args.out)?;
         } else {
-            stores.upload(out, &args.out, &mut stored)?
+            verdict.uploaded = Some(upload(&mut stored)?);
         }
     } else if args.out.join(stores::FILE).exists() {
         std::fs::remove_file(args.out.join(stores::FILE))?;
@@ -137,6 +167,7 @@ fn inputs_digest(
     models: &[ModelFolder],
     args: &AuditArgs,
     assessor: &Assessor<'_>,
+    encryption: Option<&ReportEncryption>,
 ) -> Result<String, Failure> {
     let report = Report {
         made_unix_s: 0,
@@ -156,7 +187,41 @@ fn inputs_digest(
     if verdict::count_with_temperature(&report) > 0 {
         inputs.extend(assessor.seed_policy_digest.as_bytes());
     }
+    if let Some(encryption) = encryption {
+        inputs.extend(encryption.fingerprint.as_bytes());
+    }
     Ok(stores::sha256(&inputs))
+}
+
+/// Estimates the size of the finished report. Proofs from `--proof` are assumed to cover all
+/// answers.
+fn estimate_size(
+    report: &Report,
+    models: &[ModelFolder],
+    args: &AuditArgs,
+) -> Result<ReportSize, Failure> {
+    // `report.html` shows the same texts as `report.json`.
+    let mut size = ReportSize::default().with_files(2, serde_json::to_vec(report)?.len() as u64);
+    for file in &args.proof {
+        size = size.with_files(
+            1,
+            std::fs::metadata(file).map_or(0, |metadata| metadata.len()),
+        );
+    }
+    if args.prove && args.proof.is_empty() {
+        for model in models {
+            size = ModelAnswers::from_sample(model, &report.entries).add_proofs_to(size);
+        }
+    }
+    Ok(size)
+}
+
+/// The encryption that a report gets.
+struct Protection<'a> {
+    /// The values of `--recipient`, to which the texts and proofs in the report are encrypted.
+    recipients: &'a Recipients,
+    /// Whether all files will be encrypted for their upload.
+    is_private: bool,
 }
 
 /// Writes the report to the output folder, and returns the verdict and the names of the report's
@@ -166,10 +231,11 @@ fn build_report(
     home: &Home,
     models: &[ModelFolder],
     args: &AuditArgs,
-    recipients: &Recipients,
+    protection: &Protection<'_>,
     assessor: &Assessor<'_>,
     mut report: Report,
 ) -> Result<(Verdict, Vec<String>), Failure> {
+    let recipients = protection.recipients;
     // With recipients, proofs stay in a temporary folder until they are encrypted.
     let plaintext_dir = if recipients.is_empty() {
         None
@@ -210,6 +276,8 @@ fn build_report(
         Verdict::new(&report, &assessment, &args.out.join(REPORT_FILE)).with_checks(&report);
     if !recipients.is_empty() {
         encrypt_report(&mut report, recipients, proof_dir, &args.out)?;
+    } else if protection.is_private {
+        private::number_proofs(&mut report, &args.out)?;
     }
     write_atomic(
         &args.out.join(REPORT_FILE),
@@ -256,6 +324,7 @@ fn reuse_proof(
 
 /// Selects the sample from the log as it was when the auditor chose the randomness.
 fn select_sample(
+    out: &Out,
     log: &Path,
     args: &AuditArgs,
     randomness_choice: &Randomness,
@@ -288,7 +357,7 @@ fn select_sample(
         server: args.drand.as_deref(),
         signature: args.drand_signature.as_deref(),
     };
-    let (randomness, drand) = randomness::resolve(randomness_choice, source, checkpoint)?;
+    let (randomness, drand) = randomness::resolve(out, randomness_choice, source, checkpoint)?;
     let report = sample_log(
         log,
         checkpoint.map(|signed| signed.size).or(size),

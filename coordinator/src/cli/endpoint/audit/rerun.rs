@@ -5,6 +5,7 @@ use crate::cli::exit::Failure;
 use crate::cli::home::{Home, read_bounded, write_atomic};
 use crate::cli::output::{Out, hex};
 use crate::cli::prove::permit;
+use crate::cli::stores::{ReportSize, estimate_proof_bytes};
 use crate::cli::verify::MAX_PROOF_BYTES;
 use obelysk_endpoint::audit::{ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
@@ -56,6 +57,23 @@ impl<'a> ModelAnswers<'a> {
             model,
             pending: entries.iter().enumerate().filter_map(parse_entry).collect(),
         }
+    }
+
+    /// Adds an estimate of the proofs that [`Self::prove`] makes to the size of a report.
+    pub fn add_proofs_to(&self, size: ReportSize) -> ReportSize {
+        let rows: usize = self.pending.iter().map(|(_, _, body)| body.ids.len()).sum();
+        let count = if self.model.registered.descriptor.generates() {
+            rows.div_ceil(MAX_PROOF_ROWS).min(self.pending.len())
+        } else {
+            self.pending.len()
+        };
+        // The joint opening, which hidden weights cannot use, about halves a proof.
+        let divisor = if self.model.registered.epoch.is_some() {
+            1
+        } else {
+            2
+        };
+        size.with_files(count as u64, estimate_proof_bytes(self.model) / divisor)
     }
 
     /// Re-runs the model on every input, and records in each entry's `same` field whether the

@@ -3,6 +3,7 @@
 
 use crate::cli::exit::{Code, Failure};
 use crate::cli::output::Out;
+use crate::cli::stores::Uploaded;
 use obelysk_endpoint::audit::{Assessment, Report, Scope, SeedStatus, detectable_fraction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -47,6 +48,9 @@ pub struct Verdict {
     /// The file that lists the uploaded copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<PathBuf>,
+    /// The location of the report, once a store has confirmed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uploaded: Option<Uploaded>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,6 +98,7 @@ impl Verdict {
                 .then(|| detectable_fraction(report.size, answers.len() as u64)),
             failed_checks: BTreeMap::new(),
             stored: None,
+            uploaded: None,
         }
     }
 
@@ -181,6 +186,9 @@ impl Verdict {
             .iter()
             .for_each(|warning| out.field("warning", warning));
         out.field("report", self.report.display());
+        self.uploaded
+            .iter()
+            .for_each(|uploaded| uploaded.print(out));
         self.stored
             .iter()
             .for_each(|stored| out.field("copies", format_args!("listed in {}", stored.display())));
