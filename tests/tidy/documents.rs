@@ -10,6 +10,7 @@ const CLUSTER_ARGUMENTS: &str = "coordinator/src/cli/cluster_args.rs";
 const OBSERVE_ARGUMENTS: &str = "coordinator/src/cli/observe_args.rs";
 const BENCH_ARGUMENTS: &str = "coordinator/src/cli/bench/args.rs";
 const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/endpoint/args.rs";
+const RELAY_ARGUMENTS: &str = "coordinator/src/cli/relay/args.rs";
 const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/secrets/args.rs";
 const RUN_ARGUMENTS: &str = "coordinator/src/cli/run/args.rs";
 const CHAIN_ARGUMENTS: &str = "coordinator/services/starknet/src/command.rs";
@@ -71,6 +72,7 @@ fn argument_sources() -> String {
         + &read(OBSERVE_ARGUMENTS)
         + &read(BENCH_ARGUMENTS)
         + &read(ENDPOINT_ARGUMENTS)
+        + &read(RELAY_ARGUMENTS)
         + &read(SECRETS_ARGUMENTS)
         + &read(RUN_ARGUMENTS)
         + &read(CHAIN_ARGUMENTS)

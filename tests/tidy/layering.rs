@@ -46,6 +46,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-coordinator-identity",
         "obelysk-coordinator-raft",
         "obelysk-coordinator-blobs",
+        "obelysk-relay",
         "obelysk-coordinator-server",
         "obelysk-coordinator-netem",
         "obelysk-node",

@@ -9,6 +9,7 @@ pub use super::cluster_args::{
 use super::endpoint::args::{AuditArgs, EndpointArgs, KeyCommand, LogCommand};
 use super::manual::{CompletionsArgs, ManualArgs};
 pub use super::observe_args::{JobCommand, StatusArgs, TopArgs};
+use super::relay::args::RelayCommand;
 use super::run::args::RunArgs;
 use super::secrets::args::SecretsCommand;
 use clap::{ArgGroup, Args, Parser, Subcommand};
@@ -82,6 +83,9 @@ pub enum Command {
     Log(LogCommand),
     /// Re-run and prove a random sample of logged answers for an auditor.
     Audit(Box<AuditArgs>),
+    /// Run a relay that stores audit reports, manage its keys, or sign in to one.
+    #[command(subcommand)]
+    Relay(RelayCommand),
     /// Verify a proof; exits with 0 only if it is accepted.
     Verify(VerifyArgs),
     /// Show the contents of a proof file without verifying it.

@@ -194,6 +194,13 @@ pub struct ServeArgs {
     /// TCP address for Prometheus metrics, or `none` [default: 127.0.0.1:7451].
     #[arg(long, value_name = "ADDRESS")]
     pub metrics_listen: Option<String>,
+    /// Also run a relay that stores the members' audit reports, for a standalone coordinator only
+    /// [default address: 127.0.0.1:7470].
+    #[arg(long, value_name = "ADDRESS")]
+    pub relay: Option<Option<std::net::SocketAddr>>,
+    /// The relay's settings file; see configs/relay.toml for an example.
+    #[arg(long, value_name = "FILE", requires = "relay")]
+    pub relay_config: Option<PathBuf>,
     /// On-chain submission options.
     #[command(flatten)]
     pub onchain: OnChainArgs,

@@ -47,6 +47,7 @@ mod raft_membership;
 mod referee;
 mod register;
 mod register_cluster;
+mod relay;
 mod run;
 mod secrets;
 mod serve;
@@ -67,6 +68,7 @@ use home::Home;
 use obelysk_pool::command::{PoolCommand, ShieldedCommand};
 use obelysk_sdk::internal::{manifest, model_files, pocket, remote};
 use output::{Out, heartbeat};
+use relay::args::RelayCommand;
 use std::process::ExitCode;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -78,7 +80,7 @@ const LOG_VARIABLE: &str = "OBELYSK_LOG";
 /// Parses the arguments, runs the command and turns its outcome into an exit code.
 pub fn main() -> ExitCode {
     let cli = help::parse();
-    if matches!(cli.command, Command::Coordinator(_)) {
+    if matches!(cli.command, Command::Coordinator(_) | Command::Relay(_)) {
         crate::release_memory_at_once();
     }
     let level = match cli.command {
@@ -86,6 +88,7 @@ pub fn main() -> ExitCode {
         // would be noise.
         Command::Serve(_) => "info,obelysk_coordinator_server=warn",
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
+        | Command::Relay(RelayCommand::Serve { .. })
         | Command::Node(NodeCommand::Join(_)) => "info",
         _ => "error",
     };
@@ -106,6 +109,7 @@ fn reports_progress(command: &Command) -> bool {
     match command {
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
         | Command::Node(NodeCommand::Join(_))
+        | Command::Relay(RelayCommand::Serve { .. })
         | Command::Top(_)
         | Command::Job(JobCommand::Logs { follow: true, .. })
         | Command::Secrets(_) => false,
@@ -138,6 +142,7 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         Command::Key(command) => endpoint::keys::run(out, home, command),
         Command::Log(command) => endpoint::log::run(out, home, &command),
         Command::Audit(args) => endpoint::audit::run(out, home, &args),
+        Command::Relay(command) => relay::run(out, home, command),
         Command::Bench(args) => bench::run(out, home, &args),
         Command::Verify(args) => verify::run(out, home, &args),
         Command::Inspect(args) => inspect::run(out, home, &args),

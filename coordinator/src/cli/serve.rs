@@ -280,6 +280,12 @@ fn load_config(home: &Home, args: &ServeArgs) -> Result<(CoordinatorConfig, Path
         config.store = text.to_owned();
     }
     config.validate()?;
+    // Reports are not replicated, so a change of leader would hide them from their owners.
+    if args.relay.is_some() && !config.peer_listen.is_empty() {
+        return Err(Failure::input(
+            "--relay needs a standalone coordinator; with several, run `obelysk relay serve`",
+        ));
+    }
     Ok((config, state_folder))
 }
 
@@ -335,9 +341,13 @@ async fn serve(
     });
     let referee = super::referee::build_engine(out, models, &state_folder);
     super::transport::raise_open_file_limit();
+    let relay = super::relay::start_in_coordinator(home, args, admissions.clone()).await?;
     let handle = Coordinator::start_with(config, admissions.clone(), checker, referee, facts)
         .await
         .code(Code::Cluster)?;
+    if let Some(relay) = &relay {
+        handle.offer_relay(super::relay::key_issuer(relay));
+    }
     if let Some(address) = args.fallback_listen {
         handle.listen_fallback(address).await.code(Code::Cluster)?;
     }
@@ -369,6 +379,7 @@ async fn serve(
     out.json(&serde_json::json!({
         "address": handle.address(), "cluster": admissions.cluster(), "admin": file, "metrics": metrics, "coordinator": member_id,
         "tcp": handle.tcp_addresses(), "fallback": handle.fallback_address(),
+        "relay": relay.as_ref().map(obelysk_relay::Relay::url),
     }));
     out.field("address", handle.address());
     if let Some(fallback) = handle.fallback_address() {
@@ -383,6 +394,12 @@ async fn serve(
     if let Some(metrics) = &metrics {
         out.field("metrics", metrics);
     }
+    if let Some(relay) = &relay {
+        out.field(
+            "relay",
+            format_args!("{}/storage, sign in with: obelysk relay link", relay.url()),
+        );
+    }
     out.field("to add nodes", "create a token: obelysk token create");
     out.field(
         "to prove",
@@ -396,6 +413,9 @@ async fn serve(
         replica.hand_over().await;
     }
     handle.shutdown().await;
+    if let Some(relay) = relay {
+        relay.stop().await;
+    }
     failure_reason.map_or(Ok(()), |reason| Err(anyhow!(reason)).code(Code::Cluster))
 }
 

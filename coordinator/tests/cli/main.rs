@@ -37,6 +37,7 @@ mod observe;
 mod onchain;
 mod pool;
 mod registering;
+mod relay;
 mod replication;
 mod report_services;
 mod report_stores;

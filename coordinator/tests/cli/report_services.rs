@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 
 /// The Solana key of the first test vector of RFC 8032, as a seed in base58, and its address.
-const WALLET_KEY: &str = "BbMQkQYZspmkytduTWvXEtc4mMURjsekJDvty2WtKeSb";
+pub const WALLET_KEY: &str = "BbMQkQYZspmkytduTWvXEtc4mMURjsekJDvty2WtKeSb";
 const WALLET_ADDRESS: &str = "FVen3X669xLzsi6N2V91DoiyzHzg1uAgqiT8jZ9nS96Z";
 /// Size of a data item without its data.
 const ITEM_HEADER_BYTES: usize = 116;
@@ -38,7 +38,7 @@ fn item_id(request: &Request) -> Vec<u8> {
     digest(&SHA256, &request.body[2..66]).as_ref().to_vec()
 }
 
-fn irys(request: &Request, balance: u64) -> Response {
+pub fn irys(request: &Request, balance: u64) -> Response {
     match request.target.split(['/', '?']).skip(1).collect::<Vec<_>>()[..] {
         ["price", "solana", _] => ok(json!(5000)),
         ["account", "balance", "solana", _] => ok(json!({ "balance": balance.to_string() })),
@@ -63,7 +63,7 @@ fn posts(server: &MockServer) -> Vec<Request> {
 }
 
 /// Runs a command with only the given variables of the stores set.
-fn run_with(mut command: Command, variables: &[(&str, &str)]) -> RunOutput {
+pub fn run_with(mut command: Command, variables: &[(&str, &str)]) -> RunOutput {
     for name in [
         "IRYS_TOKEN",
         "IRYS_URL",

@@ -432,6 +432,13 @@ impl Admissions {
         self.lock().authorise_client(key)
     }
 
+    /// Whether `key` belongs to an administrator, client or node that is not revoked, evicted or
+    /// expired.
+    #[must_use]
+    pub fn is_current(&self, key: NodeKeyId) -> bool {
+        self.lock().is_current(unix_now(), key)
+    }
+
     /// Returns at most `limit` clients whose id is greater than `id`.
     #[must_use]
     pub fn clients_after(&self, id: NodeKeyId, limit: usize) -> Vec<ClientRecord> {

@@ -602,6 +602,13 @@ impl Registry {
         }
     }
 
+    pub(crate) fn is_current(&self, now: u64, key: NodeKeyId) -> bool {
+        let client = self.clients.get(&key);
+        self.is_admin(key)
+            || client.is_some_and(|client| !client.revoked && client.expires_unix_s > now)
+            || self.member(key).is_ok_and(|node| node.expires_unix_s > now)
+    }
+
     /// Returns the clients whose id is greater than `id`, in order.
     pub fn clients_after(&self, id: NodeKeyId) -> impl Iterator<Item = &ClientRecord> {
         self.clients

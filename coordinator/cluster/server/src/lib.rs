@@ -30,6 +30,7 @@ mod models;
 mod observer;
 mod progress;
 mod raft_membership;
+pub mod relay_access;
 pub mod replica;
 mod scheduler;
 mod services;
@@ -122,6 +123,8 @@ pub(crate) struct Shared {
     addresses: Vec<String>,
     /// The fallback `host:port`, if there is one.
     fallback: std::sync::OnceLock<String>,
+    /// Issues the keys of this coordinator's relay, if it has one.
+    relay: std::sync::OnceLock<relay_access::KeyIssuer>,
     /// This coordinator's Raft member, or `None` if it is standalone.
     raft: Option<Arc<RaftConsensus>>,
     role: watch::Receiver<Role>,
@@ -256,6 +259,7 @@ impl Coordinator {
             admissions,
             addresses: vec![advertised],
             fallback: std::sync::OnceLock::new(),
+            relay: std::sync::OnceLock::new(),
             raft,
             role: role.clone(),
             evictions: broadcast::channel(MAX_EVICTIONS).0,

@@ -29,7 +29,7 @@ use super::models::NodeGrants;
 use super::scheduler::{Command, JoinRequest, SessionHandle};
 use super::services::{self, Caller, NodeCaller};
 use super::store::Store;
-use super::{Shared, admin, admission, calibration, client, clip, raft_membership};
+use super::{Shared, admin, admission, calibration, client, clip, raft_membership, relay_access};
 
 /// Time allowed for a peer to identify itself, and to close the connection after a goodbye.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -240,10 +240,22 @@ async fn serve_client_service(
     connection: &Connection,
     name: &str,
     mut send: SendStream,
-    recv: RecvStream,
+    mut recv: RecvStream,
     half_open_slot: HalfOpenSlot,
 ) -> Result<(), TransportError> {
     let peer = identify_peer(shared, connection)?;
+    // Nodes may use this service too, although they may not submit jobs. It is one short exchange,
+    // so the connection stays under the limits for unauthenticated peers.
+    if name == relay_access::SERVICE {
+        let member = match peer {
+            Peer::Admin(key) | Peer::Node(key) => Some(key),
+            Peer::Anonymous => None,
+        };
+        if let Err(error) = relay_access::serve(shared, member, &mut send, &mut recv).await {
+            tracing::debug!(service = name, %error, "a service stream ended");
+        }
+        return Ok(());
+    }
     let busy = || {
         (
             "as many clients are connected as this coordinator allows; try later".to_owned(),

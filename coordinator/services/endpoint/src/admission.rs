@@ -70,11 +70,25 @@ impl Authenticator {
         }
     }
 
-    fn refreshed_cache(&self) -> Result<MutexGuard<'_, KeyCache>, ApiError> {
+    /// Returns the entry of an active key. It checks the file for changes first, so a key works as
+    /// soon as it is created, and no longer once it is revoked.
+    ///
+    /// # Errors
+    /// The key file cannot be read.
+    pub fn active_key(&self, key: &str) -> Result<Option<Arc<KeyEntry>>, ApiError> {
+        let cache = self.refreshed_cache(Duration::ZERO)?;
+        Ok(cache
+            .keys
+            .get(&hash(key))
+            .filter(|key| key.is_active())
+            .cloned())
+    }
+
+    fn refreshed_cache(&self, max_age: Duration) -> Result<MutexGuard<'_, KeyCache>, ApiError> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if cache
             .last_check
-            .is_none_or(|(checked_at, _)| checked_at.elapsed() > RELOAD_INTERVAL)
+            .is_none_or(|(checked_at, _)| checked_at.elapsed() >= max_age)
         {
             let modified = std::fs::metadata(self.file.path())
                 .and_then(|metadata| metadata.modified())
@@ -110,7 +124,7 @@ impl Authenticator {
                 text,
             ))
         };
-        let mut cache = self.refreshed_cache()?;
+        let mut cache = self.refreshed_cache(RELOAD_INTERVAL)?;
         if !cache.auth_required {
             return Ok(Caller(None));
         }
@@ -160,7 +174,7 @@ impl Authenticator {
 
     /// Whether clients need an API key.
     fn is_auth_required(&self) -> bool {
-        self.refreshed_cache()
+        self.refreshed_cache(RELOAD_INTERVAL)
             .is_ok_and(|cache| cache.auth_required)
     }
 }

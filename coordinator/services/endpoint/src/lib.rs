@@ -35,6 +35,8 @@ mod service;
 mod slots;
 mod text;
 mod tree;
+#[doc(hidden)]
+pub mod web;
 
 pub use cluster::ClusterGeneration;
 pub use config::{EndpointConfig, EndpointError, Prove, Sampling};

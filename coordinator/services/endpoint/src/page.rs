@@ -16,8 +16,10 @@ const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src 'self'; sc
                       'wasm-unsafe-eval'; style-src 'self'; worker-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
-const HTML: &str = "text/html; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// Content type of a page.
+pub const HTML: &str = "text/html; charset=utf-8";
+/// Content type of a script.
+pub const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 macro_rules! file {
     ($name:literal, $kind:expr, $path:literal) => {
@@ -71,7 +73,8 @@ pub async fn asset(Path(name): Path<String>) -> Result<Response<Body>, ApiError>
         .ok_or_else(missing)
 }
 
-fn static_response(content_type: &'static str, bytes: &'static [u8]) -> Response<Body> {
+/// Serves an embedded file under the content security policy.
+pub fn static_response(content_type: &'static str, bytes: &'static [u8]) -> Response<Body> {
     let mut response = Response::new(Body::from(bytes));
     for (name, value) in [
         (CONTENT_TYPE, content_type),

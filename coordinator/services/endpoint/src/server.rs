@@ -123,7 +123,7 @@ impl Endpoint {
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
-        let tls = load_tls(&config)?;
+        let tls = load_tls(&config.tls_cert, &config.tls_key)?;
         let lock = FolderLock::take(folder)?;
         let listen = config.listen;
         let listen_error = |source| EndpointError::Listen { listen, source };
@@ -219,20 +219,19 @@ impl Endpoint {
 }
 
 /// Loads the TLS certificate and key, if they are configured.
-fn load_tls(config: &EndpointConfig) -> Result<Option<TlsAcceptor>, EndpointError> {
-    if config.tls_cert.as_os_str().is_empty() {
+pub fn load_tls(tls_cert: &Path, tls_key: &Path) -> Result<Option<TlsAcceptor>, EndpointError> {
+    if tls_cert.as_os_str().is_empty() {
         return Ok(None);
     }
     let invalid = |field, path: &Path, cause: &dyn std::fmt::Display| EndpointError::Config {
         field,
         cause: format!("({}) cannot be used: {cause}", path.display()),
     };
-    let certificates = CertificateDer::pem_file_iter(&config.tls_cert)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let certificates =
-        certificates.map_err(|error| invalid("tls_cert", &config.tls_cert, &error))?;
-    let key = PrivateKeyDer::from_pem_file(&config.tls_key)
-        .map_err(|error| invalid("tls_key", &config.tls_key, &error))?;
+        CertificateDer::pem_file_iter(tls_cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let certificates = certificates.map_err(|error| invalid("tls_cert", tls_cert, &error))?;
+    let key = PrivateKeyDer::from_pem_file(tls_key)
+        .map_err(|error| invalid("tls_key", tls_key, &error))?;
     let server = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions();
     let server = server.and_then(|server| {
@@ -241,7 +240,7 @@ fn load_tls(config: &EndpointConfig) -> Result<Option<TlsAcceptor>, EndpointErro
             .with_single_cert(certificates, key)
     });
     Ok(Some(TlsAcceptor::from(Arc::new(server.map_err(
-        |error| invalid("tls_cert", &config.tls_cert, &error),
+        |error| invalid("tls_cert", tls_cert, &error),
     )?))))
 }
 

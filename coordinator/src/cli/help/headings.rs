@@ -100,7 +100,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Network",
                 "listen fallback-listen advertise peer-listen metrics-listen",
             ),
-            ("Storage", "state store"),
+            ("Storage", "state store relay relay-config"),
             (
                 "On-chain submission",
                 "submit contract network rpc max-fee paymaster",

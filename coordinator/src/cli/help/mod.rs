@@ -23,7 +23,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Prove and verify",
         &["prove", "verify", "inspect", "generate", "tokenize"],
     ),
-    ("Serve and audit", &["serve", "key", "log", "audit"]),
+    (
+        "Serve and audit",
+        &["serve", "key", "log", "audit", "relay"],
+    ),
     (
         "Run a cluster",
         &[

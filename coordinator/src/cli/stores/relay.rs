@@ -11,6 +11,7 @@ use super::store_url::StoreUrl;
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::Home;
 use crate::cli::output::format_size;
+use crate::cli::relay::discover;
 use obelysk_node::CoordinatorAddress;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -292,12 +293,9 @@ impl RelayStore {
 
     /// Asks the coordinator for the relay's URL and this client's key.
     fn find_cluster_relay(&self) -> Result<Option<(String, String)>, Failure> {
-        let _ = (
-            &self.cluster.home,
-            &self.coordinator,
-            &self.cluster.client_file,
-        );
-        Ok(None)
+        let client_file = self.cluster.client_file.as_deref();
+        let access = discover(&self.cluster.home, self.coordinator.as_ref(), client_file)?;
+        Ok(access.map(|access| (access.url, access.key)))
     }
 
     /// Finds the relay, and passes a session with it to `action`.

@@ -1,0 +1,123 @@
+//! Finds the relay of the cluster that a home folder belongs to, and this member's key for it.
+
+use crate::cli::admin::{ADMIN_FILE, read_credential};
+use crate::cli::cluster::runtime;
+use crate::cli::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::home::Home;
+use obelysk_coordinator::server::relay_access::{self, RelayAccess};
+use obelysk_node::CoordinatorAddress;
+use obelysk_node::identity::Credential;
+use obelysk_node::service::{Dialer, ServiceError};
+use obelysk_relay::is_local_url;
+use obelysk_sdk::Error;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+
+/// Asks the cluster for its relay. Returns `None` if there is no credential for a cluster, or the
+/// cluster has no relay. The URL is HTTPS, or HTTP on this machine.
+///
+/// # Errors
+/// A credential file is unusable, or the coordinator is unreachable or refuses the credential.
+pub fn discover(
+    home: &Home,
+    coordinator: Option<&CoordinatorAddress>,
+    client_file: Option<&Path>,
+) -> Result<Option<RelayAccess>, Failure> {
+    let Some(credential) = find_credential(home, coordinator, client_file)? else {
+        return Ok(None);
+    };
+    let addresses = match coordinator {
+        Some(address) => vec![address.clone()],
+        None => credential.coordinator_addresses()?,
+    };
+    let runtime = runtime()?;
+    let mut first_error: Option<ServiceError> = None;
+    // The addresses are tried one by one, because the URL's check depends on which one answered.
+    for address in addresses {
+        let mut dialer = Dialer::new([address.clone()], Some(credential.client_identity()));
+        match runtime.block_on(relay_access::request(&mut dialer, &credential)) {
+            Ok(access) => {
+                return access
+                    .map(|access| check_url(access, &address.host))
+                    .transpose();
+            }
+            Err(error) if error.is_temporary() => drop(first_error.get_or_insert(error)),
+            Err(error) => return Err(error).code(Code::Input),
+        }
+    }
+    first_error.map_or(Ok(None), Err).code(Code::Cluster)
+}
+
+/// Selects the given file, or else the home folder's credential as a client, an administrator or a
+/// node, in this order. Of several nodes, the first by name is used.
+fn find_credential(
+    home: &Home,
+    coordinator: Option<&CoordinatorAddress>,
+    client_file: Option<&Path>,
+) -> Result<Option<Credential>, Failure> {
+    let is_for_cluster = |credential: &Credential| {
+        coordinator.is_none_or(|address| address.fingerprint == credential.pin)
+    };
+    if let Some(path) = client_file {
+        let credential =
+            read_credential(path)?.ok_or_else(|| Error::CredentialMissing(path.to_owned()))?;
+        if !is_for_cluster(&credential) {
+            return Err(Error::CredentialForOtherCluster(path.to_owned()).into());
+        }
+        return Ok(Some(credential));
+    }
+    let nodes = std::fs::read_dir(home.root().join("nodes"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let node_folders = nodes.map(|entry| entry.path()).filter(|path| path.is_dir());
+    let node_files: BTreeSet<_> = node_folders
+        .map(|folder| folder.join("identity.toml"))
+        .collect();
+    let own_files = [
+        home.root().join("client.toml"),
+        home.root().join("coordinator").join(ADMIN_FILE),
+    ];
+    for path in own_files.into_iter().chain(node_files) {
+        // A damaged file is an error: skipping it would store reports under another owner.
+        if let Some(credential) = read_credential(&path)?.filter(is_for_cluster) {
+            return Ok(Some(credential));
+        }
+    }
+    Ok(None)
+}
+
+/// Refuses a loopback URL from a coordinator on another machine. Using it would send the key and
+/// the report to whatever listens on that port here.
+fn check_url(access: RelayAccess, coordinator_host: &str) -> Result<RelayAccess, Failure> {
+    let address = coordinator_host.trim_matches(['[', ']']).parse::<IpAddr>();
+    let is_local =
+        coordinator_host == "localhost" || address.is_ok_and(|address| address.is_loopback());
+    if access.url.starts_with("https://") || (is_local && is_local_url(&access.url)) {
+        return Ok(access);
+    }
+    Err(Failure::input(format!(
+        "the relay of {coordinator_host} serves only its own machine: its operator must set an \
+         HTTPS `url` (see docs/relay.md). On that machine, pass --coordinator with 127.0.0.1"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_http_is_used_only_for_a_coordinator_on_this_machine() {
+        for (url, host, is_accepted) in [
+            ("http://127.0.0.1:7470", "127.0.0.1", true),
+            ("http://[::1]:7470", "::1", true),
+            ("http://127.0.0.1:7470", "c1.example", false),
+            ("http://relay.example", "127.0.0.1", false),
+            ("https://relay.example", "c1.example", true),
+        ] {
+            let access = RelayAccess::new(url.to_owned(), String::new());
+            assert_eq!(check_url(access, host).is_ok(), is_accepted, "{url} {host}");
+        }
+    }
+}
