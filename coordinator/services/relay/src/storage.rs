@@ -53,13 +53,22 @@ impl Storage {
         is_forwarding: bool,
         runtime: Handle,
     ) -> Result<Self, RequestError> {
+        let index_file = folder.join("index.redb");
+        let blobs_folder = folder.join("blobs");
+        // A new index would list no reports, and garbage collection would then delete every blob.
+        let has_index = index_file.metadata().is_ok_and(|file| file.len() > 0);
+        if !has_index && blobs_folder.exists() {
+            return Err(RequestError::storage(
+                "index.redb is missing or empty: restore it from a backup, or use another folder",
+            ));
+        }
         Ok(Self {
             config,
             folder: folder.to_owned(),
-            index: Index::open(&folder.join("index.redb"))?,
+            index: Index::open(&index_file)?,
             parts: Parts::open(folder.join("parts"))?,
             // Reports are rarely read twice, so there is no read cache.
-            blobs: Blobs::local(&folder.join("blobs"), 0)?,
+            blobs: Blobs::local(&blobs_folder, 0)?,
             runtime,
             is_forwarding,
             locks: [const { Mutex::new(()) }; LOCKS],

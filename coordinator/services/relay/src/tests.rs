@@ -195,6 +195,22 @@ fn a_blob_is_collected_only_when_no_report_contains_it() {
 }
 
 #[test]
+fn blobs_without_their_index_are_not_opened() {
+    let fixture = Fixture::new();
+    store(&fixture.open(""), "a", "r", &[b"content"]);
+    let folder = fixture.folder.path();
+    std::fs::remove_file(folder.join("index.redb")).unwrap();
+    let opened = Storage::open(
+        RelayConfig::default(),
+        folder,
+        false,
+        fixture.runtime.handle().clone(),
+    );
+    assert!(opened.is_err_and(|error| error.to_string().contains("index.redb is missing")));
+    assert_eq!(fixture.blob_files().len(), 1);
+}
+
+#[test]
 fn a_lost_or_damaged_file_is_reported_and_can_be_uploaded_again() {
     let fixture = Fixture::new();
     let storage = fixture.open("");
