@@ -41,10 +41,14 @@ fn log_answers(sandbox: &TestHome, state: &str, count: usize) {
     }
 }
 
-/// Starts a mock drand server that always answers with round 123.
+/// Starts a mock drand server that answers "too early" once, and then always with round 123.
 fn mock_drand() -> MockServer {
+    let is_first = std::sync::atomic::AtomicBool::new(true);
     let body = json!({ "round": 123, "randomness": "00", "signature": SIGNATURE }).to_string();
-    MockServer::start(move |_| Response::new(200, body.clone()))
+    MockServer::start(move |_| {
+        let is_too_early = is_first.swap(false, std::sync::atomic::Ordering::SeqCst);
+        Response::new(if is_too_early { 425 } else { 200 }, body.clone())
+    })
 }
 
 #[test]
@@ -131,6 +135,15 @@ fn an_audit_with_drand_randomness_is_readable_only_by_its_recipients() {
     );
     let drand_server = mock_drand();
     let drand_url = drand_server.url();
+    let next_round = summary["next_drand_round"].as_u64().expect("a number");
+    let distant_round = format!("drand:{}", next_round + 100_000);
+    let distant_args = ["--randomness", &distant_round, "--drand", &drand_url];
+    let refused = audit(&[&distant_args[..], &early_checkpoint_args[..]].concat()).expect(2);
+    assert!(
+        refused.stderr.contains("comes out at"),
+        "{}",
+        refused.stderr
+    );
     // A response with a different round than the requested round is rejected.
     let refused = audit(
         &[
@@ -165,7 +178,7 @@ fn an_audit_with_drand_randomness_is_readable_only_by_its_recipients() {
         (&verdict["proved"], &verdict["size"]),
         (&json!(2), &json!(2))
     );
-    assert!(drand_server.requests()[1].target.ends_with("/public/123"));
+    assert!(drand_server.requests()[2].target.ends_with("/public/123"));
 
     // The report's files must not reveal prompts, answers or tokens.
     let mut encrypted_files = 0;

@@ -18,6 +18,7 @@ mod compat;
 mod credentials;
 mod determinism;
 mod embedding_settings;
+mod encrypted_log;
 mod endpoint;
 mod faults;
 mod generation;

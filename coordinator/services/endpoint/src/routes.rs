@@ -19,7 +19,6 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use serde::Deserialize;
 use serde_json::json;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -150,7 +149,8 @@ async fn model_file(
     } else {
         "application/octet-stream"
     };
-    serve_file(folder.join(file), content_type, None, &headers).await
+    let path = folder.join(file);
+    serve_file(move || std::fs::read(path), content_type, None, &headers).await
 }
 
 async fn chat(
@@ -283,12 +283,19 @@ async fn proof_file(
             text,
         ));
     };
-    serve_file(path, "application/octet-stream", Some(&digest), &headers).await
+    let proofs = service.recorder.proofs.clone();
+    serve_file(
+        move || proofs.read_file(&path),
+        "application/octet-stream",
+        Some(&digest),
+        &headers,
+    )
+    .await
 }
 
 /// Serves a file, or the byte range that the client requested.
 async fn serve_file(
-    path: PathBuf,
+    read: impl FnOnce() -> std::io::Result<Vec<u8>> + Send + 'static,
     content_type: &'static str,
     digest: Option<&str>,
     headers: &HeaderMap,
@@ -297,7 +304,7 @@ async fn serve_file(
     if etag.is_some() && headers.get(IF_NONE_MATCH) == etag.as_ref() {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     }
-    let read = tokio::task::spawn_blocking(move || std::fs::read(path))
+    let read = tokio::task::spawn_blocking(read)
         .await
         .map_err(ApiError::internal)?;
     let bytes =

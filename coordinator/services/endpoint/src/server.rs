@@ -54,6 +54,8 @@ pub struct EndpointOptions {
     pub cluster: Option<ClusterGeneration>,
     /// The sampling policy for models with hidden weights.
     pub hidden_sampling: HiddenSampling,
+    /// The key of a log that is encrypted at rest.
+    pub data_key: Option<crate::log::DataKey>,
 }
 
 /// A running API server.
@@ -120,6 +122,7 @@ impl Endpoint {
         let EndpointOptions {
             cluster,
             hidden_sampling,
+            data_key,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -134,13 +137,14 @@ impl Endpoint {
             wait: Duration::from_secs(config.batch_wait_s),
             rows: config.batch_tokens,
         };
-        let (log, lines) = Log::open(&folder.join(LOG_FOLDER))?;
+        let (log, lines) = Log::open_with_key(&folder.join(LOG_FOLDER), data_key.as_ref())?;
         erase::finish(folder)?;
         let seed_signer = Arc::new(SeedSigner::open(folder)?);
         let model_ids: Vec<_> = models.iter().map(|model| model.registered.id()).collect();
-        let proofs = Proofs::restore(
+        let proofs = Proofs::restore_with_key(
             folder,
             &folder.join(LOG_FOLDER),
+            data_key.as_ref(),
             &lines,
             &model_ids,
             batching,

@@ -17,9 +17,12 @@ use zeroize::Zeroizing;
 /// that identifies the pool and its chain) and context hash, the context (payee, fee, relayer,
 /// memos and last valid block), and the length-prefixed proof.
 pub const MAX_FELTS: usize = Statement::FELTS - 2 + Context::FELTS + 1 + obelysk_spend::MAX_FELTS;
-/// L2 gas of a spend, rounded up. It is a constant because the cost must be known before any node
-/// sees a proof.
-pub const GAS: u64 = 205_000_000;
+/// Upper bound on the L2 gas of a spend. It is a constant because the cost must be known before any
+/// node sees a proof.
+pub const GAS: u64 = 220_000_000;
+const _: () = assert!(GAS > OPENZEPPELIN_SPEND_GAS);
+/// Measured L2 gas of a spend from the default OpenZeppelin account, the dearest known.
+const OPENZEPPELIN_SPEND_GAS: u64 = 214_000_000;
 
 /// The recipient of a spend.
 #[derive(Clone, Copy, Debug)]

@@ -17,6 +17,8 @@ pub use crate::compat::events::*;
 
 /// Number of events requested per page: the maximum that common nodes return.
 const PAGE_SIZE: usize = 1_000;
+/// The error code of a node that does not return pages of the requested size.
+const PAGE_SIZE_TOO_BIG: i64 = 31;
 const GET_EVENTS: &str = "starknet_getEvents";
 /// Time that a lagging node may take to receive a block that another node already has: several
 /// block times of a public network.
@@ -163,10 +165,12 @@ impl Chain {
         // return only the events that it has so far.
         let params = event_filter(contract, from, json!({ "block_hash": last.hash }), token);
         Box::pin(async move {
-            self.read_when_block_available(GET_EVENTS, params)
-                .await?
-                .map(|page| parse_result(GET_EVENTS, page))
-                .transpose()
+            with_accepted_page_size(params, |params| {
+                self.read_when_block_available(GET_EVENTS, params)
+            })
+            .await?
+            .map(|page| parse_result(GET_EVENTS, page))
+            .transpose()
         })
     }
 
@@ -194,15 +198,11 @@ impl Chain {
         blocks: RangeInclusive<u64>,
         token: Option<&str>,
     ) -> RpcFuture<'_, Page> {
-        Box::pin(self.rpc.read(
-            GET_EVENTS,
-            event_filter(
-                contract,
-                *blocks.start(),
-                json!({ "block_number": blocks.end() }),
-                token,
-            ),
-        ))
+        let last = json!({ "block_number": blocks.end() });
+        let params = event_filter(contract, *blocks.start(), last, token);
+        Box::pin(with_accepted_page_size(params, |params| {
+            self.rpc.read(GET_EVENTS, params)
+        }))
     }
 
     /// Executes a read-only call against the state after `block`, or against the current state if
@@ -223,8 +223,27 @@ impl Chain {
     }
 }
 
+/// Requests a page of events, halving its size for as long as the node finds it too large.
+async fn with_accepted_page_size<T, F: Future<Output = Result<T, ChainError>>>(
+    mut params: Value,
+    request: impl Fn(Value) -> F,
+) -> Result<T, ChainError> {
+    let mut page_size = PAGE_SIZE;
+    loop {
+        params["filter"]["chunk_size"] = json!(page_size);
+        match request(params.clone()).await {
+            Err(ChainError::Rpc {
+                code: PAGE_SIZE_TOO_BIG,
+                ..
+            }) if page_size > 1 => page_size /= 2,
+            result => return result,
+        }
+    }
+}
+
 fn event_filter(contract: Felt, from: u64, to: Value, token: Option<&str>) -> Value {
-    let mut filter = json!({ "address": contract, "from_block": { "block_number": from }, "to_block": to, "chunk_size": PAGE_SIZE });
+    let mut filter =
+        json!({ "address": contract, "from_block": { "block_number": from }, "to_block": to });
     if let Some(token) = token {
         filter["continuation_token"] = json!(token);
     }
@@ -238,5 +257,43 @@ impl EmittedEvent {
     /// Fails if the name is not ASCII.
     pub fn key(name: &str) -> Result<Felt, ChainError> {
         Ok(Call::new(Felt::ZERO, name, Vec::new())?.selector)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use obelysk_test_support::http::{MockServer, Response};
+
+    #[tokio::test]
+    async fn a_page_that_is_too_large_is_halved() {
+        let node = MockServer::start(|request| {
+            let call: Value = serde_json::from_slice(&request.body).unwrap();
+            let mut reply = json!({ "jsonrpc": "2.0", "id": call["id"] });
+            let page_size = call["params"]["filter"]["chunk_size"].as_u64();
+            match call["method"].as_str().unwrap() {
+                "starknet_specVersion" => reply["result"] = json!("0.10.0"),
+                "starknet_chainId" => reply["result"] = json!("0x534e5f5345504f4c4941"),
+                GET_EVENTS if page_size > Some(100) => {
+                    reply["error"] =
+                        json!({ "code": 31, "message": "Requested page size is too big" });
+                }
+                _ => reply["result"] = json!({ "events": [], "continuation_token": "next" }),
+            }
+            Response::new(200, reply.to_string())
+        });
+        let chain = Chain::connect(&node.url(), &"devnet".parse().unwrap())
+            .await
+            .unwrap();
+        let page = chain.events_in(Felt::ONE, 0..=9, None).await.unwrap();
+        assert_eq!(page.continuation_token.as_deref(), Some("next"));
+        let last = Block {
+            number: 9,
+            hash: Felt::ONE,
+        };
+        assert_eq!(
+            chain.events_until(Felt::ONE, 0, last, None).await.unwrap(),
+            Some(page)
+        );
     }
 }

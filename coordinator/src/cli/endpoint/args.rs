@@ -66,6 +66,13 @@ pub struct EndpointArgs {
     /// State folder for the answer log, proofs and API keys [default: `serve` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
+    /// Encrypt the texts and proofs of a new state folder at rest. It then stays encrypted.
+    #[arg(long)]
+    pub encrypt_log: bool,
+    /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+    /// folder].
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<PathBuf>,
     /// Settings file; see configs/serve.toml for an example.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -267,6 +274,10 @@ pub enum LogCommand {
         /// `entry`. Can be repeated.
         #[arg(long, value_name = "NUMBER:HASH", value_parser = parse_entry)]
         entry: Vec<(u64, String)>,
+        /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+        /// folder].
+        #[arg(long, value_name = "FILE")]
+        identity: Option<PathBuf>,
         /// The server's state folder, or a folder with an unpacked `log export` archive.
         #[command(flatten)]
         of: StateArgs,
@@ -283,6 +294,10 @@ pub enum LogCommand {
         /// Tar archive to write.
         #[arg(long)]
         out: PathBuf,
+        /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+        /// folder].
+        #[arg(long, value_name = "FILE")]
+        identity: Option<PathBuf>,
         /// The server's state folder.
         #[command(flatten)]
         of: StateArgs,
@@ -323,6 +338,10 @@ pub struct AuditArgs {
     /// The server's state folder, as for `serve` and `log`; an alternative to FOLDER.
     #[arg(long, value_name = "DIR", conflicts_with = "folder")]
     pub state: Option<PathBuf>,
+    /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+    /// folder].
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<PathBuf>,
     /// The log root that the auditor received, as printed by `log check`. Answers logged later are
     /// excluded [default: the whole log].
     #[arg(long, value_name = "ANSWERS:HASH", value_parser = parse_entry, conflicts_with_all = ["size", "checkpoint"])]

@@ -2,15 +2,15 @@
 //! exports parts of it, and erases texts from it.
 
 use super::args::{LogCommand, StateArgs};
-use super::state_folder;
+use super::{log_key, state_folder};
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::Home;
 use crate::cli::observe::format_timestamp;
 use crate::cli::output::{Out, hex};
+use obelysk_endpoint::Tree;
 use obelysk_endpoint::audit::drand;
 use obelysk_endpoint::erase::erase;
-use obelysk_endpoint::log::{self, Line, LogError, excerpt};
-use obelysk_endpoint::{Tree, log::check};
+use obelysk_endpoint::log::{self, DataKey, Line, LogError, excerpt};
 use obelysk_node::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use serde_json::json;
@@ -24,14 +24,24 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
     match command {
         LogCommand::Check {
             entry,
+            identity,
             of: state_args,
-        } => run_check(out, &state_folder(state_args).join("log"), entry),
+        } => {
+            let state = state_folder(state_args);
+            let key = log_key::unlock(home, &state, identity.as_deref())?;
+            run_check(out, &state.join("log"), key.as_ref(), entry)
+        }
         LogCommand::Export {
             from,
             to,
             out: path,
+            identity,
             of: state_args,
-        } => export(out, &state_folder(state_args).join("log"), *from, *to, path),
+        } => {
+            let state = state_folder(state_args);
+            let key = log_key::unlock(home, &state, identity.as_deref())?;
+            export(out, &state.join("log"), key.as_ref(), *from, *to, path)
+        }
         LogCommand::Erase {
             answers,
             of: state_args,
@@ -70,7 +80,7 @@ struct VerifiedLog {
     checkpoint_size: Option<u64>,
 }
 
-fn read_and_verify(folder: &Path) -> Result<VerifiedLog, LogError> {
+fn read_and_verify(folder: &Path, data_key: Option<&DataKey>) -> Result<VerifiedLog, LogError> {
     let count_erased = |lines: &[(Line, Digest)]| -> Result<usize, LogError> {
         let erased = log::erased(folder)?;
         Ok(lines
@@ -88,7 +98,7 @@ fn read_and_verify(folder: &Path) -> Result<VerifiedLog, LogError> {
             lines,
         });
     }
-    let lines = check(folder)?;
+    let lines = log::check_with_key(folder, data_key)?;
     let checkpoint_size =
         log::signed(folder, &lines)?.map(|(_, checkpoint_size)| checkpoint_size.size);
     let root = Tree::new(lines.iter().map(|(_, hash)| *hash).collect()).root();
@@ -100,7 +110,12 @@ fn read_and_verify(folder: &Path) -> Result<VerifiedLog, LogError> {
     })
 }
 
-fn run_check(out: &Out, folder: &Path, entries: &[(u64, String)]) -> Result<(), Failure> {
+fn run_check(
+    out: &Out,
+    folder: &Path,
+    data_key: Option<&DataKey>,
+    entries: &[(u64, String)],
+) -> Result<(), Failure> {
     let reject = |reason: String| {
         out.json(&json!({ "holds": false, "reason": reason }));
         out.line(format_args!(
@@ -112,7 +127,7 @@ fn run_check(out: &Out, folder: &Path, entries: &[(u64, String)]) -> Result<(), 
             error: anyhow::anyhow!(reason),
         })
     };
-    let verified_log = match read_and_verify(folder) {
+    let verified_log = match read_and_verify(folder, data_key) {
         Ok(verified) => verified,
         Err(
             error @ (LogError::Line { .. }
@@ -170,7 +185,14 @@ fn run_check(out: &Out, folder: &Path, entries: &[(u64, String)]) -> Result<(), 
     Ok(())
 }
 
-fn export(out: &Out, folder: &Path, from: u64, to: u64, path: &Path) -> Result<(), Failure> {
+fn export(
+    out: &Out,
+    folder: &Path,
+    data_key: Option<&DataKey>,
+    from: u64,
+    to: u64,
+    path: &Path,
+) -> Result<(), Failure> {
     if from > to {
         return Err(Failure::input(format!(
             "--from {} comes after --to {}: swap them",
@@ -184,7 +206,8 @@ fn export(out: &Out, folder: &Path, from: u64, to: u64, path: &Path) -> Result<(
     // its own message.
     let mut export_failed = false;
     let written = obelysk_files::replace_with(path, obelysk_files::Access::Private, |file| {
-        let excerpt = excerpt::export_range(folder, from..=to, BufWriter::new(file));
+        let excerpt =
+            excerpt::export_range_with_key(folder, data_key, from..=to, BufWriter::new(file));
         export_failed = excerpt.is_err();
         excerpt.map_err(Failure::from)
     });

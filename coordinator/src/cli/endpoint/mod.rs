@@ -7,6 +7,7 @@ mod audit_check;
 pub mod keys;
 pub mod log;
 pub mod log_append;
+mod log_key;
 mod prover;
 mod randomness;
 
@@ -39,6 +40,20 @@ fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
 pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let config = load_config(args)?;
     let state = state_folder(home, args.state.as_ref());
+    let identity = args.identity.as_deref();
+    if args.encrypt_log {
+        log_key::ensure_encrypted(out, home, &state, identity)?;
+    }
+    let data_key = log_key::unlock(home, &state, identity)?;
+    if data_key.is_none() && identity.is_some() {
+        return Err(Failure::input(format!(
+            "{} has no encrypted log: add --encrypt-log, or remove --identity",
+            state.display()
+        )));
+    }
+    let key_file = data_key
+        .is_some()
+        .then(|| log_key::key_file(home, identity));
     let location = proving_location(home, args)?;
     let mut models: Vec<ServedModel> = Vec::new();
     if config.models.is_empty() {
@@ -87,6 +102,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     options.cluster =
         remote.map(|remote| ClusterGeneration::new(remote.dialer(), cluster_model_ids));
     options.hidden_sampling = args.hidden_sampling.into();
+    options.data_key = data_key;
     let scheme = if config.tls_cert.as_os_str().is_empty() {
         "http"
     } else {
@@ -112,13 +128,18 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             .iter()
             .map(|(name, id)| json!({ "name": name, "model_id": id }))
             .collect();
-        out.json(&json!({ "address": address, "models": models, "state": state }));
+        out.json(
+            &json!({ "address": address, "models": models, "state": state, "key_file": key_file }),
+        );
         out.field("API base URL", &address);
         out.field("web page", page);
         for (name, id) in &names_and_ids {
             out.field("model", format_args!("{name} {id}"));
         }
         out.field("log and proofs", state.display());
+        if let Some(key_file) = &key_file {
+            out.field("encrypted to", key_file.display());
+        }
         obelysk_node::worker::stop_signal().await;
         let unproved_count = endpoint.unproved();
         endpoint.stop().await;

@@ -15,7 +15,7 @@ mod seeds;
 mod texts;
 
 use crate::id::parse_hex;
-use crate::log::{self, Body, Kind, Line, LogError};
+use crate::log::{self, Body, DataKey, Kind, Line, LogError};
 use crate::tree::{LeafPosition, Tree, root_from_path};
 pub use assessment::{AssessedAnswer, Assessment, Criteria, Decode, Scope};
 pub use error::{AnswerError, InvalidRequest, RequestsError};
@@ -183,7 +183,21 @@ pub fn sample_log(
     randomness: &[u8],
     count: u64,
 ) -> Result<Report, LogError> {
-    let mut lines = log::check(folder)?;
+    sample_log_with_key(folder, None, size, randomness, count)
+}
+
+/// As [`sample_log`], with the key if the log is encrypted. The report is not encrypted.
+///
+/// # Errors
+/// As [`sample_log`], or the log is encrypted with another key.
+pub fn sample_log_with_key(
+    folder: &Path,
+    key: Option<&DataKey>,
+    size: Option<u64>,
+    randomness: &[u8],
+    count: u64,
+) -> Result<Report, LogError> {
+    let mut lines = log::check_with_key(folder, key)?;
     let size = size.unwrap_or(lines.len() as u64);
     if size > lines.len() as u64 {
         return Err(LogError::Short {
@@ -195,7 +209,7 @@ pub fn sample_log(
     let tree = Tree::new(lines.iter().map(|(_, hash)| *hash).collect());
     let root = tree.root().unwrap_or_default();
     let erased = log::erased(folder)?;
-    let texts = log::texts(folder, sample(&root, size, randomness, count))?;
+    let texts = log::texts_with_key(folder, key, sample(&root, size, randomness, count))?;
     let entry = |(number, (line, body)): (u64, (String, String))| {
         let path = tree
             .path(usize::try_from(number).unwrap_or(usize::MAX))

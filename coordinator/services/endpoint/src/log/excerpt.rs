@@ -10,10 +10,10 @@
 //! An unpacked excerpt can be verified like a log, but not appended to. It contains no proofs,
 //! because they may reveal answers outside the range.
 
-use super::reader::{read, texts};
+use super::reader::{read, texts_with_key};
 use super::{
-    BODIES_PER_FILE, CHAIN_FILE, Line, LogError, META_FILE, body_file, chain, check_bodies,
-    checkpoint, erased,
+    BODIES_PER_FILE, CHAIN_FILE, DataKey, Line, LogError, META_FILE, body_file, chain,
+    check_bodies, checkpoint, erased,
 };
 use crate::id::parse_hex;
 use crate::tree::{LeafPosition, Tree, root_from_path};
@@ -58,6 +58,19 @@ pub fn export_range(
     answers: RangeInclusive<u64>,
     out: impl Write,
 ) -> Result<Excerpt, LogError> {
+    export_range_with_key(folder, None, answers, out)
+}
+
+/// As [`export_range`], with the key if the log is encrypted. The archive is not encrypted.
+///
+/// # Errors
+/// As [`export_range`], or the log is encrypted with another key.
+pub fn export_range_with_key(
+    folder: &Path,
+    key: Option<&DataKey>,
+    answers: RangeInclusive<u64>,
+    out: impl Write,
+) -> Result<Excerpt, LogError> {
     let from = *answers.start();
     let to = *answers.end();
     // Read the checkpoint before the lines: a running server may log and sign more answers in
@@ -75,7 +88,7 @@ pub fn export_range(
     let exported_lines = range
         .and_then(|(from, to)| lines.get(from..=to))
         .ok_or_else(too_short_error)?;
-    check_bodies(folder, exported_lines)?;
+    check_bodies(folder, key, exported_lines)?;
     // Use the checkpoint if it covers these answers, since the recipient may already have it.
     let covering_checkpoint =
         covering_checkpoint.filter(|(_, covering_checkpoint)| covering_checkpoint.size > to);
@@ -116,6 +129,7 @@ pub fn export_range(
     };
     let written = archive.write_excerpt(
         folder,
+        key,
         &excerpt,
         answers,
         covering_checkpoint.map(|(text, _)| text),
@@ -145,6 +159,7 @@ impl<W: Write> Archive<W> {
     fn write_excerpt(
         &mut self,
         folder: &Path,
+        key: Option<&DataKey>,
         excerpt: &Excerpt,
         answers: RangeInclusive<u64>,
         checkpoint_text: Option<String>,
@@ -172,8 +187,9 @@ impl<W: Write> Archive<W> {
             // position.
             let mut bodies =
                 "\n".repeat(usize::try_from(next_number % BODIES_PER_FILE).unwrap_or_default());
-            for (line, body) in texts(
+            for (line, body) in texts_with_key(
                 folder,
+                key,
                 (next_number..=last_in_file).collect::<BTreeSet<u64>>(),
             )?
             .into_values()
@@ -212,7 +228,7 @@ pub fn check(folder: &Path) -> Result<Option<VerifiedExcerpt>, LogError> {
     let excerpt: Excerpt =
         serde_json::from_value(meta).map_err(|_| LogError::Format(path.clone()))?;
     let lines = read(folder, excerpt.first)?.lines;
-    check_bodies(folder, &lines)?;
+    check_bodies(folder, None, &lines)?;
     let hashes: Option<Vec<Digest>> = excerpt.path.iter().map(|hash| parse_hex(hash)).collect();
     let computed_root = lines.last().zip(hashes).and_then(|((line, hash), path)| {
         let position = LeafPosition {

@@ -3,7 +3,7 @@
 //!
 //! | File | Content |
 //! |---|---|
-//! | `meta.json` | format and creation time |
+//! | `meta.json` | format and creation time; the wrapped [`DataKey`] if bodies are encrypted |
 //! | `log.jsonl` | a [`Line`] for each answer |
 //! | `bodies/NNNNNN.jsonl` | 1,024 of their [`Body`]s each: token ids and texts |
 //! | `erased.jsonl` | the numbers of the answers whose bodies were erased |
@@ -12,6 +12,7 @@
 //! An answer is committed once its line is on disk, and the client does not see it finish before
 //! that. The chain alone cannot reveal entries removed from the end.
 
+mod encryption;
 mod erased;
 pub mod excerpt;
 mod line;
@@ -19,11 +20,14 @@ mod reader;
 mod signed;
 mod writer;
 
+pub(crate) use encryption::require_key;
+pub use encryption::{DataKey, create_encrypted, wrapped_key};
 use erased::erased_line;
 pub use erased::{erased, mark_for_erasure, overwrite};
 pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
 pub(crate) use line::{BodyExtension, VERSION, VERSION_DERIVED_SEED};
 pub use reader::{bodies, complete_lines, texts};
+pub(crate) use reader::{bodies_with_key, texts_with_key};
 pub use signed::{Inclusion, key, read as checkpoint, read_verified as signed};
 pub use writer::Entry;
 
@@ -51,6 +55,8 @@ const BODIES_PER_FILE: u64 = 1024;
 /// File that identifies the folder's format.
 const META_FILE: &str = "meta.json";
 const FORMAT: &str = "obelysk.log/1";
+/// Format of a log whose bodies and proofs are encrypted.
+const ENCRYPTED_FORMAT: &str = "obelysk.log/2";
 /// Maximum number of answers per group commit. A group consists of the answers that arrived during
 /// the previous sync.
 const MAX_GROUP_SIZE: usize = 256;
@@ -156,7 +162,19 @@ impl Log {
     /// A file cannot be read or written, has another format or is damaged, or the log does not
     /// match its signed checkpoint.
     pub fn open(folder: &Path) -> Result<(Self, Vec<(Line, Digest)>), LogError> {
+        Self::open_with_key(folder, None)
+    }
+
+    /// As [`Self::open`], with the key if the log is encrypted.
+    ///
+    /// # Errors
+    /// As [`Self::open`], or the log is encrypted with another key.
+    pub fn open_with_key(
+        folder: &Path,
+        key: Option<&DataKey>,
+    ) -> Result<(Self, Vec<(Line, Digest)>), LogError> {
         private_folder(folder)?;
+        let key = require_key(folder, key)?.cloned();
         check_or_create_meta(&folder.join(META_FILE))?;
         let chain = reader::read(folder, 0)?;
         let next_number = chain.lines.len() as u64;
@@ -168,7 +186,7 @@ impl Log {
         // Check against the checkpoint before the writer truncates anything, so that a shortened
         // log can still be restored.
         let checkpointer = Checkpointer::open(folder, chain.lines.iter().map(|(_, hash)| *hash))?;
-        let writer = Writer::open(folder, next_number, last_hash, lengths);
+        let writer = Writer::open(folder, next_number, last_hash, lengths, key);
         let writer = writer.map_err(|source| LogError::File {
             path: folder.join(CHAIN_FILE),
             source,
@@ -255,14 +273,30 @@ pub fn chain(folder: &Path) -> Result<Vec<(Line, Digest)>, LogError> {
 /// # Errors
 /// The first invalid line or body.
 pub fn check(folder: &Path) -> Result<Vec<(Line, Digest)>, LogError> {
-    let lines = chain(folder)?;
-    check_bodies(folder, &lines).map(|()| lines)
+    check_with_key(folder, None)
 }
 
-fn check_bodies(folder: &Path, lines: &[(Line, Digest)]) -> Result<(), LogError> {
+/// As [`check`], with the key if the log is encrypted.
+///
+/// # Errors
+/// As [`check`], or the log is encrypted with another key.
+pub fn check_with_key(
+    folder: &Path,
+    key: Option<&DataKey>,
+) -> Result<Vec<(Line, Digest)>, LogError> {
+    let lines = chain(folder)?;
+    check_bodies(folder, key, &lines).map(|()| lines)
+}
+
+fn check_bodies(
+    folder: &Path,
+    key: Option<&DataKey>,
+    lines: &[(Line, Digest)],
+) -> Result<(), LogError> {
     let erased = erased(folder)?;
     match reader::for_each_body(
         folder,
+        key,
         lines
             .iter()
             .map(|(line, _)| line)
@@ -357,7 +391,7 @@ fn check_or_create_meta(path: &Path) -> Result<(), LogError> {
     match std::fs::read(path) {
         Ok(bytes) => {
             let meta: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            if meta["format"] == FORMAT {
+            if meta["format"] == FORMAT || meta["format"] == ENCRYPTED_FORMAT {
                 Ok(())
             } else {
                 Err(LogError::Format(path.to_owned()))

@@ -4,9 +4,11 @@
 //! Each answer has a line in the hash chain, with its format version `v` and entry number `n`, and
 //! a body with its texts and token ids in a separate file.
 
+use super::encryption::{DataKey, body_context, require_key};
 use super::line::{Body, Line, VERSION, VERSION_DERIVED_SEED, body_hash, leaf};
 use super::{BODIES_PER_FILE, CHAIN_FILE, LogError, body_file};
 use obelysk_protocol::transcript::Digest;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, ErrorKind};
@@ -99,15 +101,29 @@ pub fn bodies_length(folder: &Path, line_count: u64) -> Result<u64, LogError> {
     }
 }
 
+/// Returns the plaintext of a stored body. One that does not decrypt, because it was erased or
+/// changed, is empty and so matches no hash.
+fn decrypt_body<'t>(key: Option<&DataKey>, number: u64, stored: &'t str) -> Cow<'t, str> {
+    match key {
+        Some(key) => key
+            .open_line(&body_context(number), stored)
+            .unwrap_or_default()
+            .into(),
+        None => stored.into(),
+    }
+}
+
 /// Verifies the body of each of these lines and passes it to `visit`, in order.
 ///
 /// # Errors
 /// A body is missing or changed.
 pub fn for_each_body<'l>(
     folder: &Path,
+    key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
     mut visit: impl FnMut(&'l Line, &str),
 ) -> Result<(), LogError> {
+    let key = require_key(folder, key)?;
     let mut current_file: Option<(u64, Lines)> = None;
     for line in lines {
         let file = line.n / BODIES_PER_FILE;
@@ -121,8 +137,9 @@ pub fn for_each_body<'l>(
         let text = current_file
             .as_ref()
             .and_then(|(_, texts)| texts.get(index))
-            .filter(|(text, _)| body_hash(text) == line.body);
-        visit(line, &text.ok_or(LogError::Body { number: line.n })?.0);
+            .map(|(stored, _)| decrypt_body(key, line.n, stored))
+            .filter(|text| body_hash(text) == line.body);
+        visit(line, &text.ok_or(LogError::Body { number: line.n })?);
     }
     Ok(())
 }
@@ -135,8 +152,17 @@ pub fn bodies<'l>(
     folder: &Path,
     lines: impl Iterator<Item = &'l Line>,
 ) -> Result<BTreeMap<u64, Body>, LogError> {
+    bodies_with_key(folder, None, lines)
+}
+
+/// As [`bodies`], with the key if the log is encrypted.
+pub fn bodies_with_key<'l>(
+    folder: &Path,
+    key: Option<&DataKey>,
+    lines: impl Iterator<Item = &'l Line>,
+) -> Result<BTreeMap<u64, Body>, LogError> {
     let mut parsed = Vec::new();
-    for_each_body(folder, lines, |line, text| {
+    for_each_body(folder, key, lines, |line, text| {
         parsed.push((line.n, serde_json::from_str(text)))
     })?;
     parsed
@@ -153,6 +179,16 @@ pub fn texts(
     folder: &Path,
     numbers: BTreeSet<u64>,
 ) -> Result<BTreeMap<u64, (String, String)>, LogError> {
+    texts_with_key(folder, None, numbers)
+}
+
+/// As [`texts`], with the key if the log is encrypted.
+pub fn texts_with_key(
+    folder: &Path,
+    key: Option<&DataKey>,
+    numbers: BTreeSet<u64>,
+) -> Result<BTreeMap<u64, (String, String)>, LogError> {
+    let key = require_key(folder, key)?;
     let lines = complete_lines(&folder.join(CHAIN_FILE))?;
     let mut out = BTreeMap::new();
     let mut current_file = None::<(u64, Lines)>;
@@ -168,11 +204,9 @@ pub fn texts(
         let body = current_file.as_ref().and_then(|(_, texts)| {
             texts.get(usize::try_from(number % BODIES_PER_FILE).unwrap_or(usize::MAX))
         });
-        let line_and_body = line.zip(body).ok_or(LogError::Changed { number })?;
-        out.insert(
-            number,
-            (line_and_body.0.0.clone(), line_and_body.1.0.clone()),
-        );
+        let ((line, _), (body, _)) = line.zip(body).ok_or(LogError::Changed { number })?;
+        let body = decrypt_body(key, number, body).into_owned();
+        out.insert(number, (line.clone(), body));
     }
     Ok(out)
 }

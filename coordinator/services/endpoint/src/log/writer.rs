@@ -1,6 +1,7 @@
 //! Appends answers to the log files: first the bodies, then the lines that commit to them, and only
 //! then reports success. A partial write, for example on a full disk, is rolled back.
 
+use super::encryption::{DataKey, body_context};
 use super::line::{
     Answer, Body, BodyExtension, Line, VERSION, VERSION_DERIVED_SEED, body_hash, leaf,
 };
@@ -86,6 +87,8 @@ pub struct Writer {
     next_number: u64,
     /// Hash of the last committed line; zeros for an empty log.
     last_hash: Digest,
+    /// The key of an encrypted log.
+    key: Option<DataKey>,
 }
 
 /// The position and hash of a logged answer.
@@ -105,6 +108,7 @@ impl Writer {
         next_number: u64,
         previous_hash: Digest,
         lengths: CommittedLengths,
+        key: Option<DataKey>,
     ) -> Result<Self> {
         std::fs::create_dir_all(folder.join(BODIES_FOLDER))?;
         Ok(Self {
@@ -113,6 +117,7 @@ impl Writer {
             folder: folder.to_owned(),
             next_number,
             last_hash: previous_hash,
+            key,
         })
     }
 
@@ -165,7 +170,11 @@ impl Writer {
                 body: build_body(answer, number)?,
                 extension,
             })?;
-            offset = self.bodies.write_at(offset, &format!("{body}\n"))?;
+            let stored = match &self.key {
+                Some(key) => key.seal_line(&body_context(number), &body)? + "\n",
+                None => format!("{body}\n"),
+            };
+            offset = self.bodies.write_at(offset, &stored)?;
             let line = to_json(&Line {
                 v: version,
                 ..build_line(answer, number, &previous_hash, &body)

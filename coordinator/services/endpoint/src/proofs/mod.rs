@@ -13,7 +13,7 @@ pub use forget::forget_texts;
 pub use worker::{ProveError, Prover, work};
 
 use crate::id::{ProofId, parse_hex};
-use crate::log::{Entry, Line, LogError};
+use crate::log::{DataKey, Entry, Line, LogError};
 use batch::QueuedAnswer;
 use obelysk_net::backoff::Backoff;
 use obelysk_protocol::circuit::Sequence;
@@ -28,6 +28,8 @@ use tokio::sync::watch;
 
 /// Subfolder that holds the proof files.
 const PROOFS_FOLDER: &str = "proofs";
+/// The context to which a proof's hash is sealed in an encrypted log.
+const HASH_CONTEXT: &str = "proof hash";
 
 /// The state of an answer's proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,13 +67,25 @@ impl State {
 /// A stored proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct StoredProof {
-    /// BLAKE3 hash of the file.
+    /// The name of the file: its BLAKE3 hash, which is keyed if the log is encrypted.
     digest: Digest,
+    /// In an encrypted log: the proof's own hash, encrypted.
+    encrypted_hash: Option<String>,
     bytes: u64,
     /// Index of the answer's sequence in the proof.
     sequence: u32,
     /// Creation time.
     unix_s: u64,
+}
+
+impl StoredProof {
+    /// Returns the BLAKE3 hash of the proof as clients download it, in hexadecimal.
+    fn hash(&self, key: Option<&DataKey>) -> Option<String> {
+        match &self.encrypted_hash {
+            Some(line) => key?.open_line(HASH_CONTEXT, line),
+            None => Some(hex::encode(self.digest)),
+        }
+    }
 }
 
 /// The tracking record of one answer's proof.
@@ -137,6 +151,8 @@ pub struct Proofs {
     files_lock: Mutex<()>,
     folder: PathBuf,
     batching: Batching,
+    /// The key of an encrypted log, which also encrypts the proof files.
+    data_key: Option<DataKey>,
 }
 
 impl Inner {
@@ -183,6 +199,19 @@ impl Proofs {
         models: &[Digest],
         batching: Batching,
     ) -> Result<Arc<Self>, LogError> {
+        Self::restore_with_key(folder, log, None, lines, models, batching)
+    }
+
+    /// As [`Self::restore`], with the key if the log is encrypted.
+    pub(crate) fn restore_with_key(
+        folder: &Path,
+        log: &Path,
+        data_key: Option<&DataKey>,
+        lines: &[(Line, Digest)],
+        models: &[Digest],
+        batching: Batching,
+    ) -> Result<Arc<Self>, LogError> {
+        let data_key = crate::log::require_key(log, data_key)?;
         let proofs_folder = folder.join(PROOFS_FOLDER);
         std::fs::create_dir_all(&proofs_folder).map_err(|source| LogError::File {
             path: proofs_folder.clone(),
@@ -209,7 +238,7 @@ impl Proofs {
                  are deferred"
             );
         }
-        let bodies = crate::log::bodies(log, pending.iter().copied())?;
+        let bodies = crate::log::bodies_with_key(log, data_key, pending.iter().copied())?;
         for line in deferred.into_iter().chain(pending) {
             states.insert(line.n, State::Queued);
         }
@@ -255,6 +284,7 @@ impl Proofs {
             outcomes,
             files_lock: Mutex::new(()),
             folder: proofs_folder,
+            data_key: data_key.cloned(),
             batching,
         }))
     }
@@ -348,7 +378,14 @@ impl Proofs {
             .records
             .get(&id)
             .filter(|record| *record.key == *key)
-            .map(|record| proof_json(id, record, inner.proving.get(&id).copied()))
+            .map(|record| {
+                proof_json(
+                    id,
+                    record,
+                    self.data_key.as_ref(),
+                    inner.proving.get(&id).copied(),
+                )
+            })
     }
 
     /// Like [`Self::state`], but first waits until the state changes or the timeout expires. A
@@ -389,7 +426,14 @@ impl Proofs {
             .filter_map(lookup);
         records
             .take(limit)
-            .map(|(id, record)| proof_json(id, record, inner.proving.get(&id).copied()))
+            .map(|(id, record)| {
+                proof_json(
+                    id,
+                    record,
+                    self.data_key.as_ref(),
+                    inner.proving.get(&id).copied(),
+                )
+            })
             .collect()
     }
 
@@ -403,9 +447,23 @@ impl Proofs {
             .filter(|record| *record.key == *key)?
             .state
         {
-            State::Proved(proved) => Some((self.path(&proved.digest), hex::encode(proved.digest))),
+            State::Proved(proved) => Some((
+                self.path(&proved.digest),
+                proved.hash(self.data_key.as_ref())?,
+            )),
             _ => None,
         }
+    }
+
+    /// Reads a file that [`Self::file`] named, and decrypts it if the log is encrypted.
+    pub(crate) fn read_file(&self, path: &Path) -> std::io::Result<Vec<u8>> {
+        let bytes = std::fs::read(path)?;
+        let Some(key) = &self.data_key else {
+            return Ok(bytes);
+        };
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        key.open(&name, bytes)
+            .ok_or_else(|| std::io::Error::other("it is damaged"))
     }
 
     fn path(&self, digest: &Digest) -> PathBuf {
@@ -440,7 +498,12 @@ fn remove_orphan_files(proofs_folder: &Path, states: &BTreeMap<u64, State>) {
 }
 
 /// Builds the API's JSON object for a proof.
-fn proof_json(id: ProofId, record: &Record, progress: Option<Progress>) -> Value {
+fn proof_json(
+    id: ProofId,
+    record: &Record,
+    key: Option<&DataKey>,
+    progress: Option<Progress>,
+) -> Value {
     let proved = if let State::Proved(proved) = &record.state {
         Some(proved)
     } else {
@@ -463,7 +526,7 @@ fn proof_json(id: ProofId, record: &Record, progress: Option<Progress>) -> Value
         "percent": proved.map(|_| 100).or(progress.map(|progress| progress.percent)), "left_s": remaining_s,
         "reason": if let State::Failed(reason) = &record.state { Some(reason) } else { None },
         "file_url": proved.map(|_| format!("/v1/proofs/{id}/proof.obk")), "file_bytes": proved.map(|proved| proved.bytes),
-        "file_blake3": proved.map(|proved| hex::encode(proved.digest)), "sequence": proved.map(|proved| proved.sequence),
+        "file_blake3": proved.and_then(|proved| proved.hash(key)), "sequence": proved.map(|proved| proved.sequence),
         "entry": record.entry.map(|entry| json!({ "number": entry.number, "hash": hex::encode(entry.hash) })),
     })
 }

@@ -33,11 +33,14 @@ pub struct Outcome {
 pub enum Event {
     /// The answers were proved.
     Proved {
-        /// BLAKE3 hash of the proof file.
+        /// The name of the proof file: its BLAKE3 hash, which is keyed if the log is encrypted.
         #[serde(with = "in_hex")]
         file: Digest,
         /// Size of the proof file.
         bytes: u64,
+        /// In an encrypted log: the proof's own hash, encrypted.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        encrypted_hash: Option<String>,
     },
     /// The answers cannot be proved.
     Failed {
@@ -83,9 +86,14 @@ impl Outcome {
         } = self;
         entries.into_iter().map(move |(n, sequence)| {
             let state = match &event {
-                Event::Proved { file, bytes } => State::Proved(StoredProof {
+                Event::Proved {
+                    file,
+                    bytes,
+                    encrypted_hash,
+                } => State::Proved(StoredProof {
                     digest: *file,
                     bytes: *bytes,
+                    encrypted_hash: encrypted_hash.clone(),
                     sequence,
                     unix_s: t,
                 }),

@@ -180,6 +180,7 @@ async fn a_restart_requeues_only_unproved_answers() {
             &outcome::Event::Proved {
                 file: [0; 32],
                 bytes: 5,
+                encrypted_hash: None,
             },
         );
         proofs.finish_batch(
@@ -234,6 +235,7 @@ async fn an_identical_answer_for_the_same_key_reuses_the_proof() {
         &outcome::Event::Proved {
             file: [0; 32],
             bytes: 5,
+            encrypted_hash: None,
         },
     );
     for (i, completion_token, key) in [(2, 7, "a"), (3, 7, "b"), (4, 8, "a")] {
@@ -295,6 +297,7 @@ async fn several_proofs_are_in_flight_and_end_in_any_order() {
         &outcome::Event::Proved {
             file: [3; 32],
             bytes: 5,
+            encrypted_hash: None,
         },
     );
     assert_eq!(
@@ -311,6 +314,7 @@ async fn several_proofs_are_in_flight_and_end_in_any_order() {
         &outcome::Event::Proved {
             file: [1; 32],
             bytes: 5,
+            encrypted_hash: None,
         },
     );
     assert_eq!(members(&take_next_batch()), [(4, 0)]);

@@ -3,7 +3,7 @@
 
 use super::batch::{self, Batch, Batching, QueuedAnswer};
 use super::outcome::{Event, Outcome};
-use super::{Inner, Pause, Progress, Proofs, Record, State, StoredProof};
+use super::{HASH_CONTEXT, Inner, Pause, Progress, Proofs, Record, State, StoredProof, file_name};
 use crate::id::ProofId;
 use crate::model::Model;
 use obelysk_net::backoff::Backoff;
@@ -203,6 +203,7 @@ impl Proofs {
                         digest,
                         bytes,
                         sequence,
+                        encrypted_hash,
                         ..
                     },
                     answer,
@@ -213,6 +214,7 @@ impl Proofs {
                         &Event::Proved {
                             file: digest,
                             bytes,
+                            encrypted_hash,
                         },
                     );
                 }
@@ -287,13 +289,32 @@ impl Proofs {
 
     /// Writes a proof's file.
     fn store_proof(&self, proof: &[u8]) -> Result<Event, ProveError> {
-        let file = *blake3::hash(proof).as_bytes();
         // A full disk must not count as a failed attempt for the answers.
-        write_private(&self.path(&file), proof)
-            .map_err(|error| ProveError::Away(error.to_string()))?;
+        let retry_later = |error: &dyn std::fmt::Display| ProveError::Away(error.to_string());
+        let hash = *blake3::hash(proof).as_bytes();
+        let mut file = hash;
+        let mut encrypted_proof = None;
+        let mut encrypted_hash = None;
+        if let Some(key) = &self.data_key {
+            file = key.file_digest(&hash);
+            encrypted_proof = Some(
+                key.seal(&file_name(&file), proof)
+                    .map_err(|error| retry_later(&error))?,
+            );
+            encrypted_hash = Some(
+                key.seal_line(HASH_CONTEXT, &hex::encode(hash))
+                    .map_err(|error| retry_later(&error))?,
+            );
+        }
+        write_private(
+            &self.path(&file),
+            encrypted_proof.as_deref().unwrap_or(proof),
+        )
+        .map_err(|error| retry_later(&error))?;
         Ok(Event::Proved {
             file,
             bytes: proof.len() as u64,
+            encrypted_hash,
         })
     }
 

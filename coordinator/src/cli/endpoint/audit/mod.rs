@@ -12,7 +12,7 @@ mod verdict;
 
 use super::args::{AuditArgs, AuditCommand, Randomness};
 use super::randomness::{self, SignatureSource};
-use super::{audit_check, state_folder};
+use super::{audit_check, log_key, state_folder};
 use crate::cli::encryption::{self, Recipients, encrypt_bytes};
 use crate::cli::exit::Failure;
 use crate::cli::home::{Home, name_of, write_atomic};
@@ -20,8 +20,8 @@ use crate::cli::output::{Out, hex};
 use crate::cli::secrets::loaded;
 use crate::cli::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 pub use assess::Assessor;
-use obelysk_endpoint::audit::{Report, Scope, check, folder_reader, render, sample_log};
-use obelysk_endpoint::log::{self, LogError};
+use obelysk_endpoint::audit::{Report, Scope, check, folder_reader, render, sample_log_with_key};
+use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_node::ModelFolder;
 use private::ReportEncryption;
 use rerun::ModelAnswers;
@@ -70,12 +70,9 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
             Scope::OperatorRerun
         },
     )?;
-    let report = select_sample(
-        out,
-        &state_folder(home, args.folder.as_ref().or(args.state.as_ref())).join("log"),
-        args,
-        randomness,
-    )?;
+    let state = state_folder(home, args.folder.as_ref().or(args.state.as_ref()));
+    let data_key = log_key::unlock(home, &state, args.identity.as_deref())?;
+    let report = select_sample(out, &state.join("log"), data_key.as_ref(), args, randomness)?;
     let encryption = stores
         .is_private()
         .then(|| ReportEncryption::new(out, home, &args.recipient));
@@ -326,6 +323,7 @@ fn reuse_proof(
 fn select_sample(
     out: &Out,
     log: &Path,
+    data_key: Option<&DataKey>,
     args: &AuditArgs,
     randomness_choice: &Randomness,
 ) -> Result<Report, Failure> {
@@ -358,8 +356,9 @@ fn select_sample(
         signature: args.drand_signature.as_deref(),
     };
     let (randomness, drand) = randomness::resolve(out, randomness_choice, source, checkpoint)?;
-    let report = sample_log(
+    let report = sample_log_with_key(
         log,
+        data_key,
         checkpoint.map(|signed| signed.size).or(size),
         &randomness,
         args.sample,
