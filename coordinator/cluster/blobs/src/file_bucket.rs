@@ -13,8 +13,10 @@ use super::bucket_config::{BucketLocation, Credentials};
 use super::objects::{Fault, ObjectBackend as _};
 use super::{BlobError, StoreSettings};
 
-/// Size of a part of a streamed file. Servers accept parts from 5 MiB, and 10,000 of them.
-const PART_BYTES: u64 = 8 << 20;
+/// Size of a part of a streamed upload: the smallest that servers accept. They take 10,000 parts.
+const PART_BYTES: u64 = 5 << 20;
+/// Size of a part of a streamed download. It is smaller, because the client copies a response.
+const RANGE_BYTES: u64 = 1 << 20;
 
 /// A bucket and key prefix used as a plain file store.
 #[derive(Debug)]
@@ -101,7 +103,7 @@ impl FileBucket {
         let limit = max_bytes.saturating_add(1);
         let mut offset = 0;
         loop {
-            let range = offset..limit.min(offset + PART_BYTES);
+            let range = offset..limit.min(offset + RANGE_BYTES);
             let (part, length) = match self.bucket.read_range(name, range).await {
                 Err(Fault::Missing) => return Ok(false),
                 result => result.map_err(|fault| fault.into_error(&self.location, 0, 0))?,

@@ -4,12 +4,12 @@
 
 use super::backend::{ContentStore, ReportUpload, Store, StoreError};
 use super::local_file::LocalFile;
-use crate::cli::cluster::{Runtime, runtime};
 use crate::cli::exit::Failure;
 use crate::cli::output::hex;
 use crate::cli::secrets::loaded::variable;
 use obelysk_coordinator::blobs::{BlobError, FileBucket, StoreSettings};
 use ring::digest::{Context, SHA256};
+use tokio::runtime::{Builder, Runtime};
 
 /// Environment variables with the credentials. Both must be set.
 const KEY_VARIABLES: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
@@ -64,7 +64,8 @@ impl BucketStore {
         };
         let client = FileBucket::new(&settings, variable)?;
         Ok(Self {
-            runtime: runtime()?,
+            // Worker threads would each retain freed parts, which raises the peak memory.
+            runtime: Builder::new_current_thread().enable_all().build()?,
             client,
             name: format!("{url}{endpoint_suffix}"),
             url,
