@@ -58,6 +58,8 @@ pub struct EndpointOptions {
     pub hidden_sampling: HiddenSampling,
     /// The accelerators of the models that do not generate on the CPU, by model name.
     pub accelerators: BTreeMap<String, Offload<'static>>,
+    /// The key of a log that is encrypted at rest.
+    pub data_key: Option<crate::log::DataKey>,
 }
 
 /// A running API server.
@@ -125,10 +127,11 @@ impl Endpoint {
             cluster,
             hidden_sampling,
             accelerators,
+            data_key,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
-        let tls = load_tls(&config)?;
+        let tls = load_tls(&config.tls_cert, &config.tls_key)?;
         let lock = FolderLock::take(folder)?;
         let listen = config.listen;
         let listen_error = |source| EndpointError::Listen { listen, source };
@@ -139,13 +142,14 @@ impl Endpoint {
             wait: Duration::from_secs(config.batch_wait_s),
             rows: config.batch_tokens,
         };
-        let (log, lines) = Log::open(&folder.join(LOG_FOLDER))?;
+        let (log, lines) = Log::open_with_key(&folder.join(LOG_FOLDER), data_key.as_ref())?;
         erase::finish(folder)?;
         let seed_signer = Arc::new(SeedSigner::open(folder)?);
         let model_ids: Vec<_> = models.iter().map(|model| model.registered.id()).collect();
-        let proofs = Proofs::restore(
+        let proofs = Proofs::restore_with_key(
             folder,
             &folder.join(LOG_FOLDER),
+            data_key.as_ref(),
             &lines,
             &model_ids,
             batching,
@@ -226,20 +230,19 @@ impl Endpoint {
 }
 
 /// Loads the TLS certificate and key, if they are configured.
-fn load_tls(config: &EndpointConfig) -> Result<Option<TlsAcceptor>, EndpointError> {
-    if config.tls_cert.as_os_str().is_empty() {
+pub fn load_tls(tls_cert: &Path, tls_key: &Path) -> Result<Option<TlsAcceptor>, EndpointError> {
+    if tls_cert.as_os_str().is_empty() {
         return Ok(None);
     }
     let invalid = |field, path: &Path, cause: &dyn std::fmt::Display| EndpointError::Config {
         field,
         cause: format!("({}) cannot be used: {cause}", path.display()),
     };
-    let certificates = CertificateDer::pem_file_iter(&config.tls_cert)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let certificates =
-        certificates.map_err(|error| invalid("tls_cert", &config.tls_cert, &error))?;
-    let key = PrivateKeyDer::from_pem_file(&config.tls_key)
-        .map_err(|error| invalid("tls_key", &config.tls_key, &error))?;
+        CertificateDer::pem_file_iter(tls_cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let certificates = certificates.map_err(|error| invalid("tls_cert", tls_cert, &error))?;
+    let key = PrivateKeyDer::from_pem_file(tls_key)
+        .map_err(|error| invalid("tls_key", tls_key, &error))?;
     let server = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions();
     let server = server.and_then(|server| {
@@ -248,7 +251,7 @@ fn load_tls(config: &EndpointConfig) -> Result<Option<TlsAcceptor>, EndpointErro
             .with_single_cert(certificates, key)
     });
     Ok(Some(TlsAcceptor::from(Arc::new(server.map_err(
-        |error| invalid("tls_cert", &config.tls_cert, &error),
+        |error| invalid("tls_cert", tls_cert, &error),
     )?))))
 }
 

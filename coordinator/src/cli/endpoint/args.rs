@@ -69,6 +69,13 @@ pub struct EndpointArgs {
     /// State folder for the answer log, proofs and API keys [default: `serve` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
+    /// Encrypt the texts and proofs of a new state folder at rest. It then stays encrypted.
+    #[arg(long)]
+    pub encrypt_log: bool,
+    /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+    /// folder].
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<PathBuf>,
     /// Settings file; see configs/serve.toml for an example.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -270,6 +277,10 @@ pub enum LogCommand {
         /// `entry`. Can be repeated.
         #[arg(long, value_name = "NUMBER:HASH", value_parser = parse_entry)]
         entry: Vec<(u64, String)>,
+        /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+        /// folder].
+        #[arg(long, value_name = "FILE")]
+        identity: Option<PathBuf>,
         /// The server's state folder, or a folder with an unpacked `log export` archive.
         #[command(flatten)]
         of: StateArgs,
@@ -286,6 +297,10 @@ pub enum LogCommand {
         /// Tar archive to write.
         #[arg(long)]
         out: PathBuf,
+        /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+        /// folder].
+        #[arg(long, value_name = "FILE")]
+        identity: Option<PathBuf>,
         /// The server's state folder.
         #[command(flatten)]
         of: StateArgs,
@@ -326,6 +341,10 @@ pub struct AuditArgs {
     /// The server's state folder, as for `serve` and `log`; an alternative to FOLDER.
     #[arg(long, value_name = "DIR", conflicts_with = "folder")]
     pub state: Option<PathBuf>,
+    /// File from `age-keygen` with the key of an encrypted log [default: `age.key` in the home
+    /// folder].
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<PathBuf>,
     /// The log root that the auditor received, as printed by `log check`. Answers logged later are
     /// excluded [default: the whole log].
     #[arg(long, value_name = "ANSWERS:HASH", value_parser = parse_entry, conflicts_with_all = ["size", "checkpoint"])]
@@ -384,6 +403,13 @@ pub struct AuditArgs {
     /// Options for uploading a copy of the report.
     #[command(flatten)]
     pub keep: StoreArgs,
+    /// Coordinator of the cluster whose relay stores the report [default: the cluster that this
+    /// home folder belongs to].
+    #[arg(long, value_name = "ADDRESS", requires = "store")]
+    pub coordinator: Option<String>,
+    /// Credential file for that cluster, from `client create`.
+    #[arg(long, value_name = "FILE", requires = "store")]
+    pub client: Option<PathBuf>,
     /// File from `secrets encrypt` with credentials for the stores, used for environment variables
     /// that are not set.
     #[arg(long, value_name = "FILE")]
@@ -393,14 +419,39 @@ pub struct AuditArgs {
 /// Options for uploading a report in addition to writing it locally.
 #[derive(Clone, Debug, Default, Args)]
 pub struct StoreArgs {
-    /// Also upload the report and its proofs to this store: dir:PATH, s3://BUCKET/PREFIX,
-    /// https://HOST/PATH/, ipfs:ADDRESS (an IPFS node) or arweave:HOST. Can be repeated; the first
-    /// available store receives all files.
+    /// Also upload the report and its proofs to this store: auto (Irys, a marketplace or the
+    /// cluster's relay, whichever is set up), irys, marketplace, relay, dir:PATH,
+    /// s3://BUCKET/PREFIX, https://HOST/PATH/, ipfs:ADDRESS (an IPFS node) or arweave:HOST. Can be
+    /// repeated; the first available store receives all files.
     #[arg(long, value_name = "URL")]
     pub store: Vec<String>,
-    /// Allow uploading an unencrypted report to a public, permanent store (IPFS or Arweave).
+    /// Whether to encrypt the whole report before uploading it [default: private for auto, irys,
+    /// marketplace and relay; public for other stores].
+    #[arg(long, value_enum, requires = "store")]
+    pub privacy: Option<Privacy>,
+    /// Allow uploading an unencrypted report to a public, permanent store, such as Arweave.
     #[arg(long = "permanent", alias = "for-ever", requires = "store")]
     pub for_ever: bool,
+}
+
+/// Values of `--privacy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Privacy {
+    /// Upload the files as they are.
+    Public,
+    /// Encrypt every file to `--recipient`, or else to `age.key` in the home folder, which is
+    /// created on first use.
+    Private,
+}
+
+impl Privacy {
+    /// Returns the value as it is written on the command line.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Public => "public",
+            Self::Private => "private",
+        }
+    }
 }
 
 /// Subcommands of `audit`.
@@ -414,7 +465,7 @@ pub enum AuditCommand {
 /// Arguments of `audit check`.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
-    /// Path of `report.json`.
+    /// Path of `report.json`, or of `report.json.age` from a private upload.
     pub report: PathBuf,
     /// Registered name or folder of the model, or a `registered.obr` file. Weights are not needed.
     /// Can be repeated.
@@ -435,7 +486,7 @@ pub struct CheckArgs {
     #[arg(long, value_name = "KEY")]
     pub log_key: Option<LogKey>,
     /// File from `age-keygen` with your secret key, for an encrypted report [default: the key in
-    /// $OBELYSK_SECRETS_KEY].
+    /// $OBELYSK_SECRETS_KEY; for `report.json.age`, `age.key` in the home folder].
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
     /// The randomness that you chose: hexadecimal, or `drand:ROUND`. Without it, the answers are

@@ -52,7 +52,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             CLUSTER,
             ("Steps", "benchmark resume-from new skip-setup no-audit"),
-            ("Audit report", "recipient store permanent"),
+            ("Audit report", "recipient store privacy permanent"),
             (
                 "On-chain submission",
                 "submit dry-run contract network rpc account max-fee paymaster",
@@ -81,7 +81,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
             ("Checks", "evaluate check prove proof nodes"),
             SEED_POLICY,
-            ("Report", "recipient out store permanent secrets"),
+            (
+                "Report",
+                "recipient out store privacy permanent coordinator client secrets",
+            ),
         ],
     ),
     (
@@ -99,7 +102,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Network",
                 "listen fallback-listen advertise peer-listen metrics-listen",
             ),
-            ("Storage", "state store"),
+            ("Storage", "state store relay relay-config"),
             (
                 "On-chain submission",
                 "submit contract network rpc max-fee paymaster",
