@@ -394,21 +394,26 @@ fn overloaded_or_rate_limited_requests_are_retried() {
         behaviour.refusal_header = Some(("ratelimit", r#""api";r=0;t=0"#.to_owned()));
     });
     let started = Instant::now();
-    fixture.assert_complete(&fixture.fetch(&fixture.hub()).unwrap());
+    let (notices, waits) = std::sync::mpsc::channel();
+    fixture.assert_complete(
+        &fixture
+            .fetch(&fixture.hub().with_wait_notices(notices))
+            .unwrap(),
+    );
     assert!(started.elapsed() >= Duration::from_secs(1));
+    assert_eq!(waits.try_recv(), Ok(Duration::from_secs(1)));
     std::fs::remove_dir_all(fixture.dest()).unwrap();
-    // If the required wait is minutes long, the fetch fails with a message instead of blocking
-    // silently.
+    // If the required wait is longer than one of the hub's windows, the fetch fails with a message.
     fixture.server.set(|behaviour| {
         behaviour.refusal = Some(("/api/", 429, ""));
         behaviour.refusal_count = usize::MAX;
-        behaviour.refusal_header = Some(("ratelimit", r#""api";r=0;t=250"#.to_owned()));
+        behaviour.refusal_header = Some(("ratelimit", r#""api";r=0;t=900"#.to_owned()));
     });
     let error = fixture.fetch(&fixture.hub()).unwrap_err();
     let text = error.to_string();
     assert!(
         matches!(error, FetchError::Interrupted { .. })
-            && text.contains("wait 251 s")
+            && text.contains("wait 901 s")
             && text.contains("HF_TOKEN"),
         "{text}"
     );

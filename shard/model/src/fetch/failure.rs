@@ -6,8 +6,8 @@ use ureq::Body;
 use ureq::http::{HeaderMap, Response};
 
 /// Longest wait before a retry. If the hub demands a longer wait, the request fails and the error
-/// reports the wait.
-pub const MAX_WAIT: Duration = Duration::from_secs(60);
+/// reports the wait. The hub counts requests in windows of 300 s, to which a second is added.
+pub const MAX_WAIT: Duration = Duration::from_secs(301);
 /// The hub's error message for an unknown token, which it sends for public models too.
 const BAD_TOKEN_MESSAGE: &str = "Invalid credentials in Authorization header";
 /// The hub's error message for a model that was taken down.
@@ -168,6 +168,8 @@ mod tests {
         // These headers are on every response. They only explain the failure when the quota is used
         // up.
         assert_eq!(wait("ratelimit", r#""api";r=499;t=55"#), None);
+        let whole_window = wait("ratelimit", r#""api";r=0;t=300"#);
+        assert!(whole_window.is_some_and(|seconds| seconds <= MAX_WAIT.as_secs()));
         assert_eq!(wait("retry-after", "3"), Some(3));
         assert_eq!(wait("retry-after", "Wed, 21 Oct 2026 07:28:00 GMT"), None);
     }

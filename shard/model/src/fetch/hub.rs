@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 use ureq::http::{Response, Uri, header};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -43,6 +44,8 @@ pub struct Hub {
     offline: Option<&'static str>,
     pub(super) cache: Option<PathBuf>,
     first_retry_pause: Duration,
+    /// Receives each wait that the hub demands.
+    wait_notices: Option<Sender<Duration>>,
     pub(super) agent: Agent,
 }
 
@@ -174,6 +177,7 @@ impl Hub {
             offline: None,
             cache,
             first_retry_pause: Duration::from_secs(1),
+            wait_notices: None,
             agent: config.new_agent(),
         }
     }
@@ -188,12 +192,25 @@ impl Hub {
         }
     }
 
+    /// Announces on `notices` each wait that the hub demands, which can last minutes.
+    #[must_use]
+    pub fn with_wait_notices(self, notices: Sender<Duration>) -> Self {
+        Self {
+            wait_notices: Some(notices),
+            ..self
+        }
+    }
+
     /// Waits before a retry, after `failures` consecutive requests made no progress. Returns false
     /// if the request should not be retried.
     pub(super) fn wait_before_retry(&self, failures: u32, last_failure: &TransientFailure) -> bool {
         let should_retry =
             failures < MAX_ATTEMPTS && last_failure.retry_after.is_none_or(|wait| wait <= MAX_WAIT);
         if should_retry && failures > 0 {
+            if let (Some(notices), Some(wait)) = (&self.wait_notices, last_failure.retry_after) {
+                // The retry does not depend on anybody listening.
+                let _ = notices.send(wait);
+            }
             std::thread::sleep(
                 last_failure
                     .retry_after

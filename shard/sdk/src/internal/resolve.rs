@@ -211,7 +211,20 @@ pub fn fetch_into(host: &dyn Host, source: &Source, dest: &Path) -> Result<Recor
         bar.set_position(p.done);
         bar.set_message(p.file);
     };
-    let record = fetch(source, dest, &Hub::from_env(), &mut progress);
+    let (notices, waits) = std::sync::mpsc::channel::<std::time::Duration>();
+    let record = std::thread::scope(|scope| {
+        // The thread ends when the hub, and with it the sender, is dropped.
+        scope.spawn(move || {
+            for wait in waits {
+                host.note(&format!(
+                    "the hub is busy or limits requests: waiting {} s",
+                    wait.as_secs()
+                ));
+            }
+        });
+        let hub = Hub::from_env().with_wait_notices(notices);
+        fetch(source, dest, &hub, &mut progress)
+    });
     bar.finish();
     Ok(record?)
 }
