@@ -154,8 +154,15 @@ impl KeyFile {
             return Err(KeysError::Name(options.name));
         }
         let secret = generate_secret()?;
+        // The id names the owner of proofs and reports, and is short enough to repeat by chance.
+        let id = loop {
+            let id = hex::encode(random::<4>().ok_or(KeysError::Randomness)?);
+            if keys.iter().all(|key| key.id != id) {
+                break id;
+            }
+        };
         let entry = KeyEntry {
-            id: hex::encode(random::<4>().ok_or(KeysError::Randomness)?),
+            id,
             name: options.name,
             sha256: hash(&secret),
             created_unix_s: unix_now(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Maximum total size of the JSON bodies that are in memory at a time.
+/// Maximum total size of the JSON bodies that one group of routes has in memory at a time.
 pub const BUDGET_BYTES: usize = 32 << 20;
 /// Time allowed for one body: a full part at 14 kB/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(300);

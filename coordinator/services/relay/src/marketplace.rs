@@ -42,7 +42,7 @@ pub async fn register(
     body: Body,
 ) -> Result<Response, ApiError> {
     let mut body = BodyReader::new(body, MAX_REGISTRATION_BYTES);
-    let registration = body.json::<Registration>(&service.body_budget).await;
+    let registration = body.json::<Registration>(&service.marketplace_budget).await;
     body.finish().await;
     let (registration, _permit) = registration?;
     let secret = presented_key(&headers).ok_or(RequestError::RegistrationClosed)?;
@@ -66,7 +66,7 @@ pub async fn upload(
     let mut body = BodyReader::new(body, MAX_UPLOAD_BYTES);
     let result = async {
         let owner = service.authenticate(&headers).await?;
-        let (upload, _permit) = body.json::<Upload>(&service.body_budget).await?;
+        let (upload, _permit) = body.json::<Upload>(&service.marketplace_budget).await?;
         let stored = service.run(move |service| {
             store(&service.storage, &owner, upload).inspect(|_| service.wake_forwarder())
         });

@@ -17,6 +17,9 @@ use std::sync::Arc;
 const KEY_CONTEXT: &str = "obelysk relay member key 1";
 /// Number of bytes of a machine id's digest that name its key.
 const MACHINE_NAME_BYTES: usize = 12;
+/// Number of keys at which machines can no longer register themselves. Each key has its own quota,
+/// and all keys are in memory.
+const MAX_KEYS_FOR_REGISTRATION: usize = 1000;
 
 /// Tells whether the cluster currently accepts the member with this id.
 pub type Membership = Arc<dyn Fn(NodeKeyId) -> bool + Send + Sync>;
@@ -104,11 +107,11 @@ impl Owners {
             hex::encode(&digest.as_bytes()[..MACHINE_NAME_BYTES])
         );
         let keys = self.key_file.read().map_err(RequestError::storage)?;
-        if keys
-            .iter()
-            .rfind(|key| key.name == name)
-            .is_some_and(|key| key.revoked)
-        {
+        let is_refused = match keys.iter().rfind(|key| key.name == name) {
+            Some(key) => key.revoked,
+            None => keys.len() >= MAX_KEYS_FOR_REGISTRATION,
+        };
+        if is_refused {
             return Err(RequestError::RegistrationClosed);
         }
         match self.key_file.create(NewKey {

@@ -93,6 +93,7 @@ impl Relay {
             forward_signal,
             operations: Arc::new(Semaphore::new(MAX_OPERATIONS)),
             body_budget: Semaphore::new(BUDGET_BYTES),
+            marketplace_budget: Semaphore::new(BUDGET_BYTES),
             _folder_lock: folder_lock,
         });
         // Both jobs survive a kill at any point, so shutdown does not wait for their threads.

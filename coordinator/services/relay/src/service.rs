@@ -25,6 +25,9 @@ pub struct Service {
     pub operations: Arc<Semaphore>,
     /// One permit for each byte of the JSON bodies that are in memory.
     pub body_budget: Semaphore,
+    /// The same for the marketplace's routes. Their bodies are large, so a few slow ones would
+    /// otherwise hold up every upload.
+    pub marketplace_budget: Semaphore,
     /// Held for as long as any thread can write, so that only one process uses the folder.
     pub _folder_lock: FolderLock,
 }

@@ -51,7 +51,7 @@ pub fn discover(
 
 /// Selects the given file, or else the home folder's credential as a client, an administrator or a
 /// node, in this order. Of several nodes, the first by name is used.
-fn find_credential(
+pub fn find_credential(
     home: &Home,
     coordinator: Option<&CoordinatorAddress>,
     client_file: Option<&Path>,

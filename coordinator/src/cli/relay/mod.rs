@@ -11,7 +11,7 @@ use super::home::Home;
 use super::output::Out;
 use super::serve::read_settings;
 use args::{RelayCommand, RelayFolderArgs, RelayKeyCommand};
-pub use discover::discover;
+pub use discover::{discover, find_credential};
 use obelysk_coordinator::Admissions;
 pub use obelysk_coordinator::server::relay_access::RelayAccess;
 use obelysk_coordinator::server::relay_access::{KeyIssuer, KeyRequest};

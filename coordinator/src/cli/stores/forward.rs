@@ -38,7 +38,16 @@ impl Forwarder for ArweaveStore {
     fn forward(&self, file: &Path) -> Result<String, String> {
         let file =
             LocalFile::open(file).map_err(|error| format!("cannot read the file: {error}"))?;
-        self.upload_file(&file)
-            .map_err(|error| format!("{} {error}", Store::label(self)))
+        let address = self
+            .upload_file(&file)
+            .map_err(|error| format!("{} {error}", Store::label(self)))?;
+        if !self.has_secret_locations() {
+            return Ok(address);
+        }
+        // Owners see the result, so they get only the id in `SECRET_PATH/tx/ID/data`.
+        Ok(format!(
+            "Irys item {}",
+            address.rsplit('/').nth(1).unwrap_or_default()
+        ))
     }
 }

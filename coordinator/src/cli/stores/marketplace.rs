@@ -114,14 +114,13 @@ impl MarketplaceStore {
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
-        let id = response.body["arweaveTxId"]
-            .as_str()
-            .or(response.body["id"].as_str());
+        let id = response.body["arweaveTxId"].as_str();
         id.filter(is_id)
             .map(|id| format!("ar://{id}"))
             .ok_or_else(|| {
                 StoreError::Refused(format!(
-                    "does not respond like a marketplace: check {MARKETPLACE_URL_VARIABLE}"
+                    "did not confirm the upload with an Arweave transaction, so it does not \
+                     respond like a marketplace: check {MARKETPLACE_URL_VARIABLE}"
                 ))
             })
     }

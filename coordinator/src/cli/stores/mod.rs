@@ -251,7 +251,10 @@ fn describe_upload(store: &dyn Store, manifest: &StorageManifest) -> Uploaded {
     Uploaded {
         store: store.label(),
         report: report.filter(|_| !store.has_secret_locations()),
-        page: manifest.page.clone(),
+        page: manifest
+            .page
+            .clone()
+            .filter(|_| !store.has_secret_locations()),
         key_file: None,
     }
 }

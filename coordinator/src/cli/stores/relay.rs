@@ -11,7 +11,7 @@ use super::store_url::StoreUrl;
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::Home;
 use crate::cli::output::format_size;
-use crate::cli::relay::discover;
+use crate::cli::relay::{discover, find_credential};
 use obelysk_node::CoordinatorAddress;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -121,10 +121,9 @@ impl<'a> Relay<'a> {
         } else if size.total_bytes > limits.remaining_bytes || limits.remaining_reports == 0 {
             format!(
                 "has a quota of {} and {} reports left for you, and the report needs about \
-                 {needed}: delete reports at {}storage, or ask its operator to raise the quota",
+                 {needed}: delete reports on its page, or ask its operator to raise the quota",
                 format_size(limits.remaining_bytes),
-                limits.remaining_reports,
-                self.url.base()
+                limits.remaining_reports
             )
         } else {
             return Ok(());
@@ -280,13 +279,22 @@ impl RelayStore {
     /// The coordinator's address is malformed.
     pub fn new(cluster: &ClusterSelection, allows_permanent: bool) -> Result<Self, Failure> {
         let address = cluster.coordinator.as_deref();
+        let coordinator = address.map(str::parse).transpose()?;
+        // A report that was stored for one member is not stored for another. An unusable credential
+        // is reported when the relay is needed.
+        let credential = find_credential(
+            &cluster.home,
+            coordinator.as_ref(),
+            cluster.client_file.as_deref(),
+        );
+        let name = match credential {
+            Ok(Some(credential)) => format!("relay of member {}", credential.id()),
+            _ => "relay".to_owned(),
+        };
         Ok(Self {
             cluster: cluster.clone(),
-            coordinator: address.map(str::parse).transpose()?,
-            name: address.map_or_else(
-                || "relay".to_owned(),
-                |address| format!("relay of {address}"),
-            ),
+            coordinator,
+            name,
             allows_permanent,
         })
     }

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// File name of the manifest in the report's folder.
 pub const FILE: &str = "stored.json";
+/// The file by which a private report is recognised.
+const PRIVATE_REPORT: &str = "report.json.age";
 /// Value of the manifest's `format` key: the name and version of this file format.
 const FORMAT: &str = "obelysk.stored/1";
 /// Size limit for the manifest, far above the size of any report's file list.
@@ -144,7 +146,18 @@ impl StorageManifest {
             .files
             .iter()
             .filter(|file| !except.contains(&file.name) && file.is_intact(folder));
-        let paths: Vec<PathBuf> = old_files.map(|file| folder.join(&file.name)).collect();
+        // A private report lists only the encrypted copies of its files. The readable originals go
+        // with them.
+        let is_private = self.files.iter().any(|file| file.name == PRIVATE_REPORT);
+        let paths: Vec<PathBuf> = old_files
+            .flat_map(|file| {
+                let original = file.name.strip_suffix(".age").filter(|_| is_private);
+                let original = original.filter(|name| !except.iter().any(|kept| kept == name));
+                original.into_iter().chain([file.name.as_str()])
+            })
+            .map(|name| folder.join(name))
+            .filter(|path| path.is_file())
+            .collect();
         Ok(paths.iter().try_for_each(std::fs::remove_file)?)
     }
 
@@ -183,5 +196,37 @@ impl StorageManifest {
     /// Writes the manifest atomically.
     pub fn write(&self, folder: &Path) -> Result<(), Failure> {
         write_atomic(&folder.join(FILE), &serde_json::to_vec_pretty(self)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replacing_a_private_report_removes_its_readable_proofs() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let encrypted = ["proof-1.obk.age", PRIVATE_REPORT];
+        for name in encrypted
+            .into_iter()
+            .chain(["proof-1.obk", "report.json", "notes.txt"])
+        {
+            std::fs::write(folder.path().join(name), name).expect("written");
+        }
+        let names = encrypted.into_iter().map(str::to_owned);
+        let Ok(manifest) = StorageManifest::new(folder.path(), names, String::new(), Value::Null)
+        else {
+            panic!("the files exist")
+        };
+        assert!(
+            manifest
+                .remove_files(folder.path(), &["report.json".to_owned()])
+                .is_ok()
+        );
+        let entries = std::fs::read_dir(folder.path()).expect("listed");
+        let left: BTreeSet<_> = entries
+            .map(|entry| entry.expect("listed").file_name())
+            .collect();
+        assert_eq!(Vec::from_iter(left), ["notes.txt", "report.json"]);
     }
 }
