@@ -91,7 +91,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                     .take();
                 self.caches.committed_hidden.remove(&item.cache_key);
                 let committed = cached.map_or_else(commit, Ok)?;
-                check_root(root, committed.root())?;
+                let committed_root = committed.root();
+                check_root(root, committed_root)?;
                 // Only one challenge may ever be drawn under a permit's id (its ticket).
                 bind_seed(&model_folder, &permit.ticket, &job.seed).map_err(engine_error)?;
                 progress(500);
@@ -108,7 +109,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                     &model.registered,
                     &job.statement,
                     ForkSeeds::new(job.seed),
-                    SegmentInstance::new(item.segment, &circuit, root),
+                    SegmentInstance::new(item.segment, &circuit, committed_root),
                     SegmentBoundaries::default()
                         .with_incoming(&boundaries.0)
                         .with_outgoing(&boundaries.1),
