@@ -81,7 +81,8 @@ fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8
     let segments = segment_count(descriptor) as u32;
     for segment in 0..segments {
         // Only the last segment of an encoder has an output.
-        let channels = descriptor.width() as usize * usize::from(segment + 1 == segments);
+        let has_output = segment + 1 == segments && !descriptor.generates();
+        let channels = descriptor.width() as usize * usize::from(has_output);
         let run = |kind| run(engine, spec, kind, segment, &state, &[]).unwrap();
         let commit = CommitBlob::decode(&run(WorkKind::Commit), channels).unwrap();
         challenge.roots.push(commit.root);
