@@ -146,8 +146,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     let models: Vec<_> = models.into_iter().chain(calibration).collect();
     // An explicit `--model` list means that the node must not download other models.
     let may_fetch = config.fetch_models_bytes > 0 && args.model.is_empty() && !args.tied;
-    // Each GPU (card) or group runs its own node, so every node after the first needs its own
-    // identity.
+    // Each GPU or group runs its own node, so every node after the first needs its own identity.
     let other_stores = (2..=configs.len())
         .map(|n| IdentityStore::folder(&folder.join("cards").join(n.to_string())));
     let stores = std::iter::once(Ok(first_store))

@@ -94,10 +94,10 @@ function reportCard(report, isOpen) {
   const remove = button("Delete", async () => {
     if (!confirm(`Delete "${report.name}" from this relay? Forwarded copies stay.`)) return;
     await request(`reports/${report.id}`, "DELETE");
-    card.remove();
+    reportElement.remove();
     await showQuota();
   });
-  const card = element(
+  const reportElement = element(
     "article",
     "",
     element("div", "row", element("h3", "", report.name), remove),
@@ -105,7 +105,7 @@ function reportCard(report, isOpen) {
     ...(forwarding ? [element("p", "none", forwarding)] : []),
     files,
   );
-  return card;
+  return reportElement;
 }
 
 async function showQuota() {

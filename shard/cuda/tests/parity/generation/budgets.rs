@@ -1,10 +1,9 @@
 //! Limits the work of one generated token of Llama 3 8B.
 
 use super::traffic::TrafficCounter;
-use crate::devices::{available_or_skip, cache_folder};
+use crate::devices::available_or_skip;
 use obelysk_cuda::Device;
 use obelysk_cuda::device::QUEUED_BYTES;
-use obelysk_cuda::estimate::{GpuSpec, Tracer};
 use obelysk_cuda::generation::{GenerationGpu, Generator};
 use obelysk_cuda::gpu::compile;
 use obelysk_cuda::host::Host;
@@ -124,14 +123,4 @@ fn a_token_reads_little_more_than_the_weights_and_the_cache() {
         println!("{name}: {bytes} bytes, {ratio:.3} times the minimum");
         assert!((1.0..=MAX_READ_RATIO).contains(&ratio), "{name}: {ratio}");
     }
-}
-
-#[test]
-#[ignore = "only prints an estimate"]
-fn estimate_of_a_token_on_an_h100() {
-    let tracer = Tracer::new(GpuSpec::named("h100").unwrap(), cache_folder());
-    let tracer = Arc::new(tracer.unwrap());
-    tracer.set_recording(false);
-    generate_token(&tracer, &llama_3_8b(), || tracer.set_recording(true));
-    println!("{:?}", tracer.take_estimate());
 }
