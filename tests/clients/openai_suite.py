@@ -123,8 +123,8 @@ class ErrorsAndSampling(unittest.TestCase):
         several = ask(temperature=1.5, n=3, seed=7, **unproved)
         self.assertEqual([choice.index for choice in several.choices], [0, 1, 2])
         self.assertEqual([proof["seed"] for proof in several.obelysk["proofs"]], [7, 8, 9])
-        greedy = ask(temperature=0.8, top_p=0.9, seed=7, **unproved)
-        self.assertEqual((greedy.obelysk["ignored"], greedy.obelysk["sampling"]), (["seed", "temperature", "top_p"], "greedy"))
+        partly = ask(temperature=0.8, seed=7, model=SAMPLING_MODEL, extra_body={"prove": False, "min_p": 0.05})
+        self.assertEqual((partly.obelysk["ignored"], partly.choices[0].message), (["min_p"], first.choices[0].message))
 
     def test_a_nonce_fixes_the_seed(self) -> None:
         """The manual's recipe gives a signature, and the seed is its hash."""

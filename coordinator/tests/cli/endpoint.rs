@@ -185,7 +185,7 @@ fn a_response_matches_generate_and_is_proved_afterwards() {
     let mut request = chat_request("Hello");
     request["return_token_ids"] = json!(true);
     request["temperature"] = json!(0.7);
-    request["top_p"] = json!(0.9);
+    request["top_k"] = json!(1);
     let response = server.post("/v1/chat/completions", &[], &request);
     assert_eq!(response.status, 200, "{}", response.body);
     let reply = response.json();
@@ -212,7 +212,7 @@ fn a_response_matches_generate_and_is_proved_afterwards() {
     );
     assert_eq!(
         (&reply["obelysk"]["ignored"], &reply["obelysk"]["sampling"]),
-        (&json!(["temperature", "top_p"]), &json!("greedy"))
+        (&json!(["temperature"]), &json!("greedy"))
     );
 
     let id = reply["obelysk"]["proofs"][0]["id"]

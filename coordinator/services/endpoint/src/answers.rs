@@ -95,11 +95,12 @@ pub fn start_generation(
     let (sender, chunks) = channel(CHUNK_BUFFER);
     let slot = Arc::new(slot);
     let mut proofs = Vec::new();
+    let first_id =
+        ProofId(random().ok_or_else(|| ApiError::internal("the system has no randomness"))?);
     for (answer_index, (prompt, (_, original_prompt))) in
         prompts.iter().zip(request.answer_prompts()).enumerate()
     {
-        let id =
-            ProofId(random().ok_or_else(|| ApiError::internal("the system has no randomness"))?);
+        let id = first_id.nth(answer_index);
         proofs.push(id);
         recorder.proofs.announce(id, key_id, model.id);
         let generation = Generation {

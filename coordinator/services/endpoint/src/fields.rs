@@ -3,97 +3,27 @@
 
 use crate::error::ApiError;
 use crate::id::random;
+use crate::log::Kind;
+use crate::parameters::{Fallback, MAX_TOP_LOGPROBS, Parameter, UNSET};
 use crate::seed::{SeedError, SeedSource};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::{SEED_LIMIT, TEMPERATURE_PARTS};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-/// Fields that are dropped silently because they do not change the answer, such as metadata and
-/// storage or billing options.
-const HARMLESS_FIELDS: [&str; 10] = [
-    "metadata",
-    "parallel_tool_calls",
-    "prediction",
-    "prompt_cache_key",
-    "prompt_cache_retention",
-    "reasoning_effort",
-    "service_tier",
-    "store",
-    "tool_choice",
-    "verbosity",
-];
-
-/// Sampling parameters, each with the value at which it is not reported as ignored (NaN: it is
-/// always reported). The greedy token is a valid sample for any value of them.
-const SAMPLING_FIELDS: [(&str, f64); 5] = [
-    ("temperature", 0.0),
-    ("top_p", 1.0),
-    ("top_k", 1.0),
-    ("min_p", 0.0),
-    ("seed", f64::NAN),
-];
-
-/// Unsupported fields that would change the answer, each with its accepted no-op values and a hint
-/// for the client.
-const UNSUPPORTED_FIELDS: [(&str, &[&str], &str); 16] = [
-    ("audio", &[], "answers are text"),
-    (
-        "best_of",
-        &["1"],
-        "greedy decoding gives one answer per prompt: remove it",
-    ),
-    (
-        "echo",
-        &["false"],
-        "the prompt is not repeated: prepend it in the client",
-    ),
-    (
-        "frequency_penalty",
-        &["0", "0.0"],
-        "penalties are not applied: remove it",
-    ),
-    (
-        "function_call",
-        &["\"none\"", "\"auto\""],
-        "function calling is not available: remove it",
-    ),
-    (
-        "functions",
-        &["[]"],
-        "function calling is not available: remove it",
-    ),
-    ("logit_bias", &["{}"], "logits cannot be biased: remove it"),
-    (
-        "logprobs",
-        &["false"],
-        "log probabilities are not returned: remove it",
-    ),
-    ("modalities", &["[\"text\"]"], "answers are text"),
-    (
-        "n",
-        &["1"],
-        "greedy decoding gives one answer per prompt: remove it, or set a `temperature` to sample",
-    ),
-    (
-        "presence_penalty",
-        &["0", "0.0"],
-        "penalties are not applied: remove it",
-    ),
-    (
-        "response_format",
-        &["{\"type\":\"text\"}"],
-        "structured output is not available: describe the format in the prompt",
-    ),
-    ("suffix", &["\"\""], "texts are completed at their end only"),
-    ("tools", &["[]"], "tool calling is not available: remove it"),
-    (
-        "top_logprobs",
-        &["0"],
-        "log probabilities are not returned: remove it",
-    ),
-    ("web_search_options", &[], "web search is not available"),
-];
+/// The options that restrict or describe the choice of each token, checked for type and range.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct TokenOptions {
+    /// Sampling is restricted to this many of the likeliest tokens; at least 1.
+    pub top_k: Option<u32>,
+    /// Sampling is restricted to the likeliest tokens with this much probability; from 0 to below
+    /// 1.
+    pub top_p: Option<f64>,
+    /// If log-probabilities are requested, the number of alternatives to list for each token.
+    pub logprobs: Option<u32>,
+    /// Whether the response repeats the prompt.
+    pub echo: bool,
+}
 
 /// The fields of one request that have not been consumed yet.
 pub struct Fields(Map<String, Value>);
@@ -102,7 +32,7 @@ impl Fields {
     /// Parses a request body.
     ///
     /// # Errors
-    /// The body is not a JSON object.
+    /// The body is not a JSON object, or a known parameter has the wrong type or is out of range.
     pub fn read(body: &[u8]) -> Result<Self, ApiError> {
         let invalid = |error: String| {
             ApiError::invalid_field(
@@ -112,12 +42,22 @@ impl Fields {
             )
         };
         match serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))? {
-            Value::Object(fields) => Ok(Self(fields)),
+            Value::Object(fields) => Self::new(fields),
             other => Err(invalid(format!(
                 "it begins with {}",
                 other.to_string().chars().take(20).collect::<String>()
             ))),
         }
+    }
+
+    fn new(mut fields: Map<String, Value>) -> Result<Self, ApiError> {
+        fields.retain(|_, value| !value.is_null());
+        for (name, value) in &mut fields {
+            if let Some(parameter) = Parameter::named(name) {
+                parameter.check(value)?;
+            }
+        }
+        Ok(Self(fields))
     }
 
     /// Removes and parses an optional field. `null` counts as absent.
@@ -129,7 +69,7 @@ impl Fields {
         name: &str,
         expected_type: &str,
     ) -> Result<Option<T>, ApiError> {
-        let value = self.0.remove(name).filter(|value| !value.is_null());
+        let value = self.0.remove(name);
         let invalid = |_| {
             ApiError::invalid_field(
                 "invalid_type",
@@ -161,19 +101,58 @@ impl Fields {
         self.take(name, expected_type)?.ok_or_else(missing)
     }
 
-    /// Consumes the sampling parameters, if the request asks for supported sampling: a temperature
-    /// that suits fixed-point logits with `fraction_bits` fraction bits, and no truncation by
-    /// `top_p`, `top_k` or `min_p`. Otherwise consumes nothing and returns `None`, for greedy
-    /// decoding: the greedy token is a valid sample for any value of these parameters.
+    /// Reads `top_k`, `top_p`, `logprobs`, `top_logprobs` and `echo` without consuming them, so
+    /// that [`Self::finish`] reports or refuses those that the server does not obey.
+    ///
+    /// # Errors
+    /// `logprobs` has the wrong type for this route, or `top_logprobs` comes without it.
+    pub fn token_options(&self, kind: Kind) -> Result<TokenOptions, ApiError> {
+        let count = |name: &str| {
+            let count = self.0.get(name)?.as_u64()?;
+            Some(u32::try_from(count).unwrap_or(u32::MAX))
+        };
+        let alternatives = count("top_logprobs").unwrap_or(0);
+        let logprobs = match self.0.get("logprobs") {
+            Some(Value::Bool(true)) => Some(alternatives),
+            None | Some(Value::Bool(false)) if alternatives == 0 => None,
+            None | Some(Value::Bool(false)) => {
+                let text = "`top_logprobs` needs `logprobs` to be true";
+                return Err(ApiError::invalid_field(
+                    "invalid_value",
+                    "top_logprobs",
+                    text,
+                ));
+            }
+            Some(_) if kind == Kind::Chat => {
+                let text = "`logprobs` must be true or false: the number goes in `top_logprobs`";
+                return Err(ApiError::invalid_field("invalid_type", "logprobs", text));
+            }
+            Some(_) => {
+                let text = format!("`logprobs` must be an integer from 0 to {MAX_TOP_LOGPROBS}");
+                let count = count("logprobs").filter(|&count| count <= MAX_TOP_LOGPROBS);
+                Some(
+                    count.ok_or_else(|| {
+                        ApiError::invalid_field("invalid_value", "logprobs", text)
+                    })?,
+                )
+            }
+        };
+        let top_p = self.0.get("top_p").and_then(Value::as_f64);
+        Ok(TokenOptions {
+            top_k: count("top_k").filter(|&top_k| top_k > 0),
+            top_p: top_p.filter(|&top_p| top_p < 1.0),
+            logprobs,
+            echo: self.0.get("echo") == Some(&Value::Bool(true)),
+        })
+    }
+
+    /// Consumes `temperature` and `seed`, if the temperature suits fixed-point logits with
+    /// `fraction_bits` fraction bits. Otherwise consumes nothing and returns `None`, for greedy
+    /// decoding.
     pub fn take_sampling(&mut self, fraction_bits: u8) -> Option<Sampling> {
         let number = |name: &str| self.0.get(name).and_then(Value::as_f64);
-        let truncates = |name: &str, no_op_values: &[f64]| {
-            number(name).is_some_and(|value| !no_op_values.contains(&value))
-        };
-        if truncates("top_p", &[1.0])
-            || truncates("top_k", &[0.0, -1.0])
-            || truncates("min_p", &[0.0])
-        {
+        // Either value leaves only the likeliest token.
+        if number("top_k") == Some(1.0) || number("top_p") == Some(0.0) {
             return None;
         }
         // The temperature is stored in thousandths.
@@ -187,17 +166,15 @@ impl Fields {
             return None;
         }
         self.0.remove("temperature");
-        self.0.remove("top_k");
-        if client_seed.is_some() {
-            self.0.remove("seed");
-        }
+        self.0.remove("seed");
         Some(sampling)
     }
 
-    /// Returns the field `seed`, if it is an integer and has not been consumed yet.
+    /// Returns the field `seed`, unless it asks for a random seed or has been consumed.
     pub fn seed(&self) -> Option<u64> {
         self.0
             .get("seed")
+            .filter(|seed| **seed != UNSET)
             .and_then(|seed| seed.as_u64().or(seed.as_i64().map(i64::cast_unsigned)))
     }
 
@@ -247,33 +224,33 @@ impl Fields {
     /// # Errors
     /// A field is unsupported and cannot safely be ignored. With `strict`, this includes sampling
     /// parameters.
-    pub fn finish(mut self, strict: bool) -> Result<Vec<String>, ApiError> {
-        self.0
-            .retain(|name, value| !value.is_null() && !HARMLESS_FIELDS.contains(&name.as_str()));
-        for (name, no_op_values, hint) in UNSUPPORTED_FIELDS {
-            if let Some(value) = self.0.remove(name)
-                && !no_op_values.contains(&value.to_string().as_str())
-            {
-                return Err(ApiError::invalid_field(
-                    "unsupported_parameter",
-                    name,
-                    format!("`{name}` is not supported: {hint}"),
-                ));
-            }
-        }
-        for (name, no_op_value) in SAMPLING_FIELDS {
-            let Some(value) = self.0.get(name) else {
-                continue;
+    pub fn finish(self, strict: bool) -> Result<Vec<String>, ApiError> {
+        let mut ignored = Vec::new();
+        for (name, value) in self.0 {
+            let fallback = match Parameter::named(&name) {
+                Some(parameter) if parameter.is_neutral(&value) => Fallback::Drop,
+                Some(parameter) => parameter.fallback,
+                None => Fallback::Report,
             };
-            if value.as_f64() == Some(no_op_value) {
-                self.0.remove(name);
-            } else if strict {
-                let text =
-                    format!("`{name}` is not supported here: this server uses greedy decoding");
-                return Err(ApiError::invalid_field("unsupported_value", name, text));
+            match fallback {
+                Fallback::Drop => {}
+                Fallback::Refuse(hint) => {
+                    let text = format!("`{name}` is not supported: {hint}");
+                    return Err(ApiError::invalid_field(
+                        "unsupported_parameter",
+                        &name,
+                        text,
+                    ));
+                }
+                Fallback::ReportUnlessStrict if strict => {
+                    let text =
+                        format!("`{name}` is not supported here: this server uses greedy decoding");
+                    return Err(ApiError::invalid_field("unsupported_value", &name, text));
+                }
+                Fallback::Report | Fallback::ReportUnlessStrict => ignored.push(name),
             }
         }
-        Ok(self.0.into_iter().map(|(name, _)| name).collect())
+        Ok(ignored)
     }
 }
 
@@ -295,7 +272,14 @@ mod tests {
             ignored_fields(sampled, false).unwrap(),
             ["seed", "stop_sequence", "temperature"]
         );
-        assert_eq!(ignored_fields(sampled, true), Err("temperature".to_owned()));
+        assert_eq!(ignored_fields(sampled, true), Err("seed".to_owned()));
+        assert_eq!(
+            ignored_fields(r#"{"temperature": 0.7}"#, true),
+            Err("temperature".to_owned())
+        );
+        let llama_cpp_defaults = r#"{"seed": -1, "top_k": 0, "repeat_penalty": 1.0, "grammar": "",
+            "logit_bias": [], "n_probs": 0, "cache_prompt": true, "ignore_eos": false}"#;
+        assert_eq!(ignored_fields(llama_cpp_defaults, true), Ok(Vec::new()));
         assert_eq!(
             ignored_fields(
                 r#"{"temperature": 0, "top_p": 1.0, "response_format": {"type": "text"}}"#,
@@ -306,6 +290,8 @@ mod tests {
         for (name, value) in [
             ("n", "2"),
             ("logprobs", "true"),
+            ("grammar", r#""root ::= x""#),
+            ("tool_choice", r#""required""#),
             ("tools", r#"[{"type": "function"}]"#),
             ("logit_bias", r#"{"5": 1}"#),
         ] {
@@ -329,13 +315,15 @@ mod tests {
             (sampled(700, 3), vec![])
         );
         assert_eq!(
-            parse(r#"{"temperature": 2, "seed": -1, "top_k": -1}"#),
-            (sampled(2000, SEED_LIMIT - 1), vec![])
+            parse(r#"{"temperature": 2, "seed": -2, "top_k": -1}"#),
+            (sampled(2000, SEED_LIMIT - 2), vec![])
         );
         let [(first, _), (second, ignored)] = [
             parse(r#"{"temperature": 1}"#),
             parse(r#"{"temperature": 1, "seed": null}"#),
         ];
+        let random_seed = r#"{"temperature": 1, "seed": -1}"#;
+        assert_ne!(parse(random_seed), parse(random_seed));
         assert!(
             first.is_some() && first != second && ignored.is_empty(),
             "{first:?} {second:?}"
@@ -344,19 +332,63 @@ mod tests {
             r#"{"seed": 3}"#,
             r#"{"temperature": 0, "seed": 3}"#,
             r#"{"temperature": 0.0001, "seed": 3}"#,
-            r#"{"temperature": -1, "seed": 3}"#,
-            r#"{"temperature": 90, "seed": 3}"#,
-            r#"{"temperature": "1", "seed": 3}"#,
-            r#"{"temperature": 0.7, "top_p": 0.9}"#,
+            r#"{"temperature": 0.7, "top_p": 0}"#,
             r#"{"temperature": 0.7, "top_k": 1}"#,
-            r#"{"temperature": 0.7, "min_p": 0.05}"#,
         ] {
             assert_eq!(parse(greedy).0, None, "{greedy}");
         }
+        for name in ["top_p", "min_p", "repeat_penalty"] {
+            assert_eq!(
+                parse(&format!(
+                    r#"{{"temperature": 0.7, "{name}": 0.9, "seed": 3.0}}"#
+                )),
+                (sampled(700, 3), vec![name.to_owned()])
+            );
+        }
+    }
+
+    #[test]
+    fn token_options_follow_each_route() {
+        let parse = |kind, body: &str| {
+            let options =
+                Fields::read(body.as_bytes()).and_then(|fields| fields.token_options(kind));
+            options.map_err(|error| error.param.unwrap())
+        };
         assert_eq!(
-            parse(r#"{"temperature": 0.7, "top_p": 0.9, "seed": 3}"#).1,
-            ["seed", "temperature", "top_p"]
+            parse(
+                Kind::Completion,
+                r#"{"top_k": 40, "top_p": 0.9, "logprobs": 5, "echo": true}"#
+            ),
+            Ok(TokenOptions {
+                top_k: Some(40),
+                top_p: Some(0.9),
+                logprobs: Some(5),
+                echo: true
+            })
         );
+        assert_eq!(
+            parse(
+                Kind::Chat,
+                r#"{"top_k": -1, "top_p": 1, "logprobs": true, "top_logprobs": 3}"#
+            ),
+            Ok(TokenOptions {
+                logprobs: Some(3),
+                ..TokenOptions::default()
+            })
+        );
+        for (kind, body, name) in [
+            (Kind::Chat, r#"{"logprobs": 5}"#, "logprobs"),
+            (Kind::Chat, r#"{"top_logprobs": 5}"#, "top_logprobs"),
+            (
+                Kind::Chat,
+                r#"{"logprobs": true, "top_logprobs": 21}"#,
+                "top_logprobs",
+            ),
+            (Kind::Completion, r#"{"logprobs": 21}"#, "logprobs"),
+            (Kind::Completion, r#"{"logprobs": "5"}"#, "logprobs"),
+        ] {
+            assert_eq!(parse(kind, body), Err(name.to_owned()), "{body}");
+        }
     }
 
     #[test]

@@ -5,6 +5,12 @@ use std::fmt;
 use std::str::FromStr;
 
 const PREFIX: &str = "prf_";
+/// Prefix of a chat completion's id. A response's id ends with the digits of its first proof id.
+pub const CHAT_PREFIX: &str = "chatcmpl-";
+/// Prefix of a text completion's id.
+pub const COMPLETION_PREFIX: &str = "cmpl-";
+/// Prefix of an id in the Responses API.
+pub const RESPONSE_PREFIX: &str = "resp_";
 
 /// Returns fresh random bytes, or `None` if the system's random number generator fails.
 pub fn random<const N: usize>() -> Option<[u8; N]> {
@@ -24,6 +30,28 @@ pub fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 /// Identifies the proof of one answer. It is assigned before the first token is generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProofId(pub [u8; 16]);
+
+impl ProofId {
+    /// Returns the proof id of the answer with this index, in the response whose first proof id
+    /// this is.
+    pub(crate) const fn nth(self, index: usize) -> Self {
+        Self(
+            u128::from_be_bytes(self.0)
+                .wrapping_add(index as u128)
+                .to_be_bytes(),
+        )
+    }
+
+    /// Parses a proof id or a response's id. The latter names the first answer's proof, unless a
+    /// dot and another answer's index follow.
+    pub(crate) fn from_any_id(text: &str) -> Option<Self> {
+        let (id, index) = text.split_once('.').unwrap_or((text, "0"));
+        let digits = [PREFIX, CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX]
+            .iter()
+            .find_map(|prefix| id.strip_prefix(prefix))?;
+        Some(Self(parse_hex(digits)?).nth(index.parse().ok()?))
+    }
+}
 
 impl fmt::Display for ProofId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -45,6 +73,18 @@ impl FromStr for ProofId {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_response_id_names_its_proofs() {
+        let digits = "ff".repeat(16);
+        let find = |id: String| ProofId::from_any_id(&id);
+        for prefix in ["prf_", "chatcmpl-", "cmpl-", "resp_"] {
+            assert_eq!(find(format!("{prefix}{digits}")), Some(ProofId([0xff; 16])));
+        }
+        assert_eq!(find(format!("cmpl-{digits}.1")), Some(ProofId([0; 16])));
+        assert_eq!(find(format!("cmpl-{digits}.x")), None);
+        assert_eq!(find(digits), None);
+    }
 
     #[test]
     fn proof_ids_round_trip_and_malformed_ids_are_rejected() {

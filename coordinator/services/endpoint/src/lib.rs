@@ -24,6 +24,7 @@ pub mod log;
 pub mod messages;
 mod model;
 mod page;
+mod parameters;
 pub mod proofs;
 mod request;
 mod response;

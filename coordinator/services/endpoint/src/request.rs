@@ -1,9 +1,10 @@
 //! Parses request bodies, in the formats that OpenAI's clients send, into a [`Request`].
 
 use crate::error::ApiError;
-use crate::fields::Fields;
+use crate::fields::{Fields, TokenOptions};
 use crate::log::Kind;
 use crate::messages::{self, Roles};
+use crate::parameters::{MAX_CHOICES, UNSET};
 use crate::seed::{Derivation, SeedSource};
 use obelysk_model::chat::Message;
 use obelysk_protocol::circuit::Sampling;
@@ -13,9 +14,8 @@ use serde_json::{Map, Value};
 
 /// Maximum number of stop sequences. OpenAI allows four; other servers allow more.
 const MAX_STOPS: usize = 16;
-/// Maximum `n`, the number of answers per prompt, as at OpenAI. Each answer counts towards the
-/// server's limit of running and queued answers.
-const MAX_CHOICES: usize = 128;
+/// OpenAI's default token limit for a text completion. A chat has none.
+const DEFAULT_COMPLETION_TOKENS: usize = 16;
 /// Maximum number of prompts in one request, as at OpenAI.
 const MAX_PROMPTS: usize = 2048;
 /// Maximum number of answers in one response.
@@ -61,6 +61,8 @@ pub struct Request {
     pub dimensions: Option<usize>,
     /// The sampling parameters; `None` for greedy decoding.
     pub sampling: Option<Sampling>,
+    /// The requested `top_k`, `top_p`, `logprobs` and `echo`.
+    pub token_options: TokenOptions,
     /// The origin of the seed in `sampling`.
     pub seed_source: SeedSource,
     /// One derivation per answer, once the server has derived the seeds. They replace the seed in
@@ -135,6 +137,7 @@ pub fn read(
     let mut fields = Fields::read(body)?;
     let model: String =
         fields.require("model", "the name of a model: GET /v1/models lists them")?;
+    let token_options = fields.token_options(kind)?;
     let has_seed = fields.seed().is_some();
     let sampling = logit_fraction(&model)
         .filter(|_| kind != Kind::Embedding)
@@ -150,31 +153,13 @@ pub fn read(
     } else {
         1
     };
-    if !(1..=MAX_CHOICES).contains(&choices_per_prompt) {
-        return Err(ApiError::invalid_field(
-            "invalid_value",
-            "n",
-            format!("`n` must be 1 to {MAX_CHOICES}"),
-        ));
-    }
     let prompts = match kind {
         Kind::Chat => vec![parse_conversation(&mut fields)?],
         Kind::Completion => parse_prompts("prompt", &mut fields)?,
         Kind::Embedding => parse_prompts("input", &mut fields)?,
     };
-    let max_completion_tokens: Option<usize> = fields.take("max_completion_tokens", number_type)?;
-    let legacy_max_tokens = fields.take("max_tokens", number_type)?;
-    // OpenAI's defaults: no limit for a chat, 16 tokens for a text completion.
-    let max_tokens = max_completion_tokens
-        .or(legacy_max_tokens)
-        .or((kind == Kind::Completion).then_some(16));
-    if max_tokens == Some(0) {
-        return Err(ApiError::invalid_field(
-            "invalid_value",
-            "max_tokens",
-            "`max_tokens` must be at least 1",
-        ));
-    }
+    // Parameters of another route are not consumed, so they are reported as ignored.
+    let generates = kind != Kind::Embedding;
     let options: StreamOptions = fields
         .take(
             "stream_options",
@@ -189,16 +174,32 @@ pub fn read(
         kind,
         model,
         prompts,
-        max_tokens,
-        stops: parse_stops(&mut fields)?,
-        stream: fields.take("stream", flag_type)?.unwrap_or(false),
+        max_tokens: if generates {
+            parse_max_tokens(kind, &mut fields)?
+        } else {
+            None
+        },
+        stops: if generates {
+            parse_stops(&mut fields)?
+        } else {
+            Vec::new()
+        },
+        stream: generates && fields.take("stream", flag_type)?.unwrap_or(false),
         include_usage: options.include_usage,
-        return_ids: fields.take("return_token_ids", flag_type)?.unwrap_or(false),
+        return_ids: generates && fields.take("return_token_ids", flag_type)?.unwrap_or(false),
         user: safety_identifier?.or(user?).unwrap_or_default(),
         prove: fields.take("prove", flag_type)?,
-        base64: parse_encoding_format(&mut fields)?,
-        dimensions: fields.take("dimensions", number_type)?,
+        base64: !generates
+            && fields
+                .take::<String>("encoding_format", "a text")?
+                .is_some_and(|format| format == "base64"),
+        dimensions: if generates {
+            None
+        } else {
+            fields.take("dimensions", number_type)?
+        },
         sampling,
+        token_options,
         seed_source,
         derivations: Vec::new(),
         choices_per_prompt,
@@ -219,20 +220,22 @@ fn parse_stops(fields: &mut Fields) -> Result<Vec<String>, ApiError> {
     Ok(stops)
 }
 
-/// Consumes `encoding_format` and returns whether it asks for base64.
-fn parse_encoding_format(fields: &mut Fields) -> Result<bool, ApiError> {
-    match fields
-        .take::<String>("encoding_format", "`float` or `base64`")?
-        .as_deref()
-    {
-        None | Some("float") => Ok(false),
-        Some("base64") => Ok(true),
-        Some(_) => Err(ApiError::invalid_field(
-            "invalid_value",
-            "encoding_format",
-            "`encoding_format` must be `float` or `base64`",
-        )),
+/// Consumes the token limit under all of its names, of which the first one counts.
+fn parse_max_tokens(kind: Kind, fields: &mut Fields) -> Result<Option<usize>, ApiError> {
+    let mut limit = None;
+    for name in ["max_completion_tokens", "max_tokens", "n_predict"] {
+        let value: Option<i64> = fields.take(name, "a number of tokens")?;
+        if value == Some(0) {
+            let text = format!("`{name}` must be at least 1, or {UNSET} for no limit");
+            return Err(ApiError::invalid_field("invalid_value", name, text));
+        }
+        limit = limit.or(value);
     }
+    Ok(match limit {
+        None => (kind == Kind::Completion).then_some(DEFAULT_COMPLETION_TOKENS),
+        // The only negative value that passes the range check is `UNSET`.
+        Some(tokens) => usize::try_from(tokens).ok(),
+    })
 }
 
 fn parse_prompts(name: &str, fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, ApiError> {
@@ -384,7 +387,7 @@ mod tests {
                 "n",
             ),
             (
-                r#"{"model": "m", "prompt": "a", "n": 2, "temperature": 1, "top_p": 0.5}"#,
+                r#"{"model": "m", "prompt": "a", "n": 2, "temperature": 1, "top_k": 1}"#,
                 "n",
             ),
         ] {
@@ -407,6 +410,9 @@ mod tests {
             )
         };
         assert_eq!(read(r#""max_tokens": 5"#).unwrap().max_tokens, Some(5));
+        assert_eq!(read(r#""n_predict": 5.0"#).unwrap().max_tokens, Some(5));
+        assert_eq!(read(r#""max_tokens": -1"#).unwrap().max_tokens, None);
+        assert_eq!(read(r#""dimensions": 8"#).unwrap().ignored, ["dimensions"]);
         assert_eq!(
             read(r#""max_tokens": 5, "max_completion_tokens": 7"#)
                 .unwrap()
@@ -421,7 +427,7 @@ mod tests {
         );
         for invalid_field in [
             r#""max_tokens": 0"#,
-            r#""max_tokens": -1"#,
+            r#""max_tokens": -2"#,
             r#""stop": [""]"#,
             r#""stream": "yes""#,
             r#""encoding_format": "hex""#,

@@ -2,7 +2,7 @@
 //! identifies the model and the proofs.
 
 use crate::answers::Chunk;
-use crate::id::{ProofId, random};
+use crate::id::{CHAT_PREFIX, COMPLETION_PREFIX, ProofId};
 use crate::log::Kind;
 use crate::model::Model;
 use crate::request::Request;
@@ -49,10 +49,11 @@ impl ResponseBuilder {
         prove: bool,
     ) -> Self {
         let prefix = if request.kind == Kind::Chat {
-            "chatcmpl"
+            CHAT_PREFIX
         } else {
-            "cmpl"
+            COMPLETION_PREFIX
         };
+        let digits = proofs.first().map(|id| hex::encode(id.0));
         let state = if prove { "queued" } else { "not_asked" };
         let has_several_answers = proofs.len() > 1;
         let proof = |(index, id): (usize, &ProofId)| {
@@ -76,10 +77,7 @@ impl ResponseBuilder {
             fields.extend(json!(sampling).as_object().cloned().unwrap_or_default());
         }
         Self {
-            id: format!(
-                "{prefix}-{}",
-                hex::encode(random::<12>().unwrap_or_default())
-            ),
+            id: format!("{prefix}{}", digits.unwrap_or_default()),
             created: unix_now(),
             kind: request.kind,
             model: request.model.clone(),

@@ -18,11 +18,11 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum long-poll time for a proof's next state. Clients and proxies time out soon after this.
+/// Maximum long-poll time for a proof. Clients and proxies time out soon after this.
 const MAX_WAIT_S: u64 = 60;
 /// Maximum number of proofs that `GET /v1/proofs` returns.
 const MAX_LISTED_PROOFS: usize = 100;
@@ -96,7 +96,7 @@ async fn not_found() -> ApiError {
     ApiError::new(
         StatusCode::NOT_FOUND,
         "unknown_url",
-        "unknown route: see docs/serve-reference.md for the available routes",
+        "unknown route: the base URL ends with /v1, and docs/serve-reference.md lists the routes",
     )
 }
 
@@ -203,30 +203,35 @@ fn proof_not_found() -> ApiError {
     )
 }
 
-/// Returns a proof's state, after waiting up to `wait` seconds for it to change.
+/// Returns a proof's state, after waiting up to `wait` seconds for it to become final.
+async fn wait_for_proof(
+    service: &Service,
+    caller: &Caller,
+    id: ProofId,
+    query: Result<Query<WaitQuery>, QueryRejection>,
+) -> Result<Value, ApiError> {
+    let invalid = |_| {
+        ApiError::invalid_field(
+            "invalid_value",
+            "wait",
+            "`wait` must be a whole number of seconds",
+        )
+    };
+    let timeout = Duration::from_secs(query.map_err(invalid)?.wait.min(MAX_WAIT_S));
+    let state = service.recorder.proofs.finished(id, caller.id(), timeout);
+    state.await.ok_or_else(proof_not_found)
+}
+
 async fn proof(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
     Path(id): Path<String>,
     query: Result<Query<WaitQuery>, QueryRejection>,
 ) -> HandlerResult {
-    let id: ProofId = id.parse().map_err(|()| proof_not_found())?;
-    let invalid = |_| {
-        ApiError::invalid_field(
-            "invalid_value",
-            "wait",
-            "`wait` must be a number of seconds",
-        )
-    };
-    let seconds = query.map_err(invalid)?.wait.min(MAX_WAIT_S);
-    let state = service
-        .recorder
-        .proofs
-        .changed(id, caller.id(), Duration::from_secs(seconds))
-        .await;
-    state
-        .map(|state| json_response(&state))
-        .ok_or_else(proof_not_found)
+    let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
+    Ok(json_response(
+        &wait_for_proof(&service, &caller, id, query).await?,
+    ))
 }
 
 /// Returns the inclusion proof of an answer's log entry, with the signed checkpoint.
@@ -235,7 +240,7 @@ async fn entry(
     Extension(caller): CallerExtension,
     Path(id): Path<String>,
 ) -> HandlerResult {
-    let id: ProofId = id.parse().map_err(|()| proof_not_found())?;
+    let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
     let entry = &service
         .recorder
         .proofs
@@ -263,14 +268,11 @@ async fn proof_file(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
     Path(id): Path<String>,
+    query: Result<Query<WaitQuery>, QueryRejection>,
     headers: HeaderMap,
 ) -> HandlerResult {
-    let id: ProofId = id.parse().map_err(|()| proof_not_found())?;
-    let state = service
-        .recorder
-        .proofs
-        .state(id, caller.id())
-        .ok_or_else(proof_not_found)?;
+    let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
+    let state = wait_for_proof(&service, &caller, id, query).await?;
     let Some((path, digest)) = service.recorder.proofs.file(id, caller.id()) else {
         let text = format!(
             "the proof is not available, its state is `{}`: GET /v1/proofs/{id}?wait=60 waits for \

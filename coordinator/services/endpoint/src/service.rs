@@ -260,6 +260,9 @@ impl Service {
             }
             _ => {}
         }
+        if request.prove == Some(true) && !self.should_prove(&request) {
+            request.ignored.push("prove".to_owned());
+        }
         let slot = self.reserve_slots(caller, &request)?;
         // Tokenising long prompts is slow, so it runs on a blocking thread.
         let tokenise = {

@@ -618,7 +618,13 @@ impl Observer {
             ..
         } = &entry;
         let emit = || match event.as_str() {
-            "accepted" | "submitted" | "challenged" | "finishing" | "submitting" | "verified"
+            "accepted"
+            | "submitted"
+            | "challenged"
+            | "finishing"
+            | "submitting"
+            | "verified"
+            | journal::JOINING
             | DONE => {
                 tracing::info!(%job, event, work, epoch, node, text, "job");
             }

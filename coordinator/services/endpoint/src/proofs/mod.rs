@@ -412,6 +412,25 @@ impl Proofs {
         self.state(id, key)
     }
 
+    /// Like [`Self::state`], but first waits until the state is final or the timeout expires.
+    pub(crate) async fn finished(
+        &self,
+        id: ProofId,
+        key: &str,
+        timeout: Duration,
+    ) -> Option<Value> {
+        let mut changes = self.changed.subscribe();
+        let is_pending = || {
+            let inner = self.inner();
+            let record = inner.records.get(&id);
+            !inner.stopped
+                && record.is_some_and(|record| *record.key == *key && record.state.is_pending())
+        };
+        let finish = async { while is_pending() && changes.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(timeout, finish).await;
+        self.state(id, key)
+    }
+
     /// Returns up to `limit` of a key's proofs, newest first.
     #[must_use]
     pub fn latest(&self, key: &str, limit: usize) -> Vec<Value> {

@@ -2,6 +2,7 @@
 //! last line that names an answer gives its state.
 
 use super::{State, StoredProof};
+use crate::id::ProofId;
 use crate::log::{LogError, complete_lines};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
@@ -49,6 +50,19 @@ pub enum Event {
     },
     /// The file was removed.
     Expired,
+}
+
+impl Event {
+    /// Writes the process's one log line about a proof of these answers.
+    pub fn trace<'a>(&self, answers: impl Iterator<Item = &'a ProofId>) {
+        let ids: Vec<String> = answers.map(ToString::to_string).collect();
+        let ids = ids.join(",");
+        match self {
+            Self::Proved { bytes, .. } => tracing::info!(ids, bytes, "proof ready"),
+            Self::Failed { reason } => tracing::error!(ids, reason, "giving up on a proof"),
+            Self::Expired => {}
+        }
+    }
 }
 
 /// Serialises digests as hexadecimal strings.

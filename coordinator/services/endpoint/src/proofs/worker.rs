@@ -337,6 +337,7 @@ impl Proofs {
         let (answers, entries): (Vec<(ProofId, Digest)>, Vec<_>) =
             members.iter().filter_map(entry).unzip();
         drop(inner);
+        event.trace(answers.iter().map(|(id, _)| id));
         let outcome = Outcome::new(entries, event.clone());
         // If the write fails, the next process proves these answers again.
         let _ = self

@@ -1,0 +1,346 @@
+//! Lists the known request parameters: each one's type and range, and what happens if the server
+//! cannot obey it. They come from OpenAI's published schema, and from llama.cpp and vLLM, whose
+//! clients send extra parameters.
+
+use crate::error::ApiError;
+use Schema::{Any, Boolean, Integer, List, Number, Object, Text, Word};
+use serde_json::Value;
+
+/// Maximum `n`, the number of answers per prompt, as at OpenAI. Each answer counts towards the
+/// server's limit of running and queued answers.
+pub const MAX_CHOICES: usize = 128;
+/// Maximum number of alternatives per token, as at OpenAI.
+pub const MAX_TOP_LOGPROBS: u32 = 20;
+/// With this value, llama.cpp's clients ask for no token limit, or for a random seed.
+pub const UNSET: i64 = -1;
+/// Floating-point numbers represent every integer up to this one.
+const MAX_EXACT_FLOAT: f64 = (1u64 << f64::MANTISSA_DIGITS) as f64;
+
+/// The type and range of a parameter. Bounds are inclusive, and infinite if there is none.
+#[derive(Clone, Copy)]
+enum Schema {
+    /// The code that reads the parameter checks it, or every value but a neutral one is refused.
+    Any,
+    Boolean,
+    Text,
+    Object,
+    List,
+    Number(f64, f64),
+    Integer(f64, f64),
+    Word(&'static [&'static str]),
+}
+
+/// What happens to a parameter that the server has not obeyed.
+#[derive(Clone, Copy)]
+pub enum Fallback {
+    /// It cannot change the answer, so it is dropped.
+    Drop,
+    /// It is listed in `ignored`.
+    Report,
+    /// It only tunes sampling. It is listed in `ignored`, or refused under `--sampling strict`.
+    ReportUnlessStrict,
+    /// The client would get something other than it asked for. The request is refused with this
+    /// hint.
+    Refuse(&'static str),
+}
+
+/// A known parameter.
+pub struct Parameter {
+    name: &'static str,
+    schema: Schema,
+    /// The values, as JSON, with which the parameter has no effect.
+    neutral_values: &'static [&'static str],
+    /// What happens to any other value, unless the server obeys it.
+    pub fallback: Fallback,
+}
+
+const fn harmless(name: &'static str, schema: Schema) -> Parameter {
+    Parameter {
+        fallback: Fallback::Drop,
+        ..reported(name, schema, &[])
+    }
+}
+
+const fn reported(
+    name: &'static str,
+    schema: Schema,
+    neutral_values: &'static [&'static str],
+) -> Parameter {
+    Parameter {
+        name,
+        schema,
+        neutral_values,
+        fallback: Fallback::Report,
+    }
+}
+
+const fn sampler(
+    name: &'static str,
+    schema: Schema,
+    neutral_values: &'static [&'static str],
+) -> Parameter {
+    Parameter {
+        fallback: Fallback::ReportUnlessStrict,
+        ..reported(name, schema, neutral_values)
+    }
+}
+
+const fn refused(
+    name: &'static str,
+    schema: Schema,
+    neutral_values: &'static [&'static str],
+    hint: &'static str,
+) -> Parameter {
+    Parameter {
+        fallback: Fallback::Refuse(hint),
+        ..reported(name, schema, neutral_values)
+    }
+}
+
+const ANY_NUMBER: Schema = Number(f64::NEG_INFINITY, f64::INFINITY);
+const ANY_INTEGER: Schema = Integer(f64::NEG_INFINITY, f64::INFINITY);
+const NOT_NEGATIVE: Schema = Number(0.0, f64::INFINITY);
+const COUNT: Schema = Integer(0.0, f64::INFINITY);
+const COUNT_OR_UNSET: Schema = Integer(UNSET as f64, f64::INFINITY);
+const PROBABILITY: Schema = Number(0.0, 1.0);
+const PENALTY: Schema = Number(-2.0, 2.0);
+const CHOICES: Schema = Integer(1.0, MAX_CHOICES as f64);
+const ALTERNATIVES: Schema = Integer(0.0, MAX_TOP_LOGPROBS as f64);
+
+const TEXT_ONLY: &str = "answers are text";
+const ONE_ANSWER: &str =
+    "greedy decoding gives one answer per prompt: remove it, or set a `temperature` to sample";
+const NO_RANKING: &str = "answers are not ranked: use `n`, and choose one in the client";
+const NO_ECHO: &str = "the prompt is not repeated: prepend it in the client";
+const NO_PENALTIES: &str = "penalties are not applied: remove it";
+const NO_BIAS: &str = "logits cannot be biased: remove it";
+const NO_LOGPROBS: &str = "log probabilities are not returned: remove it";
+const NO_STRUCTURE: &str = "structured output is not available: describe the format in the prompt";
+const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
+const NO_TOOLS: &str = "tool calling is not available: remove it";
+const NO_SUFFIX: &str = "texts are completed at their end only";
+const NO_OTHER_END: &str = "an answer ends at an end token, at `stop` or at `max_tokens`";
+const NO_ADAPTERS: &str = "register the model with its adapter, and request that model";
+const NO_TRUNCATION: &str = "prompts are not truncated: shorten the prompt in the client";
+const NO_TEMPLATE: &str = "only the template that the model id covers is used: remove it";
+const NOT_AVAILABLE: &str = "this server has no such feature: remove it";
+
+const PARAMETERS: &[Parameter] = &[
+    // OpenAI's parameters.
+    refused("audio", Object, &[], TEXT_ONLY),
+    refused("best_of", Integer(0.0, 20.0), &["1"], NO_RANKING),
+    reported("dimensions", Integer(1.0, f64::INFINITY), &[]),
+    refused("echo", Boolean, &["false"], NO_ECHO),
+    reported("encoding_format", Word(&["float", "base64"]), &[]),
+    refused("frequency_penalty", PENALTY, &["0"], NO_PENALTIES),
+    refused(
+        "function_call",
+        Any,
+        &["\"none\"", "\"auto\""],
+        NO_FUNCTIONS,
+    ),
+    refused("functions", List, &["[]"], NO_FUNCTIONS),
+    refused("logit_bias", Any, &["{}", "[]"], NO_BIAS),
+    refused("logprobs", Any, &["false"], NO_LOGPROBS),
+    reported("max_completion_tokens", COUNT_OR_UNSET, &[]),
+    reported("max_tokens", COUNT_OR_UNSET, &[]),
+    harmless("metadata", Object),
+    refused("modalities", List, &["[\"text\"]"], TEXT_ONLY),
+    refused("moderation", Object, &[], NOT_AVAILABLE),
+    refused("n", CHOICES, &["1"], ONE_ANSWER),
+    harmless("parallel_tool_calls", Boolean),
+    harmless("prediction", Object),
+    refused("presence_penalty", PENALTY, &["0"], NO_PENALTIES),
+    harmless("prompt_cache_key", Text),
+    harmless("prompt_cache_options", Object),
+    harmless("prompt_cache_retention", Text),
+    reported("reasoning_effort", Text, &[]),
+    refused(
+        "response_format",
+        Object,
+        &[r#"{"type":"text"}"#],
+        NO_STRUCTURE,
+    ),
+    sampler("seed", ANY_INTEGER, &["-1"]),
+    harmless("service_tier", Text),
+    harmless("store", Boolean),
+    reported("stream", Boolean, &["false"]),
+    refused("suffix", Text, &["\"\""], NO_SUFFIX),
+    sampler("temperature", Number(0.0, 2.0), &["0"]),
+    refused("tool_choice", Any, &["\"none\"", "\"auto\""], NO_TOOLS),
+    refused("tools", List, &["[]"], NO_TOOLS),
+    refused("top_logprobs", ALTERNATIVES, &["0"], NO_LOGPROBS),
+    sampler("top_p", PROBABILITY, &["1"]),
+    reported(
+        "verbosity",
+        Word(&["low", "medium", "high"]),
+        &["\"medium\""],
+    ),
+    refused("web_search_options", Object, &[], NOT_AVAILABLE),
+    // Parameters of llama.cpp and vLLM.
+    refused("allowed_token_ids", List, &[], NO_BIAS),
+    refused("bad_words", List, &["[]"], NO_BIAS),
+    harmless("cache_prompt", Boolean),
+    refused("chat_template", Text, &[], NO_TEMPLATE),
+    sampler("dry_multiplier", NOT_NEGATIVE, &["0"]),
+    sampler("dynatemp_range", ANY_NUMBER, &["0"]),
+    refused("grammar", Text, &["\"\""], NO_STRUCTURE),
+    refused("guided_choice", Any, &[], NO_STRUCTURE),
+    refused("guided_grammar", Any, &[], NO_STRUCTURE),
+    refused("guided_json", Any, &[], NO_STRUCTURE),
+    refused("guided_regex", Any, &[], NO_STRUCTURE),
+    harmless("id_slot", ANY_INTEGER),
+    refused("ignore_eos", Boolean, &["false"], NO_OTHER_END),
+    refused("json_schema", Any, &[], NO_STRUCTURE),
+    refused("lora", List, &["[]"], NO_ADAPTERS),
+    sampler("min_p", PROBABILITY, &["0"]),
+    refused("min_tokens", COUNT, &["0"], NO_OTHER_END),
+    sampler("mirostat", Integer(0.0, 2.0), &["0"]),
+    reported("n_predict", COUNT_OR_UNSET, &[]),
+    refused("n_probs", COUNT, &["0"], "use `logprobs`"),
+    refused("prompt_logprobs", Any, &[], "use `logprobs` and `echo`"),
+    sampler("repeat_penalty", NOT_NEGATIVE, &["1"]),
+    sampler("repetition_penalty", NOT_NEGATIVE, &["1"]),
+    refused("stop_token_ids", List, &["[]"], NO_OTHER_END),
+    refused("structured_outputs", Any, &[], NO_STRUCTURE),
+    // Greedy decoding obeys a `top_k` of 1, and the other two values turn it off.
+    sampler("top_k", COUNT_OR_UNSET, &["-1", "0", "1"]),
+    sampler("top_n_sigma", ANY_NUMBER, &["-1", "0"]),
+    refused("truncate_prompt_tokens", ANY_INTEGER, &[], NO_TRUNCATION),
+    sampler("typical_p", PROBABILITY, &["1"]),
+    refused("use_beam_search", Boolean, &["false"], NOT_AVAILABLE),
+    sampler("xtc_probability", PROBABILITY, &["0"]),
+];
+
+impl Parameter {
+    /// Finds a parameter by its name.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        PARAMETERS.iter().find(|parameter| parameter.name == name)
+    }
+
+    /// Checks the type and range of a value. An integer that is written like `8.0` becomes `8`, as
+    /// in JSON Schema.
+    ///
+    /// # Errors
+    /// The value has another type or is out of range.
+    pub fn check(&self, value: &mut Value) -> Result<(), ApiError> {
+        if let (Integer(..), Some(number)) = (self.schema, value.as_f64())
+            && value.is_f64()
+            && number.fract() == 0.0
+            && number.abs() <= MAX_EXACT_FLOAT
+        {
+            *value = Value::from(number as i64);
+        }
+        let code = if !self.schema.has_type(value) {
+            "invalid_type"
+        } else if !self.schema.is_in_range(value) {
+            "invalid_value"
+        } else {
+            return Ok(());
+        };
+        let text = format!("`{}` must be {}", self.name, self.schema.describe());
+        Err(ApiError::invalid_field(code, self.name, text))
+    }
+
+    /// Whether the parameter has no effect with this value.
+    pub fn is_neutral(&self, value: &Value) -> bool {
+        self.neutral_values
+            .iter()
+            .any(|neutral| match value.as_f64() {
+                Some(number) => neutral.parse() == Ok(number),
+                None => serde_json::from_str(neutral).is_ok_and(|neutral: Value| neutral == *value),
+            })
+    }
+}
+
+impl Schema {
+    fn has_type(self, value: &Value) -> bool {
+        match self {
+            Any => true,
+            Boolean => value.is_boolean(),
+            Text | Word(_) => value.is_string(),
+            Object => value.is_object(),
+            List => value.is_array(),
+            Number(..) => value.is_number(),
+            Integer(..) => value.is_i64() || value.is_u64(),
+        }
+    }
+
+    fn is_in_range(self, value: &Value) -> bool {
+        match self {
+            Number(min, max) | Integer(min, max) => value
+                .as_f64()
+                .is_some_and(|number| (min..=max).contains(&number)),
+            Word(words) => words.iter().any(|word| value == word),
+            _ => true,
+        }
+    }
+
+    fn describe(self) -> String {
+        let bounded = |noun: &str, min: f64, max: f64| match (min.is_finite(), max.is_finite()) {
+            (true, true) => format!("{noun} from {min} to {max}"),
+            (true, false) => format!("{noun} of at least {min}"),
+            (false, _) => noun.to_owned(),
+        };
+        match self {
+            Any => "a JSON value".to_owned(),
+            Boolean => "true or false".to_owned(),
+            Text => "a text".to_owned(),
+            Object => "an object".to_owned(),
+            List => "a list".to_owned(),
+            Number(min, max) => bounded("a number", min, max),
+            Integer(min, max) => bounded("an integer", min, max),
+            Word(words) => format!("`{}`", words.join("` or `")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn names_are_unique_and_neutral_values_are_valid() {
+        for parameter in PARAMETERS {
+            let name = parameter.name;
+            let namesakes = PARAMETERS.iter().filter(|other| other.name == name);
+            assert_eq!(namesakes.count(), 1, "{name}");
+            for neutral in parameter.neutral_values {
+                let mut value = serde_json::from_str(neutral).unwrap();
+                assert_eq!(parameter.check(&mut value), Ok(()), "{name}");
+                assert!(parameter.is_neutral(&value), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn errors_name_the_type_and_range() {
+        let range = "a number from 0 to 2";
+        for (name, mut value, code, expected) in [
+            ("temperature", json!(5), "invalid_value", range),
+            ("temperature", json!(-1), "invalid_value", range),
+            ("temperature", json!("0.7"), "invalid_type", range),
+            ("top_p", json!(95), "invalid_value", "a number from 0 to 1"),
+            (
+                "top_k",
+                json!(0.5),
+                "invalid_type",
+                "an integer of at least -1",
+            ),
+            ("seed", json!(1e30), "invalid_type", "an integer"),
+            ("n", json!(129), "invalid_value", "an integer from 1 to 128"),
+            ("store", json!("no"), "invalid_type", "true or false"),
+            (
+                "encoding_format",
+                json!("hex"),
+                "invalid_value",
+                "`float` or `base64`",
+            ),
+        ] {
+            let error = Parameter::named(name).unwrap().check(&mut value);
+            let text = format!("`{name}` must be {expected}");
+            assert_eq!(error, Err(ApiError::invalid_field(code, name, text)));
+        }
+    }
+}
