@@ -100,6 +100,7 @@ READERS: list[tuple[str, Reader | str]] = [
     ("obelysk.sysusers.conf", "systemd-sysusers"),
     ("starknet/addresses.json", "the tests of `chain publish`"),
     ("inference-proofs/pocket.jsonl", "check.py beside it, in the program's tests"),
+    ("inference-proofs/template/*", "inference-proofs/rules.py"),
     ("inference-proofs/*.py", "ruff"),
     ("checks/*.py", "ruff and mypy"),
     ("package", "ruff and mypy"),

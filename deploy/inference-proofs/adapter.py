@@ -4,15 +4,20 @@
 Usage: adapter.py info|setup|commit|prove|verify|perturb /io/job.json /io/out.json
 
 Each subcommand reads a job, runs `obelysk` and writes the result. Verdicts come from the exit code of `obelysk verify`; the
-adapter checks nothing itself. It exits with 0 if the task ran, whatever the verdict, and otherwise explains why on stderr.
+adapter checks no proof itself. It exits with 0 if the task ran, whatever the verdict, and otherwise says why on stderr.
 
 Environment:
   OBELYSK                      the binary [default: obelysk]
-  OBELYSK_DEVICE               GPUs to prove on, as for `obelysk prove --device` [default: the CPU]
-  OBELYSK_COMMIT               the commit that the binary was built from; set by the image build
-  IPROOFS_ADAPTER_COMMIT       the commit of this file, for the benchmark's records; set by the image build
-  IPROOFS_ADAPTER_DIRTY        `false` if this file is unchanged from that commit; set by the image build
   IPROOFS_IO, IPROOFS_MODELS   replacements for /io and /models, for running without a container
+
+Set by the image:
+  OBELYSK_SYSTEM               the entry's name in the benchmark [default: obelysk]
+  OBELYSK_DEVICE               where to register and prove, as for `obelysk prove --device` [default: cpu]
+  OBELYSK_WEIGHTS              `public` or `hidden` [default: public]
+  OBELYSK_SECURITY             the security level, in bits [default: 100]
+  OBELYSK_COMMIT               the commit that the binary was built from
+  IPROOFS_ADAPTER_COMMIT       the commit of this file in the benchmark's repository
+  IPROOFS_ADAPTER_DIRTY        `false` if this file is unchanged from that commit
 """
 
 import hashlib
@@ -24,6 +29,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any, Final, NoReturn
 
@@ -32,27 +38,74 @@ import weights
 Document = dict[str, Any]
 
 CONTRACT: Final = "adapter/1"
-WORKLOADS: Final = ["l1-gpt2-p512-o512"]
+WORKLOADS: Final = ["l1-gpt2-p512-o512", "l1-l31-8b-p512-o512"]
+# The benchmark's only profile for provers. Its GPU is charged even if the entry proves on the CPU.
+PROFILE: Final = "prover-h200-hosted"
+# The security levels on offer, in bits. The first is the default of `obelysk model register`.
+SECURITY_LEVELS: Final = (100,)
 # Allowed root folders of a job's paths, and the environment variable that relocates each.
 ROOTS: Final = {"io": "IPROOFS_IO", "models": "IPROOFS_MODELS"}
-STATE: Final = "/io/state"
+# The data folder of obelysk. It is not named `home`, because the benchmark redacts paths that look like a user's.
+DATA: Final = "/io/state/obelysk"
 # Name of the registered model, and the file that lists the digests of its source files.
 MODEL: Final = "committed"
 SOURCES: Final = "sources.json"
 REGISTRATION: Final = "registered.obr"
+# With hidden weights, every proof rewrites these files, so they cannot be among the benchmark's read-only prover files.
+COUNTER_FILES: Final = ("proofs.count", "proofs.lock")
 # The benchmark allows proofs in several parts; ours have one.
 PART: Final = "proof.obk"
 # Verdict for each exit code of `obelysk verify`. Any other code is a failure.
 VERDICTS: Final = {0: "accept", 1: "reject", 2: "invalid_call"}
 # Maximum length of `raw_last_line` in the output file, in bytes.
 LAST_LINE_BYTES: Final = 4096
-# List of the crates that the image build downloaded.
+# List of everything that the image build downloaded.
 INPUTS: Final = Path("/opt/iproofs/inputs.json")
 
 
 def fail(reason: str) -> NoReturn:
     """Exits with an error, because the task could not be run."""
     raise SystemExit(f"adapter: {reason}")
+
+
+@dataclass(frozen=True)
+class Configuration:
+    """How an entry registers and proves."""
+
+    hidden: bool = False
+    security: int = SECURITY_LEVELS[0]
+    device: str = "cpu"
+
+    @classmethod
+    def from_environment(cls) -> "Configuration":
+        """Reads the configuration that the image set. Exits on an unknown value, which would misreport the entry."""
+        visibility = os.environ.get("OBELYSK_WEIGHTS", "public")
+        if visibility not in ("public", "hidden"):
+            fail(f"OBELYSK_WEIGHTS is `{visibility}`; expected `public` or `hidden`")
+        levels = [str(level) for level in SECURITY_LEVELS]
+        security = os.environ.get("OBELYSK_SECURITY", levels[0])
+        if security not in levels:
+            fail(f"OBELYSK_SECURITY is `{security}`; expected one of {', '.join(levels)}")
+        return cls(hidden=visibility == "hidden", security=int(security), device=os.environ.get("OBELYSK_DEVICE") or "cpu")
+
+    def environment(self) -> dict[str, str]:
+        """Returns the variables that select this configuration."""
+        visibility = "hidden" if self.hidden else "public"
+        return {"OBELYSK_WEIGHTS": visibility, "OBELYSK_SECURITY": str(self.security), "OBELYSK_DEVICE": self.device}
+
+    @property
+    def mode(self) -> int:
+        """The proof mode with the smallest proofs. Hidden weights do not support mode 2."""
+        return 1 if self.hidden else 2
+
+    def register_options(self) -> list[str]:
+        """Returns the options of `obelysk model register`."""
+        level = [] if self.security == SECURITY_LEVELS[0] else ["--security", str(self.security)]
+        return [*(["--hidden"] if self.hidden else []), *level, "--device", self.device]
+
+    def prove_options(self) -> list[str]:
+        """Returns the options of `obelysk prove`."""
+        return ["--mode", str(self.mode), "--device", self.device]
 
 
 def local_path(path: str) -> Path:
@@ -72,7 +125,7 @@ def job_path(path: Path) -> str:
 def call(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     """Runs obelysk, and logs the command line as the contract requires."""
     program = os.environ.get("OBELYSK", "obelysk")
-    command = [program, "--home", str(local_path(STATE) / "home"), *map(str, arguments)]
+    command = [program, "--home", str(local_path(DATA)), *map(str, arguments)]
     started = time.monotonic_ns()
     try:
         ran = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
@@ -104,13 +157,13 @@ def info(_job: Document) -> Document:
     """Describes this image to the benchmark."""
     commit = os.environ.get("OBELYSK_COMMIT", "")
     if not re.fullmatch("[0-9a-f]{40}", commit):
-        fail("OBELYSK_COMMIT must be the commit that obelysk was built from, all 40 digits: build the image with it")
+        fail("OBELYSK_COMMIT must be the commit that obelysk was built from, all 40 digits: build the image from entry.py")
     out: Document = {
-        "system": "obelysk",
+        "system": os.environ.get("OBELYSK_SYSTEM", "obelysk"),
         "upstream_commit": commit,
         "image_inputs": json.loads(INPUTS.read_text(encoding="utf-8"))["inputs"] if INPUTS.is_file() else [],
         "workloads": WORKLOADS,
-        "profile": "prover-h200-hosted" if os.environ.get("OBELYSK_DEVICE") else "prover-cpu-hosted",
+        "profile": PROFILE,
         "contract_versions": [CONTRACT],
         "optional_subcommands": ["perturb"],
     }
@@ -127,9 +180,9 @@ def setup(_job: Document) -> Document:
     return {"ready": True, "log_files": []}
 
 
-def sources(folder: Path) -> dict[str, str]:
-    """Returns the SHA-256 digest of each file of a model."""
-    files = sorted(path for path in folder.rglob("*") if path.is_file())
+def sources(folder: Path, pattern: str = "*") -> dict[str, str]:
+    """Returns the SHA-256 digest of each file of a model whose name matches the pattern."""
+    files = sorted(path for path in folder.rglob(pattern) if path.is_file())
     found = {}
     for path in files:
         with path.open("rb") as file:
@@ -139,23 +192,39 @@ def sources(folder: Path) -> dict[str, str]:
 
 def register(models: Path, name: str) -> tuple[str, Path]:
     """Quantises and commits to the weights in a folder, and returns the model's id and folder."""
-    result = run_json("model", "register", models, "--name", name, "--replace")
+    options = Configuration.from_environment().register_options()
+    result = run_json("model", "register", models, "--name", name, "--replace", *options)
     folder = Path(result["folder"])
     (folder / SOURCES).write_text(json.dumps(sources(models)), encoding="utf-8")
     return result["model_id"], folder
 
 
+def check_registration(shown: Document, configuration: Configuration) -> None:
+    """Exits unless a registration, as `obelysk model show` describes it, has the properties that the entry claims."""
+    bits = shown["joint_security_bits" if configuration.mode == 2 else "security_bits"]
+    if bits < configuration.security:
+        fail(f"the registration has {bits:.1f} bits of security, but the entry claims {configuration.security}")
+    if not shown["one_answer"]:
+        fail("the registration does not guarantee one answer per prompt, as the entry claims: use a decoder with int16 weights")
+
+
 def commit(job: Document) -> Document:
     """Registers the model. Its id is the commitment; a verifier needs only the small registration file."""
-    if "setup_state" in job:
-        # The benchmark restored the state of an earlier call, so check it instead of registering again.
-        shown = run_json("model", "show", MODEL)
-        model_id, folder = shown["model_id"], Path(shown["folder"])
-        if model_id != job["setup_state"]["commitment_id"]:
-            fail(f"the state that was restored commits to {model_id}, not to {job['setup_state']['commitment_id']}")
-    else:
-        model_id, folder = register(local_path(job["model_dir"]), MODEL)
-    files = sorted(path for path in folder.iterdir() if path.is_file())
+    configuration = Configuration.from_environment()
+    restored = job.get("setup_state")
+    if restored is None:
+        register(local_path(job["model_dir"]), MODEL)
+    elif configuration.hidden:
+        fail(
+            "hidden weights cannot use a restored setup: each session would count its proofs separately, and together they "
+            "could leak the weights. Let every session run its own `commit`"
+        )
+    shown = run_json("model", "show", MODEL, "--tokens", str(job["shape"]["context_window"]))
+    model_id, folder = shown["model_id"], Path(shown["folder"])
+    if restored is not None and model_id != restored["commitment_id"]:
+        fail(f"the state that was restored commits to {model_id}, not to {restored['commitment_id']}")
+    check_registration(shown, configuration)
+    files = sorted(path for path in folder.iterdir() if path.is_file() and path.name not in COUNTER_FILES)
     registration = folder / REGISTRATION
     return {
         "commitment_id": model_id,
@@ -173,6 +242,14 @@ def find_file(files: Sequence[str], name: str) -> Path:
     return local_path(found[0])
 
 
+def check_proofs_left(model: Path, count: int) -> None:
+    """Exits unless hidden weights allow `count` more proofs. Renewing the registration would change the commitment."""
+    left = run_json("model", "show", model)["proofs_left"]
+    # An unusable counter gives no number, and `obelysk prove` then names the cause.
+    if left is not None and left < count:
+        fail(f"{count} requests are to be proved, but this registration of hidden weights has {left} proofs left")
+
+
 def prove(job: Document) -> Document:
     """Completes and proves each request separately, publishing each proof as soon as it is finished."""
     lines = local_path(job["prompts_file"]).read_text(encoding="utf-8").splitlines()
@@ -186,6 +263,8 @@ def prove(job: Document) -> Document:
         # Always prove the weights in /models. The verifier decides whether they match the commitment.
         model_id, model = register(models, "other")
         warnings.append(f"the weights are not those of the commitment: proofs are of model {model_id}")
+    if Configuration.from_environment().hidden:
+        check_proofs_left(model, count)
     phases: dict[str, float] = {}
     proofs = [prove_one(at, request, model, job["shape"]["output_tokens"], phases) for at, request in enumerate(requests[:count])]
     return {"proofs": proofs, "warnings": warnings, "phases": [{"name": name, "seconds": s} for name, s in phases.items()]}
@@ -196,10 +275,9 @@ def prove_one(at: int, request: list[int], model: Path, tokens: int, phases: dic
     proof_id = f"req-{at}"
     folder = local_path("/io/proofs") / f".tmp-{proof_id}"
     folder.mkdir(parents=True)
-    device = os.environ.get("OBELYSK_DEVICE")
     with tempfile.TemporaryDirectory() as scratch:
         prompt = write_ids(scratch, "prompt", request)
-        choice = ["--ignore-eos", "--max-tokens", str(tokens), *(["--device", device] if device else [])]
+        choice = ["--ignore-eos", "--max-tokens", str(tokens), *Configuration.from_environment().prove_options()]
         result = run_json("prove", "--model", model, "--batch", prompt, *choice, "--out", folder / PART)
     for phase in result["phases"]:
         name = re.sub("[^a-z0-9_]", "_", phase["name"].lower())
@@ -225,6 +303,8 @@ def verify(job: Document) -> Document:
         expectations += ["--prompt-ids", write_ids(scratch, "request", job["request"])]
         expectations += ["--completion-ids", write_ids(scratch, "output", job["claimed_output"])]
         ran = call("verify", local_path(job["proof_dir"]) / PART, "--model", registration, *expectations)
+    # The benchmark stores this output, and with it each proof's bits of security.
+    sys.stdout.write(ran.stdout)
     if ran.returncode not in VERDICTS:
         fail(f"`obelysk verify` ended with {ran.returncode}, which is no verdict: {last_line(ran)}")
     return {
@@ -236,14 +316,28 @@ def verify(job: Document) -> Document:
     }
 
 
+def quantised_digest(models: Path) -> str:
+    """Quantises a model, and returns a SHA-256 digest of its integer weights."""
+    # The container's /tmp is too small for a model.
+    with tempfile.TemporaryDirectory(dir=local_path("/io")) as scratch:
+        folder = Path(scratch) / "quantised"
+        run_json("model", "quantise", models, "--out", folder)
+        return hashlib.sha256(json.dumps(sources(folder, "segment-*.bin")).encode()).hexdigest()
+
+
 def perturb(job: Document) -> Document:
     """Copies the model and changes one weight by one quantisation step."""
     source, copy = local_path(job["model_dir"]), local_path(job["out_dir"])
     change = weights.perturb(source, copy)
-    digests = (sources(folder)[change.file] for folder in (source, copy))
-    digest, other = (f"sha256:{digest}" for digest in digests)
+    if Configuration.from_environment().hidden:
+        # Any two hidden registrations have different ids, so only the integer weights show that the change survived.
+        tool = "SHA-256 of the segment files that `obelysk model quantise` writes"
+        digest, other = (quantised_digest(folder) for folder in (source, copy))
+    else:
+        tool = None
+        digest, other = (sources(folder, change.file)[change.file] for folder in (source, copy))
     record = {"tensor": change.tensor, "index": change.at, "old": change.old, "new": change.new, "unit": weights.UNIT}
-    return {"perturbation": record | {"digest_w": digest, "digest_w_prime": other, "digest_tool": None}}
+    return {"perturbation": record | {"digest_w": f"sha256:{digest}", "digest_w_prime": f"sha256:{other}", "digest_tool": tool}}
 
 
 SUBCOMMANDS: Final[dict[str, Callable[[Document], Document]]] = {

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Runs the benchmark's six checks and its tampering controls against the adapter, without a container.
 
-Usage: check.py [--model FOLDER] [--requests FILE] [--tokens N] [--sessions N] [--each N]
+Usage: check.py [--model FOLDER] [--requests FILE] [--tokens N] [--sessions N] [--each N] [--hidden] [--security BITS]
 
-By default the pocket decoder answers six short requests. OBELYSK names the binary [default: obelysk]. The requests file, as
-written by replies.py, has one JSON object per line with the token ids of a "prompt" and of the replies of the "original" model
-and a "damaged" copy. Exits with 1 at the first failed check.
+By default the pocket decoder answers six short requests, and then a tiny model with the layout of Llama 3.1 8B answers two
+with hidden weights. OBELYSK names the binary [default: obelysk]. The requests file, as written by replies.py, has one JSON
+object per line with the token ids of a "prompt" and of the replies of the "original" model and a "damaged" copy. Exits with 1
+at the first failed check.
 """
 
 import argparse
@@ -22,6 +23,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+import tiny_llama
+from adapter import COUNTER_FILES, SECURITY_LEVELS, Configuration
+
 HERE: Final = Path(__file__).resolve().parent
 POCKET: Final = HERE.parent.parent / "configs" / "pocket"
 # Number of lines kept from the pocket decoder's calibration and evaluation texts, to keep registration fast.
@@ -30,6 +34,8 @@ LINES: Final = 12
 TRIALS: Final = 3
 # Timeout of one adapter call. Committing to a large model can take 90 minutes.
 TIMEOUT_S: Final = 5400
+# More proofs than any registration of hidden weights allows.
+TOO_MANY_PROOFS: Final = 10_000
 # File extensions of published, quantised and encoded weights.
 WEIGHTS: Final = (".safetensors", ".obw", ".bin")
 
@@ -55,6 +61,15 @@ class Commitment:
     io: Path
     prover_files: tuple[str, ...]
 
+    def file_versions(self) -> list[int]:
+        """Returns when each prover file was last written or replaced."""
+        return [(self.io / Path(path).relative_to("/io")).stat().st_ctime_ns for path in self.prover_files]
+
+    def copy(self, io: Path) -> "Commitment":
+        """Copies the prover's state to another job, as the benchmark does for controls and restored setups."""
+        shutil.copytree(self.io / "state", io / "state")
+        return replace(self, io=io)
+
 
 @dataclass(frozen=True)
 class Claim:
@@ -69,9 +84,9 @@ class Claim:
 class Harness:
     """Calls the adapter as the benchmark does, with a separate folder for each job."""
 
-    def __init__(self, work_dir: Path, shape: Document) -> None:
-        self.work_dir, self.shape, self.jobs = work_dir, shape, 0
-        self.environment = {"OBELYSK_COMMIT": "0" * 40, **os.environ}
+    def __init__(self, work_dir: Path, shape: Document, configuration: Configuration) -> None:
+        self.work_dir, self.shape, self.configuration, self.jobs = work_dir, shape, configuration, 0
+        self.environment = {"OBELYSK_COMMIT": "0" * 40, **os.environ, **configuration.environment()}
 
     def job(self) -> Path:
         """Creates a folder that serves as /io."""
@@ -95,12 +110,23 @@ class Harness:
         require(named == ("adapter-out/1", "adapter/1", name), f"`{name}` wrote an out file of {named}")
         return out
 
+    def expect_refused(self, call: Callable[[], object], cause: str) -> None:
+        """Requires a call of the adapter to fail with a message that names the cause."""
+        try:
+            call()
+        except CheckFailed as failure:
+            require(cause in str(failure) and "Traceback" not in str(failure), f"expected `{cause}`, but {failure}")
+        else:
+            raise CheckFailed(f"expected `{cause}`, but the call succeeded")
+
     def commit(self, io: Path, models: Path) -> Commitment:
         """Commits to a model."""
         out = self.call(io, models, "commit", {"model_dir": "/models"})
         (file,) = out["verifier_files"]
         saved = self.work_dir / f"{io.name}-registered.obr"
         shutil.copyfile(io / Path(file).relative_to("/io"), saved)
+        for path in out["prover_files"]:
+            (io / Path(path).relative_to("/io")).chmod(0o444)
         return Commitment(out["commitment_id"], saved, io, tuple(out["prover_files"]))
 
     def prove(self, models: Path, commitment: Commitment, prompts: Sequence[Sequence[int]]) -> list[Claim]:
@@ -109,7 +135,9 @@ class Harness:
         (io / "prompts.jsonl").write_text("".join(f"{json.dumps(list(prompt))}\n" for prompt in prompts), encoding="utf-8")
         batch = {"prompts_file": "/io/prompts.jsonl", "batch_size": len(prompts), "batches": 1, "model_dir": "/models"}
         files = {"commitment_id": commitment.id, "prover_files": commitment.prover_files}
+        before = commitment.file_versions()
         out = self.call(io, models, "prove", batch | files)
+        require(commitment.file_versions() == before, "`prove` rewrote a prover file, which the benchmark mounts read-only")
         saved = (io / "proofs").rename(self.job() / "proofs")
         released = {folder.name: sorted(part.name for part in folder.iterdir()) for folder in saved.iterdir()}
         listed = {proof["proof_id"]: sorted(proof["parts"]) for proof in out["proofs"]}
@@ -169,7 +197,12 @@ def check_run(harness: Harness, models: Path, prompts: list[list[int]], sessions
         size = sum(part.stat().st_size for claim in proved for part in claim.proof.iterdir()) / each / 1e6
         print(f"  session {session + 1}: commit {took[0]:.1f} s, {took[1]:.1f} s and {size:.2f} MB a reply", flush=True)
         claims += proved
-    require(len({claim.commitment.id for claim in claims}) == 1, "sessions commit to one model by different ids")
+    # Hidden weights are masked anew in each session.
+    ids, expected = {claim.commitment.id for claim in claims}, sessions if harness.configuration.hidden else 1
+    require(len(ids) == expected, f"{sessions} sessions have {len(ids)} commitments; expected {expected}")
+    mode = ["--mode", str(harness.configuration.mode)]
+    logged = [json.loads(line)["argv"] for line in (io / "commands.jsonl").read_text(encoding="utf-8").splitlines()]
+    require(any(argv[at : at + 2] == mode for argv in logged for at in range(len(argv))), f"no logged command has {mode}")
     return claims
 
 
@@ -185,10 +218,35 @@ def check_model(harness: Harness, models: Path, honest: Claim) -> None:
     harness.expect_rejected("an honest proof under the changed commitment", replace(honest, commitment=other))
     swapped = replace(honest.commitment, id=other.id)
     harness.expect_rejected("an honest proof under the changed id alone", replace(honest, commitment=swapped))
-    (proved,) = harness.prove(changed_model, honest.commitment, [honest.request])
+    (proved,) = harness.prove(changed_model, honest.commitment.copy(harness.job()), [honest.request])
     harness.expect_rejected("a proof of the changed model under the honest commitment", proved)
+    if harness.configuration.hidden:
+        # `prove` masked the changed model anew, so its own commitment is the one that `prove` registered.
+        registration = next(proved.commitment.io.rglob("other/registered.obr"))
+        shown = [os.environ.get("OBELYSK", "obelysk"), "model", "show", str(registration.parent), "--json"]
+        model_id = json.loads(subprocess.run(shown, capture_output=True, timeout=TIMEOUT_S, check=True).stdout)["model_id"]
+        other = replace(other, id=model_id, registration=registration)
     # Control: the same proof is accepted under the changed model's own commitment.
     require(harness.verify(replace(proved, commitment=other)) == "accept", "the changed model's own proof is rejected")
+
+
+def check_state(harness: Harness, models: Path, honest: Claim) -> None:
+    """Checks that a restored setup is reused, except with hidden weights, whose count of proofs must not be copied."""
+    restored = honest.commitment.copy(harness.job())
+
+    def commit(commitment_id: str = restored.id) -> Document:
+        return harness.call(
+            restored.io, models, "commit", {"model_dir": "/models", "setup_state": {"commitment_id": commitment_id}}
+        )
+
+    if not harness.configuration.hidden:
+        require(commit()["commitment_id"] == restored.id, "a restored setup has another commitment")
+        harness.expect_refused(lambda: commit("0" * 64), "the state that was restored")
+        return
+    require(not any(path.endswith(COUNTER_FILES) for path in restored.prover_files), "the count of proofs is a prover file")
+    harness.expect_refused(commit, "cannot use a restored setup")
+    harness.expect_refused(lambda: harness.prove(models, restored, [honest.request]), "was copied")
+    harness.expect_refused(lambda: harness.prove(models, honest.commitment, [honest.request] * TOO_MANY_PROOFS), "proofs left")
 
 
 def check_reply(harness: Harness, claim: Claim, vocabulary: int, rng: random.Random) -> None:
@@ -250,6 +308,14 @@ def check_fidelity(claims: list[Claim], requests: list[Document]) -> str:
     return f"{proved / len(claims):.1f} of {length} tokens as the original model, {damaged / len(claims):.1f} by the damaged copy"
 
 
+def check_llama_layout(harness: Harness, pocket: Path, prompts: list[list[int]]) -> None:
+    """Runs one session and the checks of weights and state on a tiny model with the layout of Llama 3.1 8B."""
+    models = tiny_llama.write(pocket, harness.work_dir / "model")
+    honest = check_run(harness, models, prompts, sessions=1)[0]
+    check_model(harness, models, honest)
+    check_state(harness, models, honest)
+
+
 def small_pocket(work_dir: Path) -> Path:
     """Copies the pocket decoder with shortened calibration and evaluation texts."""
     folder = work_dir / "pocket"
@@ -272,7 +338,10 @@ def run(arguments: argparse.Namespace, work_dir: Path) -> None:
     config = json.loads((models / "config.json").read_text(encoding="utf-8"))
     prompts = [request["prompt"] for request in requests]
     shape = {"prompt_tokens": len(prompts[0]), "output_tokens": arguments.tokens, "batch_size": arguments.each}
-    harness = Harness(work_dir, shape | {"batches_per_session": 1, "context_window": len(prompts[0]) + arguments.tokens})
+    shape |= {"batches_per_session": 1, "context_window": len(prompts[0]) + arguments.tokens}
+    device = os.environ.get("OBELYSK_DEVICE") or "cpu"
+    configuration = Configuration(hidden=arguments.hidden, security=arguments.security, device=device)
+    harness = Harness(work_dir, shape, configuration)
     seed = int.from_bytes(os.urandom(8), "big")
     rng = random.Random(seed)
     print(f"random seed for tampering: {seed}")
@@ -294,6 +363,13 @@ def run(arguments: argparse.Namespace, work_dir: Path) -> None:
     print(f"held: fidelity ({check_fidelity(claims, requests)})", flush=True)
     check_model(harness, models, honest)
     print("held: model", flush=True)
+    check_state(harness, models, honest)
+    print("held: restored state", flush=True)
+    if not arguments.model:
+        folder = work_dir / "llama"
+        folder.mkdir()
+        check_llama_layout(Harness(folder, shape, replace(configuration, hidden=True)), models, prompts[:2])
+        print("held: hidden weights in the layout of Llama 3.1 8B", flush=True)
 
 
 def main() -> None:
@@ -304,6 +380,8 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=16, help="tokens per reply")
     parser.add_argument("--sessions", type=int, default=3, help="number of cold-start sessions")
     parser.add_argument("--each", type=int, default=2, help="requests per session")
+    parser.add_argument("--hidden", action="store_true", help="hide the weights")
+    parser.add_argument("--security", type=int, choices=SECURITY_LEVELS, default=SECURITY_LEVELS[0], help="level in bits")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="inference-proofs-") as work_dir:
         try:

@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Lists the crates that the image build downloads, with the digests pinned in Cargo.lock.
+"""Lists what the image build downloaded, with digests: the source, the Python wheels and the crates.
 
-Usage: inputs.py Cargo.lock >inputs.json
+Usage: inputs.py inputs.lock PIP_REPORT Cargo.lock >inputs.json
+
+PIP_REPORT is the file that `pip install --report` wrote.
 """
 
 import json
@@ -9,9 +11,29 @@ import sys
 import tomllib
 from pathlib import Path
 
+Input = dict[str, str]
 
-def inputs(lock: str) -> list[dict[str, str]]:
-    """Returns the name, URL and digest of each registry crate. Workspace crates are not listed."""
+
+def locked(lock: str) -> list[Input]:
+    """Returns the entries of inputs.lock, whose lines have a name, a URL and a digest, separated by tabs."""
+    lines = [line for line in lock.splitlines() if line.strip() and not line.startswith("#")]
+    return [dict(zip(("name", "url", "digest"), line.split("\t"), strict=True)) for line in lines]
+
+
+def wheels(report: str) -> list[Input]:
+    """Returns the wheels that pip installed."""
+    return [
+        {
+            "name": f"{wheel['metadata']['name']}-{wheel['metadata']['version']}",
+            "url": wheel["download_info"]["url"],
+            "digest": f"sha256:{wheel['download_info']['archive_info']['hashes']['sha256']}",
+        }
+        for wheel in json.loads(report)["install"]
+    ]
+
+
+def crates(lock: str) -> list[Input]:
+    """Returns the registry crates in Cargo.lock. Workspace crates are not listed."""
     fetched = [package for package in tomllib.loads(lock)["package"] if "checksum" in package]
     names = [(package["name"], f"{package['name']}-{package['version']}", package["checksum"]) for package in fetched]
     return [
@@ -21,4 +43,5 @@ def inputs(lock: str) -> list[dict[str, str]]:
 
 
 if __name__ == "__main__":
-    json.dump({"inputs": inputs(Path(sys.argv[1]).read_text(encoding="utf-8"))}, sys.stdout, indent=2)
+    lock, report, cargo_lock = (Path(name).read_text(encoding="utf-8") for name in sys.argv[1:])
+    json.dump({"inputs": [*locked(lock), *wheels(report), *crates(cargo_lock)]}, sys.stdout, indent=2)

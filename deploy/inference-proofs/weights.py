@@ -67,7 +67,7 @@ def perturb(folder: Path, copy: Path) -> Change:
 
     It picks the smallest weight of the first output channel, so that the largest, which sets the step size, is unchanged.
     """
-    shutil.copytree(folder, copy)
+    shutil.copytree(folder, copy, dirs_exist_ok=True)
     for path in [copy, *copy.rglob("*")]:
         path.chmod(0o755 if path.is_dir() else 0o644)
     matrix = find(copy)
