@@ -568,6 +568,10 @@ pub struct VerifyArgs {
     /// Require this prompt. It is tokenised and compared token by token.
     #[arg(long)]
     pub prompt: Option<String>,
+    /// Require the prompt of this API request: a JSON body that was sent to `serve`, with its
+    /// messages and tools. Its sampling parameters are not compared.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "chat", "text"])]
+    pub prompt_from: Option<PathBuf>,
     /// Chat template options for the expected prompt.
     #[command(flatten)]
     pub chat: ChatArgs,

@@ -51,6 +51,7 @@ mod referee;
 mod register;
 mod register_cluster;
 mod relay;
+mod request_prompt;
 mod run;
 mod secrets;
 mod serve;

@@ -11,7 +11,7 @@ use super::generate::{sampling_params, sequence_lengths};
 use super::home::{Home, read_bounded};
 use super::output::{Out, format_size, hex};
 use super::texts::{self, TextDecoder};
-use super::{hidden_text, register};
+use super::{hidden_text, register, request_prompt};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
@@ -30,8 +30,16 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     // A preset or `hf:` name is registered here, from its published weights. A registration is
     // never taken from a coordinator or from the proof.
-    let named_model = Model::from_folder(home, register::open(out, home, &args.model)?);
-    let verifier = expectations::build_verifier(&named_model, args)?;
+    let folder = register::open(out, home, &args.model)?;
+    let request_file = args.prompt_from.as_ref();
+    let request_ids = request_file
+        .map(|file| request_prompt::read(out, &folder, file))
+        .transpose()?;
+    let named_model = Model::from_folder(home, folder);
+    let mut verifier = expectations::build_verifier(&named_model, args)?;
+    if let Some(ids) = request_ids {
+        verifier = verifier.prompt(obelysk_sdk::Prompt::Ids(ids));
+    }
     let verification = verifier.prepare(&proof_bytes)?;
     let model = verification.model();
     let decoder = verification.text_decoder();

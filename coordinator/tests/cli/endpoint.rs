@@ -804,7 +804,10 @@ fn invalid_requests_are_refused_before_any_work() {
         error_with(400, "unsupported_parameter")
     );
     assert_eq!(
-        post_with("tools", json!([{}])),
+        post_with(
+            "tools",
+            json!([{ "type": "function", "function": { "name": "clock" } }])
+        ),
         error_with(400, "unsupported_parameter")
     );
     assert_eq!(

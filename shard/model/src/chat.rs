@@ -8,9 +8,12 @@
 //! ([`TextTokenizer::encode_plain`](crate::import::TextTokenizer::encode_plain)).
 
 mod clock;
+mod conversation;
 mod generation;
 mod json;
 mod python_compat;
+
+pub use conversation::{Conversation, PromptEnd};
 
 use crate::import::TextTokenizer;
 use minijinja::value::{Serde, Value};
@@ -107,6 +110,8 @@ pub struct Message {
 pub struct ChatTemplate {
     environment: Environment<'static>,
     special_tokens: BTreeMap<String, String>,
+    /// The template for conversations with tools, if the model has a separate one.
+    tool_use: Option<Box<Self>>,
 }
 
 impl Message {
@@ -182,18 +187,23 @@ impl ChatTemplate {
         let config: serde_json::Value = config
             .map_err(|e| config_error(e.to_string()))?
             .unwrap_or_default();
-        let template = match read_file(&folder.join(TEMPLATE_FILE))? {
-            Some(text) => Some(text),
-            None => default_template(&config).map_err(|e| config_error(e.to_string()))?,
+        let (template, tool_use) = match read_file(&folder.join(TEMPLATE_FILE))? {
+            Some(text) => (Some(text), None),
+            None => (
+                default_template(&config).map_err(|e| config_error(e.to_string()))?,
+                named_template(&config["chat_template"], "tool_use"),
+            ),
         };
         let Some(template) = template else {
             return Ok(None);
         };
-        Self::new(
-            template,
-            special_tokens(&config).map_err(|e| config_error(e.to_string()))?,
-        )
-        .map(Some)
+        let tokens = special_tokens(&config).map_err(|e| config_error(e.to_string()))?;
+        // A tool template that does not compile must not prevent conversations without tools.
+        let tool_use = tool_use.and_then(|text| Self::new(text, tokens.clone()).ok());
+        Ok(Some(Self {
+            tool_use: tool_use.map(Box::new),
+            ..Self::new(template, tokens)?
+        }))
     }
 
     /// Compiles a template.
@@ -233,6 +243,7 @@ impl ChatTemplate {
         Ok(Self {
             environment,
             special_tokens: tokens,
+            tool_use: None,
         })
     }
 
@@ -255,21 +266,30 @@ impl ChatTemplate {
         messages: &[Message],
         settings: &BTreeMap<String, serde_json::Value>,
     ) -> Result<String, ChatError> {
+        let variables = settings
+            .iter()
+            .map(|(name, value)| (name.as_str(), Value::from(Serde(value))));
+        self.run(Value::from(Serde(messages)), variables.collect(), true)
+    }
+
+    /// Runs the template. `variables` cannot replace the messages or the special tokens.
+    fn run(
+        &self,
+        messages: Value,
+        variables: BTreeMap<&str, Value>,
+        add_generation_prompt: bool,
+    ) -> Result<String, ChatError> {
         // `transformers` always defines these two, and templates test them with `is not none`.
         let mut context =
             BTreeMap::from([("tools", Value::from(())), ("documents", Value::from(()))]);
-        context.extend(
-            settings
-                .iter()
-                .map(|(k, v)| (k.as_str(), Value::from(Serde(v)))),
-        );
+        context.extend(variables);
         context.extend(
             self.special_tokens
                 .iter()
                 .map(|(k, v)| (k.as_str(), Value::from(v.as_str()))),
         );
-        context.insert("messages", Value::from(Serde(messages)));
-        context.insert("add_generation_prompt", Value::from(true));
+        context.insert("messages", messages);
+        context.insert("add_generation_prompt", Value::from(add_generation_prompt));
         let mut text = BoundedOutput(Vec::new());
         let template = self
             .environment
@@ -369,25 +389,23 @@ fn default_template(config: &serde_json::Value) -> Result<Option<String>, Config
     match config.get("chat_template") {
         None | Some(serde_json::Value::Null) => Ok(None),
         Some(serde_json::Value::String(text)) => Ok(Some(text.clone())),
-        Some(serde_json::Value::Array(list)) => {
-            let text = |entry: &serde_json::Value, key: &str| {
-                entry.get(key).and_then(|v| v.as_str()).map(str::to_owned)
-            };
-            let found = list
-                .iter()
-                .find(|entry| text(entry, "name").as_deref() == Some("default"));
-            let found = found.and_then(|entry| text(entry, "template"));
-            found.map(Some).ok_or(ConfigEntryError::NoDefaultInList)
-        }
-        Some(serde_json::Value::Object(named)) => {
-            let found = named
-                .get("default")
-                .and_then(|template| template.as_str())
-                .map(str::to_owned);
-            found.map(Some).ok_or(ConfigEntryError::NoDefaultInMap)
-        }
+        Some(list @ serde_json::Value::Array(_)) => named_template(list, "default")
+            .map(Some)
+            .ok_or(ConfigEntryError::NoDefaultInList),
+        Some(map @ serde_json::Value::Object(_)) => named_template(map, "default")
+            .map(Some)
+            .ok_or(ConfigEntryError::NoDefaultInMap),
         Some(other) => Err(ConfigEntryError::NotATemplate(other.clone())),
     }
+}
+
+/// Finds a template by its name, in a list or a map of several.
+fn named_template(templates: &serde_json::Value, name: &str) -> Option<String> {
+    let template = match templates.as_array() {
+        Some(list) => &list.iter().find(|entry| entry["name"] == name)?["template"],
+        None => &templates[name],
+    };
+    template.as_str().map(str::to_owned)
 }
 
 /// The message of `raise_exception`, carried through the template engine as an error source.

@@ -46,6 +46,19 @@ impl ApiError {
         }
     }
 
+    /// Creates a 400 error whose message is the field's name, followed by `problem`.
+    #[must_use]
+    pub fn invalid_value(param: &str, problem: &str) -> Self {
+        Self::invalid_field("invalid_value", param, format!("`{param}` {problem}"))
+    }
+
+    /// Creates a 400 error about a parameter that the server cannot obey.
+    #[must_use]
+    pub fn unsupported_parameter(param: &str, hint: &str) -> Self {
+        let text = format!("`{param}` is not supported: {hint}");
+        Self::invalid_field("unsupported_parameter", param, text)
+    }
+
     /// Creates a 429 error: the request was not processed, and may be retried after `seconds`.
     #[must_use]
     pub fn too_many_requests(code: &'static str, seconds: u32, message: impl Into<String>) -> Self {

@@ -60,6 +60,21 @@ impl Fields {
         Ok(Self(fields))
     }
 
+    /// Returns a field without consuming it.
+    pub fn get(&self, name: &str) -> Option<&Value> {
+        self.0.get(name)
+    }
+
+    /// Adds or replaces a field, to translate the request to another API.
+    pub fn set(&mut self, name: &str, value: Value) {
+        self.0.insert(name.to_owned(), value);
+    }
+
+    /// Returns the remaining fields as a request body.
+    pub fn into_body(self) -> Vec<u8> {
+        Value::Object(self.0).to_string().into_bytes()
+    }
+
     /// Removes and parses an optional field. `null` counts as absent.
     ///
     /// # Errors
@@ -234,14 +249,7 @@ impl Fields {
             };
             match fallback {
                 Fallback::Drop => {}
-                Fallback::Refuse(hint) => {
-                    let text = format!("`{name}` is not supported: {hint}");
-                    return Err(ApiError::invalid_field(
-                        "unsupported_parameter",
-                        &name,
-                        text,
-                    ));
-                }
+                Fallback::Refuse(hint) => return Err(ApiError::unsupported_parameter(&name, hint)),
                 Fallback::ReportUnlessStrict if strict => {
                     let text =
                         format!("`{name}` is not supported here: this server uses greedy decoding");

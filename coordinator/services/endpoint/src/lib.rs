@@ -6,6 +6,7 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
+mod adapter;
 mod admission;
 mod answers;
 pub mod audit;
@@ -13,6 +14,7 @@ pub mod checkpoint;
 mod cluster;
 mod compat;
 mod config;
+mod conversation;
 pub mod dashboard;
 mod engine;
 pub mod erase;
@@ -26,8 +28,10 @@ mod model;
 mod page;
 mod parameters;
 pub mod proofs;
+mod rebuild;
 mod request;
 mod response;
+mod responses;
 mod routes;
 mod sampling_json;
 pub mod seed;
@@ -35,6 +39,7 @@ mod server;
 mod service;
 mod slots;
 mod text;
+mod tools;
 mod tree;
 #[doc(hidden)]
 pub mod web;
@@ -44,6 +49,7 @@ pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
 pub use engine::{EncodeError, encode};
 pub use id::{ProofId, random};
 pub use model::{Model, ServedModel};
+pub use rebuild::{RebuildError, rebuild_prompt};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
 pub use tree::Tree;

@@ -58,49 +58,69 @@ fn is_misspelt(role: &str) -> bool {
         .any(|standard| role.eq_ignore_ascii_case(standard))
 }
 
-fn read_message(
+/// Whether a message has tool calls, or is the result of one.
+pub(crate) fn is_about_tools(message: &Map<String, Value>) -> bool {
+    has_tool_calls(message) || message.get("role").is_some_and(|role| role == "tool")
+}
+
+fn has_tool_calls(message: &Map<String, Value>) -> bool {
+    message.get("tool_calls").is_some_and(|calls| {
+        !calls.is_null() && calls.as_array().is_none_or(|calls| !calls.is_empty())
+    })
+}
+
+fn invalid<T>(index: usize, field: &str, problem: &'static str) -> Result<T, MessageError> {
+    Err(MessageError {
+        field: format!("messages[{index}].{field}"),
+        problem,
+    })
+}
+
+pub(crate) fn read_message(
     index: usize,
     message: &Map<String, Value>,
     roles: Roles,
 ) -> Result<Message, MessageError> {
-    let invalid = |field: &str, problem| {
-        Err(MessageError {
-            field: format!("messages[{index}].{field}"),
-            problem,
-        })
-    };
     let role = match message.get("role").and_then(Value::as_str) {
         Some("developer") => "system",
         Some(role @ ("system" | "user" | "assistant")) => role,
         Some(role) if roles == Roles::Any && !is_misspelt(role) => role,
-        Some("tool" | "function") => {
+        Some("function") => {
             return invalid(
+                index,
                 "role",
-                "is a tool role: tools are not called, so remove such messages",
+                "is obsolete: use `tools` and the role `tool`",
             );
         }
-        _ => return invalid("role", "must be `system`, `user` or `assistant`"),
+        _ => return invalid(index, "role", "must be `system`, `user` or `assistant`"),
     };
-    if message.get("tool_calls").is_some_and(|calls| {
-        !calls.is_null() && calls.as_array().is_none_or(|calls| !calls.is_empty())
-    }) {
-        return invalid("tool_calls", "is not supported: tools are not called");
+    if has_tool_calls(message) {
+        return invalid(index, "tool_calls", "is supported only by `obelysk serve`");
     }
+    Ok(Message::new(role, &read_content(index, message)?))
+}
+
+pub(crate) fn read_content(
+    index: usize,
+    message: &Map<String, Value>,
+) -> Result<String, MessageError> {
     match message.get("content") {
-        Some(Value::String(text)) => Ok(Message::new(role, text)),
+        Some(Value::String(text)) => Ok(text.clone()),
         Some(Value::Array(parts)) => {
             let texts = parts
                 .iter()
                 .map(|part| part["text"].as_str().filter(|_| part["type"] == "text"));
             match texts.collect::<Option<Vec<_>>>() {
-                Some(texts) => Ok(Message::new(role, &texts.join("\n"))),
+                Some(texts) => Ok(texts.join("\n")),
                 None => invalid(
+                    index,
                     "content",
                     "has a part that is not text: this model reads text only",
                 ),
             }
         }
         _ => invalid(
+            index,
             "content",
             "must be a text, or a list of parts of type `text`",
         ),

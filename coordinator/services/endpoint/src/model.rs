@@ -2,6 +2,7 @@
 //! covers.
 
 use crate::cluster::ClusterGeneration;
+use crate::conversation;
 use crate::engine::{Completer, encode};
 use crate::error::ApiError;
 use crate::log::Kind;
@@ -137,17 +138,14 @@ impl Model {
                 )));
             }
             Prompt::Ids(ids) => ids.clone(),
+            Prompt::Conversation(parsed) => {
+                conversation::encode(parsed, self.template()?, &self.about.tokenizer)?
+            }
             Prompt::Messages(messages) => {
-                let text = format!(
-                    "`{}` has no chat template: use /v1/completions, with the text as the model \
-                     expects it",
-                    self.about.name
-                );
-                let template =
-                    self.about.template.as_ref().ok_or_else(|| {
-                        ApiError::invalid_field("unsupported_value", "model", text)
-                    })?;
-                let text = template.render(messages).map_err(|error| invalid(&error))?;
+                let text = self
+                    .template()?
+                    .render(messages)
+                    .map_err(|error| invalid(&error))?;
                 self.about
                     .tokenizer
                     .encode_plain(&text)
@@ -172,6 +170,17 @@ impl Model {
             return Err(self.too_long_error(kind, param, tokens));
         }
         Ok(ids)
+    }
+
+    fn template(&self) -> Result<&ChatTemplate, ApiError> {
+        self.about.template.as_ref().ok_or_else(|| {
+            let text = format!(
+                "`{}` has no chat template: use /v1/completions, with the text as the model \
+                 expects it",
+                self.about.name
+            );
+            ApiError::invalid_field("unsupported_value", "model", text)
+        })
     }
 
     fn too_long_error(&self, kind: Kind, param: &str, tokens: usize) -> ApiError {

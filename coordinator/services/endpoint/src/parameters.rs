@@ -117,7 +117,7 @@ const NO_BIAS: &str = "logits cannot be biased: remove it";
 const NO_LOGPROBS: &str = "log probabilities are not returned: remove it";
 const NO_STRUCTURE: &str = "structured output is not available: describe the format in the prompt";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
-const NO_TOOLS: &str = "tool calling is not available: remove it";
+const NO_TOOLS: &str = "use /v1/chat/completions or /v1/responses";
 const NO_SUFFIX: &str = "texts are completed at their end only";
 const NO_OTHER_END: &str = "an answer ends at an end token, at `stop` or at `max_tokens`";
 const NO_ADAPTERS: &str = "register the model with its adapter, and request that model";
@@ -177,6 +177,14 @@ const PARAMETERS: &[Parameter] = &[
         &["\"medium\""],
     ),
     refused("web_search_options", Object, &[], NOT_AVAILABLE),
+    // Parameters of the Responses API only.
+    refused("background", Boolean, &["false"], NOT_AVAILABLE),
+    reported("max_output_tokens", Integer(1.0, f64::INFINITY), &[]),
+    // It limits only the tools that OpenAI runs itself.
+    harmless("max_tool_calls", COUNT),
+    reported("reasoning", Object, &["{}"]),
+    reported("text", Object, &[]),
+    reported("truncation", Word(&["auto", "disabled"]), &["\"disabled\""]),
     // Parameters of llama.cpp and vLLM.
     refused("allowed_token_ids", List, &[], NO_BIAS),
     refused("bad_words", List, &["[]"], NO_BIAS),

@@ -1,16 +1,17 @@
 //! Parses request bodies, in the formats that OpenAI's clients send, into a [`Request`].
 
+use crate::conversation;
 use crate::error::ApiError;
 use crate::fields::{Fields, TokenOptions};
 use crate::log::Kind;
-use crate::messages::{self, Roles};
 use crate::parameters::{MAX_CHOICES, UNSET};
 use crate::seed::{Derivation, SeedSource};
-use obelysk_model::chat::Message;
+use crate::tools::CallRules;
+use obelysk_model::chat::{Conversation, Message};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 /// Maximum number of stop sequences. OpenAI allows four; other servers allow more.
 const MAX_STOPS: usize = 16;
@@ -30,6 +31,8 @@ pub enum Prompt {
     Ids(Vec<u32>),
     /// A conversation.
     Messages(Vec<Message>),
+    /// A conversation with tools or template options.
+    Conversation(Conversation),
 }
 
 /// A parsed inference request.
@@ -43,6 +46,8 @@ pub struct Request {
     pub prompts: Vec<(Prompt, Value)>,
     /// Maximum number of tokens per completion.
     pub max_tokens: Option<usize>,
+    /// The tool calls that an answer may make, if the model is offered tools.
+    pub call_rules: Option<CallRules>,
     /// The stop sequences.
     pub stops: Vec<String>,
     /// Whether the response is streamed.
@@ -153,8 +158,15 @@ pub fn read(
     } else {
         1
     };
+    let mut call_rules = None;
+    let mut ignored = Vec::new();
     let prompts = match kind {
-        Kind::Chat => vec![parse_conversation(&mut fields)?],
+        Kind::Chat => {
+            let chat = conversation::take(&mut fields)?;
+            call_rules = chat.call_rules;
+            ignored = chat.ignored;
+            vec![(chat.prompt, chat.original)]
+        }
         Kind::Completion => parse_prompts("prompt", &mut fields)?,
         Kind::Embedding => parse_prompts("input", &mut fields)?,
     };
@@ -174,6 +186,7 @@ pub fn read(
         kind,
         model,
         prompts,
+        call_rules,
         max_tokens: if generates {
             parse_max_tokens(kind, &mut fields)?
         } else {
@@ -203,7 +216,7 @@ pub fn read(
         seed_source,
         derivations: Vec::new(),
         choices_per_prompt,
-        ignored: fields.finish(strict)?,
+        ignored: [fields.finish(strict)?, ignored].concat(),
     })
 }
 
@@ -238,7 +251,11 @@ fn parse_max_tokens(kind: Kind, fields: &mut Fields) -> Result<Option<usize>, Ap
     })
 }
 
-fn parse_prompts(name: &str, fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, ApiError> {
+/// Consumes the field `name`, and returns its prompts with their original JSON.
+///
+/// # Errors
+/// The field is missing or invalid.
+pub fn parse_prompts(name: &str, fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, ApiError> {
     let prompts = match fields.require(name, "a text, token ids, or a list of either")? {
         Input::Text(text) => vec![Prompt::Text(text)],
         Input::Texts(texts) => texts.into_iter().map(Prompt::Text).collect(),
@@ -261,16 +278,6 @@ fn parse_prompts(name: &str, fields: &mut Fields) -> Result<Vec<(Prompt, Value)>
         .map(|prompt| (original_json(&prompt), prompt))
         .map(|(original, prompt)| (prompt, original))
         .collect())
-}
-
-fn parse_conversation(fields: &mut Fields) -> Result<(Prompt, Value), ApiError> {
-    let messages: Vec<Map<String, Value>> = fields.require("messages", "a list of messages")?;
-    let parsed = messages::read(&messages, Roles::Standard);
-    let parsed = parsed.map_err(|error| {
-        ApiError::invalid_field("invalid_value", error.field(), error.to_string())
-    })?;
-    let original = Value::Array(messages.into_iter().map(Value::Object).collect());
-    Ok((Prompt::Messages(parsed), original))
 }
 
 #[cfg(test)]
@@ -308,12 +315,12 @@ mod tests {
             ),
             (
                 r#"[{"role": "user", "content": "a"}, {"role": "tool", "content": "b"}]"#,
-                "messages[1].role",
+                "messages[1].tool_call_id",
             ),
             (r#"[{"content": "a"}]"#, "messages[0].role"),
             (
                 r#"[{"role": "assistant", "content": null, "tool_calls": [{}]}]"#,
-                "messages[0].tool_calls",
+                "messages[0].tool_calls[0]",
             ),
             ("[]", "messages"),
             (r#""a""#, "messages"),

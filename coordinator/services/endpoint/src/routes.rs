@@ -51,6 +51,7 @@ pub fn router(service: Arc<Service>) -> Router {
         .route("/v1/models/{name}/{file}", get(model_file))
         .route("/v1/chat/completions", post(chat))
         .route("/v1/completions", post(completions))
+        .route("/v1/responses", post(responses))
         .route("/v1/embeddings", post(embeddings))
         .route("/v1/proofs", get(proofs))
         .route("/v1/proofs/{id}", get(proof))
@@ -169,6 +170,14 @@ async fn completions(
     service
         .handle_request(&caller, Kind::Completion, body)
         .await
+}
+
+async fn responses(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    body: Body,
+) -> HandlerResult {
+    service.handle_responses(&caller, body).await
 }
 
 async fn embeddings(

@@ -10,6 +10,7 @@ use crate::keys::KeyFile;
 use crate::log::Log;
 use crate::model::{Model, ServedModel};
 use crate::proofs::{Batching, Proofs, Prover, work};
+use crate::responses::ResponseStore;
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
 use crate::service::Service;
@@ -188,6 +189,7 @@ impl Endpoint {
             authenticator: keys,
             seed_signer,
             hidden_sampling,
+            responses: ResponseStore::default(),
             started_unix_s: unix_now(),
             config,
         };

@@ -1,18 +1,21 @@
 //! Handles inference requests: finds the model, checks capacity, runs inference and builds the
 //! response.
 
+use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
 use crate::answers::{AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation};
 use crate::config::{EndpointConfig, Prove, Sampling};
 use crate::error::{self, ApiError};
+use crate::fields::Fields;
 use crate::id::{ProofId, random};
 use crate::log::Kind;
 use crate::model::Model;
 use crate::request::{self, Request};
 use crate::response::{FinishedAnswer, ResponseBuilder};
+use crate::responses::{self, ResponseStore, ResponseWriter};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
 use crate::slots::{SlotGuard, Slots};
-use axum::body::{Body, to_bytes};
+use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse as _;
@@ -24,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum size of a request body.
-const MAX_BODY_BYTES: usize = 1 << 20;
+pub const MAX_BODY_BYTES: usize = 1 << 20;
 /// An oversized body is read up to this size, so that the client sees the error response instead of
 /// a broken connection.
 const MAX_READ_BYTES: usize = 16 << 20;
@@ -55,6 +58,8 @@ pub struct Service {
     pub seed_signer: Arc<SeedSigner>,
     /// The sampling policy for models with hidden weights.
     pub hidden_sampling: HiddenSampling,
+    /// Recent responses of the Responses API.
+    pub responses: ResponseStore,
     /// The server's start time.
     pub started_unix_s: u64,
 }
@@ -217,27 +222,45 @@ impl Service {
         kind: Kind,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
-        let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_READ_BYTES)).await;
-        let timed_out = |_| {
-            ApiError::new(
-                StatusCode::REQUEST_TIMEOUT,
-                "request_timeout",
-                "the body did not arrive in time",
-            )
-        };
-        let too_large = || {
-            let text = format!("the body has more than {MAX_BODY_BYTES} bytes, or was truncated");
-            ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "request_too_large", text)
-        };
-        let body = body
-            .map_err(timed_out)?
-            .ok()
-            .filter(|body| body.len() <= MAX_BODY_BYTES)
-            .ok_or_else(too_large)?;
+        self.answer(caller, kind, &read_body(body).await?, None)
+            .await
+    }
+
+    /// Handles a request to the Responses API, as a chat request.
+    ///
+    /// # Errors
+    /// [`ApiError`], if the request fails before the response starts.
+    pub async fn handle_responses(
+        &self,
+        caller: &Caller,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        let mut fields = Fields::read(&read_body(body).await?)?;
+        let context =
+            responses::to_chat_request(&mut fields, &|id| self.responses.get(caller.id(), id))?;
+        let writer = ResponseWriter::new(context, self.responses.clone(), caller.id());
+        let response = self
+            .answer(caller, Kind::Chat, &fields.into_body(), Some(writer))
+            .await;
+        response.map_err(|mut error| {
+            if error.param.as_deref() == Some("messages") {
+                error.param = Some("input".to_owned());
+            }
+            error
+        })
+    }
+
+    async fn answer(
+        &self,
+        caller: &Caller,
+        kind: Kind,
+        body: &[u8],
+        writer: Option<ResponseWriter>,
+    ) -> Result<Response<Body>, ApiError> {
         let logit_fraction = |name: &str| self.logit_fraction(self.model(name, caller).ok()?);
         let mut request = request::read(
             kind,
-            &body,
+            body,
             self.config.sampling == Sampling::Strict,
             logit_fraction,
         )?;
@@ -287,7 +310,8 @@ impl Service {
                 .await
         } else {
             request.derivations = self.derive_seeds(&model, &request, &prompts).await?;
-            self.handle_completions(&model, caller, &request, prompts, slot)
+            let adapter = Adapter::new(&request, writer);
+            self.handle_completions(&model, caller, &request, prompts, slot, adapter)
                 .await
         }
     }
@@ -299,6 +323,7 @@ impl Service {
         request: &Request,
         prompts: Vec<Vec<u32>>,
         slot: SlotGuard,
+        adapter: Adapter,
     ) -> Result<Response<Body>, ApiError> {
         let prove = self.should_prove(request);
         let AnswerStream { proofs, chunks } = start_generation(
@@ -312,9 +337,10 @@ impl Service {
         )?;
         let builder = ResponseBuilder::new(request, model, prompts, &proofs, prove);
         let mut response = if request.stream {
-            sse_response(ResponseStream::new(builder, chunks, proofs.len()))
+            sse_response(ResponseStream::new(builder, adapter, chunks, proofs.len()))
         } else {
-            collect_response(&builder, chunks, proofs.len()).await?
+            let response = collect_response(&builder, chunks, proofs.len()).await?;
+            error::json_response(&adapter.response(response))
         };
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
@@ -390,6 +416,25 @@ impl Service {
     }
 }
 
+async fn read_body(body: Body) -> Result<Bytes, ApiError> {
+    let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_READ_BYTES)).await;
+    let timed_out = |_| {
+        ApiError::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "request_timeout",
+            "the body did not arrive in time",
+        )
+    };
+    let too_large = || {
+        let text = format!("the body has more than {MAX_BODY_BYTES} bytes, or was truncated");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "request_too_large", text)
+    };
+    body.map_err(timed_out)?
+        .ok()
+        .filter(|body| body.len() <= MAX_BODY_BYTES)
+        .ok_or_else(too_large)
+}
+
 fn add_proof_id_header(response: &mut Response<Body>, proofs: &[ProofId]) {
     let names: Vec<String> = proofs
         .iter()
@@ -408,7 +453,7 @@ async fn collect_response(
     builder: &ResponseBuilder,
     mut chunks: ChunkReceiver,
     answers: usize,
-) -> Result<Response<Body>, ApiError> {
+) -> Result<Value, ApiError> {
     let mut choices = vec![FinishedAnswer::default(); answers];
     let mut remaining = answers;
     while remaining > 0 {
@@ -429,30 +474,37 @@ async fn collect_response(
             Chunk::Failed(error) => return Err(error),
         }
     }
-    Ok(error::json_response(&builder.full_response(&choices)))
+    Ok(builder.full_response(&choices))
 }
 
 /// The state of a streaming response.
 struct ResponseStream {
     builder: ResponseBuilder,
+    adapter: Adapter,
     chunks: ChunkReceiver,
     /// Number of unfinished answers.
     remaining_answers: usize,
     /// Completion tokens of the finished answers, for the usage chunk.
     completion_tokens: usize,
-    /// The data of the events that are ready to send.
-    ready_events: VecDeque<String>,
+    /// The events that are ready to send.
+    ready_events: VecDeque<Event>,
 }
 
 impl ResponseStream {
-    fn new(builder: ResponseBuilder, chunks: ChunkReceiver, remaining: usize) -> Self {
+    fn new(
+        builder: ResponseBuilder,
+        mut adapter: Adapter,
+        chunks: ChunkReceiver,
+        remaining: usize,
+    ) -> Self {
         let ready = builder
             .opening_chunks()
-            .iter()
-            .map(Value::to_string)
+            .into_iter()
+            .flat_map(|chunk| adapter.events(chunk))
             .collect();
         Self {
             builder,
+            adapter,
             chunks,
             remaining_answers: remaining,
             completion_tokens: 0,
@@ -462,8 +514,8 @@ impl ResponseStream {
 
     async fn next(mut self) -> Option<(Result<Event, Infallible>, Self)> {
         loop {
-            if let Some(data) = self.ready_events.pop_front() {
-                return Some((Ok(Event::default().data(data)), self));
+            if let Some(event) = self.ready_events.pop_front() {
+                return Some((Ok(event), self));
             }
             if self.remaining_answers == 0 {
                 return None;
@@ -476,7 +528,7 @@ impl ResponseStream {
             };
             let (i, chunk) = self.chunks.recv().await.unwrap_or_else(unexpected_end);
             self.ready_events
-                .push_back(self.builder.stream_chunk(i, &chunk).to_string());
+                .extend(self.adapter.events(self.builder.stream_chunk(i, &chunk)));
             match chunk {
                 Chunk::Text { .. } => {}
                 // Clients raise the error and stop reading.
@@ -485,13 +537,10 @@ impl ResponseStream {
                     self.completion_tokens += tokens;
                     self.remaining_answers -= 1;
                     if self.remaining_answers == 0 {
-                        self.ready_events.extend(
-                            self.builder
-                                .usage_chunk(self.completion_tokens)
-                                .iter()
-                                .map(Value::to_string),
-                        );
-                        self.ready_events.push_back("[DONE]".to_owned());
+                        if let Some(usage) = self.builder.usage_chunk(self.completion_tokens) {
+                            self.ready_events.extend(self.adapter.events(usage));
+                        }
+                        self.ready_events.extend(self.adapter.last_event());
                     }
                 }
             }

@@ -5,8 +5,10 @@
 use super::error::{InvalidRequest, RequestsError};
 use super::seeds::SeedStatus;
 use super::texts::AuditedModel;
+use crate::fields::Fields;
 use crate::log::{Body, Kind, Line};
 use crate::request::{self, Prompt, Request};
+use crate::responses;
 use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
 use crate::service::MODEL_ID_PREFIX;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
@@ -353,13 +355,18 @@ fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
     if body["seed"].is_null() && body["seed_nonce"].is_null() {
         return Ok(None);
     }
-    let kind = if body["messages"].is_null() {
+    let kind = if body["messages"].is_null() && body["input"].is_null() {
         Kind::Completion
     } else {
         Kind::Chat
     };
-    let request = request::read(kind, body.to_string().as_bytes(), false, |_| {
-        Some(PERMISSIVE_FRACTION_BITS)
+    let request = Fields::read(body.to_string().as_bytes()).and_then(|mut fields| {
+        if body["messages"].is_null() && kind == Kind::Chat {
+            responses::to_chat_request(&mut fields, &|_| None)?;
+        }
+        request::read(kind, &fields.into_body(), false, |_| {
+            Some(PERMISSIVE_FRACTION_BITS)
+        })
     });
     Ok(
         Some(request.map_err(|error| InvalidRequest::Refused(error.message))?)

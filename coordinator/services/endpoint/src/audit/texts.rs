@@ -2,6 +2,7 @@
 //! so the texts count only as far as they match them.
 
 use crate::answers::CANCELLED;
+use crate::conversation;
 use crate::engine::Finish;
 use crate::log::{Body, Kind, Line};
 use crate::request::{self, Prompt};
@@ -120,7 +121,14 @@ pub(super) fn logged_request(line: &Line, body: &Body) -> Option<Prompt> {
     } else {
         (Kind::Completion, "prompt")
     };
-    let request = json!({ "model": "", field: body.asked }).to_string();
+    // A chat with tools or template options is logged as an object of those parameters.
+    let mut request = if kind == Kind::Chat && body.asked.is_object() {
+        body.asked.clone()
+    } else {
+        json!({ field: body.asked })
+    };
+    request["model"] = json!("");
+    let request = request.to_string();
     let mut prompts = request::read(kind, request.as_bytes(), false, |_| None)
         .ok()?
         .prompts;
@@ -136,6 +144,9 @@ impl AuditedModel {
         match request_prompt {
             Prompt::Ids(ids) => Some(ids.clone()),
             Prompt::Text(text) => self.tokenizer.as_ref()?.encode(text).ok(),
+            Prompt::Conversation(parsed) => {
+                conversation::encode(parsed, self.template.as_ref()?, self.tokenizer.as_ref()?).ok()
+            }
             Prompt::Messages(messages) => {
                 let text = self.template.as_ref()?.render(messages).ok()?;
                 self.tokenizer.as_ref()?.encode_plain(&text).ok()
@@ -149,7 +160,9 @@ impl AuditedModel {
         match request_prompt {
             Prompt::Ids(_) => true,
             Prompt::Text(_) => self.tokenizer.is_some(),
-            Prompt::Messages(_) => self.tokenizer.is_some() && self.template.is_some(),
+            Prompt::Messages(_) | Prompt::Conversation(_) => {
+                self.tokenizer.is_some() && self.template.is_some()
+            }
         }
     }
 

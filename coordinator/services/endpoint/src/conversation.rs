@@ -1,0 +1,172 @@
+//! Reads the prompt of a chat request, with its tools and template options, and tokenises it. The
+//! server, audits and `obelysk verify` share this code, so that they build the same prompt.
+
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::messages::{self, MessageError, Roles};
+use crate::request::Prompt;
+use crate::tools::{self, CallRules};
+use obelysk_model::chat::{ChatTemplate, Conversation, PromptEnd};
+use obelysk_model::import::TextTokenizer;
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+/// Template variables that come from other parameters of the request.
+const RESERVED_VARIABLES: [&str; 3] = ["messages", "tools", "add_generation_prompt"];
+
+/// The prompt of a chat request.
+pub struct ChatPrompt {
+    /// The parsed prompt.
+    pub prompt: Prompt,
+    /// The log's copy: the messages as they were sent, or an object with all parameters that
+    /// determine the prompt if there are others.
+    pub original: Value,
+    /// The calls that an answer may make, if the model is offered tools.
+    pub call_rules: Option<CallRules>,
+    /// The parameters that were consumed but are not obeyed.
+    pub ignored: Vec<String>,
+}
+
+/// Consumes the parameters that determine a chat's prompt.
+///
+/// # Errors
+/// One of them is invalid; the error names it.
+pub fn take(fields: &mut Fields) -> Result<ChatPrompt, ApiError> {
+    let sent: Vec<Map<String, Value>> = fields.require("messages", "a list of messages")?;
+    let offer = tools::take_offer(fields)?;
+    let mut conversation = Conversation::default();
+    conversation.tools = offer.tools;
+    conversation.variables = take_variables(fields)?;
+    conversation.end = take_end(fields)?;
+    let mut original = json!(sent);
+    let has_options = conversation != Conversation::default();
+    if has_options {
+        original = json!({
+            "messages": original, "tools": conversation.tools, "chat_template_kwargs": conversation.variables,
+            "add_generation_prompt": conversation.end == PromptEnd::NewReply,
+            "continue_final_message": conversation.end == PromptEnd::InsideLastMessage,
+        });
+    }
+    let prompt = if !sent.is_empty() && (has_options || sent.iter().any(messages::is_about_tools)) {
+        conversation.messages = read_messages(&sent)?;
+        Prompt::Conversation(conversation)
+    } else {
+        Prompt::Messages(messages::read(&sent, Roles::Standard).map_err(invalid_message)?)
+    };
+    Ok(ChatPrompt {
+        prompt,
+        original,
+        call_rules: offer.call_rules,
+        ignored: offer.ignored,
+    })
+}
+
+/// Renders and tokenises a conversation.
+///
+/// # Errors
+/// The template fails, or the conversation has tools and the template does not support them.
+pub fn encode(
+    conversation: &Conversation,
+    template: &ChatTemplate,
+    tokenizer: &TextTokenizer,
+) -> Result<Vec<u32>, ApiError> {
+    let has_tools = !conversation.tools.is_empty();
+    let mut messages = conversation.messages.iter().filter_map(Value::as_object);
+    if has_tools || messages.any(messages::is_about_tools) {
+        tools::check_support(template, tokenizer, has_tools).map_err(|reason| {
+            let (param, subject) = if has_tools {
+                ("tools", "`tools` is")
+            } else {
+                ("messages", "tool calls and their results are")
+            };
+            let text = format!(
+                "{subject} not supported by this model, because its chat template {reason}: send \
+                 no tools, or use a model that was trained to call them, such as Qwen3"
+            );
+            ApiError::invalid_field("unsupported_parameter", param, text)
+        })?;
+    }
+    let invalid = |text: String| ApiError::invalid_field("invalid_value", "messages", text);
+    let text = template
+        .render_conversation(conversation)
+        .map_err(|error| invalid(error.to_string()))?;
+    tokenizer
+        .encode_plain(&text)
+        .map_err(|error| invalid(error.to_string()))
+}
+
+fn take_variables(fields: &mut Fields) -> Result<BTreeMap<String, Value>, ApiError> {
+    let name = "chat_template_kwargs";
+    let variables: BTreeMap<String, Value> = fields.take(name, "an object")?.unwrap_or_default();
+    match RESERVED_VARIABLES
+        .iter()
+        .find(|reserved| variables.contains_key(**reserved))
+    {
+        Some(reserved) => Err(ApiError::invalid_value(
+            &format!("{name}.{reserved}"),
+            "belongs at the top level of the request",
+        )),
+        None => Ok(variables),
+    }
+}
+
+fn take_end(fields: &mut Fields) -> Result<PromptEnd, ApiError> {
+    let starts_reply = fields.take("add_generation_prompt", "true or false")?;
+    let continues = fields.take("continue_final_message", "true or false")?;
+    match (starts_reply, continues) {
+        (Some(true), Some(true)) => Err(ApiError::invalid_value(
+            "continue_final_message",
+            "contradicts `add_generation_prompt`: set only one of them to true",
+        )),
+        (_, Some(true)) => Ok(PromptEnd::InsideLastMessage),
+        (Some(false), _) => Ok(PromptEnd::AfterLastMessage),
+        _ => Ok(PromptEnd::NewReply),
+    }
+}
+
+fn invalid_message(error: MessageError) -> ApiError {
+    ApiError::invalid_field("invalid_value", error.field(), error.to_string())
+}
+
+/// Converts OpenAI's messages to the form that chat templates expect.
+fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, ApiError> {
+    // Some templates want the tool's name beside its result.
+    let mut tool_names = BTreeMap::new();
+    let mut converted = Vec::new();
+    for (index, message) in sent.iter().enumerate() {
+        if !messages::is_about_tools(message) {
+            let plain = messages::read_message(index, message, Roles::Standard);
+            converted.push(json!(plain.map_err(invalid_message)?));
+            continue;
+        }
+        let path = |field: &str| format!("messages[{index}].{field}");
+        let field = |name: &str| message.get(name).unwrap_or(&Value::Null);
+        let content = || messages::read_content(index, message).map_err(invalid_message);
+        converted.push(match (field("role").as_str(), field("tool_calls").as_array()) {
+            (Some("tool"), _) => {
+                let id = field("tool_call_id");
+                let name = id.as_str().and_then(|id| tool_names.get(id)).ok_or_else(|| {
+                    ApiError::invalid_value(&path("tool_call_id"), "must be the `id` of an earlier tool call")
+                })?;
+                json!({ "role": "tool", "content": content()?, "tool_call_id": id, "name": name })
+            }
+            (Some("assistant"), Some(sent_calls)) => {
+                let mut calls = Vec::new();
+                for (position, call) in sent_calls.iter().enumerate() {
+                    let path = path(&format!("tool_calls[{position}]"));
+                    let function = &call["function"];
+                    let (Some(id), Some(name)) = (call["id"].as_str(), function["name"].as_str()) else {
+                        return Err(ApiError::invalid_value(&path, "must have an `id` and a `function` with a `name`"));
+                    };
+                    let arguments = tools::read_arguments(&function["arguments"], &format!("{path}.function.arguments"))?;
+                    tool_names.insert(id, name);
+                    calls.push(json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } }));
+                }
+                let text = if field("content").is_null() { String::new() } else { content()? };
+                json!({ "role": "assistant", "content": text, "tool_calls": calls })
+            }
+            _ => return Err(ApiError::invalid_value(&path("tool_calls"), "must be a list, in a message of the `assistant`")),
+        });
+    }
+    Ok(converted)
+}

@@ -1,0 +1,267 @@
+//! Translates a request of the Responses API to a chat request.
+
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::service::MAX_BODY_BYTES;
+use crate::tools;
+use serde_json::{Value, json};
+
+/// Parameters that are refused on this route, each with a hint.
+const REFUSED: [(&str, &str); 5] = [
+    (
+        "context_management",
+        "shorten the conversation in the client",
+    ),
+    (
+        "conversation",
+        "use `previous_response_id`, or repeat the messages in `input`",
+    ),
+    (
+        "messages",
+        "send them as `input`, or use /v1/chat/completions",
+    ),
+    ("n", "a response has one answer: use /v1/chat/completions"),
+    (
+        "prompt",
+        "there are no stored prompts: use `instructions` and `input`",
+    ),
+];
+
+/// Returns the JSON list of items that is stored under an id.
+type Lookup<'a> = dyn Fn(&str) -> Option<String> + 'a;
+
+/// The parts of a request that its response needs.
+pub struct ResponseContext {
+    /// The parameters that a response object repeats.
+    pub settings: Value,
+    /// The conversation so far, with references resolved and without the instructions.
+    pub items: Vec<Value>,
+}
+
+/// Rewrites `fields` into those of a chat request. Parameters that both APIs have stay as they are.
+///
+/// # Errors
+/// A parameter is invalid or unsupported, or `lookup` does not know an id.
+pub fn to_chat_request(
+    fields: &mut Fields,
+    lookup: &Lookup<'_>,
+) -> Result<ResponseContext, ApiError> {
+    if let Some((name, hint)) = REFUSED.iter().find(|(name, _)| fields.get(name).is_some()) {
+        return Err(ApiError::unsupported_parameter(name, hint));
+    }
+    let sent = |name: &str, default: Value| fields.get(name).cloned().unwrap_or(default);
+    let mut settings = json!({
+        "metadata": sent("metadata", json!({})), "parallel_tool_calls": sent("parallel_tool_calls", json!(true)),
+        "store": sent("store", json!(true)), "tool_choice": sent("tool_choice", json!("auto")), "tools": sent("tools", json!([])),
+        "text": { "format": { "type": "text" } }, "truncation": "disabled", "background": false,
+    });
+    for name in [
+        "instructions",
+        "max_output_tokens",
+        "previous_response_id",
+        "temperature",
+        "top_p",
+        "user",
+    ] {
+        settings[name] = sent(name, Value::Null);
+    }
+
+    let instructions: Option<String> = fields.take("instructions", "a text")?;
+    let mut history = History {
+        lookup,
+        stored_bytes: 0,
+        items: Vec::new(),
+        messages: instructions
+            .iter()
+            .map(|text| json!({ "role": "system", "content": text }))
+            .collect(),
+    };
+    if let Some(id) = fields.take::<String>("previous_response_id", "a text")? {
+        history.push_stored(&id, "previous_response_id")?;
+    }
+    let expected = "a text or a list of items";
+    match fields.require("input", expected)? {
+        Value::String(text) => history.push(json!({ "role": "user", "content": text }), "input")?,
+        Value::Array(items) if !items.is_empty() => {
+            for (index, item) in items.into_iter().enumerate() {
+                history.push(item, &format!("input[{index}]"))?;
+            }
+        }
+        _ => {
+            return Err(ApiError::invalid_value(
+                "input",
+                &format!("must be {expected}"),
+            ));
+        }
+    }
+    fields.set("messages", Value::Array(history.messages));
+    translate_options(fields)?;
+    Ok(ResponseContext {
+        settings,
+        items: history.items,
+    })
+}
+
+fn translate_options(fields: &mut Fields) -> Result<(), ApiError> {
+    if let Some(limit) = fields.take("max_output_tokens", "a number")? {
+        fields.set("max_completion_tokens", limit);
+    }
+    if let Some(tools) = fields.take::<Vec<Value>>("tools", "a list")? {
+        let nested = |tool: &Value| json!({ "type": tool["type"], "function": tool });
+        fields.set("tools", tools.iter().map(nested).collect());
+    }
+    let text: Value = fields.take("text", "an object")?.unwrap_or_default();
+    if !text["format"].is_null() && text["format"]["type"] != "text" {
+        let hint = "structured output is not available: describe the format in the prompt";
+        return Err(ApiError::unsupported_parameter("text.format", hint));
+    }
+    if !text["verbosity"].is_null() {
+        fields.set("verbosity", text["verbosity"].clone());
+    }
+    // The other values of `include` concern items that no response of this server has.
+    let include: Vec<String> = fields
+        .take("include", "a list of texts")?
+        .unwrap_or_default();
+    if include
+        .iter()
+        .any(|name| name == "message.output_text.logprobs")
+        || fields.get("top_logprobs").is_some_and(|count| *count != 0)
+    {
+        fields.set("logprobs", json!(true));
+    }
+    fields.take::<Value>("stream_options", "an object")?;
+    fields.set("stream_options", json!({ "include_usage": true }));
+    Ok(())
+}
+
+/// A conversation, both as items and as chat messages.
+struct History<'a> {
+    lookup: &'a Lookup<'a>,
+    /// The size of the stored items that were inserted. A short request could otherwise name a long
+    /// item thousands of times.
+    stored_bytes: usize,
+    items: Vec<Value>,
+    messages: Vec<Value>,
+}
+
+impl History<'_> {
+    fn push_stored(&mut self, id: &str, path: &str) -> Result<(), ApiError> {
+        let text = (self.lookup)(id).ok_or_else(|| {
+            let text = format!(
+                "`{path}` refers to a response that is not stored here: repeat the whole \
+                 conversation in `input`. With Vercel's AI SDK, set the provider option `store` \
+                 to false"
+            );
+            ApiError::invalid_field("previous_response_not_found", path, text)
+        })?;
+        self.stored_bytes += text.len();
+        if self.stored_bytes > MAX_BODY_BYTES {
+            return Err(ApiError::invalid_value(
+                path,
+                "makes the conversation too long",
+            ));
+        }
+        let items: Vec<Value> = serde_json::from_str(&text).map_err(ApiError::internal)?;
+        items.into_iter().try_for_each(|item| self.push(item, path))
+    }
+
+    fn push(&mut self, item: Value, path: &str) -> Result<(), ApiError> {
+        let invalid =
+            |field: &str, problem| ApiError::invalid_value(&format!("{path}.{field}"), problem);
+        let text_field = |name: &str| {
+            item[name]
+                .as_str()
+                .ok_or_else(|| invalid(name, "must be a text"))
+        };
+        let content = |name: &str| {
+            to_chat_content(&item[name]).ok_or_else(|| {
+                invalid(
+                    name,
+                    "must be a text or a list of text parts: this model reads text only",
+                )
+            })
+        };
+        let is_reference = item["role"].is_null() && !item["id"].is_null();
+        let default_type = if is_reference {
+            "item_reference"
+        } else {
+            "message"
+        };
+        match item["type"].as_str().unwrap_or(default_type) {
+            "item_reference" => return self.push_stored(text_field("id")?, path),
+            "message" => {
+                let role = item["role"].as_str().unwrap_or_default();
+                if !["system", "developer", "user", "assistant"].contains(&role) {
+                    return Err(invalid(
+                        "role",
+                        "must be `system`, `developer`, `user` or `assistant`",
+                    ));
+                }
+                self.messages
+                    .push(json!({ "role": role, "content": content("content")? }));
+            }
+            "function_call" => {
+                tools::read_arguments(&item["arguments"], &format!("{path}.arguments"))?;
+                let function =
+                    json!({ "name": text_field("name")?, "arguments": item["arguments"] });
+                self.push_call(json!({ "id": text_field("call_id")?, "type": "function", "function": function }));
+            }
+            "function_call_output" => {
+                let id = text_field("call_id")?;
+                let is_call = |earlier: &Value| {
+                    earlier["type"] == "function_call" && earlier["call_id"] == id
+                };
+                if !self.items.iter().rev().any(is_call) {
+                    return Err(invalid(
+                        "call_id",
+                        "must be that of an earlier `function_call`",
+                    ));
+                }
+                self.messages.push(
+                    json!({ "role": "tool", "tool_call_id": id, "content": content("output")? }),
+                );
+            }
+            _ => {
+                return Err(invalid(
+                    "type",
+                    "must be `message`, `function_call`, `function_call_output` or \
+                     `item_reference`",
+                ));
+            }
+        }
+        self.items.push(item);
+        Ok(())
+    }
+
+    /// Adds a call to the assistant's last message, since a chat has a turn's text and calls in
+    /// one.
+    fn push_call(&mut self, call: Value) {
+        match self
+            .messages
+            .last_mut()
+            .filter(|last| last["role"] == "assistant")
+        {
+            Some(last) => match &mut last["tool_calls"] {
+                Value::Array(calls) => calls.push(call),
+                absent => *absent = json!([call]),
+            },
+            None => self
+                .messages
+                .push(json!({ "role": "assistant", "tool_calls": [call] })),
+        }
+    }
+}
+
+fn to_chat_content(content: &Value) -> Option<Value> {
+    if content.is_string() {
+        return Some(content.clone());
+    }
+    let to_chat_part = |part: &Value| {
+        let is_text = matches!(
+            part["type"].as_str()?,
+            "input_text" | "output_text" | "text"
+        );
+        Some(json!({ "type": "text", "text": part["text"].as_str().filter(|_| is_text)? }))
+    };
+    content.as_array()?.iter().map(to_chat_part).collect()
+}

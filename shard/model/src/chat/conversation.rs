@@ -1,0 +1,106 @@
+//! Renders conversations that need more than roles and texts: tools, tool calls and their results,
+//! template variables, and replies that the caller has begun.
+
+use super::{ChatError, ChatTemplate};
+use minijinja::value::{Serde, Value};
+use serde_json::Value as Json;
+use std::collections::BTreeMap;
+
+/// Templates print tools and arguments as JSON, so the order of keys is part of the prompt. These
+/// keys come first, in the order in which tools are usually written, and all others follow sorted.
+/// The prompt thus does not depend on how a client serialised its request.
+const LEADING_KEYS: [&str; 6] = [
+    "type",
+    "function",
+    "name",
+    "description",
+    "parameters",
+    "arguments",
+];
+/// Marks the end of a message that is continued, in the rendered text.
+const CONTINUATION_MARK: &str = "OBELYSK_CONTINUES_HERE";
+
+/// The place where a rendered conversation ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PromptEnd {
+    /// At the start of a new reply by the assistant.
+    #[default]
+    NewReply,
+    /// After the last message (`add_generation_prompt` is false).
+    AfterLastMessage,
+    /// Inside the last message, after its text (`continue_final_message`).
+    InsideLastMessage,
+}
+
+/// The inputs of a chat template, in the forms that `transformers` uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Conversation {
+    /// Objects with `role` and `content`, and for example `tool_calls`.
+    pub messages: Vec<Json>,
+    /// The tools that the model may call.
+    pub tools: Vec<Json>,
+    /// Extra template variables, such as Qwen3's `enable_thinking`.
+    pub variables: BTreeMap<String, Json>,
+    /// The place where the prompt ends.
+    pub end: PromptEnd,
+}
+
+impl ChatTemplate {
+    /// Renders a conversation. If it has tools and the model has a template named `tool_use`, that
+    /// template is used. A template that knows no tools may leave them out without an error.
+    ///
+    /// # Errors
+    /// Same as [`Self::render`]. Also fails if the template drops a message that is continued.
+    pub fn render_conversation(&self, conversation: &Conversation) -> Result<String, ChatError> {
+        let is_continued = conversation.end == PromptEnd::InsideLastMessage;
+        let mut messages = conversation.messages.clone();
+        let last_text = messages.last_mut().and_then(|last| last.get_mut("content"));
+        if let Some(Json::String(text)) = last_text.filter(|_| is_continued) {
+            text.push_str(CONTINUATION_MARK);
+        }
+        let mut variables: BTreeMap<&str, Value> = conversation
+            .variables
+            .iter()
+            .map(|(name, value)| (name.as_str(), in_key_order(value)))
+            .collect();
+        let mut template = self;
+        if !conversation.tools.is_empty() {
+            variables.insert("tools", list_in_key_order(&conversation.tools));
+            template = self.tool_use.as_deref().unwrap_or(self);
+        }
+        let starts_reply = conversation.end == PromptEnd::NewReply;
+        let mut text = template.run(list_in_key_order(&messages), variables, starts_reply)?;
+        if is_continued {
+            let dropped =
+                || ChatError::Refused("it leaves out the message to be continued".to_owned());
+            text.truncate(text.rfind(CONTINUATION_MARK).ok_or_else(dropped)?);
+        }
+        Ok(text)
+    }
+}
+
+fn list_in_key_order(items: &[Json]) -> Value {
+    Value::from(items.iter().map(in_key_order).collect::<Vec<_>>())
+}
+
+/// Converts JSON to a template value whose keys are ordered as [`LEADING_KEYS`] describes.
+fn in_key_order(value: &Json) -> Value {
+    match value {
+        Json::Array(items) => list_in_key_order(items),
+        Json::Object(object) => {
+            let mut entries: Vec<_> = object.iter().collect();
+            entries.sort_by_key(|&(key, _)| {
+                let rank = LEADING_KEYS.iter().position(|leading| leading == key);
+                (rank.unwrap_or(LEADING_KEYS.len()), key)
+            });
+            Value::from_pairs(
+                entries
+                    .into_iter()
+                    .map(|(key, value)| (key.as_str(), in_key_order(value))),
+            )
+        }
+        scalar => Value::from(Serde(scalar)),
+    }
+}
