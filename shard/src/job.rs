@@ -10,6 +10,7 @@
 mod boundary;
 mod circuits;
 mod committed;
+mod lists;
 mod opening;
 mod prefetch;
 mod run;
@@ -131,7 +132,8 @@ pub enum JobError {
          to another job"
     )]
     HiddenValue(i32),
-    /// The model produces a different token from the claimed completion.
+    /// The model produces a different token from the claimed completion. If both tokens are equal,
+    /// the row's token list is false.
     #[error(
         "the completion is not the model's output: after token {row} the model produces {found}, \
          but the claim is {claimed}"
@@ -440,7 +442,11 @@ fn forward_int16_decoder(
         )?)));
     }
     let head = int16::head(descriptor, weights, input_state, input)?;
-    check_completion(&input.checked(), &head.tokens)?;
+    if input.output.is_empty() {
+        check_completion(&input.checked(), &head.tokens)?;
+    } else {
+        lists::check(descriptor, input, &head)?;
+    }
     Ok(SegmentTrace::LanguageHead(Box::new(head)))
 }
 

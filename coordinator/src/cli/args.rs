@@ -68,7 +68,9 @@ pub enum Command {
     #[command(subcommand)]
     Model(ModelCommand),
     /// Prove a model's completion of a prompt, or its embedding of a text.
-    Prove(ProveArgs),
+    Prove(Box<ProveArgs>),
+    /// Measure and prove a text's perplexity, or which continuation is likeliest.
+    Score(super::score::ScoreArgs),
     /// Complete a prompt without a proof.
     Generate(GenerateArgs),
     /// Show the token ids of a prompt or chat.
@@ -443,7 +445,8 @@ pub struct ProveArgs {
     /// File of requests to cover with a single proof. Formats: plain text with one prompt
     /// per line; CSV or TSV with a `prompt` column; JSON or JSON Lines of {"prompt": "…"}, {"ids":
     /// […]} or {"messages": [{"role": "…", "content": "…"}, …]}, each with an optional
-    /// "max_tokens". A list of numbers is read as token ids.
+    /// "max_tokens". A list of numbers is read as token ids. Lines with "completion_ids" prove
+    /// those tokens, like `--completion-ids`.
     #[arg(long, value_name = "FILE")]
     pub batch: Option<PathBuf>,
     /// Exit with code 2, before any work starts, if a batch line is invalid. By default invalid
@@ -456,6 +459,9 @@ pub struct ProveArgs {
     /// Generation options.
     #[command(flatten)]
     pub completions: CompletionArgs,
+    /// Options for served completions, log-probabilities, top-k and top-p.
+    #[command(flatten)]
+    pub served: super::served::ServedArgs,
     /// Token ids instead of a text or prompt, for example 101,7592,102.
     #[arg(long, value_delimiter = ',')]
     pub ids: Option<Vec<u32>>,
@@ -583,6 +589,25 @@ pub struct VerifyArgs {
     /// `--prompt`.
     #[arg(long)]
     pub completion: Option<String>,
+    /// A stop sequence of the request: `--completion` is compared with the proved text up to the
+    /// first one. Can be repeated.
+    #[arg(
+        long,
+        value_name = "TEXT",
+        requires = "completion",
+        allow_hyphen_values = true
+    )]
+    pub stop: Vec<String>,
+    /// Accept an answer that another engine served if no token is more than T nats below the
+    /// model's choice, and the gaps are small in sum. Use 0.25 for F16, 0.5 for BF16 and 1 for
+    /// 8-bit weights. The server can steer the answer wherever two tokens are that close [default:
+    /// exact answers only].
+    #[arg(long, value_name = "T", allow_negative_numbers = true)]
+    pub tolerance: Option<obelysk_sdk::Tolerance>,
+    /// Accept any text with proved log-probabilities, as `score` proves them. Such a text is the
+    /// prover's choice, not the model's answer.
+    #[arg(long)]
+    pub scored: bool,
     /// Require these prompt token ids. The file has one JSON array per line, for every
     /// sequence in the proof.
     #[arg(long, value_name = "FILE")]
@@ -595,8 +620,8 @@ pub struct VerifyArgs {
     /// chosen by `--sequence`.
     #[arg(long)]
     pub ended: bool,
-    /// Accept sampled answers with any temperature and seed. Prints a warning, because a
-    /// prover that chooses the seed can try many and pick the answer.
+    /// Accept sampled answers with any temperature, seed, top-k and top-p. Prints a warning,
+    /// because a prover that chooses the seed can try many and pick the answer.
     #[arg(long = "sampled", alias = "drawn", conflicts_with = "temperature")]
     pub drawn: bool,
     /// Require this sampling temperature; 0 requires greedy decoding.
@@ -605,6 +630,9 @@ pub struct VerifyArgs {
     /// Require this sampling seed.
     #[arg(long, value_name = "N", requires = "temperature")]
     pub seed: Option<u64>,
+    /// The top-k and top-p to require.
+    #[command(flatten)]
+    pub truncation: super::served::TruncationArgs,
     /// Options that require a seed that `serve` derived from your nonce.
     #[command(flatten)]
     pub derived_seed: super::endpoint::args::DerivedSeedArgs,

@@ -95,6 +95,7 @@ fn run_decoder(
     let prompt = Some(text);
     let max_tokens = args.max_tokens;
     let request = PromptSource {
+        continuations: None,
         prompt,
         ids: None,
         batch: None,

@@ -3,6 +3,7 @@
 
 use super::args::VerifyArgs;
 use super::exit::Failure;
+use super::scores::truncation_flags;
 use super::{hidden_text, token_ids};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
@@ -28,6 +29,9 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
     let mut verifier = Verifier::new(model)
         .sequence(args.sequence)
         .ended(args.ended)
+        .tolerance(args.tolerance.unwrap_or_default())
+        .scored(args.scored)
+        .truncated(args.truncation.parse()?)
         .only_selected_sequence(args.derived_seed.seed().is_some());
     if let Some(id) = args.model_id {
         verifier = verifier.model_id(id);
@@ -44,6 +48,7 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
     if let Some(text) = &args.completion {
         verifier = verifier.completion(text);
     }
+    verifier = args.stop.iter().fold(verifier, Verifier::stop);
     if let Some(file) = &args.prompt_ids {
         verifier = verifier.prompt_ids(read_sequences(file)?);
     }
@@ -97,6 +102,17 @@ pub fn explain_rejection(rejection: Rejection) -> anyhow::Error {
                  the seed may have tried many: if you chose it, accept the answer with{}; \
                  --sampled accepts any seed, with a warning",
                 sampling_flags(sampling)
+            )
+        }
+        Rejection::Proof(inexact @ verifier::Rejection::Inexact { .. }) => anyhow::anyhow!(
+            "{inexact}. --tolerance T accepts an answer of another engine, and lets its server \
+             pick any token within T nats of the model's choice, so set T by the engine that you \
+             expect, not by the proof; --scored accepts a text that `score` proved"
+        ),
+        Rejection::Proof(other @ verifier::Rejection::Truncation { found: Some(found) }) => {
+            anyhow::anyhow!(
+                "{other}: if you asked for them, accept the answer with{}",
+                truncation_flags(found)
             )
         }
         other => other.into(),

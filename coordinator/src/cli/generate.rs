@@ -26,7 +26,7 @@ use std::path::Path;
 /// Selects whether the row limit of one proof (a row is one token) applies to the whole batch or to
 /// each prompt.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ProofScope {
+pub enum ProofScope {
     /// All sequences must fit into one proof together.
     OneProof,
     /// Each sequence must fit into a proof of its own, so that an audit can prove any of them.
@@ -198,7 +198,7 @@ pub fn generate(
 }
 
 /// Reads the prompts, and reports the lines of a batch that are skipped.
-fn usable_prompts(
+pub fn usable_prompts(
     out: &Out,
     model: &ModelFolder,
     source: &PromptSource<'_>,
@@ -262,7 +262,7 @@ fn usable_prompts(
 }
 
 /// Generates a completion for every parsed prompt, keeping each one's request and line number.
-fn complete_all(
+pub fn complete_all(
     out: &Out,
     model: &ModelFolder,
     source: &PromptSource<'_>,
@@ -280,6 +280,7 @@ fn complete_all(
         prompt,
         request,
         line,
+        ..
     } in parsed.prompts
     {
         prompts.push(prompt);

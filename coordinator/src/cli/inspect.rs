@@ -10,6 +10,7 @@ use super::home::{Home, read_bounded};
 use super::output::{Out, format_size, hex};
 use super::verify::{MAX_PROOF_BYTES, model_of_proof};
 use obelysk_node::ModelFolder;
+use obelysk_protocol::circuit::lists::{self, SequenceLists};
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::bytes::Reader;
@@ -25,6 +26,64 @@ struct SegmentSizes {
     claims: usize,
     opening: usize,
     columns: usize,
+}
+
+/// What the token lists of one sequence claim.
+#[derive(Debug, Serialize)]
+struct ListSizes {
+    sequence: usize,
+    /// Number of tokens that have a list.
+    listed_rows: usize,
+    logprobs: bool,
+    top_k: Option<u32>,
+    top_p: Option<f64>,
+}
+
+impl std::fmt::Display for ListSizes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "sequence {} states differences of logits at {} tokens",
+            self.sequence, self.listed_rows
+        )?;
+        if let Some((top_k, top_p)) = self.top_k.zip(self.top_p) {
+            write!(f, ", top-k {top_k}, top-p {top_p}")?;
+        }
+        f.write_str(if self.logprobs {
+            ", and log-probabilities"
+        } else {
+            ""
+        })
+    }
+}
+
+/// Describes the sequences that have token lists.
+fn list_sizes(header: &Header) -> Result<Vec<ListSizes>, Failure> {
+    if header.sequences.is_empty() {
+        return Ok(Vec::new());
+    }
+    let sizes = |(sequence, lists): (usize, SequenceLists)| {
+        (lists != SequenceLists::default()).then(|| ListSizes {
+            sequence,
+            listed_rows: lists.choices.len().max(lists.scores.len()),
+            logprobs: !lists.scores.is_empty(),
+            top_k: lists.truncation.map(|truncation| truncation.top_k()),
+            top_p: lists.truncation.map(|truncation| truncation.top_p()),
+        })
+    };
+    Ok(lists::decode(&public_input(header))?
+        .into_iter()
+        .enumerate()
+        .filter_map(sizes)
+        .collect())
+}
+
+fn public_input(header: &Header) -> PublicInput {
+    PublicInput {
+        ids: header.ids.clone(),
+        sequences: header.sequences.clone(),
+        output: header.output.clone(),
+    }
 }
 
 /// Runs `inspect`.
@@ -60,7 +119,9 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         .map(|sequence| [sequence.prompt, sequence.completion])
         .collect();
     let roots: Vec<String> = header.roots.iter().map(|root| hex(root)).collect();
+    let lists = list_sizes(&header)?;
     out.json(&json!({
+        "lists": lists,
         "version": header.version, "suite": header.suite, "mode": header.mode, "model_id": hex(&header.model_id),
         "ids": hidden_text::json_ids(&header.ids), "sequences": sequences, "sampling": sampling_params(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
         "proof_bytes": bytes.len(), "header_bytes": header_bytes, "segments": segments,
@@ -92,6 +153,9 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
             .iter()
             .filter_map(|sequence| sequence.sampling)
             .for_each(|sampling| out.field("sampled", sampling));
+        lists
+            .iter()
+            .for_each(|sizes| out.field("token lists", sizes));
     }
     if !out.verbose() {
         out.field("segments", header.roots.len());
@@ -130,11 +194,7 @@ fn segment_sizes(
     header: &Header,
     reader: &mut Reader<'_>,
 ) -> Result<(Vec<SegmentSizes>, Option<usize>), Failure> {
-    let input = PublicInput {
-        ids: header.ids.clone(),
-        sequences: header.sequences.clone(),
-        output: header.output.clone(),
-    };
+    let input = public_input(header);
     let statement = LazyStatement::for_registered_suite(&model.registered, input, header.mode)?;
     let params = model.registered.opening();
     let mut sizes = Vec::new();

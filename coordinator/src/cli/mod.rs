@@ -53,8 +53,11 @@ mod register_cluster;
 mod relay;
 mod request_prompt;
 mod run;
+mod score;
+mod scores;
 mod secrets;
 mod serve;
+mod served;
 mod status;
 mod stores;
 mod texts;
@@ -141,6 +144,7 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         Command::Demo(args) => demo::run(out, home, &args),
         Command::Model(command) => model::run(out, home, command),
         Command::Prove(args) => prove::run(out, home, &args),
+        Command::Score(args) => score::run(out, home, &args),
         Command::Generate(args) => generate::run(out, home, &args),
         Command::Tokenize(args) => tokenize::run(out, home, &args),
         Command::Serve(args) => endpoint::run(out, home, &args),

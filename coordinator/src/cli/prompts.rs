@@ -5,7 +5,7 @@
 //! line number, and the other lines are still processed.
 
 use super::args::{ChatArgs, GenerateArgs, ProveArgs, SamplingArgs};
-use super::batch::{self, Batch, IgnoredKey, RequestInput};
+use super::batch::{self, Batch, Continuation, IgnoredKey, RequestInput};
 use super::exit::Failure;
 use super::model_files::ModelFiles;
 use super::output::Out;
@@ -14,6 +14,7 @@ use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
+use obelysk_sdk::GivenCompletion;
 pub use obelysk_sdk::internal::prompts::{Chat, PromptEncoder};
 use obelysk_sdk::internal::prompts::{Prompt, validate_prompt};
 use serde::Serialize;
@@ -34,6 +35,8 @@ impl ChatArgs {
 pub struct PromptLine {
     /// The token ids and the token limit.
     pub prompt: Prompt,
+    /// The completion, if it is given instead of generated. The token limit is then its length.
+    pub completion: Option<Vec<u32>>,
     /// The original request: text, chat messages or token ids.
     pub request: Value,
     /// The line number in the batch file, or 1 for a single prompt.
@@ -82,6 +85,8 @@ pub struct PromptSource<'a> {
     pub ignore_eos: bool,
     /// Sampling parameters, or `None` for greedy decoding.
     pub sampling: Option<Sampling>,
+    /// The given completions of a single prompt, or `None` for a command that always generates.
+    pub continuations: Option<Vec<Continuation>>,
 }
 
 /// A batch file of requests and the options for reading it.
@@ -134,6 +139,7 @@ impl<'a> TryFrom<&'a ProveArgs> for PromptSource<'a> {
             max_tokens,
             ignore_eos,
             sampling,
+            continuations: Some(args.served.continuations()?),
         })
     }
 }
@@ -161,6 +167,7 @@ impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
             max_tokens,
             ignore_eos,
             sampling,
+            continuations: None,
         })
     }
 }
@@ -182,17 +189,20 @@ pub fn read_prompts(
             .map_err(|error| Failure::input(format!("{error}; or give token ids with --ids")))
     };
     let single_prompt = |request, ids| {
+        let encoded = EncodedRequest {
+            request,
+            ids,
+            max_tokens: source.max_tokens,
+            continuations: source.continuations.clone().unwrap_or_default(),
+        };
         Ok(Prompts {
-            prompts: vec![PromptLine {
-                prompt: validate_prompt(descriptor, ids, source.max_tokens)?,
-                request,
-                line: 1,
-            }],
+            prompts: encoded.into_lines(descriptor, &encoder, 1)?,
             ..Prompts::default()
         })
     };
     let result = match (source.batch, source.prompt, source.ids) {
         (Some(file), ..) => encode_batch(
+            out,
             descriptor,
             &encoder,
             batch::read(file.path, file.max_requests)?,
@@ -213,6 +223,48 @@ pub fn read_prompts(
     result
 }
 
+/// A request whose prompt is tokenised.
+struct EncodedRequest {
+    request: Value,
+    ids: Vec<u32>,
+    max_tokens: usize,
+    continuations: Vec<Continuation>,
+}
+
+impl EncodedRequest {
+    /// Validates the request. Returns its prompt once for each given completion, or once if it has
+    /// none.
+    fn into_lines<'r>(
+        self,
+        descriptor: &Descriptor,
+        encoder: &dyn Fn() -> Result<&'r PromptEncoder<'r>, Failure>,
+        line: usize,
+    ) -> Result<Vec<PromptLine>, Failure> {
+        let prompt_line = |completion: Option<Vec<u32>>| {
+            let max_tokens = completion.as_ref().map_or(self.max_tokens, Vec::len);
+            let prompt = validate_prompt(descriptor, self.ids.clone(), max_tokens)?;
+            Ok(PromptLine {
+                prompt,
+                completion,
+                request: self.request.clone(),
+                line,
+            })
+        };
+        if self.continuations.is_empty() {
+            return Ok(vec![prompt_line(None)?]);
+        }
+        let given_line = |continuation: &Continuation| {
+            let completion = match continuation {
+                Continuation::Ids(ids) => ids.clone(),
+                Continuation::Text(text) => encoder()?.encode_continuation(&self.ids, text)?,
+            };
+            GivenCompletion::new(self.ids.clone(), completion.clone()).check(descriptor)?;
+            prompt_line(Some(completion))
+        };
+        self.continuations.iter().map(given_line).collect()
+    }
+}
+
 fn ids_with_chat_error() -> Failure {
     Failure::input(
         "token ids cannot be used with a chat template: give the text with --prompt, or remove \
@@ -221,6 +273,7 @@ fn ids_with_chat_error() -> Failure {
 }
 
 fn encode_batch<'r>(
+    out: &Out,
     descriptor: &Descriptor,
     encoder: &dyn Fn() -> Result<&'r PromptEncoder<'r>, Failure>,
     batch: Batch,
@@ -245,18 +298,32 @@ fn encode_batch<'r>(
         ignored: batch.ignored,
         ..Prompts::default()
     };
+    let has_continuations = batch.requests.iter().any(|(_, request)| {
+        request
+            .as_ref()
+            .is_ok_and(|request| !request.continuations.is_empty())
+    });
+    if has_continuations && source.continuations.is_none() {
+        out.note("this command generates its own completions, and ignores those in the batch");
+    }
     for (line, request) in batch.requests {
         let prompt = request.map_err(Failure::input).and_then(|request| {
             let max_tokens = request.max_tokens.unwrap_or(source.max_tokens);
+            let continuations = source
+                .continuations
+                .as_ref()
+                .map_or_else(Vec::new, |_| request.continuations);
             let (request, ids) = encode(request.input)?;
-            Ok(PromptLine {
-                prompt: validate_prompt(descriptor, ids, max_tokens)?,
+            EncodedRequest {
                 request,
-                line,
-            })
+                ids,
+                max_tokens,
+                continuations,
+            }
+            .into_lines(descriptor, encoder, line)
         });
         match prompt {
-            Ok(prompt) => parsed.prompts.push(prompt),
+            Ok(lines) => parsed.prompts.extend(lines),
             Err(failure) => parsed.skipped.push(SkippedLine {
                 line,
                 reason: failure.error.to_string(),

@@ -4,13 +4,15 @@
 use super::args::ProveArgs;
 use super::exit::Failure;
 use super::expectations::sampling_flags;
-use super::generate::{GeneratedBatch, generate, sampling_params, sequence_lengths};
+use super::generate::{GeneratedBatch, sampling_params, sequence_lengths};
 use super::home::{Home, write_atomic};
 use super::model_files::ModelFiles;
 use super::output::{Out, format_size, hex};
 use super::prompts::PromptSource;
 use super::remote::{self, ClusterClient};
-use super::texts::{self, TextDecoder};
+use super::scores::ScoredSequences;
+use super::served::{self, Completions};
+use super::texts::TextDecoder;
 use super::{client, cluster, device, hidden_text, register, verify};
 use obelysk_cuda::gpu::Gpu;
 use obelysk_node::hidden::ProofCounter;
@@ -60,17 +62,33 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         .temperature
         .is_some_and(|temperature| temperature > 0);
     prove::check_hiding(&model, mode, hide, is_sampled)?;
-    let generated = if !model.registered.descriptor.generates() {
-        GeneratedBatch {
+    let Completions {
+        batch: generated,
+        lists,
+        scores,
+    } = if !model.registered.descriptor.generates() {
+        let batch = GeneratedBatch {
             ids: encoder_input(out, &model, args)?,
             ..GeneratedBatch::default()
+        };
+        Completions {
+            batch,
+            ..Completions::default()
         }
     } else if args.text.is_some() {
         return Err(RequestError::NotAnEncoder.into());
     } else {
         let prompts = PromptSource::try_from(args)?;
         GenerationDevices::borrow(&mut gpus, args.device.gpu_only, |devices| {
-            generate(out, &model, &prompts, remote.as_ref(), devices)
+            served::complete(
+                out,
+                &model,
+                &prompts,
+                &args.served,
+                remote.as_ref(),
+                devices,
+                args.device.gpu_only,
+            )
         })?
     };
     args.completions
@@ -85,12 +103,13 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         line_numbers: lines,
         ..
     } = generated;
-    let job = PendingJob::new(
+    let job = PendingJob::with_lists(
         &model,
         Tokens {
             ids: ids.clone(),
             sequences,
         },
+        &lists,
         mode,
         hide,
     )?;
@@ -121,15 +140,21 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     } else {
         Vec::new()
     };
+    let scored = ScoredSequences {
+        ids: &ids,
+        sequences: &spec.sequences,
+        scores: &scores,
+    };
     out.json(&serde_json::json!({
+        "scores": scored.scores_json(),
         "proofs_left": left, "opening": opening, "warnings": warnings,
         "seconds": proved.seconds, "core_seconds": proved.core_seconds, "peak_memory_bytes": proved.peak_memory_bytes,
         "proof_bytes": proved.proof.len(), "nodes": proved.nodes, "phases": proved.phases,
-        "mode": spec.mode, "tokens": spec.ids.len(), "model_id": hex(&model.id), "model_folder": model.path, "proof": args.out,
+        "mode": spec.mode, "tokens": ids.len(), "model_id": hex(&model.id), "model_folder": model.path, "proof": args.out,
         "ids": ids, "sequences": sequence_lengths(&spec.sequences), "sampling": sampling_params(&spec.sequences), "texts": texts.decode_sequences(&ids, &spec.sequences),
         "ends": texts.completion_ends(&ids, &spec.sequences), "refused": skipped, "ignored": ignored, "lines": lines,
     }));
-    texts::print(out, &texts, &ids, &spec.sequences, &[]);
+    scored.print(out, &texts, &[], None);
     out.field("proof", args.out.display());
     if let Some(path) = opening {
         out.field(
@@ -145,7 +170,8 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         .sequences
         .first()
         .and_then(|s| s.sampling)
-        .map_or_else(String::new, sampling_flags);
+        .map_or_else(String::new, sampling_flags)
+        + &scored.verify_flags();
     if let Some(left) = left {
         out.field("proofs left", left);
     }
@@ -182,8 +208,8 @@ pub fn mode(number: u8, on_cluster: bool) -> Result<Mode, Failure> {
     Ok(mode)
 }
 
-/// Prints a proof's size and cost. Memory and phases need `--verbose`.
-pub fn print(out: &Out, spec: &JobSpec, proved: &ProofWithCost) {
+/// Prints a proof's size and time.
+pub fn print_cost(out: &Out, proved: &ProofWithCost) {
     out.field("proof size", format_size(proved.proof.len() as u64));
     out.field(
         "time",
@@ -192,13 +218,18 @@ pub fn print(out: &Out, spec: &JobSpec, proved: &ProofWithCost) {
             proved.seconds, proved.core_seconds
         ),
     );
+}
+
+/// Prints a proof's size and cost. Memory and phases need `--verbose`.
+pub fn print(out: &Out, spec: &JobSpec, proved: &ProofWithCost) {
+    print_cost(out, proved);
     if proved.nodes > 0 {
         out.field("nodes", proved.nodes);
     }
     if !out.verbose() {
         return;
     }
-    out.field("tokens", hidden_text::display_ids(&spec.ids));
+    out.field("tokens", hidden_text::display_ids(spec.token_ids()));
     out.field("mode", spec.mode);
     out.field("peak memory", format_size(proved.peak_memory_bytes));
     for phase in &proved.phases {
@@ -223,6 +254,10 @@ fn encoder_input(out: &Out, model: &ModelFolder, args: &ProveArgs) -> Result<Vec
             "--ignore-eos and --ids-out",
         ),
         (completions.sampling.temperature.is_some(), "--temperature"),
+        (
+            args.served.is_given(),
+            "--completion, --completion-ids and --logprobs",
+        ),
     ];
     if let Some((_, flags)) = decoder_options.iter().find(|(is_given, _)| *is_given) {
         return Err(Failure::input(format!(

@@ -12,6 +12,10 @@ use std::path::Path;
 /// The file cannot be read, or a line is not a list of token ids.
 pub fn read(path: &Path) -> Result<Vec<Vec<u32>>, Failure> {
     let text = batch::read_text(path)?;
+    // Tools that indent JSON spread a single list over many lines.
+    if let Ok(ids) = serde_json::from_str(&text) {
+        return Ok(vec![ids]);
+    }
     let lines = text
         .lines()
         .enumerate()

@@ -10,13 +10,14 @@ use super::expectations::{self, explain_rejection};
 use super::generate::{sampling_params, sequence_lengths};
 use super::home::{Home, read_bounded};
 use super::output::{Out, format_size, hex};
-use super::texts::{self, TextDecoder};
+use super::scores::ScoredSequences;
+use super::texts::TextDecoder;
 use super::{hidden_text, register, request_prompt};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::verdict::registration_warning;
-use obelysk_protocol::verifier::{Verdict, VerifyOptions};
+use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
 use obelysk_sdk::Model;
 pub use obelysk_sdk::internal::verification::{embedding, model_of_proof};
 use std::time::Instant;
@@ -66,6 +67,10 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         "mode": Header::read(&mut Reader::new(&proof_bytes)).ok().map(|header| header.mode),
         "reason": outcome.as_ref().err().map(ToString::to_string),
         "warnings": notes.iter().cloned().chain(verdict.into_iter().flat_map(warnings)).collect::<Vec<_>>(),
+        "tolerance": verdict.and_then(used_tolerance).map(Tolerance::nats),
+        "scored": verdict.map(scored_sequences),
+        "scores": verdict.map(|verdict| sequences_of(verdict).scores_json()),
+        "likeliest": verdict.map(|verdict| sequences_of(verdict).likeliest_json()),
         "uncompared_seeds": verdict.map(Verdict::uncompared_seeds),
         "ids": statement.map(|statement| hidden_text::json_ids(&statement.ids)),
         "sequences": statement.map(|statement| sequence_lengths(&statement.sequences)),
@@ -78,7 +83,7 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     }));
     match outcome {
         Ok(verdict) => {
-            out.line(console::style("accepted").green().bold());
+            out.line(console::style(headline(&verdict)).green().bold());
             print(out, model, decoder, &verdict, proof_bytes.len(), seconds);
             Ok(())
         }
@@ -92,6 +97,43 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
                 error: reason,
             })
         }
+    }
+}
+
+/// Returns the first line for an accepted proof, which says if a completion is not the model's own.
+fn headline(verdict: &Verdict) -> String {
+    let tolerance =
+        used_tolerance(verdict).map(|tolerance| format!(" within tolerance {tolerance}"));
+    let scored = match scored_sequences(verdict).len() {
+        0 => "",
+        count if count == verdict.scores().len() => " as scored text, not as the model's answer",
+        _ => ", in part as scored text that is not the model's answer",
+    };
+    format!("accepted{}{scored}", tolerance.unwrap_or_default())
+}
+
+/// Returns the caller's tolerance, if an answer needed it.
+fn used_tolerance(verdict: &Verdict) -> Option<Tolerance> {
+    verdict.warnings().iter().find_map(|warning| match warning {
+        Warning::Tolerance(tolerance) => Some(*tolerance),
+        _ => None,
+    })
+}
+
+/// Returns the sequences that were accepted although they are not the model's answers.
+fn scored_sequences(verdict: &Verdict) -> &[usize] {
+    let sequences = verdict.warnings().iter().find_map(|warning| match warning {
+        Warning::Scored(sequences) => Some(sequences.as_slice()),
+        _ => None,
+    });
+    sequences.unwrap_or_default()
+}
+
+fn sequences_of(verdict: &Verdict) -> ScoredSequences<'_> {
+    ScoredSequences {
+        ids: &verdict.accepted().ids,
+        sequences: &verdict.accepted().sequences,
+        scores: verdict.scores(),
     }
 }
 
@@ -164,12 +206,11 @@ pub fn print(
             format_args!("[{}, …]", leading_values.join(", ")),
         );
     }
-    texts::print(
+    sequences_of(verdict).print(
         out,
         decoder,
-        &statement.ids,
-        &statement.sequences,
         verdict.uncompared_seeds(),
+        used_tolerance(verdict),
     );
     out.field("proof size", format_size(proof_size as u64));
     out.field(

@@ -81,8 +81,8 @@ pub struct PublicInput {
     pub ids: Vec<u32>,
     /// For a decoder, the division of `ids` into sequences. Empty for an encoder.
     pub sequences: Vec<Sequence>,
-    /// For an encoder, the claimed pooled sums, one per channel. Empty for a decoder, whose output
-    /// is the completions.
+    /// For an encoder, the claimed pooled sums, one per channel. For a decoder, the encoded
+    /// [token lists](super::lists), of which exact answers have none.
     pub output: Vec<i64>,
 }
 
@@ -103,6 +103,7 @@ pub struct CheckedRow {
     /// Index of the row on the token axis.
     pub row: u32,
     /// The claimed next token, which must be the smallest index of the largest logit in this row.
+    /// In a row with a [token list](super::lists), it is the list's anchor.
     pub target: u32,
     /// Position of the row in its sequence.
     pub position: u32,
@@ -281,9 +282,19 @@ impl PublicInput {
         out
     }
 
-    /// Returns the rows whose next token is proven, in order.
+    /// Returns the rows of the head, in order: those whose next token is proven, as the statement's
+    /// token lists define them.
     #[must_use]
     pub fn checked(&self) -> Vec<CheckedRow> {
+        // Malformed lists are rejected elsewhere, and must not cause a panic before then.
+        match (!self.output.is_empty()).then(|| super::lists::head_rows(self)) {
+            Some(Ok(rows)) => rows.iter().map(|row| row.checked).collect(),
+            None | Some(Err(_)) => self.served_rows(),
+        }
+    }
+
+    /// Returns one row for each token of a completion, with that token as its target.
+    pub(crate) fn served_rows(&self) -> Vec<CheckedRow> {
         let mut out = Vec::new();
         let mut row = 0u32;
         let mut sequence_start = 0usize;

@@ -16,6 +16,7 @@ pub mod functions;
 pub mod input;
 pub mod int16;
 pub mod linear;
+pub mod lists;
 pub mod norm;
 pub mod rotary;
 mod rotation_cache;

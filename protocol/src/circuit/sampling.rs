@@ -109,11 +109,13 @@ impl NoiseSource {
             key: [seed as u32, (seed >> 32) as u32],
             position,
             prompt_hash,
+            offset: None,
         })
     }
 }
 
-/// The noise on all logits at one position.
+/// Public values that are added to the logits at one position: the sampling noise on all of them,
+/// or the offset of one listed token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Noise {
     /// Scale of the noise: the temperature in the logits' fixed-point format.
@@ -122,17 +124,56 @@ pub struct Noise {
     key: [u32; 2],
     position: u32,
     prompt_hash: [u32; 2],
+    /// If this is set, it replaces the noise.
+    offset: Option<TokenOffset>,
+}
+
+/// A value that is added to the logit of one token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TokenOffset {
+    pub id: u32,
+    pub value: i32,
 }
 
 impl Noise {
+    /// Returns `value` on the logit of token `id`, and 0 on all others.
+    pub(crate) const fn on_token(id: u32, value: i32) -> Self {
+        Self {
+            scale: 0,
+            key: [0; 2],
+            position: 0,
+            prompt_hash: [0; 2],
+            offset: Some(TokenOffset { id, value }),
+        }
+    }
+
+    /// Returns the only value, if this is not sampling noise.
+    pub(crate) const fn offset(&self) -> Option<TokenOffset> {
+        self.offset
+    }
+
+    /// Returns the temperature in the logits' fixed-point format.
+    pub(crate) const fn temperature(&self) -> u32 {
+        self.scale as u32
+    }
+
     /// Returns the noise on the logit of token `id`.
     #[must_use]
     pub fn for_token(&self, id: u32) -> i32 {
+        if let Some(offset) = self.offset {
+            return if offset.id == id { offset.value } else { 0 };
+        }
         self.noise_from_word(self.random_words(id >> 2)[(id & 3) as usize])
     }
 
     /// Adds noise to `logits`, which belong to consecutive tokens starting at `first`.
     pub fn add_to(&self, first: u32, logits: &mut [i32]) {
+        if self.offset.is_some() {
+            for (logit, id) in logits.iter_mut().zip(first..) {
+                *logit = logit.wrapping_add(self.for_token(id));
+            }
+            return;
+        }
         let mut id = first;
         let mut unprocessed = logits;
         while !unprocessed.is_empty() {
@@ -243,7 +284,11 @@ impl LogitNoise {
             .map(|noise| noise.scale)
             .max()
             .unwrap_or(0);
-        (scale * GUMBEL_RANGE.0, scale * GUMBEL_RANGE.1)
+        let offsets = self.rows.iter().flatten().filter_map(Noise::offset);
+        offsets.fold(
+            (scale * GUMBEL_RANGE.0, scale * GUMBEL_RANGE.1),
+            |(low, high), offset| (low.min(offset.value.into()), high.max(offset.value.into())),
+        )
     }
 }
 

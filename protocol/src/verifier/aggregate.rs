@@ -572,6 +572,7 @@ pub fn verify<S: HashSuite>(model: &Registered, proof: &Proof) -> Result<Accepte
         seed,
         MemorySource { proof, next: 0 },
     )
+    .and_then(reject_lists)
 }
 
 /// Supplies the parts of a proof in order, so that the verifier needs only one segment in memory at
@@ -741,12 +742,28 @@ fn verify_parts<'a, S: HashSuite>(
 /// - [`VerifyError::Hiding`] if the weights are masked but the circuits rely on checked weights.
 /// - [`VerifyError::Security`] if the model's parameters give less than [`MINIMUM_SECURITY_BITS`].
 /// - [`VerifyError::HiddenText`] if the proof hides tokens; use [`super::text::verify`] for those.
+/// - [`VerifyError::Input`] if the proof has token lists; use [`super::verify`] for those.
 /// - Otherwise as for [`verify`].
 pub fn verify_bytes<S: HashSuite>(
     model: &Registered,
     bytes: &[u8],
 ) -> Result<Accepted, VerifyError> {
-    verify_secure::<S>(model, bytes).and_then(reject_hidden_text)
+    verify_secure::<S>(model, bytes)
+        .and_then(reject_lists)
+        .and_then(reject_hidden_text)
+}
+
+/// Rejects a statement with token lists, whose completions need not be the model's own. Only
+/// [`super::verify`] has a policy for them.
+pub(super) fn reject_lists(accepted: Accepted) -> Result<Accepted, VerifyError> {
+    if accepted.sequences.is_empty() || accepted.output.is_empty() {
+        return Ok(accepted);
+    }
+    Err(VerifyError::Input(
+        "the proof states gaps, log-probabilities, top-k or top-p, but contracts and this check \
+         accept only plain exact answers: use `obelysk verify`"
+            .to_owned(),
+    ))
 }
 
 fn reject_hidden_text(accepted: Accepted) -> Result<Accepted, VerifyError> {
@@ -757,15 +774,17 @@ fn reject_hidden_text(accepted: Accepted) -> Result<Accepted, VerifyError> {
     }
 }
 
-/// Like [`verify_bytes`], but also accepts statements with hidden tokens.
-pub(super) fn verify_secure<S: HashSuite>(
+/// Like [`verify_bytes`], but also accepts statements with hidden tokens or token lists. It is for
+/// provers, which know their statement: the completions need not be the model's own.
+#[doc(hidden)]
+pub fn verify_secure<S: HashSuite>(
     model: &Registered,
     bytes: &[u8],
 ) -> Result<Accepted, VerifyError> {
     if model.epoch.is_some() && !model.descriptor.int16().is_some_and(|d| d.hidden_weights) {
         return Err(VerifyError::Hiding);
     }
-    let accepted = verify_reduced::<S>(model, bytes)?;
+    let accepted = verify_statement::<S>(model, bytes)?;
     if !soundness::is_sufficient(accepted.security_bits) {
         return Err(VerifyError::Security {
             found: accepted.security_bits.floor() as i32,
@@ -801,6 +820,14 @@ pub fn verify_sampled(model: &Registered, bytes: &[u8]) -> Result<Accepted, Veri
 /// As [`verify_bytes`].
 #[doc(hidden)]
 pub fn verify_reduced<S: HashSuite>(
+    model: &Registered,
+    bytes: &[u8],
+) -> Result<Accepted, VerifyError> {
+    verify_statement::<S>(model, bytes).and_then(reject_lists)
+}
+
+/// Parses a proof and checks its equations, whatever it states.
+fn verify_statement<S: HashSuite>(
     model: &Registered,
     bytes: &[u8],
 ) -> Result<Accepted, VerifyError> {

@@ -29,6 +29,7 @@ pub mod product;
 pub mod proof;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod registered;
+mod score;
 pub mod segment;
 pub mod soundness;
 #[deny(clippy::arithmetic_side_effects)]
@@ -36,9 +37,12 @@ pub mod statement;
 pub mod sumcheck;
 pub mod tables;
 pub mod text;
+mod tolerance;
 pub mod value;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod verdict;
 
 pub use error::VerifyError;
+pub use score::{CompletionScore, TokenLogprob, TokenScore};
+pub use tolerance::{Tolerance, ToleranceError};
 pub use verdict::{Rejection, SamplingPolicy, Verdict, VerifyOptions, Warning, verify};

@@ -300,17 +300,23 @@ pub fn public_eval(
                 acc + r * lt_mle(t as usize, channel_point)
             }))
         }
-        // The sampling noise that is added to the logits.
+        // The sampling noise that is added to the logits, or the offsets of listed tokens.
         PublicColumn::Noise(noise) => {
-            let logits = IntWeights::new(&eq_vector(coordinates(
-                "a row's point",
-                z,
-                token_log,
-                noise.log_channels,
-            )?));
+            let point = coordinates("a row's point", z, token_log, noise.log_channels)?;
+            // Offsets are sparse, so they do not need the weight of every logit.
+            let logits = std::cell::LazyCell::new(|| IntWeights::new(&eq_vector(point)));
             check_length("rows of noise", noise.rows.len(), rows.len())?;
-            let row =
-                |(t, &weight): (usize, &QM31)| noise.row(t).map(|row| weight * logits.inner(&row));
+            let row = |(t, &weight): (usize, &QM31)| match noise.rows[t]?.offset() {
+                None => Some(weight * logits.inner(&noise.row(t)?)),
+                Some(offset) => {
+                    let channel = offset
+                        .id
+                        .checked_sub(noise.first)
+                        .filter(|&c| c < noise.count)?;
+                    let value = signed_ext(offset.value.into());
+                    Some(weight * value * crate::field::eq_at_index(channel as usize, point))
+                }
+            };
             Ok(rows
                 .iter()
                 .enumerate()

@@ -17,6 +17,7 @@ use super::segment::{ClaimsProof, registered_rows};
 use crate::PROTOCOL_VERSION;
 use crate::circuit::Sequence;
 use crate::circuit::descriptor::{MAX_SEQUENCES, MAX_TOKENS};
+use crate::circuit::lists::MAX_OUTPUT_VALUES;
 use crate::circuit::segment::Circuit;
 use crate::field::{QM31, RoundPoly};
 use crate::transcript::Digest;
@@ -47,7 +48,7 @@ pub struct Header {
     pub ids: Vec<u32>,
     /// Decoders only: the split of `ids` into prompts and completions.
     pub sequences: Vec<Sequence>,
-    /// Encoders only: the claimed pooled sums.
+    /// An encoder's claimed pooled sums, or a decoder's [token lists](crate::circuit::lists).
     pub output: Vec<i64>,
     /// Root of each segment's value oracle, followed by the commitment to the hidden tokens if
     /// there are any.
@@ -131,7 +132,11 @@ impl Header {
         let ids = reader.many(n, Reader::u32)?;
         let n = reader.count(MAX_SEQUENCES)?;
         let sequences = reader.many(n, |reader| Sequence::read(|| reader.u32()))?;
-        let n = reader.count(MAX_WIDTH)?;
+        let n = reader.count(if sequences.is_empty() {
+            MAX_WIDTH
+        } else {
+            MAX_OUTPUT_VALUES
+        })?;
         let output = reader.many(n, |reader| reader.u64().map(|v| v as i64))?;
         let n = reader.count(MAX_SEGMENTS)?;
         let roots = reader.many(n, Reader::digest)?;

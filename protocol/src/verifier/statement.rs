@@ -11,6 +11,7 @@ use crate::circuit::attention::ExpTables;
 use crate::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
+use crate::circuit::lists::{self, ListsError};
 use crate::circuit::segment::Circuit;
 use crate::circuit::{self, PublicInput, exp_tables, segment_count};
 use crate::transcript::{Digest, HashSuite};
@@ -114,6 +115,9 @@ impl LazyStatement {
                     expected,
                 }
             })?;
+        if model.descriptor.generates() && !input.output.is_empty() {
+            lists::check_model(model)?;
+        }
         check_input(&model.descriptor, &input)?;
         check_output(&model.descriptor, &input)?;
         if input.hidden_tokens() > 0 && model.epoch.is_none() {
@@ -285,12 +289,12 @@ fn missing_segment_error(index: usize, segments: usize) -> VerifyError {
     ))
 }
 
-/// Checks that the model supports the ids and sequences of a public input. If so, its circuits can
-/// be built, whatever output it claims.
+/// Checks that the model supports the ids, sequences and token lists of a public input. If so, its
+/// circuits can be built, whatever sums an encoder claims.
 ///
 /// # Errors
 /// [`VerifyError::Input`] for an id outside the vocabulary, invalid or overlong sequences,
-/// unsupported sampling or a partly hidden text.
+/// unsupported sampling, a partly hidden text or invalid token lists.
 pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), VerifyError> {
     let reject = |reason: String| Err(VerifyError::Input(reason));
     let has_hidden_weights = decoder
@@ -328,7 +332,15 @@ pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), Veri
             input.tokens()
         ));
     }
-    Ok(())
+    Ok(decoder
+        .int16()
+        .map_or(Ok(()), |model| lists::check(model, input))?)
+}
+
+impl From<ListsError> for VerifyError {
+    fn from(error: ListsError) -> Self {
+        Self::Input(error.to_string())
+    }
 }
 
 /// Checks that each prompt and completion is either fully hidden or fully public. The prompt of a
@@ -385,11 +397,13 @@ fn check_sampling(descriptor: &Descriptor, input: &PublicInput) -> Result<(), Ve
     Ok(())
 }
 
-/// Checks that an encoder claims one bounded sum per channel, and that a decoder claims none.
+/// Checks that an encoder claims one bounded sum per channel, and that the token lists of an int16
+/// decoder agree with its truncated answers.
 fn check_output(descriptor: &Descriptor, input: &PublicInput) -> Result<(), VerifyError> {
     let width = match descriptor {
         Descriptor::Encoder(_) => descriptor.width() as usize,
-        Descriptor::Decoder(_) | Descriptor::Language(_) => 0,
+        Descriptor::Decoder(_) => 0,
+        Descriptor::Language(model) => return Ok(lists::check_choices(model, input)?),
     };
     if input.output.len() != width {
         return Err(VerifyError::Input(format!(

@@ -9,10 +9,13 @@ use super::bytes::Reader;
 use super::error::VerifyError;
 use super::proof::Header;
 use super::registered::Registered;
+use super::score::CompletionScore;
 use super::text::{self, TextOpening};
+use super::tolerance::Tolerance;
 use crate::circuit::input::HIDDEN_ID;
+use crate::circuit::lists::Truncation;
 use crate::circuit::sampling::{MAX_TEMPERATURE, TEMPERATURE_PARTS};
-use crate::circuit::{Sampling, Sequence};
+use crate::circuit::{PublicInput, Sampling, Sequence};
 use crate::transcript::{Blake2s, Digest, Poseidon252};
 use std::borrow::Cow;
 use std::fmt;
@@ -76,7 +79,7 @@ pub fn temperature_parts(temperature: f64) -> Option<u32> {
     is_valid.then(|| thousandths.round() as u32)
 }
 
-/// Options of [`verify`]. The default accepts only greedy answers without hidden tokens, and
+/// Options of [`verify`]. The default accepts only exact greedy answers without hidden tokens, and
 /// assumes unchecked weights.
 #[derive(Clone, Debug, Default)]
 pub struct VerifyOptions {
@@ -85,9 +88,57 @@ pub struct VerifyOptions {
     hidden_text: bool,
     opening: Option<TextOpening>,
     weights_checked: bool,
+    tolerance: Tolerance,
+    scored: bool,
+    truncation: Option<Truncation>,
+    any_truncation: bool,
+    any_gaps: bool,
 }
 
 impl VerifyOptions {
+    /// Returns options for a prover that checks its own proof, and compares the statement itself.
+    /// They accept any sampling and any gaps, so the completions need not be the model's.
+    #[must_use]
+    pub fn any_statement() -> Self {
+        Self {
+            sampling: SamplingPolicy::Any,
+            any_truncation: true,
+            any_gaps: true,
+            ..Self::default()
+        }
+    }
+
+    /// Accepts answers that are within this tolerance of the model's own choices, with a warning.
+    /// If [`Self::sequence`] selects one answer, the others may exceed it, with another warning.
+    #[must_use]
+    pub fn tolerance(self, tolerance: Tolerance) -> Self {
+        Self { tolerance, ..self }
+    }
+
+    /// Accepts any text whose log-probabilities are proved, with a warning that it is not the
+    /// model's answer.
+    #[must_use]
+    pub fn scored(self, scored: bool) -> Self {
+        Self { scored, ..self }
+    }
+
+    /// Requires that answers were sampled with this top-k and top-p. The default requires that they
+    /// were sampled with neither.
+    #[must_use]
+    pub fn truncation(self, truncation: Option<Truncation>) -> Self {
+        Self { truncation, ..self }
+    }
+
+    /// Accepts any top-k and top-p. The prover's choice of them is reported like its choice of a
+    /// seed.
+    #[must_use]
+    pub fn any_truncation(self, any_truncation: bool) -> Self {
+        Self {
+            any_truncation,
+            ..self
+        }
+    }
+
     /// Sets the sampling policy.
     #[must_use]
     pub fn sampling(self, sampling: SamplingPolicy) -> Self {
@@ -128,9 +179,48 @@ impl VerifyOptions {
         }
     }
 
-    /// Checks the sampling policy, and returns the indices of the sampled sequences whose seed the
-    /// caller did not supply.
-    fn check_sampling(&self, sequences: &[Sequence]) -> Result<Vec<usize>, Rejection> {
+    fn is_selected(&self, index: usize) -> bool {
+        self.sequence.is_none_or(|selected| selected == index)
+    }
+
+    /// Applies the tolerance to the gaps, and returns the warnings about inexact answers.
+    fn check_gaps(&self, scores: &[CompletionScore]) -> Result<Vec<Warning>, Rejection> {
+        let mut is_tolerated = false;
+        let mut not_answers = Vec::new();
+        let mut rejected = Vec::new();
+        for (index, score) in scores
+            .iter()
+            .enumerate()
+            .filter(|(_, score)| !score.is_exact())
+        {
+            let is_bystander = !self.is_selected(index) && self.tolerance != Tolerance::EXACT;
+            if self.tolerance.admits(score) {
+                is_tolerated = true;
+            } else if self.any_gaps || is_bystander || (self.scored && score.logprob().is_some()) {
+                not_answers.push(index);
+            } else {
+                rejected.push((index, score.least_tolerance()));
+            }
+        }
+        // The answer that needs the largest tolerance is reported, because that admits the others.
+        let worst = rejected
+            .into_iter()
+            .max_by_key(|&(_, least)| (least.is_none(), least));
+        if let Some((sequence, least)) = worst {
+            return Err(Rejection::Inexact { sequence, least });
+        }
+        let tolerated = is_tolerated.then_some(Warning::Tolerance(self.tolerance));
+        let scored = (!not_answers.is_empty()).then_some(Warning::Scored(not_answers));
+        Ok(tolerated.into_iter().chain(scored).collect())
+    }
+
+    /// Checks the sampling policy, and returns the indices of the sampled sequences whose seed,
+    /// top-k or top-p the caller did not supply.
+    fn check_sampling(
+        &self,
+        sequences: &[Sequence],
+        scores: &[CompletionScore],
+    ) -> Result<Vec<usize>, Rejection> {
         let missing = |index| Rejection::NoSequence {
             index,
             count: sequences.len(),
@@ -146,15 +236,24 @@ impl VerifyOptions {
         selected_sequences
             .iter()
             .try_for_each(|sequence| self.sampling.check(sequence.sampling))?;
-        let has_uncompared_seed = |sequence: &Sequence| {
-            sequence
-                .sampling
-                .is_some_and(|s| self.sampling != SamplingPolicy::Exact(s))
+        let has_other_truncation = |index: usize| scores[index].truncation() != self.truncation;
+        if !self.any_truncation
+            && let Some(index) = (0..scores.len())
+                .find(|&index| self.is_selected(index) && has_other_truncation(index))
+        {
+            return Err(Rejection::Truncation {
+                found: scores[index].truncation(),
+            });
+        }
+        let has_uncompared_seed = |index: usize, sequence: &Sequence| {
+            sequence.sampling.is_some_and(|s| {
+                self.sampling != SamplingPolicy::Exact(s) || has_other_truncation(index)
+            })
         };
         Ok(sequences
             .iter()
             .enumerate()
-            .filter(|(_, sequence)| has_uncompared_seed(sequence))
+            .filter(|&(index, sequence)| has_uncompared_seed(index, sequence))
             .map(|(index, _)| index)
             .collect())
     }
@@ -169,6 +268,25 @@ pub enum Warning {
     UncheckedWeights,
     /// These sequences, counted from 0, were sampled with a seed that the verifier did not supply.
     UncomparedSeeds(Vec<usize>),
+    /// An answer is not the model's own, but is within the caller's tolerance.
+    Tolerance(Tolerance),
+    /// These sequences, counted from 0, are texts that the model scored. They are not its answers.
+    Scored(Vec<usize>),
+}
+
+/// Formats "sequence 3" or "sequences 0, 1 and 5 more".
+fn name_sequences(sequences: &[usize]) -> String {
+    let listed: Vec<String> = sequences
+        .iter()
+        .take(MAX_LISTED_SEQUENCES)
+        .map(usize::to_string)
+        .collect();
+    let listed = listed.join(", ");
+    match sequences.len().saturating_sub(MAX_LISTED_SEQUENCES) {
+        _ if sequences.len() == 1 => format!("sequence {listed}"),
+        0 => format!("sequences {listed}"),
+        more => format!("sequences {listed} and {more} more"),
+    }
 }
 
 impl fmt::Display for Warning {
@@ -179,34 +297,24 @@ impl fmt::Display for Warning {
                  the model could have chosen this one; rule that out with `obelysk model check \
                  REGISTRATION --source SOURCE`",
             ),
-            Self::UncomparedSeeds(sequences) => {
-                let listed: Vec<String> = sequences
-                    .iter()
-                    .take(MAX_LISTED_SEQUENCES)
-                    .map(usize::to_string)
-                    .collect();
-                let noun = if sequences.len() == 1 {
-                    "sequence"
-                } else {
-                    "sequences"
-                };
-                write!(
-                    f,
-                    "the seed was not compared for sampled {noun} {}",
-                    listed.join(", ")
-                )?;
-                if sequences.len() > MAX_LISTED_SEQUENCES {
-                    write!(
-                        f,
-                        " and {} more",
-                        sequences.len().saturating_sub(MAX_LISTED_SEQUENCES)
-                    )?;
-                }
-                f.write_str(
-                    ", so whoever chose the seed could have chosen the answer; give the \
-                     temperature and a seed of your own",
-                )
-            }
+            Self::UncomparedSeeds(sequences) => write!(
+                f,
+                "the seed was not compared for sampled {}, so whoever chose the seed could have \
+                 chosen the answer; give the temperature and a seed of your own",
+                name_sequences(sequences)
+            ),
+            Self::Tolerance(tolerance) => write!(
+                f,
+                "the model nearly gave this answer, but not exactly: wherever another token was \
+                 within {tolerance} nats of its choice, the server could pick that token, and so \
+                 steer all later text",
+            ),
+            Self::Scored(sequences) => write!(
+                f,
+                "the model only scored the text of {}: the prover chose that text, and it is not \
+                 the model's answer",
+                name_sequences(sequences)
+            ),
         }
     }
 }
@@ -234,6 +342,26 @@ pub enum Rejection {
         /// The number of sequences in the proof.
         count: usize,
     },
+    /// A completion is further from the model's own choices than the tolerance allows.
+    #[error(
+        "the proof is valid, but the completion of sequence {sequence} is not the model's own answer: {}",
+        least.map_or("no tolerance admits it".to_owned(), |least| format!("the least tolerance that admits it is {least}"))
+    )]
+    Inexact {
+        /// The sequence that is furthest, counted from 0.
+        sequence: usize,
+        /// The least tolerance that admits it, if any does.
+        least: Option<Tolerance>,
+    },
+    /// An answer was sampled with another top-k or top-p than expected.
+    #[error(
+        "the proof is valid, but its answer has another top-k or top-p than expected ({})",
+        found.map_or("neither".to_owned(), |found| found.to_string())
+    )]
+    Truncation {
+        /// The answer's top-k and top-p.
+        found: Option<Truncation>,
+    },
 }
 
 /// An accepted proof. Show its warnings wherever you show its statement.
@@ -242,9 +370,16 @@ pub struct Verdict {
     accepted: Accepted,
     model_id: Digest,
     warnings: Vec<Warning>,
+    scores: Vec<CompletionScore>,
 }
 
 impl Verdict {
+    /// Returns the proved gaps, choices and log-probabilities of each sequence's completion.
+    #[must_use]
+    pub fn scores(&self) -> &[CompletionScore] {
+        &self.scores
+    }
+
     /// The proved statement.
     #[must_use]
     pub const fn accepted(&self) -> &Accepted {
@@ -302,22 +437,34 @@ pub fn verify(
     proof: &[u8],
     options: &VerifyOptions,
 ) -> Result<Verdict, Rejection> {
-    let (accepted, model) = verify_proof(model, proof, options.opening.as_ref())?;
+    let (mut accepted, model) = verify_proof(model, proof, options.opening.as_ref())?;
     if !options.hidden_text && accepted.ids.contains(&HIDDEN_ID) {
         return Err(VerifyError::HiddenText.into());
     }
-    let uncompared_sequences = options.check_sampling(&accepted.sequences)?;
+    let mut input = PublicInput {
+        ids: accepted.ids.clone(),
+        sequences: accepted.sequences.clone(),
+        output: Vec::new(),
+    };
+    if !accepted.sequences.is_empty() {
+        // A decoder's output values are its token lists, which the scores replace.
+        input.output = std::mem::take(&mut accepted.output);
+    }
+    let scores = CompletionScore::claimed(&model.descriptor, &input).map_err(VerifyError::from)?;
+    let uncompared_sequences = options.check_sampling(&accepted.sequences, &scores)?;
     let seed_warning = (!uncompared_sequences.is_empty())
         .then_some(Warning::UncomparedSeeds(uncompared_sequences));
     let warnings = registration_warning(&model, options.weights_checked)
         .into_iter()
         .chain(seed_warning)
+        .chain(options.check_gaps(&scores)?)
         .collect();
     // The header's id was just compared with the registration's, which is slow to hash again.
     Ok(Verdict {
         accepted,
         model_id: read_header(proof)?.model_id,
         warnings,
+        scores,
     })
 }
 

@@ -4,12 +4,19 @@
 // and `gumbel` is null if no row is sampled.
 
 // One row of the head. `source` is its row in the residual stream, or NO_INDEX for padding. Its
-// target's logit is committed minus `best_offset`.
-struct HeadRow { u32 source, target, best_offset; Noise noise; };
+// target's logit is committed minus `best_offset`. Its listed tokens are those from
+// `first_listed` to before `end_listed`.
+struct HeadRow { u32 source, target, best_offset, first_listed, end_listed; Noise noise; };
 
-// A gap has GAP_LOW_BITS bits in its low part and is below GAP_LIMIT. The logit of a token beyond
-// the vocabulary is ABSENT_LOGIT, and the largest logit of a sampled row is below LOGIT_LIMIT.
+// A listed token, whose gap plus `offset` must be 0. The tokens of a row are sorted by id.
+struct ListedToken { u32 id; i32 offset; };
+
+// A gap has GAP_LOW_BITS bits in its low part, or MASS_GAP_LOW_BITS with log-probabilities, and is
+// below GAP_LIMIT. The logit of a token beyond the vocabulary is ABSENT_LOGIT, and the largest
+// logit of a sampled row is below LOGIT_LIMIT.
 #define GAP_LOW_BITS 16
+#define MASS_GAP_LOW_BITS 14
+#define MASS_LIMB_BITS 12
 #define GAP_LIMIT (1ll << 30)
 #define ABSENT_LOGIT (-(1ll << 29))
 #define LOGIT_LIMIT (1ll << 29)
@@ -42,8 +49,13 @@ extern "C" __global__ void target_logits(const i32* acc, const i32* bias, const 
 // 2^token_log rows. Sets `wrong` if a target is not its row's first largest logit, or if noise takes
 // the logits outside the range that the executor accepts.
 //
+// With log-probabilities, `mass` has the first `mass_len` entries of their table, and is otherwise
+// null. Two more columns then get the limbs of each gap's entry, which are added to `mass_sums`:
+// first the low limbs of all rows, then the high limbs.
+//
 // Each of the `n` iterations handles the four tokens of one row that share their random words.
-extern "C" __global__ void logit_gaps(const i32* acc, const i32* bias, const i32* gumbel, const HeadRow* head_rows, u64 rows, const u64* at, u32 log, const i64* best, u32 token_log, u64 vocab, u64 tokens, u64 n, u32* wrong) {
+extern "C" __global__ void logit_gaps(const i32* acc, const i32* bias, const i32* gumbel, const HeadRow* head_rows, u64 rows, const u64* at, u32 log, const i64* best, u32 token_log, u64 vocab, u64 tokens, u64 n, u32* wrong, const ListedToken* listed, const u32* mass, u32 mass_len, u32* mass_sums) {
+    u32 kinds = mass ? 5 : 3, low_bits = mass ? MASS_GAP_LOW_BITS : GAP_LOW_BITS;
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
         u64 r = i % rows, group = i / rows;
@@ -52,6 +64,13 @@ extern "C" __global__ void logit_gaps(const i32* acc, const i32* bias, const i32
         bool is_sampled = row.noise.scale != 0, is_wrong = is_sampled && largest >= LOGIT_LIMIT;
         NoiseWords words = {};
         if (is_sampled) words = noise_words(row.noise, (u32)group);
+        // Bisect for the first listed token that is not before this group.
+        u32 next = row.first_listed;
+        for (u32 end = row.end_listed; next < end;) {
+            u32 middle = (next + end) / 2;
+            if (listed[middle].id < 4 * group) next = middle + 1;
+            else end = middle;
+        }
 #pragma unroll
         for (u32 k = 0; k < 4; k++) {
             u64 token = 4 * group + k;
@@ -62,11 +81,24 @@ extern "C" __global__ void logit_gaps(const i32* acc, const i32* bias, const i32
                 is_wrong |= largest - logit >= GAP_LIMIT;
             }
             i64 gap = largest - logit - (token < row.target);
+            if (next < row.end_listed && listed[next].id == token) {
+                gap += listed[next++].offset;
+                is_wrong |= gap != 0;
+            }
             is_wrong |= gap < 0;
             u64 cell = (((r >> token_log) * tokens + token) << token_log) | (r & ((1ull << token_log) - 1));
-            put(at, 3, 0, log, cell, gap & ((1 << GAP_LOW_BITS) - 1));
-            put(at, 3, 1, log, cell, gap >> GAP_LOW_BITS);
-            put(at, 3, 2, log, cell, sum);
+            put(at, kinds, 0, log, cell, gap & ((1 << low_bits) - 1));
+            put(at, kinds, 1, log, cell, gap >> low_bits);
+            put(at, kinds, 2, log, cell, sum);
+            if (mass) {
+                u64 high = (u64)(gap >> low_bits);
+                u32 entry = high < mass_len ? mass[high] : 0;
+                u32 low_limb = entry & ((1 << MASS_LIMB_BITS) - 1), high_limb = entry >> MASS_LIMB_BITS;
+                put(at, kinds, 3, log, cell, low_limb);
+                put(at, kinds, 4, log, cell, high_limb);
+                if (low_limb) atomicAdd(&mass_sums[r], low_limb);
+                if (high_limb) atomicAdd(&mass_sums[rows + r], high_limb);
+            }
         }
         if (is_wrong) *wrong = 1;
     }

@@ -140,6 +140,9 @@ pub enum Error {
     /// The fidelity of the integer model cannot be measured.
     #[error(transparent)]
     Fidelity(#[from] obelysk_model::fidelity::FidelityError),
+    /// A given completion cannot be measured.
+    #[error(transparent)]
+    Score(#[from] obelysk_model::infer::int16::score::ScoreError),
     /// Another step of an int16 decoder's registration failed.
     #[error(transparent)]
     Step(StepError),

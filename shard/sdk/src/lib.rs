@@ -16,6 +16,7 @@
 //!
 //! - [`Home`] registers and opens models.
 //! - [`Model`] generates and proves in this process, and [`Cluster`] does so on a cluster.
+//! - [`Model::score`] measures completions that another engine served, so that they can be proved.
 //! - [`Verifier`] checks a proof, its texts and its security.
 //!
 //! All calls block, and none prints: progress goes to [`Home::on_event`]. An unoptimised build is
@@ -45,10 +46,14 @@ pub use internal::{
 };
 pub use model::{Inference, Model};
 pub use obelysk_model::chat::Message;
+pub use obelysk_model::infer::int16::score::GivenCompletion;
 pub use obelysk_protocol::circuit::Sampling;
+pub use obelysk_protocol::circuit::lists::Truncation;
 pub use obelysk_protocol::verifier::mode::Mode;
 pub use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
-pub use obelysk_protocol::verifier::{SamplingPolicy, Verdict, Warning};
+pub use obelysk_protocol::verifier::{
+    CompletionScore, SamplingPolicy, TokenLogprob, TokenScore, Tolerance, Verdict, Warning,
+};
 pub use obelysk_shard::registration::Codewords;
 pub use progress::Event;
 pub use proof::{Proof, ProveOptions};

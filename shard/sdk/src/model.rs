@@ -11,9 +11,12 @@ use crate::internal::model_folder::ModelFolder;
 use crate::internal::prompts::{PromptEncoder, validate_prompt};
 use crate::internal::prove::{self, DevicePlan, PendingJob};
 use crate::internal::remote::ClusterClient;
+use crate::internal::score::{self, MeasuredBatch};
 use crate::internal::texts::{CompletionEnd, TextDecoder, split_sequences};
 use crate::progress::Callback;
-use crate::{DeviceChoice, Error, ModelId, Proof, ProveOptions, Request};
+use crate::{
+    CompletionScore, DeviceChoice, Error, GivenCompletion, ModelId, Proof, ProveOptions, Request,
+};
 use obelysk_cuda::gpu::{Gpu, nccl};
 use std::path::Path;
 
@@ -111,6 +114,24 @@ impl Model {
             }
             .into());
         }
+        if request.top_logprobs.is_some() {
+            score::require_lists(&self.folder)?;
+        }
+        if let Some(truncation) = request.truncation {
+            let given = score::complete_truncated(
+                &self.callback,
+                &self.folder,
+                &[prompt],
+                request.sampling,
+                truncation,
+                request.ignore_eos,
+            )?;
+            let given: Vec<_> = given
+                .into_iter()
+                .map(|given| given.logprobs(request.top_logprobs))
+                .collect();
+            return self.score(&given);
+        }
         let gpus = if remote.is_some_and(|remote| remote.generates_on_cluster(&self.folder)) {
             Vec::new()
         } else {
@@ -125,23 +146,66 @@ impl Model {
             remote,
             &GenerationDevices::dedicated(gpus, false),
         )?;
-        let text_decoder = TextDecoder::load(&files);
+        if request.top_logprobs.is_some() {
+            let (prompt, completion) = tokens.ids.split_at(tokens.sequences[0].prompt as usize);
+            let given = GivenCompletion::new(prompt.to_vec(), completion.to_vec());
+            return self.score(&[given
+                .sampled(request.sampling)
+                .logprobs(request.top_logprobs)]);
+        }
+        Ok(self.inference(MeasuredBatch {
+            tokens,
+            ..MeasuredBatch::default()
+        }))
+    }
+
+    /// Measures completions from any source against the integer model, on the CPU. It generates and
+    /// proves nothing: [`Inference::scores`] has the result, and [`Self::prove`] proves it if the
+    /// completions fit into one proof.
+    ///
+    /// ```no_run
+    /// use obelysk_sdk::{GivenCompletion, Home, Tolerance, Verifier};
+    ///
+    /// let model = Home::find()?.open("smollm2")?;
+    /// let served = model.score(&[GivenCompletion::new(vec![504, 6376], vec![314, 4461])])?;
+    /// let proof = model.prove(&served)?;
+    /// Verifier::new(&model).tolerance(Tolerance::new(1.0)?).verify(&proof)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Score`] if a completion does not suit the model, or if the model is not an int16
+    /// decoder, has hidden weights or is registered for a contract.
+    pub fn score(&self, completions: &[GivenCompletion]) -> Result<Inference, Error> {
+        Ok(self.inference(score::measure_all(
+            &self.callback,
+            &self.folder,
+            completions,
+        )?))
+    }
+
+    /// Decodes the first completion of a decoder's sequences.
+    fn inference(&self, measured: MeasuredBatch) -> Inference {
+        let tokens = &measured.tokens;
+        let text_decoder = TextDecoder::load(&ModelFiles::of(&self.folder));
         text_decoder
             .warning()
             .into_iter()
             .for_each(|warning| self.callback.note(&warning));
         let decoded = text_decoder
             .decode_sequences(&tokens.ids, &tokens.sequences)
-            .pop();
-        Ok(Inference {
+            .into_iter()
+            .next();
+        Inference {
             model: self.id(),
             completion: decoded.map(|text| text.completion).unwrap_or_default(),
             end: text_decoder
                 .completion_ends(&tokens.ids, &tokens.sequences)
-                .pop()
+                .into_iter()
+                .next()
                 .flatten(),
-            tokens,
-        })
+            measured,
+        }
     }
 
     /// Tokenises the input of an encoder. Proving it computes the embedding, which
@@ -157,9 +221,12 @@ impl Model {
         prove::check_encoder_input(&self.folder, &ids)?;
         Ok(Inference {
             model: self.id(),
-            tokens: Tokens {
-                ids,
-                sequences: Vec::new(),
+            measured: MeasuredBatch {
+                tokens: Tokens {
+                    ids,
+                    sequences: Vec::new(),
+                },
+                ..MeasuredBatch::default()
             },
             completion: String::new(),
             end: None,
@@ -225,22 +292,24 @@ impl Model {
         if inference.model != self.id() {
             return Err(RequestError::OtherModel.into());
         }
-        let tokens = inference.tokens.clone();
+        let tokens = inference.measured.tokens.clone();
         let is_sampled = tokens
             .sequences
             .iter()
             .any(|sequence| sequence.sampling.is_some());
         prove::check_hiding(&self.folder, options.mode, options.hide, is_sampled)?;
-        PendingJob::new(&self.folder, tokens, options.mode, options.hide)
+        let lists = &inference.measured.lists;
+        PendingJob::with_lists(&self.folder, tokens, lists, options.mode, options.hide)
     }
 }
 
 /// One run of a model that can be proved: a prompt with its completion, or the input of an encoder.
+/// If [`Model::score`] measured several completions, the texts and ids are those of the first.
 #[derive(Clone, Debug)]
 pub struct Inference {
     /// The id of the model that this inference belongs to.
     model: ModelId,
-    tokens: Tokens,
+    measured: MeasuredBatch,
     completion: String,
     end: Option<CompletionEnd>,
 }
@@ -265,6 +334,13 @@ impl Inference {
         self.split().1
     }
 
+    /// Returns the gaps and log-probabilities of each completion, as a verifier will obtain them.
+    /// The list is empty for a generated answer without log-probabilities, top-k or top-p.
+    #[must_use]
+    pub fn scores(&self) -> &[CompletionScore] {
+        &self.measured.scores
+    }
+
     /// Returns how the completion ends, if the model has end-of-sequence tokens.
     #[must_use]
     pub fn end(&self) -> Option<CompletionEnd> {
@@ -273,7 +349,7 @@ impl Inference {
 
     /// Returns the token ids of the prompt and of the completion.
     fn split(&self) -> (&[u32], &[u32]) {
-        let Tokens { ids, sequences } = &self.tokens;
+        let Tokens { ids, sequences } = &self.measured.tokens;
         split_sequences(ids, sequences).next().unwrap_or((ids, &[]))
     }
 }

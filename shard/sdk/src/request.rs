@@ -2,7 +2,7 @@
 
 use crate::error::{Error, RequestError};
 use crate::internal::prompts::PromptEncoder;
-use crate::{DeviceChoice, Message, Sampling};
+use crate::{DeviceChoice, Message, Sampling, Truncation};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::verifier::verdict::temperature_parts;
 
@@ -77,6 +77,8 @@ pub struct Request {
     pub(crate) prompt: Prompt,
     pub(crate) max_tokens: usize,
     pub(crate) sampling: Option<Sampling>,
+    pub(crate) truncation: Option<Truncation>,
+    pub(crate) top_logprobs: Option<u32>,
     pub(crate) ignore_eos: bool,
     pub(crate) device: DeviceChoice,
 }
@@ -89,6 +91,8 @@ impl Request {
             prompt: prompt.into(),
             max_tokens: DEFAULT_MAX_TOKENS,
             sampling: None,
+            truncation: None,
+            top_logprobs: None,
             ignore_eos: false,
             device: DeviceChoice::Cpu,
         }
@@ -106,6 +110,22 @@ impl Request {
     #[must_use]
     pub fn sampled(mut self, sampling: Sampling) -> Self {
         self.sampling = Some(sampling);
+        self
+    }
+
+    /// Samples only from the tokens that this top-k and top-p keep. The completion is then
+    /// generated on this machine's CPU.
+    #[must_use]
+    pub fn truncated(mut self, truncation: Option<Truncation>) -> Self {
+        self.truncation = truncation;
+        self
+    }
+
+    /// Also measures and proves log-probabilities: those of the completion's tokens, and of at
+    /// least this many likeliest tokens at each position, up to 20.
+    #[must_use]
+    pub fn logprobs(mut self, top_logprobs: Option<u32>) -> Self {
+        self.top_logprobs = top_logprobs;
         self
     }
 

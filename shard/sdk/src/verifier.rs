@@ -3,7 +3,10 @@
 use crate::internal::hidden_text::is_hidden;
 use crate::internal::texts::{CompletionEnd, SequenceText};
 use crate::internal::verification::{Expectations, Verification, embedding};
-use crate::{Error, Model, ModelId, Prompt, Sampling, SamplingPolicy, TextOpening, Verdict};
+use crate::{
+    CompletionScore, Error, Model, ModelId, Prompt, Sampling, SamplingPolicy, TextOpening,
+    Tolerance, Truncation, Verdict,
+};
 
 /// Verifies proofs of one model, with the same verdicts and warnings as `obelysk verify`.
 ///
@@ -33,7 +36,8 @@ pub struct Verifier<'a> {
 }
 
 impl<'a> Verifier<'a> {
-    /// Creates a verifier that accepts any valid proof of this model whose answers are greedy.
+    /// Creates a verifier that accepts any valid proof of this model whose answers are exact and
+    /// greedy.
     #[must_use]
     pub fn new(model: &'a Model) -> Self {
         Self {
@@ -68,6 +72,38 @@ impl<'a> Verifier<'a> {
     #[must_use]
     pub fn completion(mut self, text: impl Into<String>) -> Self {
         self.expected.completion = Some(text.into());
+        self
+    }
+
+    /// Adds a stop sequence of the request. [`Self::completion`] must then be the proved text up to
+    /// the first stop sequence in it.
+    #[must_use]
+    pub fn stop(mut self, text: impl Into<String>) -> Self {
+        self.expected.stops.push(text.into());
+        self
+    }
+
+    /// Accepts answers that are within this tolerance of the model's own choices, with a warning.
+    /// Choose it yourself, and never take it from the prover.
+    #[must_use]
+    pub fn tolerance(mut self, tolerance: Tolerance) -> Self {
+        self.expected.tolerance = tolerance;
+        self
+    }
+
+    /// Accepts any text whose log-probabilities are proved, with a warning that it is not the
+    /// model's answer.
+    #[must_use]
+    pub fn scored(mut self, scored: bool) -> Self {
+        self.expected.scored = scored;
+        self
+    }
+
+    /// Requires an answer that was sampled with this top-k and top-p. Without them it must have
+    /// neither, unless the sampling policy is [`SamplingPolicy::Any`].
+    #[must_use]
+    pub fn truncated(mut self, truncation: Option<Truncation>) -> Self {
+        self.expected.truncation = truncation;
         self
     }
 
@@ -214,6 +250,12 @@ impl Verified {
     #[must_use]
     pub fn ends(&self) -> &[Option<CompletionEnd>] {
         &self.ends
+    }
+
+    /// Returns the proved gaps, choices and log-probabilities of each completion.
+    #[must_use]
+    pub fn scores(&self) -> &[CompletionScore] {
+        self.verdict.scores()
     }
 
     /// Returns an encoder's sentence embedding.

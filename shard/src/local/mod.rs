@@ -45,7 +45,7 @@ pub struct ProverDevice<'a, S: HashSuite, B: Backend> {
 }
 
 /// Proves inference on a public input, one segment at a time. The input's `output` field is
-/// ignored.
+/// ignored, unless it has an int16 decoder's token lists.
 ///
 /// # Errors
 /// [`JobError`] if the input is invalid for the model, the model does not generate the claimed
@@ -105,7 +105,10 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
         .find_map(|pipeline| pipeline.input_state(segments - 1))
         .unwrap_or_default();
     let input = &PublicInput {
-        output: hidden::output(descriptor, input, final_state),
+        output: match descriptor.int16() {
+            Some(_) => input.output.clone(),
+            None => hidden::output(descriptor, input, final_state),
+        },
         ..input.clone()
     };
     let started = Instant::now();

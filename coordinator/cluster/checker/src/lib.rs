@@ -44,7 +44,7 @@ use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, LazyStatement, SegmentBoundaries, SegmentInstance, StatementView as _, VerifiedFork,
     boundary_point, input_for_segment, segment_before, segment_fork, verify_bytes, verify_claims,
-    verify_segment, verify_segment_opening,
+    verify_secure, verify_segment, verify_segment_opening,
 };
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof};
@@ -582,6 +582,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             Some(opening) => {
                 text::verify_opened(&job.model, &bytes, opening).map_err(results_error)?
             }
+            // The header is the job's own, so its token lists need no policy.
+            None if job.spec.has_lists() => {
+                verify_secure::<S>(&job.model, &bytes).map_err(results_error)?
+            }
             None => verify_bytes::<S>(&job.model, &bytes).map_err(results_error)?,
         };
         Ok(bytes)
@@ -788,10 +792,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             .chain(job.spec.text().map(TextOpening::root))
             .collect();
         let output = commits.pop().map(|head| head.output).unwrap_or_default();
-        let input = PublicInput {
-            output: output.clone(),
-            ..job.spec.input()
-        };
+        let input = job.spec.input_with_output(&output);
         let statement =
             LazyStatement::new::<S>(&job.model, input, job.spec.mode).map_err(results_error)?;
         let (_, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &statement, &roots);
@@ -875,7 +876,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         let estimate = ResourceEstimate::estimate(
             descriptor,
             descriptor.layer_count() as u64,
-            job.spec.ids.len(),
+            job.spec.token_ids().len(),
             DEFAULT_RATE,
         );
         let Ok(estimate) = estimate else {

@@ -19,7 +19,8 @@ use super::progress::JobResult;
 use super::session::refuse;
 use super::{CoordinatorError, Shared, StoreError, clip, new_submission_key, raft_membership};
 
-/// Maximum size of a specification; one with the most tokens that a proof allows has 20 KiB.
+/// Maximum size of a specification; one with the most tokens that a proof allows has 20 KiB,
+/// plus 8 bytes for each listed token.
 /// Clients are untrusted, and this memory is outside the store's budget.
 const MAX_SPEC_BYTES: u64 = 1 << 20;
 

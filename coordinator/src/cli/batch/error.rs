@@ -62,6 +62,12 @@ pub enum LineError {
     /// The token ids do not parse, for this reason.
     #[error("not a list of token ids ({0})")]
     InvalidIds(String),
+    /// `completion_ids` is not a list of token ids.
+    #[error("\"completion_ids\" is not a list of token ids ({0})")]
+    InvalidCompletionIds(String),
+    /// `continuations` is not a list of strings.
+    #[error("\"continuations\" must be a list of at least one string")]
+    ContinuationsNotTexts,
     /// A cell is quoted wrongly, and swallows this many further lines.
     #[error("a quoted cell does not end with its quotation mark{}; quote the whole cell, and double any quotation marks inside it", extent(*.0))]
     UnclosedQuote(usize),

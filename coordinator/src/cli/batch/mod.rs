@@ -28,6 +28,10 @@ pub const MAX_REQUESTS: usize = 100_000;
 const INPUT_KEYS: [&str; 3] = ["prompt", "ids", "messages"];
 /// Names of the limit on generated tokens. As in `serve`, the first takes precedence.
 const LIMIT_KEYS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
+/// Keys that give completions instead of having them generated: token ids, or a list of texts.
+const CONTINUATION_KEYS: [&str; 2] = ["completion_ids", "continuations"];
+/// Another name of `ids`, which pairs with `completion_ids`.
+const PROMPT_IDS_KEY: &str = "prompt_ids";
 /// Extensions of files that must be tables, unless they are JSON.
 const TABLE_EXTENSIONS: [&str; 3] = ["csv", "tsv", "tab"];
 
@@ -42,6 +46,15 @@ pub enum RequestInput {
     Messages(Vec<Message>),
 }
 
+/// A completion that is given instead of generated.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Continuation {
+    /// Token ids.
+    Ids(Vec<u32>),
+    /// A text, which is tokenised after its prompt.
+    Text(String),
+}
+
 /// One request from a batch file.
 #[derive(Debug, PartialEq)]
 pub struct Request {
@@ -49,6 +62,8 @@ pub struct Request {
     pub input: RequestInput,
     /// Maximum number of tokens to generate, if the request sets its own limit.
     pub max_tokens: Option<usize>,
+    /// The completions that the request gives, if any.
+    pub continuations: Vec<Continuation>,
 }
 
 /// An unknown key or column that was ignored.
@@ -271,6 +286,7 @@ fn parse_request(
     Ok(Request {
         input,
         max_tokens: None,
+        continuations: Vec::new(),
     })
 }
 
@@ -283,6 +299,8 @@ fn parse_request_object(
         match INPUT_KEYS
             .into_iter()
             .chain(LIMIT_KEYS)
+            .chain(CONTINUATION_KEYS)
+            .chain([PROMPT_IDS_KEY])
             .find(|known| key.eq_ignore_ascii_case(known))
         {
             None => *ignored.entry(key).or_default() += 1,
@@ -291,6 +309,14 @@ fn parse_request_object(
                 return Err(LineError::DuplicateKey(known));
             }
             Some(known) => drop(fields.insert(known, value)),
+        }
+    }
+    if let Some(ids) = fields.remove(PROMPT_IDS_KEY) {
+        // A line that has its prompt in another form too keeps that one.
+        if INPUT_KEYS.iter().any(|key| fields.contains_key(key)) {
+            *ignored.entry(PROMPT_IDS_KEY.to_owned()).or_default() += 1;
+        } else {
+            fields.insert("ids", ids);
         }
     }
     let input = match INPUT_KEYS.map(|key| fields.remove(key)) {
@@ -320,7 +346,25 @@ fn parse_request_object(
     Ok(Request {
         input,
         max_tokens: limit.map(parse_limit).transpose()?,
+        continuations: parse_continuations(CONTINUATION_KEYS.map(|key| fields.remove(key)))?,
     })
+}
+
+/// Parses the values of [`CONTINUATION_KEYS`].
+fn parse_continuations([ids, texts]: [Option<Value>; 2]) -> Result<Vec<Continuation>, LineError> {
+    let ids = ids.map(serde_json::from_value).transpose();
+    let ids = ids.map_err(|error| LineError::InvalidCompletionIds(error.to_string()))?;
+    let texts: Vec<String> = match texts.map(serde_json::from_value::<Vec<String>>) {
+        None => Vec::new(),
+        Some(Ok(texts)) if !texts.is_empty() => texts,
+        Some(_) => return Err(LineError::ContinuationsNotTexts),
+    };
+    let texts = texts.into_iter().map(Continuation::Text);
+    Ok(ids
+        .map(Continuation::Ids)
+        .into_iter()
+        .chain(texts)
+        .collect())
 }
 
 fn parse_token_ids(value: Value) -> Result<RequestInput, LineError> {

@@ -170,6 +170,7 @@ fn every_layout_of_pandas_keeps_rows_and_their_order() {
         let request = |text: &str, max_tokens| Request {
             input: RequestInput::Text(text.to_owned()),
             max_tokens,
+            continuations: Vec::new(),
         };
         assert_eq!(
             requests,
@@ -283,7 +284,8 @@ fn messages_are_read_as_serve_reads_them() {
             1,
             Ok(Request {
                 input,
-                max_tokens: Some(2)
+                max_tokens: Some(2),
+                continuations: Vec::new()
             })
         )]
     );

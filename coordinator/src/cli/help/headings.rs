@@ -13,7 +13,10 @@ const CLUSTER: Section = (
     "nodes coordinator client generate-on priority max-proving",
 );
 const DEVICE: Section = ("Device", "device gpu-only split threads");
-const GENERATION: Section = ("Generation", "temperature seed max-tokens ignore-eos");
+const GENERATION: Section = (
+    "Generation",
+    "temperature seed top-k top-p max-tokens ignore-eos",
+);
 const INPUT: Section = ("Input", "text prompt ids batch strict chat system");
 const SEED_POLICY: Section = ("Sampled answers", "requests allow-seeds");
 const STARKNET_ACCOUNT: Section = (
@@ -27,16 +30,23 @@ const STARKNET_ACCOUNT: Section = (
 pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["prove", "generate"],
-        &[INPUT, GENERATION, DEVICE, CLUSTER],
+        &[
+            INPUT,
+            GENERATION,
+            ("Served answers", "completion-ids completion logprobs"),
+            DEVICE,
+            CLUSTER,
+        ],
     ),
     (
         &["verify"],
         &[
             (
                 "Expected text",
-                "text prompt chat system sequence completion prompt-ids completion-ids ended",
+                "text prompt chat system sequence completion stop prompt-ids completion-ids ended",
             ),
-            ("Expected sampling", "sampled temperature seed"),
+            ("Expected sampling", "sampled temperature seed top-k top-p"),
+            ("Answers of other engines", "tolerance scored"),
             (
                 "Seed derived by a server",
                 "seed-key seed-nonce seed-signature choice",

@@ -21,7 +21,9 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["demo", "run", "model"]),
     (
         "Prove and verify",
-        &["prove", "verify", "inspect", "generate", "tokenize"],
+        &[
+            "prove", "verify", "inspect", "score", "generate", "tokenize",
+        ],
     ),
     (
         "Serve and audit",

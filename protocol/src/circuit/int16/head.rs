@@ -1,6 +1,7 @@
 //! Builds an int16 decoder's head segment, which proves that each claimed token is the argmax of
 //! the logits, with ties going to the smallest index. For a sampled completion, public Gumbel noise
-//! is first added to the logits.
+//! is first added to the logits. In a row with a token list, the anchor takes the claimed token's
+//! place, and public offsets bring the gaps of the other listed tokens to 0.
 //!
 //! This segment's rows are the *checked* rows, those whose next token is claimed, and they form
 //! blocks of their own. The normalised stream arrives on the full token axis, and a public
@@ -9,12 +10,14 @@
 use super::super::builder::Builder;
 use super::super::descriptor::{Bias, Int16Model};
 use super::super::expr::Expr;
-use super::super::input::{CheckedRow, TokenBlocks};
+use super::super::input::TokenBlocks;
+use super::super::lists::{self, DIFFERENCE_LIMIT, HeadRow, MASS_GAP_LOGS, MAX_LISTED, MassTable};
 use super::super::sampling::{LogitNoise, MAX_NOISE, Noise};
 use super::super::segment::{Coord, PublicColumn, Relation, Value};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::super::table::{RowIndex, TableColumn};
 use super::hidden_text::HiddenTokens;
+use super::listed::{self, ListOffsets, MassColumns};
 use super::projection::Projection;
 use super::{Context, claim_input, norm, receive_stream};
 use std::sync::Arc;
@@ -33,7 +36,16 @@ pub const GAP_LOGS: [usize; 2] = [16, 14];
 pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
     let model = context.model;
     let blocks = context.channel_blocks();
-    let checked = context.input.checked();
+    let head_rows = match lists::head_rows(context.input) {
+        Ok(rows) => rows,
+        Err(error) => return builder.fail_shape(error.to_string()),
+    };
+    let is_scored = head_rows.iter().any(|row| row.mass.is_some());
+    let mass_table = match is_scored.then(|| MassTable::new(model)).transpose() {
+        Ok(table) => table.map(|table| listed::mass_table(builder, &table)),
+        Err(error) => return builder.fail_shape(error.to_string()),
+    };
+    let checked: Vec<_> = head_rows.iter().map(|row| row.checked).collect();
     let rows = TokenBlocks::blocks(checked.len());
     let block_log = builder.circuit().token_log;
     let received: Vec<Logical> = (0..context.tokens.count)
@@ -74,11 +86,10 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
     let hidden_tokens =
         HiddenTokens::new(builder, context, Coord::BoundaryOut, Value::BoundaryOut(0));
     for block_index in 0..rows.count {
-        let block_rows: Vec<_> = checked
-            .iter()
-            .skip(block_index << block_log)
-            .take(1 << block_log)
-            .collect();
+        let block_rows = head_rows
+            .chunks(1 << block_log)
+            .nth(block_index)
+            .unwrap_or_default();
         let entries_from = |t: usize| -> Vec<(u32, u32)> {
             let local_row = |row: u32| {
                 (row as usize >> context.tokens.log == t)
@@ -87,7 +98,7 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
             block_rows
                 .iter()
                 .zip(0u32..)
-                .filter_map(|(checked_row, k)| local_row(checked_row.row).map(|row| (k, row)))
+                .filter_map(|(head_row, k)| local_row(head_row.checked.row).map(|row| (k, row)))
                 .collect()
         };
         let selections: Vec<_> = (0..context.tokens.count)
@@ -136,7 +147,8 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
             CheckedBlock {
                 index: block_index,
                 input: &u,
-                rows: &block_rows,
+                rows: block_rows,
+                mass_table,
             },
             &matrix,
             logits,
@@ -189,7 +201,9 @@ struct CheckedBlock<'a> {
     index: usize,
     /// The normalised hidden state of these rows.
     input: &'a super::Factor,
-    rows: &'a [&'a CheckedRow],
+    rows: &'a [HeadRow],
+    /// The table of probabilities, if any row of the proof has log-probabilities.
+    mass_table: Option<usize>,
 }
 
 /// Proves the argmax. For every j, the gap `best - logit_j - noise_j - [j < token]` is
@@ -207,6 +221,7 @@ fn constrain_argmax(
         index: block_index,
         input: u,
         rows: block_rows,
+        mass_table,
     } = block;
     let model = context.model;
     let row_log = builder.circuit().token_log;
@@ -217,31 +232,38 @@ fn constrain_argmax(
         row_log,
         (-(1 << 13), (1 << 13) - 1),
     );
-    let row_noise = |checked_row: &&CheckedRow| {
-        checked_row
+    let row_noise = |HeadRow { checked, .. }: &HeadRow| {
+        checked
             .draws
-            .and_then(|draws| draws.noise(model.head.fraction?, checked_row.position))
+            .and_then(|draws| draws.noise(model.head.fraction?, checked.position))
     };
     let mut noise: Vec<Option<Noise>> = block_rows.iter().map(row_noise).collect();
     let sampled = noise.iter().any(Option::is_some);
     noise.resize(1 << row_log, None);
     let noise = Arc::new(noise);
     let best = Expr::weighted([(low, 1), (high, 1 << 16)]) + Expr::constant(best_offset(sampled));
-    let mut targets: Vec<u32> = block_rows
-        .iter()
-        .map(|checked_row| checked_row.target)
-        .collect();
+    let mut targets: Vec<u32> = block_rows.iter().map(|row| row.list.anchor).collect();
     targets.resize(1 << row_log, padding_token(model));
     let hidden_target = hidden_tokens.and_then(|hidden_tokens| {
         hidden_tokens.target(builder, model, block_index, &targets, logits)
     });
+    let offsets = ListOffsets::new(block_rows, row_log, logits);
+    let low_log = mass_table.map_or(GAP_LOGS[0], |_| MASS_GAP_LOGS[0]);
     let mut gaps = [Vec::new(), Vec::new()];
+    let mut mass_limbs = Vec::new();
     for i in 0..logits.count {
         let name = format!("gap.{}", block_index * logits.count + i);
-        let parts = [
-            builder.bound_column(&format!("{name}.0"), log_size, (0, (1 << GAP_LOGS[0]) - 1)),
-            gap_high_part(builder, &format!("{name}.1"), log_size),
-        ];
+        let low_part =
+            builder.bound_column(&format!("{name}.0"), log_size, (0, (1 << low_log) - 1));
+        let high_part = match mass_table {
+            None => gap_high_part(builder, &format!("{name}.1"), log_size),
+            Some(table) => {
+                let columns = MassColumns::new(builder, table, &name, log_size);
+                mass_limbs.push(columns.limbs);
+                columns.high
+            }
+        };
+        let parts = [low_part, high_part];
         let first_token = (i << logits.log) as u32;
         let is_before_target = hidden_target.as_ref().map_or_else(
             || before_target(builder, &targets, first_token, logits.log),
@@ -264,7 +286,7 @@ fn constrain_argmax(
             LOGIT_TOP,
             block_rows.len(),
         ) + absent;
-        let gap = Expr::weighted([(parts[0], 1), (parts[1], 1 << GAP_LOGS[0])]);
+        let gap = Expr::weighted([(parts[0], 1), (parts[1], 1 << low_log)]);
         // A real token's logit is within its bound, and the logit of a padding index is exactly
         // `ABSENT`.
         let mut window = (-(1 << 29) - LOGIT_TOP - 1 - (1 << 30), 1 << 30);
@@ -283,6 +305,11 @@ fn constrain_argmax(
             );
             difference = difference - Expr::public(builder.public(PublicColumn::Noise(column)));
         }
+        if !offsets.is_empty() {
+            // A listed token has an offset, but its gap is 0, so only the upper bound moves.
+            window.1 += DIFFERENCE_LIMIT;
+            difference = offsets.add_to(builder, i, difference);
+        }
         if let Some(target) = &hidden_target {
             builder.force_zero(
                 &format!("{name}.own"),
@@ -296,7 +323,14 @@ fn constrain_argmax(
             .for_each(|(gaps, part)| gaps.push(part));
     }
     if hidden_target.is_none() {
-        constrain_target_gap(builder, block_index, &targets, gaps, logits);
+        let cells = ZeroCells {
+            targets: &targets,
+            rows: block_rows,
+        };
+        constrain_zero_gaps(builder, block_index, cells, gaps, low_log, logits);
+    }
+    if mass_table.is_some() {
+        listed::constrain_mass(builder, block_index, block_rows, &mass_limbs, logits);
     }
 }
 
@@ -336,28 +370,44 @@ fn gap_high_part(builder: &mut Builder, name: &str, log_size: usize) -> u32 {
     part
 }
 
-/// Proves that the gap at each claimed token is 0. The product sums over both (row, logit): a sum
-/// over logits alone would multiply two functions of the same row, which is not multilinear in the
-/// row.
-fn constrain_target_gap(
+/// The cells of one block of rows whose gaps must be 0.
+struct ZeroCells<'a> {
+    /// The claimed token or anchor of each row, including padding rows.
+    targets: &'a [u32],
+    /// The real rows, with their other listed tokens.
+    rows: &'a [HeadRow],
+}
+
+/// Proves that the gap at each claimed or listed token is 0. The product sums over both (row,
+/// logit): a sum over logits alone would multiply two functions of the same row, which is not
+/// multilinear in the row.
+fn constrain_zero_gaps(
     builder: &mut Builder,
     block_index: usize,
-    targets: &[u32],
+    cells: ZeroCells<'_>,
     gaps: [Vec<u32>; 2],
+    low_log: usize,
     logits: Blocks,
 ) {
     let row_log = builder.circuit().token_log;
     let log_size = row_log + logits.log;
     let vars = log_size + logits.hi();
-    let token_selection = builder.selection(
-        vars,
-        targets
-            .iter()
-            .zip(0u32..)
-            .map(|(&t, s)| (s, s | t << row_log))
-            .collect(),
-    );
-    let values = gaps
+    let listed = cells
+        .rows
+        .iter()
+        .zip(0u32..)
+        .flat_map(|(row, s)| row.list.others.iter().map(move |token| (token.id, s)));
+    let entries: Vec<_> = cells
+        .targets
+        .iter()
+        .copied()
+        .zip(0u32..)
+        .chain(listed)
+        .map(|(t, s)| (s, s | t << row_log))
+        .collect();
+    let has_lists = entries.len() > cells.targets.len();
+    let token_selection = builder.selection(vars, entries);
+    let values: Vec<_> = gaps
         .into_iter()
         .enumerate()
         .map(|(k, blocks)| {
@@ -372,17 +422,24 @@ fn constrain_target_gap(
                 vars,
                 vec![token_selection.clone(), claim],
             );
-            (1i64 << (k * GAP_LOGS[0]), Value::Accumulator(product))
+            (1i64 << (k * low_log), Value::Accumulator(product))
         })
         .collect();
-    let bound = 1 << (GAP_LOGS[0] + GAP_LOGS[1]);
-    builder.relate(
-        Relation {
-            name: format!("gap.{block_index}.own"),
-            terms: Vec::new(),
-            constant: None,
-            values,
-        },
-        bound,
-    );
+    let is_zero = |suffix: &str, values| Relation {
+        name: format!("gap.{block_index}.own{suffix}"),
+        terms: Vec::new(),
+        constant: None,
+        values,
+    };
+    if !has_lists {
+        return builder.relate(is_zero("", values), 1 << (GAP_LOGS[0] + GAP_LOGS[1]));
+    }
+    // Three whole gaps can add up to p, so each part must add up to 0 by itself. Neither part has
+    // more than 16 bits.
+    for (k, (_, sum)) in values.into_iter().enumerate() {
+        builder.relate(
+            is_zero(&format!(".{k}"), vec![(1, sum)]),
+            (MAX_LISTED as i64) << 16,
+        );
+    }
 }

@@ -11,6 +11,7 @@ mod embed;
 mod feed_forward;
 mod head;
 mod hidden_text;
+mod listed;
 mod norm;
 mod projection;
 mod residual;
@@ -155,6 +156,10 @@ pub fn build(
             segment: model.name.clone(),
             reason: reason.to_owned(),
         })?;
+    super::lists::check(model, input).map_err(|error| BuildError::Shape {
+        segment: model.name.clone(),
+        reason: error.to_string(),
+    })?;
     let (name, is_head) = match (index, layer) {
         (0, _) => ("embed".to_owned(), false),
         (_, Some(_)) => (format!("layer{}", index - 1), false),

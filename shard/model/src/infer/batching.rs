@@ -11,7 +11,8 @@ use super::offloaded::OffloadedSequences;
 use super::sequences::{InputToken, Sequences};
 use super::source::Source;
 use super::{decoder, int16};
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
+use obelysk_protocol::circuit::lists::Truncation;
 use obelysk_protocol::circuit::sampling::{Noise, NoiseSource, Sampling};
 use obelysk_protocol::circuit::segment_count;
 use std::collections::BTreeMap;
@@ -59,6 +60,10 @@ pub struct BatchGenerator<'d> {
     logit_fraction: Option<u8>,
     /// Noise source of each sequence that is sampled.
     noise_sources: BTreeMap<usize, NoiseSource>,
+    /// The model, if it supports top-k and top-p.
+    int16_model: Option<&'d Int16Model>,
+    /// Top-k and top-p of each sequence that has them.
+    truncations: BTreeMap<usize, Truncation>,
     /// Tokens that each sequence still has to feed, in the order in which the sequences joined.
     pending: Vec<(usize, Vec<u32>)>,
 }
@@ -77,10 +82,10 @@ impl<'d> BatchGenerator<'d> {
                 decoder::decode::Session::new(d, 0),
                 None,
             )),
-            Descriptor::Language(d) => Ok(Self::from_session(
-                int16::decode::Session::new(d, 0),
-                d.head.fraction,
-            )),
+            Descriptor::Language(d) => Ok(Self {
+                int16_model: Some(d),
+                ..Self::from_session(int16::decode::Session::new(d, 0), d.head.fraction)
+            }),
         }
     }
 
@@ -111,6 +116,8 @@ impl<'d> BatchGenerator<'d> {
             offloaded: None,
             logit_fraction,
             noise_sources: BTreeMap::new(),
+            int16_model: None,
+            truncations: BTreeMap::new(),
             pending: Vec::new(),
         }
     }
@@ -163,10 +170,30 @@ impl<'d> BatchGenerator<'d> {
         Ok(sequence)
     }
 
+    /// Like [`Self::join_sampled`], but draws only from the tokens that top-k and top-p keep.
+    ///
+    /// # Errors
+    /// Same as [`Self::join_sampled`]. Also fails with an accelerator, which returns no logits.
+    pub fn join_truncated(
+        &mut self,
+        prompt: &[u32],
+        sampling: Sampling,
+        truncation: Truncation,
+    ) -> Result<usize, InferError> {
+        if self.offloaded.is_some() {
+            let kind = "available on a GPU with top-k or top-p";
+            return Err(InferError::Kind("generation".to_owned(), kind));
+        }
+        let sequence = self.join_sampled(prompt, Some(sampling))?;
+        self.truncations.insert(sequence, truncation);
+        Ok(sequence)
+    }
+
     /// Removes a sequence. Its index may be reused.
     pub fn leave(&mut self, sequence: usize) {
         self.pending.retain(|(other, _)| *other != sequence);
         self.noise_sources.remove(&sequence);
+        self.truncations.remove(&sequence);
         self.session.sequences().leave(sequence);
         if let Some(offloaded) = &mut self.offloaded {
             offloaded.leave(sequence);
@@ -268,6 +295,8 @@ impl<'d> BatchGenerator<'d> {
         }
         // Run on a pool thread, which distributes work to the other threads much faster than an
         // outside thread does.
+        let truncations = &self.truncations;
+        let int16_model = self.int16_model;
         rayon::scope(|_| {
             for lost_tokens in lost_tokens.chunks(MAX_ROWS_PER_STEP) {
                 session.feed(source, lost_tokens)?;
@@ -276,7 +305,22 @@ impl<'d> BatchGenerator<'d> {
             if output_rows.is_empty() {
                 return Ok(Vec::new());
             }
-            Ok(session.next_tokens(source, &x, output_rows, &noise, tokens.len())?)
+            let truncation = |row: u32| truncations.get(&tokens[row as usize].sequence).copied();
+            let is_truncated = output_rows.iter().any(|&row| truncation(row).is_some());
+            let Some(model) = int16_model.filter(|_| is_truncated) else {
+                return Ok(session.next_tokens(source, &x, output_rows, &noise, tokens.len())?);
+            };
+            let rows = output_rows.iter().zip(&noise);
+            let requests: Vec<_> = rows
+                .map(|(&row, &noise)| TokenRequest { row, noise })
+                .collect();
+            Ok(int16::score::next_tokens(
+                model,
+                source,
+                &x,
+                &requests,
+                &truncation,
+            )?)
         })
     }
 }

@@ -43,10 +43,10 @@ pub fn admit_with_circuits<S: HashSuite>(
     spec: &JobSpec,
     circuit_source: &CircuitSource<'_>,
 ) -> Result<(), CheckError> {
-    // Neither circuits nor security depend on the output, which is not known yet.
+    // Neither circuits nor security depend on an encoder's output, which is not known yet.
     let output = match &model.descriptor {
         Descriptor::Encoder(d) => vec![0; d.width as usize],
-        Descriptor::Decoder(_) | Descriptor::Language(_) => Vec::new(),
+        Descriptor::Decoder(_) | Descriptor::Language(_) => spec.input().output,
     };
     let input = PublicInput {
         output,

@@ -175,7 +175,7 @@ fn complete(
 
 /// Returns the model's end-of-sequence (EOS) tokens. If the model defines none, or one of its files
 /// is missing, the list is empty and completions run to the token limit.
-fn eos_tokens(host: &dyn Host, model: &ModelFolder) -> Result<Vec<u32>, Error> {
+pub(super) fn eos_tokens(host: &dyn Host, model: &ModelFolder) -> Result<Vec<u32>, Error> {
     let (eos, reason) = match ModelFiles::of(model).eos_tokens() {
         Ok(eos) => (
             eos.content,

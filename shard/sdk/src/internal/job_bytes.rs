@@ -12,6 +12,7 @@
 
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES, MAX_TOKENS};
+use obelysk_protocol::circuit::lists::{self, MAX_OUTPUT_VALUES, SequenceLists};
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, Sequence, segment_count};
 use obelysk_protocol::field::QM31;
@@ -41,6 +42,11 @@ const GRANT_BYTES: usize = 2 * size_of::<Digest>();
 /// Maximum number of token ids, as in a proof header: every row (a token that the model reads) has
 /// one id, and every sequence, which has at least one row, predicts one more.
 const MAX_IDS: usize = 2 * MAX_TOKENS;
+/// The word that separates a job's token ids from its token lists. No vocabulary has this id, so
+/// earlier releases refuse such a job.
+const LISTS_MARKER: u32 = u32::MAX - 1;
+/// Maximum number of words in [`JobSpec::ids`]. A value of the token lists takes two.
+const MAX_WORDS: usize = MAX_IDS + 1 + 2 * MAX_OUTPUT_VALUES;
 
 /// An error in decoding a blob.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -174,7 +180,8 @@ pub struct JobSpec {
     /// Proof mode, which sets how commitments are opened: 0 chained, 1 per segment, 2 once for all
     /// segments.
     pub mode: u8,
-    /// Token ids: a decoder's prompts with their completions.
+    /// Token ids: a decoder's prompts with their completions. The job's token lists follow if it
+    /// has any, so read the ids through [`Self::token_ids`].
     pub ids: Vec<u32>,
     /// For a decoder, the division of `ids` into sequences. Empty for an encoder.
     pub sequences: Vec<Sequence>,
@@ -220,15 +227,68 @@ impl JobSpec {
         out
     }
 
-    /// Returns the public input without the output, which is not known yet and which no circuit
-    /// depends on.
+    /// Returns this job with the token lists of its sequences, one entry for each.
+    #[must_use]
+    pub fn with_lists(mut self, lists: &[SequenceLists]) -> Self {
+        self.ids.truncate(self.token_ids().len());
+        let values = lists::encode(lists);
+        if !values.is_empty() {
+            self.ids.push(LISTS_MARKER);
+            self.ids
+                .extend(values.iter().flat_map(|&v| [v as u32, (v >> 32) as u32]));
+        }
+        self
+    }
+
+    /// Returns the token ids, without the token lists.
+    #[must_use]
+    pub fn token_ids(&self) -> &[u32] {
+        self.split_words().0
+    }
+
+    /// Returns whether the job has token lists.
+    #[must_use]
+    pub fn has_lists(&self) -> bool {
+        !self.split_words().1.is_empty()
+    }
+
+    /// Returns the token ids, and the two halves of each value of the token lists. Words that are
+    /// not well-formed lists count as ids, which no model accepts.
+    fn split_words(&self) -> (&[u32], &[[u32; 2]]) {
+        let lengths = self
+            .sequences
+            .iter()
+            .map(|s| u64::from(s.prompt) + u64::from(s.completion));
+        let tokens = usize::try_from(lengths.sum::<u64>()).unwrap_or(usize::MAX);
+        if let Some((ids @ [_, ..], [LISTS_MARKER, words @ ..])) = self.ids.split_at_checked(tokens)
+            && let (pairs @ [_, ..], []) = words.as_chunks()
+        {
+            return (ids, pairs);
+        }
+        (&self.ids, &[])
+    }
+
+    /// Returns the public input. It has a decoder's token lists, but not an encoder's output, which
+    /// is not known yet and which no circuit depends on.
     #[must_use]
     pub fn input(&self) -> PublicInput {
+        let (ids, lists) = self.split_words();
+        let value =
+            |&[low, high]: &[u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
         PublicInput {
-            ids: self.ids.clone(),
+            ids: ids.to_vec(),
             sequences: self.sequences.clone(),
-            output: Vec::new(),
+            output: lists.iter().map(value).collect(),
         }
+    }
+
+    /// Returns the public input with the output of the head's commit item, which only an encoder
+    /// has.
+    #[must_use]
+    pub fn input_with_output(&self, output: &[i64]) -> PublicInput {
+        let mut input = self.input();
+        input.output.extend_from_slice(output);
+        input
     }
 
     /// Decodes the canonical encoding.
@@ -261,7 +321,7 @@ impl JobSpec {
             );
             return Err(JobBytesError::Content { what, cause });
         }
-        let n = reader.count(MAX_IDS).map_err(&to_error)?;
+        let n = reader.count(MAX_WORDS).map_err(&to_error)?;
         let ids = reader.many(n, Reader::u32).map_err(&to_error)?;
         let n = reader.count(MAX_SEQUENCES).map_err(&to_error)?;
         let sequences = reader
@@ -274,6 +334,13 @@ impl JobSpec {
             sequences,
             permit: None,
         };
+        if spec.token_ids().len() > MAX_IDS {
+            let found = spec.token_ids().len();
+            return Err(to_error(BytesError::TooMany {
+                found,
+                bound: MAX_IDS,
+            }));
+        }
         if reader.remaining() > 0 {
             spec.permit =
                 Some(Permit::read(&mut reader, spec.input().hidden_tokens()).map_err(&to_error)?);
@@ -351,14 +418,19 @@ impl Challenge {
     /// Returns the proof header with these boundary values.
     #[must_use]
     pub fn header<S: HashSuite>(&self, spec: &JobSpec, boundaries: Vec<QM31>) -> Header {
+        let PublicInput {
+            ids,
+            sequences,
+            output,
+        } = spec.input_with_output(&self.output);
         Header {
             version: PROTOCOL_VERSION,
             suite: S::ID,
             mode: spec.mode,
             model_id: spec.model,
-            ids: spec.ids.clone(),
-            sequences: spec.sequences.clone(),
-            output: self.output.clone(),
+            ids,
+            sequences,
+            output,
             roots: self.roots.clone(),
             seed_nonce: self.seed_nonce,
             boundaries,

@@ -37,7 +37,7 @@ fn weight_bytes() -> usize {
 
 /// A model that is loaded and ready for proving.
 pub trait Prover {
-    /// Proves a public input, whose output is ignored.
+    /// Proves a public input. An encoder's output is ignored.
     ///
     /// # Errors
     /// Fails if the input or the mode does not suit the model, or if proving fails.

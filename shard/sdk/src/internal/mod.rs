@@ -26,6 +26,7 @@ pub mod prove;
 pub mod register;
 pub mod remote;
 pub mod resolve;
+pub mod score;
 pub mod texts;
 pub mod verification;
 

@@ -95,6 +95,17 @@ impl<'a> PromptEncoder<'a> {
             .encode_plain(&self.template()?.content.render(messages)?)?)
     }
 
+    /// Tokenises a text that continues a prompt. Some tokenizers mark the start of a text, so it is
+    /// tokenised after the prompt, unless that would change the prompt's tokens.
+    pub fn encode_continuation(&self, prompt: &[u32], text: &str) -> Result<Vec<u32>, Error> {
+        let before = self.tokenizer.decode(prompt, true)?;
+        let whole = self.tokenizer.encode_plain(&format!("{before}{text}"))?;
+        match whole.strip_prefix(self.tokenizer.encode_plain(&before)?.as_slice()) {
+            Some(ids) => Ok(ids.to_vec()),
+            None => Ok(self.tokenizer.encode_plain(text)?),
+        }
+    }
+
     /// Returns a warning if a chat template was used that the model id does not cover.
     pub fn template_warning(&self) -> Option<&'static str> {
         let template = self.template.get()?;

@@ -20,10 +20,11 @@ use obelysk_model::infer::InferError;
 use obelysk_net::engine::CheckError;
 use obelysk_net::submit::JobResult;
 use obelysk_net::usage;
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
-use obelysk_protocol::verifier::{self, SamplingPolicy, VerifyOptions};
+use obelysk_protocol::verifier::{self, CompletionScore, VerifyOptions};
 use serde::Serialize;
 use std::time::Instant;
 
@@ -91,6 +92,17 @@ impl PendingJob {
         mode: Mode,
         hidden_parts: Option<HiddenParts>,
     ) -> Result<Self, Error> {
+        Self::with_lists(model, tokens, &[], mode, hidden_parts)
+    }
+
+    /// Like [`Self::new`], with the token lists of each sequence.
+    pub fn with_lists(
+        model: &ModelFolder,
+        tokens: Tokens,
+        lists: &[SequenceLists],
+        mode: Mode,
+        hidden_parts: Option<HiddenParts>,
+    ) -> Result<Self, Error> {
         let mut spec = JobSpec {
             model: model.id,
             mode: mode as u8,
@@ -101,6 +113,7 @@ impl PendingJob {
         let hidden_text = hidden_parts
             .map(|parts| hidden::hide(&mut spec, parts))
             .transpose()?;
+        let spec = spec.with_lists(lists);
         admit_registered(&model.registered, &spec)?;
         Ok(Self { spec, hidden_text })
     }
@@ -305,17 +318,17 @@ pub fn accept_from_cluster(
 
 /// Verifies a proof and compares it with its job, including the tokens that it hides.
 fn check_proof(model: &ModelFolder, spec: &JobSpec, proof: &[u8]) -> Result<(), ProofFault> {
-    // Temperatures and seeds are compared with the job's below.
-    let options = VerifyOptions::default()
-        .sampling(SamplingPolicy::Any)
-        .opening(spec.text().cloned());
+    // The whole statement is compared with the job's below.
+    let options = VerifyOptions::any_statement().opening(spec.text().cloned());
     let verdict = verifier::verify(&model.registered, proof, &options)?;
     let input = match spec.text() {
         Some(opening) => opening.fill(&model.registered, &spec.input())?,
         None => spec.input(),
     };
     let accepted = verdict.accepted();
+    let scores = CompletionScore::claimed(&model.registered.descriptor, &input);
     if *verdict.model_id() == model.id
+        && scores.is_ok_and(|scores| scores == verdict.scores())
         && accepted.ids == input.ids
         && accepted.sequences == input.sequences
     {

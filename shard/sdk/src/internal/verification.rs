@@ -13,8 +13,8 @@ use super::model_files::ModelFiles;
 use super::model_folder::ModelFolder;
 use super::prompts::PromptEncoder;
 use super::texts::{CompletionEnd, TextDecoder, split_sequences};
-use crate::Prompt;
 use crate::error::{Error, ExpectationError, Rejection};
+use crate::{Prompt, Tolerance, Truncation};
 use obelysk_model::embedding;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
@@ -36,6 +36,10 @@ pub(crate) struct Expectations {
     pub sampling: Option<SamplingPolicy>,
     pub only_selected_sequence: bool,
     pub opening: Option<TextOpening>,
+    pub stops: Vec<String>,
+    pub tolerance: Tolerance,
+    pub scored: bool,
+    pub truncation: Option<Truncation>,
 }
 
 impl Expectations {
@@ -45,7 +49,8 @@ impl Expectations {
             || self.completion.is_some()
             || self.must_end_at_eos
             || self.has_ids()
-            || self.sampling.is_some();
+            || self.sampling.is_some()
+            || self.truncation.is_some();
         match is_decoder {
             true if self.text.is_some() => Err(ExpectationError::TextForDecoder),
             false if needs_decoder => Err(ExpectationError::PromptForEncoder),
@@ -82,6 +87,10 @@ impl Expectations {
         VerifyOptions::default()
             .sampling(self.sampling.unwrap_or_default())
             .sequence(applies_to_one.then_some(self.selected_sequence))
+            .tolerance(self.tolerance)
+            .scored(self.scored)
+            .truncation(self.truncation)
+            .any_truncation(self.truncation.is_none() && self.sampling == Some(SamplingPolicy::Any))
             .hidden_text(true)
             .opening(self.opening.clone())
     }
@@ -223,6 +232,20 @@ impl<'a> Verification<'a> {
         Ok(verdict)
     }
 
+    /// Returns whether a completion reads as `text`, after it is cut at its first stop sequence.
+    fn completion_matches(&self, prompt: &[u32], completion: &[u32], text: &str) -> bool {
+        let before_stop = || {
+            let [_, proved] = self.text_decoder.decode_pair(prompt, completion)?;
+            let stops = self.expected.stops.iter().filter(|stop| !stop.is_empty());
+            let end = stops.filter_map(|stop| proved.text.find(stop)).min()?;
+            Some(proved.text[..end] == *text)
+        };
+        before_stop().unwrap_or_else(|| {
+            self.text_decoder
+                .completion_matches(prompt, completion, text)
+        })
+    }
+
     /// Checks the prompt tokens and completion text of the selected sequence, and the token ids and
     /// endings of all sequences.
     fn check_sequences(&self, accepted: &Accepted) -> Result<(), Rejection> {
@@ -255,11 +278,11 @@ impl<'a> Verification<'a> {
         if self.prompt_ids.as_ref().is_some_and(|ids| ids != prompt) {
             return Err(Rejection::Prompt);
         }
-        if expected.completion.as_ref().is_some_and(|text| {
-            !self
-                .text_decoder
-                .completion_matches(prompt, completion, text)
-        }) {
+        if expected
+            .completion
+            .as_ref()
+            .is_some_and(|text| !self.completion_matches(prompt, completion, text))
+        {
             return Err(Rejection::Completion);
         }
         if !ids_match(

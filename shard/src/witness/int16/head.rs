@@ -4,18 +4,24 @@
 use super::super::ColumnBuilder;
 use obelysk_model::infer::int16::Int16HeadTrace;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, best_offset};
+use obelysk_protocol::circuit::lists::{self, MASS_GAP_LOGS, MassTable};
+use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
-/// Fills the head's columns for `checked_rows`, the rows whose next token is proved.
+/// Fills the head's columns for the rows whose next token is proved.
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
-    checked_rows: &[CheckedRow],
+    input: &PublicInput,
     trace: &Int16HeadTrace,
 ) {
+    // Malformed lists have no circuit. Without rows, the builder reports the unfilled columns.
+    let Ok(head_rows) = lists::head_rows(input) else {
+        return;
+    };
+    let checked_rows: Vec<CheckedRow> = head_rows.iter().map(|row| row.checked).collect();
     let rows = TokenBlocks::blocks(checked_rows.len());
     builder.set_cells(rows, "selected", "", &trace.u);
     builder.set_cells(rows, "selected", ".sum", &trace.u);
@@ -85,16 +91,60 @@ pub(super) fn fill(
         );
         builder.set(&format!("best.{block}.1"), block_best.map(|v| v >> 16));
     }
+    // The offset of a listed token makes its gap 0. One bit for each cell marks these tokens.
+    let mut listed = vec![0u64; trace.acc.len().div_ceil(64)];
+    for (row, head_row) in head_rows.iter().enumerate() {
+        for token in &head_row.list.others {
+            let k = token.id as usize * rows.rows() + row;
+            listed[k / 64] |= 1 << (k % 64);
+        }
+    }
     // Tokens before the target must be strictly smaller, so that ties go to the smallest index.
     let gap = |k: usize| {
         let token = k / rows.rows();
         let row = k % rows.rows();
+        if listed[k / 64] >> (k % 64) & 1 == 1 {
+            return 0;
+        }
         target_logits[row] - logit(token, row) - i64::from(token < targets[row])
     };
-    builder.set_cells_with(rows, "gap", ".0", trace.acc.len(), |k| {
-        gap(k) & ((1 << GAP_LOGS[0]) - 1)
-    });
-    builder.set_cells_with(rows, "gap", ".1", trace.acc.len(), |k| {
-        gap(k) >> GAP_LOGS[0]
-    });
+    let is_scored = head_rows.iter().any(|row| row.mass.is_some());
+    let table = is_scored.then(|| MassTable::new(model).ok()).flatten();
+    let low_log = if is_scored {
+        MASS_GAP_LOGS[0]
+    } else {
+        GAP_LOGS[0]
+    };
+    let cells = trace.acc.len();
+    builder.set_cells_with(rows, "gap", ".0", cells, |k| gap(k) & ((1 << low_log) - 1));
+    builder.set_cells_with(rows, "gap", ".1", cells, |k| gap(k) >> low_log);
+    if let Some(table) = table {
+        fill_mass(builder, rows, &table, cells, gap);
+    }
+}
+
+/// Fills the limbs of each logit's relative probability, and their sums over each row.
+fn fill_mass(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    table: &MassTable,
+    cells: usize,
+    gap: impl Fn(usize) -> i64 + Sync,
+) {
+    let limbs: Vec<[u16; 2]> = (0..cells)
+        .into_par_iter()
+        .map(|k| table.limbs(gap(k)).map(|limb| limb as u16))
+        .collect();
+    for (limb, suffix) in [".2", ".3"].into_iter().enumerate() {
+        builder.set_cells_with(rows, "gap", suffix, cells, |k| limbs[k][limb].into());
+        let mut sums = vec![0i64; rows.rows()];
+        for token_limbs in limbs.chunks_exact(rows.rows()) {
+            for (sum, limbs) in sums.iter_mut().zip(token_limbs) {
+                *sum += i64::from(limbs[limb]);
+            }
+        }
+        for (block, sums) in sums.chunks(1 << rows.log).enumerate() {
+            builder.set(&format!("mass.{block}.{limb}"), sums.iter().copied());
+        }
+    }
 }

@@ -125,7 +125,7 @@ pub fn columns_without_multiplicities(
         } => {
             builder.set_cells(rows, "input.x", "", x);
             builder.set_cells(rows, "input.u", "", norm);
-            head::fill(&mut builder, model, &input.checked(), trace);
+            head::fill(&mut builder, model, input, trace);
         }
     }
     builder.finish()

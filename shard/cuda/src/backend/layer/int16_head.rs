@@ -13,16 +13,20 @@ use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, best_offset, padding_token};
+use obelysk_protocol::circuit::lists::{self, MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable};
 use obelysk_protocol::circuit::sampling::gumbel_tables;
 use obelysk_shard::kernels::layer::Int16Input;
 
 // `logits.cu` repeats these constants.
 const _: () = assert!(ABSENT == -(1 << 29) && GAP_LOGS[0] == 16 && GAP_LOGS[1] == 14);
+const _: () = assert!(MASS_GAP_LOGS[0] == 14 && MASS_LIMB_LOG == 12);
 
 /// Column suffixes for the two limbs of the claimed token's logit.
 const BEST_COLUMNS: [&str; 2] = [".0", ".1"];
 /// Column suffixes for a logit: the two limbs of its gap, and its accumulator.
 const GAP_COLUMNS: [&str; 3] = [".0", ".1", ".sum"];
+/// The same with log-probabilities, which add the two limbs of its relative probability.
+const MASS_GAP_COLUMNS: [&str; 5] = [".0", ".1", ".sum", ".2", ".3"];
 /// Number of consecutive tokens whose noise comes from one call of the random generator.
 const TOKENS_PER_THREAD: usize = 4;
 
@@ -36,6 +40,8 @@ struct HeadRow {
     target: u32,
     /// The amount that is subtracted from the target's logit before it is committed.
     best_offset: u32,
+    /// The range of the row's tokens among the listed tokens of all rows.
+    listed: [u32; 2],
     /// The parameters of the sampling noise, which are zero for a greedy row.
     noise: [u32; 6],
 }
@@ -47,30 +53,46 @@ impl HeadRow {
 }
 
 /// Returns the checked rows, padded to whole blocks.
-fn head_rows(model: &Int16Model, checked: &[CheckedRow], blocks: TokenBlocks) -> Vec<HeadRow> {
+fn head_rows(model: &Int16Model, claims: &[lists::HeadRow], blocks: TokenBlocks) -> Vec<HeadRow> {
     let padding = HeadRow {
         source: NO_INDEX,
         target: padding_token(model),
         ..HeadRow::zeroed()
     };
-    let row = |row: &CheckedRow| {
+    let mut listed_end = 0;
+    let row = |claim: &lists::HeadRow| {
+        let row = claim.checked;
+        let listed_start = listed_end;
+        listed_end += claim.list.others.len() as u32;
         let noise = row
             .draws
             .and_then(|source| source.noise(model.head.fraction?, row.position));
         HeadRow {
             source: row.row,
             target: row.target,
+            listed: [listed_start, listed_end],
             noise: noise.map(|noise| noise.parameters()).unwrap_or_default(),
             ..padding
         }
     };
-    let mut rows: Vec<HeadRow> = checked.iter().map(row).collect();
+    let mut rows: Vec<HeadRow> = claims.iter().map(row).collect();
     rows.resize(blocks.rows(), padding);
     for block in rows.chunks_mut(1 << blocks.log) {
         let offset = best_offset(block.iter().any(HeadRow::is_sampled)) as u32;
         block.iter_mut().for_each(|row| row.best_offset = offset);
     }
     rows
+}
+
+/// Returns the id and the offset of each listed token of a row, as `logits.cu` reads them.
+fn listed_tokens(claim: &lists::HeadRow) -> impl Iterator<Item = [u32; 2]> {
+    let others = claim.list.others.iter();
+    others.map(|token| {
+        [
+            token.id,
+            token.gap_offset(claim.list.anchor).cast_unsigned(),
+        ]
+    })
 }
 
 impl<D: Device> Int16Pass<'_, '_, D> {
@@ -94,7 +116,8 @@ impl<D: Device> ForwardPass<'_, D> {
     /// Runs the head.
     pub(super) fn int16_head(&mut self, input: Int16Input<'_>) -> Option<()> {
         let model = input.model;
-        let checked = input.input.checked();
+        let claims = lists::head_rows(input.input).ok()?;
+        let checked: Vec<CheckedRow> = claims.iter().map(|claim| claim.checked).collect();
         let blocks = TokenBlocks::blocks(checked.len());
         let source_rows = input.positions.len();
         let is_in_range =
@@ -102,7 +125,7 @@ impl<D: Device> ForwardPass<'_, D> {
         if blocks.log != self.token_log() || !checked.iter().all(is_in_range) {
             return None;
         }
-        let rows = head_rows(model, &checked, blocks);
+        let rows = head_rows(model, &claims, blocks);
         let targets: Vec<u32> = rows.iter().map(|row| row.target).collect();
         self.write_hidden_tokens(input.input)?;
         self.write_hidden_targets(model, &targets)?;
@@ -140,7 +163,7 @@ impl<D: Device> ForwardPass<'_, D> {
         .write_selected(&selected)?;
         let inputs = self.limb_inputs(&selected, rows.len(), 1, 0);
         let acc = self.multiply_next(1, &inputs, rows.len())?;
-        self.write_logit_gaps(model, &acc, &rows, &row_table)
+        self.write_logit_gaps(model, &acc, &claims, &rows, &row_table)
     }
 
     /// Writes the columns of the claimed tokens' logits and of all gaps. `row_table` holds `rows`.
@@ -148,6 +171,7 @@ impl<D: Device> ForwardPass<'_, D> {
         &mut self,
         model: &Int16Model,
         acc: &Cells<D>,
+        claims: &[lists::HeadRow],
         rows: &[HeadRow],
         row_table: &Buffer<D>,
     ) -> Option<()> {
@@ -164,9 +188,16 @@ impl<D: Device> ForwardPass<'_, D> {
             .store
             .take_targets(&best_names, BEST_COLUMNS.len(), rows.len())?;
         let gap_blocks = block_names("gap", row_blocks * (tokens >> model.logit_log()));
+        let is_scored = claims.iter().any(|claim| claim.mass.is_some());
+        let table = is_scored.then(|| MassTable::new(model)).transpose().ok()?;
+        let gap_columns: &[&str] = if is_scored {
+            &MASS_GAP_COLUMNS
+        } else {
+            &GAP_COLUMNS
+        };
         let gap_targets = self.store.take_targets(
-            &column_names(&gap_blocks, &GAP_COLUMNS),
-            GAP_COLUMNS.len(),
+            &column_names(&gap_blocks, gap_columns),
+            gap_columns.len(),
             acc.len,
         )?;
         let bias = (!bias.is_empty()).then(|| self.upload_integers(bias));
@@ -199,8 +230,41 @@ impl<D: Device> ForwardPass<'_, D> {
             Arg::U64(n),
             wrong.arg(),
         ];
-        let args = [&logits[..], &gap_targets.args(), &sizes].concat();
+        let listed: Vec<[u32; 2]> = claims.iter().flat_map(listed_tokens).collect();
+        let listed = (!listed.is_empty()).then(|| self.backend.upload(cast_slice(&listed)));
+        let entries = table.as_ref().map_or(&[][..], MassTable::entries);
+        let mass = is_scored.then(|| self.upload_integers(cast_slice(entries)));
+        let mass_sums = is_scored.then(|| self.backend.zeros(2 * rows.len()));
+        let lists = [
+            or_null(&listed),
+            or_null(&mass),
+            Arg::U32(entries.len() as u32),
+            or_null(&mass_sums),
+        ];
+        let args = [&logits[..], &gap_targets.args(), &sizes, &lists].concat();
         self.backend.launch_over("logit_gaps", n, &args);
+        if let Some(sums) = mass_sums {
+            self.write_mass_sums(claims, &sums.read_words(0, 2 * rows.len()))?;
+        }
         self.require_unset(&wrong)
+    }
+
+    /// Writes the columns of each row's sums: `sums` has those of the low limbs, then those of the
+    /// high limbs. Returns `None` if the statement claims other sums.
+    fn write_mass_sums(&mut self, claims: &[lists::HeadRow], sums: &[u32]) -> Option<()> {
+        let (low, high) = sums.split_at(sums.len() / 2);
+        let is_true = |(row, claim): (usize, &lists::HeadRow)| {
+            claim.mass.is_none_or(|mass| mass == [low[row], high[row]])
+        };
+        if !claims.iter().enumerate().all(is_true) {
+            return None;
+        }
+        let rows = 1 << self.token_log();
+        for (block, (low, high)) in low.chunks(rows).zip(high.chunks(rows)).enumerate() {
+            let names = [0, 1].map(|limb| format!("mass.{block}.{limb}"));
+            let values: Vec<i64> = low.iter().chain(high).map(|&sum| sum.into()).collect();
+            self.write_host_columns(&names, &values, rows)?;
+        }
+        Some(())
     }
 }

@@ -543,7 +543,7 @@ const fn min_rows_per_task(values: usize) -> usize {
 }
 
 /// Normalises every row and returns the results as padded columns for a matrix product.
-fn normalise_rows(spec: &NormSpec, x: &[i32], width: usize) -> Vec<i16> {
+pub(super) fn normalise_rows(spec: &NormSpec, x: &[i32], width: usize) -> Vec<i16> {
     let stride = stride(width);
     let mut out = vec![0i16; x.len() / width * stride];
     out.par_chunks_exact_mut(stride)

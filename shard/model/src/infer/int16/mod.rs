@@ -13,6 +13,7 @@ mod attention;
 pub mod decode;
 mod forward;
 pub mod reference;
+pub mod score;
 mod shape;
 pub mod stage;
 mod trace;

@@ -1,0 +1,147 @@
+//! Checks token lists against their model, and checks the tokens of truncated answers.
+
+use super::{MASS_LIMB_LOG, SequenceLists, check_logprobs, decode};
+use crate::circuit::PublicInput;
+use crate::circuit::descriptor::{Descriptor, Int16Model};
+use crate::verifier::registered::Registered;
+
+/// The reason why token lists cannot be stated.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ListsError {
+    /// The model is not an int16 decoder with a registered scale of its logits.
+    #[error(
+        "gaps, log-probabilities, top-k and top-p need an int16 decoder that can sample, and this \
+         model cannot: it proves only its own greedy answers"
+    )]
+    Model,
+    /// The model's weights are hidden.
+    #[error(
+        "gaps, log-probabilities, top-k and top-p would publish differences of logits, which \
+         reveal this model's hidden weights: prove the model's own answer, or register it without \
+         --hidden"
+    )]
+    HiddenWeights,
+    /// The model is registered for a contract.
+    #[error(
+        "this model is registered for a contract, which cannot verify gaps, log-probabilities, \
+         top-k or top-p: prove the model's own answer, or register it with the default suite"
+    )]
+    Contract,
+    /// The model's logits or vocabulary do not suit the table of probabilities.
+    #[error("this model cannot prove log-probabilities: {0}")]
+    Logprobs(&'static str),
+    /// The lists have another format than this release knows.
+    #[error("the token lists have format {0}, which this release cannot read: use a newer one")]
+    Format(u32),
+    /// The lists are not canonical, or do not fit their statement.
+    #[error("malformed token lists: {0}")]
+    Malformed(&'static str),
+    /// A token of a truncated answer is not the one that its seed draws.
+    #[error(
+        "token {index} of completion {sequence} is not the one that this seed draws with this \
+         top-k and top-p: only the integer model's own truncated answers can be proved"
+    )]
+    NotSampled {
+        /// The sequence, counted from 0.
+        sequence: usize,
+        /// The token's index in the completion.
+        index: usize,
+    },
+}
+
+/// Checks that proofs of this registration may have token lists.
+///
+/// # Errors
+/// [`ListsError::Model`], [`ListsError::HiddenWeights`] or [`ListsError::Contract`].
+pub fn check_model(model: &Registered) -> Result<(), ListsError> {
+    if model.epoch.is_some() {
+        return Err(ListsError::HiddenWeights);
+    }
+    check_descriptor(&model.descriptor)?;
+    model.tables.map_or(Ok(()), |_| Err(ListsError::Contract))
+}
+
+/// Checks the part of [`check_model`] that depends on the descriptor. Returns the model and the
+/// number of fractional bits of its logits.
+///
+/// # Errors
+/// [`ListsError::Model`] or [`ListsError::HiddenWeights`].
+pub fn check_descriptor(descriptor: &Descriptor) -> Result<(&Int16Model, u8), ListsError> {
+    let model = descriptor.int16().ok_or(ListsError::Model)?;
+    Ok((model, logit_fraction(model)?))
+}
+
+fn logit_fraction(model: &Int16Model) -> Result<u8, ListsError> {
+    if model.hidden_weights {
+        return Err(ListsError::HiddenWeights);
+    }
+    model.head.fraction.ok_or(ListsError::Model)
+}
+
+/// Checks that the lists of a statement are well formed and fit the model, so that its head can be
+/// built.
+///
+/// # Errors
+/// [`ListsError`].
+pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> {
+    if input.output.is_empty() {
+        return Ok(());
+    }
+    logit_fraction(model)?;
+    let max_mass = ((1u64 << MASS_LIMB_LOG) - 1) * model.head_outputs() as u64;
+    for SequenceLists {
+        choices, scores, ..
+    } in decode(input)?
+    {
+        let lists = choices.values().chain(scores.iter().map(|row| &row.list));
+        if lists
+            .flat_map(|list| list.tokens())
+            .any(|token| token.id >= model.vocab)
+        {
+            return Err(ListsError::Malformed("a token is outside the vocabulary"));
+        }
+        if !scores.is_empty() {
+            check_logprobs(model)?;
+        }
+        // A larger sum could equal the true one mod p.
+        if scores
+            .iter()
+            .flat_map(|row| row.mass)
+            .any(|sum| u64::from(sum) > max_mass)
+        {
+            return Err(ListsError::Malformed("a sum of probabilities is too large"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that every token of a truncated answer is the one that its noise draws from its listed
+/// tokens. The statement must have passed `check_input`.
+///
+/// # Errors
+/// [`ListsError::NotSampled`], or as for [`check`].
+pub fn check_choices(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> {
+    if input.output.is_empty() {
+        return Ok(());
+    }
+    let fraction = logit_fraction(model)?;
+    let mut served_rows = input.served_rows().into_iter();
+    for (sequence, lists) in decode(input)?.iter().enumerate() {
+        let length = input.sequences[sequence].completion as usize;
+        for (index, row) in served_rows.by_ref().take(length).enumerate() {
+            let Some(truncation) = lists.truncation else {
+                continue;
+            };
+            let list = lists.choice(true, index, row.target);
+            let noise = row
+                .draws
+                .and_then(|source| source.noise(fraction, row.position));
+            let drawn = noise.and_then(|noise| truncation.choose(&list, &noise, model.vocab));
+            if drawn != Some(row.target) {
+                return Err(ListsError::NotSampled { sequence, index });
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,157 @@
+//! Encodes token lists as the output values of a statement (`docs/proof-format.md`, "Token
+//! lists"). The encoding is canonical, and a statement of exact answers has no values.
+
+use super::{
+    DIFFERENCE_LIMIT, ListedToken, ListsError, MAX_LISTED, ScoredRow, SequenceLists, TokenList,
+    Truncation, completions,
+};
+use crate::circuit::PublicInput;
+
+/// The number of this encoding.
+const FORMAT: u32 = 1;
+/// Maximum number of output values. The longest proof has room for its largest top-k in every row.
+pub const MAX_OUTPUT_VALUES: usize = 1 << 19;
+
+/// Returns the output values for the lists of all sequences.
+#[must_use]
+pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
+    let is_listed = |(lists, _): &(&SequenceLists, u32)| **lists != SequenceLists::default();
+    let listed: Vec<_> = sequences.iter().zip(0u32..).filter(is_listed).collect();
+    if listed.is_empty() {
+        return Vec::new();
+    }
+    let mut pairs = vec![[FORMAT, listed.len() as u32]];
+    let put_list = |pairs: &mut Vec<[u32; 2]>, list: &TokenList| {
+        pairs.push([list.anchor, list.others.len() as u32]);
+        let others = list.others.iter();
+        pairs.extend(others.map(|token| [token.id, token.difference.cast_unsigned()]));
+    };
+    for (lists, index) in listed {
+        pairs.push([index, lists.scores.len() as u32]);
+        pairs.push(lists.truncation.map_or([0; 2], Truncation::words));
+        pairs.push([lists.choices.len() as u32, 0]);
+        for (&token_index, list) in &lists.choices {
+            pairs.push([token_index, 0]);
+            put_list(&mut pairs, list);
+        }
+        for row in &lists.scores {
+            pairs.push(row.mass);
+            put_list(&mut pairs, &row.list);
+        }
+    }
+    let value = |[low, high]: [u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
+    pairs.into_iter().map(value).collect()
+}
+
+/// Returns the lists of each sequence of a decoder's statement. Checks everything that does not
+/// depend on the model.
+///
+/// # Errors
+/// [`ListsError::Format`] or [`ListsError::Malformed`].
+pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
+    let mut all_lists = vec![SequenceLists::default(); input.sequences.len()];
+    if input.output.is_empty() {
+        return Ok(all_lists);
+    }
+    require(input.output.len() <= MAX_OUTPUT_VALUES, "they are too long")?;
+    let completions: Vec<&[u32]> = completions(input).collect();
+    let mut reader = PairReader(input.output.iter());
+    let [format, count] = reader.pair()?;
+    if format != FORMAT {
+        return Err(ListsError::Format(format));
+    }
+    require(count > 0, "they cover no sequence")?;
+    let mut previous = None;
+    for _ in 0..count {
+        let [index, scores] = reader.pair()?;
+        require(
+            previous < Some(index),
+            "sequences are repeated or out of order",
+        )?;
+        previous = Some(index);
+        let index = index as usize;
+        require(index < all_lists.len(), "a sequence does not exist")?;
+        let is_sampled = input.sequences[index].sampling.is_some();
+        all_lists[index] = reader.sequence(completions[index], is_sampled, scores as usize)?;
+    }
+    require(reader.0.next().is_none(), "values follow the last list")?;
+    Ok(all_lists)
+}
+
+fn require(condition: bool, reason: &'static str) -> Result<(), ListsError> {
+    condition.then_some(()).ok_or(ListsError::Malformed(reason))
+}
+
+/// Reads each output value as its low and its high 32 bits.
+struct PairReader<'a>(std::slice::Iter<'a, i64>);
+
+impl PairReader<'_> {
+    fn pair(&mut self) -> Result<[u32; 2], ListsError> {
+        let value = self
+            .0
+            .next()
+            .ok_or(ListsError::Malformed("they are cut off"))?;
+        Ok([*value as u32, (value >> 32) as u32])
+    }
+
+    fn single(&mut self) -> Result<u32, ListsError> {
+        let [value, unused] = self.pair()?;
+        require(unused == 0, "an unused word is not 0")?;
+        Ok(value)
+    }
+
+    fn sequence(
+        &mut self,
+        completion: &[u32],
+        is_sampled: bool,
+        scores: usize,
+    ) -> Result<SequenceLists, ListsError> {
+        let mut lists = SequenceLists::default();
+        let words = self.pair()?;
+        if words != [0; 2] {
+            lists.truncation = Truncation::from_words(words);
+            require(lists.truncation.is_some(), "top-k or top-p is out of range")?;
+            require(is_sampled, "a greedy answer has top-k or top-p")?;
+        }
+        for _ in 0..self.single()? {
+            let index = self.single()?;
+            let is_next = lists.choices.keys().next_back() < Some(&index);
+            require(is_next, "rows are repeated or out of order")?;
+            let served = completion.get(index as usize);
+            let list = self.list(*served.ok_or(ListsError::Malformed("a row does not exist"))?)?;
+            require(!list.others.is_empty(), "a row lists only its served token")?;
+            lists.choices.insert(index, list);
+        }
+        if scores > 0 {
+            require(scores == completion.len(), "only some tokens are scored")?;
+            let is_separate = lists.choices.is_empty() || lists.has_noise(is_sampled);
+            require(is_separate, "a row has two lists")?;
+            for &served in completion {
+                let mass = self.pair()?;
+                lists.scores.push(ScoredRow::new(self.list(served)?, mass));
+            }
+        }
+        require(lists != SequenceLists::default(), "a sequence has no list")?;
+        Ok(lists)
+    }
+
+    fn list(&mut self, served: u32) -> Result<TokenList, ListsError> {
+        let [anchor, count] = self.pair()?;
+        require((count as usize) < MAX_LISTED, "a list has too many tokens")?;
+        let mut list = TokenList::new(anchor, Vec::new());
+        for _ in 0..count {
+            let [id, difference] = self.pair()?;
+            let difference = difference.cast_signed();
+            let is_next = id != anchor && list.others.last().is_none_or(|last| last.id < id);
+            require(is_next, "tokens are repeated or out of order")?;
+            let is_small = i64::from(difference.unsigned_abs()) < DIFFERENCE_LIMIT;
+            require(is_small, "a difference is too large")?;
+            list.others.push(ListedToken::new(id, difference));
+        }
+        require(
+            list.difference(served).is_some(),
+            "a list omits its served token",
+        )?;
+        Ok(list)
+    }
+}

@@ -1,0 +1,265 @@
+//! Defines token lists, with which a statement says more about a row's logits than that the served
+//! token has the largest (`docs/circuits.md`, "Token lists").
+//!
+//! A list names an *anchor* token, and other tokens with the exact differences of their logits from
+//! the anchor's. The head proves these differences, and that no unlisted token outranks the anchor.
+//! Tokens are ranked by logit, and equal logits by the smaller id. A row without a list has the
+//! served token as its anchor, so the served token is the model's own choice.
+//!
+//! The lists of a proof are stored in [`PublicInput::output`], which a decoder does not use
+//! otherwise.
+
+mod check;
+#[deny(clippy::arithmetic_side_effects)]
+mod encoding;
+mod mass;
+mod truncation;
+
+pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
+pub use encoding::{MAX_OUTPUT_VALUES, decode, encode};
+pub use mass::{MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable, check_logprobs};
+pub use truncation::{DEFAULT_TOP_K, MAX_TOP_K, Truncation, TruncationError};
+
+use super::input::{CheckedRow, PublicInput};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// Maximum number of tokens in a list, with its anchor. The sum of one limb of their gaps then
+/// stays far below p.
+pub const MAX_LISTED: usize = 128;
+/// Exclusive bound on the magnitude of a listed difference, which keeps its equation below p.
+pub const DIFFERENCE_LIMIT: i64 = 1 << 29;
+
+/// A token of a list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedToken {
+    /// Token id.
+    pub id: u32,
+    /// The token's logit minus the anchor's, in the logits' fixed-point format.
+    pub difference: i32,
+}
+
+impl ListedToken {
+    /// Creates a listed token.
+    #[must_use]
+    pub const fn new(id: u32, difference: i32) -> Self {
+        Self { id, difference }
+    }
+
+    /// Returns a key that sorts the likeliest token first.
+    const fn rank(&self) -> (Reverse<i32>, u32) {
+        (Reverse(self.difference), self.id)
+    }
+
+    /// Returns the amount that is added to this token's gap to make it 0.
+    #[must_use]
+    pub fn gap_offset(&self, anchor: u32) -> i32 {
+        self.difference.saturating_add((self.id < anchor).into())
+    }
+}
+
+/// The claim about one row of logits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TokenList {
+    /// The token that no unlisted token outranks.
+    pub anchor: u32,
+    /// The other listed tokens, by ascending id.
+    pub others: Vec<ListedToken>,
+}
+
+impl TokenList {
+    /// Creates a list. It is validated when its statement is.
+    #[must_use]
+    pub const fn new(anchor: u32, others: Vec<ListedToken>) -> Self {
+        Self { anchor, others }
+    }
+
+    /// Returns the list of the `top` likeliest tokens and of the token `also`, if there is one.
+    /// Returns `None` if a token is missing from `logits` or a difference is too large.
+    #[must_use]
+    pub fn from_logits(logits: &[i32], top: usize, also: Option<u32>) -> Option<Self> {
+        let logit = |id: u32| logits.get(id as usize).copied().map(i64::from);
+        let mut ids: Vec<u32> = Vec::with_capacity(top + 1);
+        for (&value, id) in logits.iter().zip(0..) {
+            let stays_ahead = |&other: &u32| logits[other as usize] >= value;
+            if ids.len() < top || !ids.last().is_none_or(stays_ahead) {
+                ids.insert(ids.partition_point(stays_ahead), id);
+                ids.truncate(top);
+            }
+        }
+        let anchor = ids.pop()?;
+        ids.extend(also.filter(|&id| id != anchor));
+        ids.sort_unstable();
+        ids.dedup();
+        let listed = |id: u32| {
+            let difference = logit(id)? - logit(anchor)?;
+            (difference.abs() < DIFFERENCE_LIMIT).then(|| ListedToken::new(id, difference as i32))
+        };
+        let others = ids.into_iter().map(listed).collect::<Option<_>>()?;
+        Some(Self { anchor, others })
+    }
+
+    /// Returns all listed tokens, the anchor first.
+    pub fn tokens(&self) -> impl Iterator<Item = ListedToken> + '_ {
+        std::iter::once(ListedToken::new(self.anchor, 0)).chain(self.others.iter().copied())
+    }
+
+    /// Returns the difference of a token, or `None` if it is not listed.
+    #[must_use]
+    pub fn difference(&self, id: u32) -> Option<i32> {
+        self.tokens()
+            .find(|token| token.id == id)
+            .map(|token| token.difference)
+    }
+
+    /// Returns the tokens that the list proves to be the likeliest of the whole vocabulary, in
+    /// order. The last is the anchor.
+    #[must_use]
+    pub fn ranking(&self) -> Vec<ListedToken> {
+        let anchor = ListedToken::new(self.anchor, 0).rank();
+        let mut ranking: Vec<_> = self
+            .tokens()
+            .filter(|token| token.rank() <= anchor)
+            .collect();
+        ranking.sort_unstable_by_key(ListedToken::rank);
+        ranking
+    }
+
+    /// Returns the gap that the head commits for each of `logits`. If the list is true, it is 0 for
+    /// listed tokens and not negative for the others. Returns `None` if the list is false.
+    #[must_use]
+    pub fn gaps(&self, logits: &[i32]) -> Option<Vec<i64>> {
+        let best = i64::from(*logits.get(self.anchor as usize)?);
+        let gap = |(&logit, id): (&i32, u32)| best - i64::from(logit) - i64::from(id < self.anchor);
+        let mut gaps: Vec<i64> = logits.iter().zip(0..).map(gap).collect();
+        for token in &self.others {
+            let gap = gaps.get_mut(token.id as usize)?;
+            *gap += i64::from(token.gap_offset(self.anchor));
+            if *gap != 0 {
+                return None;
+            }
+        }
+        gaps.iter().all(|&gap| gap >= 0).then_some(gaps)
+    }
+}
+
+/// The claim about one row of logits without noise, from which log-probabilities follow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScoredRow {
+    /// The listed tokens.
+    pub list: TokenList,
+    /// The sums of the low and of the high limbs of all tokens' entries in the [`MassTable`].
+    pub mass: [u32; 2],
+}
+
+impl ScoredRow {
+    /// Creates a row. It is validated when its statement is.
+    #[must_use]
+    pub const fn new(list: TokenList, mass: [u32; 2]) -> Self {
+        Self { list, mass }
+    }
+}
+
+/// The lists of one sequence. The default has none, and states an exact answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SequenceLists {
+    /// The limits on the tokens from which a sampled answer was drawn.
+    pub truncation: Option<Truncation>,
+    /// Lists of the logits that decided a token, by the token's index in the completion. These
+    /// logits include the noise of a sampled answer, unless it is truncated.
+    pub choices: BTreeMap<u32, TokenList>,
+    /// One row for each token of the completion, or none. If the deciding logits have no noise,
+    /// these rows replace `choices`.
+    pub scores: Vec<ScoredRow>,
+}
+
+impl SequenceLists {
+    /// Returns whether the logits that decide the tokens include noise. A truncated answer's noise
+    /// is added by the verifier, outside the circuit.
+    #[must_use]
+    pub const fn has_noise(&self, is_sampled: bool) -> bool {
+        is_sampled && self.truncation.is_none()
+    }
+
+    /// Returns the list of the logits that decided token `index` of the completion, which is
+    /// `served`.
+    #[must_use]
+    pub fn choice(&self, is_sampled: bool, index: usize, served: u32) -> TokenList {
+        let scored = self
+            .scores
+            .get(index)
+            .filter(|_| !self.has_noise(is_sampled));
+        scored
+            .map(|row| &row.list)
+            .or_else(|| self.choices.get(&(index as u32)))
+            .cloned()
+            .unwrap_or(TokenList::new(served, Vec::new()))
+    }
+}
+
+/// One row of the head, with everything that the statement claims about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HeadRow {
+    /// The row, whose target is the list's anchor.
+    pub checked: CheckedRow,
+    /// The listed tokens.
+    pub list: TokenList,
+    /// The claimed sums of a [`ScoredRow`].
+    pub mass: Option<[u32; 2]>,
+}
+
+/// Returns the rows of the head. Every token of a completion has one row. A sampled completion
+/// with log-probabilities has a second row for each token, without noise, after its first rows.
+///
+/// # Errors
+/// [`ListsError`] if the lists are malformed.
+pub fn head_rows(input: &PublicInput) -> Result<Vec<HeadRow>, ListsError> {
+    let all_lists = decode(input)?;
+    let mut served_rows = input.served_rows().into_iter();
+    let mut rows = Vec::new();
+    for (sequence, lists) in input.sequences.iter().zip(all_lists) {
+        let served: Vec<_> = served_rows
+            .by_ref()
+            .take(sequence.completion as usize)
+            .collect();
+        let is_sampled = sequence.sampling.is_some();
+        let has_noise = lists.has_noise(is_sampled);
+        let head_row = |row: &CheckedRow, list: TokenList, mass: Option<[u32; 2]>| HeadRow {
+            checked: CheckedRow {
+                target: list.anchor,
+                draws: row.draws.filter(|_| has_noise && mass.is_none()),
+                ..*row
+            },
+            list,
+            mass,
+        };
+        if has_noise || lists.scores.is_empty() {
+            let choice = |(index, row): (usize, &CheckedRow)| {
+                head_row(row, lists.choice(is_sampled, index, row.target), None)
+            };
+            rows.extend(served.iter().enumerate().map(choice));
+        }
+        let scores = served.iter().zip(lists.scores);
+        rows.extend(scores.map(|(row, score)| head_row(row, score.list, Some(score.mass))));
+    }
+    Ok(rows)
+}
+
+/// Returns the completion of each sequence. A malformed statement gives short or empty ones.
+pub(crate) fn completions(input: &PublicInput) -> impl Iterator<Item = &[u32]> {
+    input
+        .sequences
+        .iter()
+        .scan(input.ids.as_slice(), |ids, sequence| {
+            let after_prompt = ids.get(sequence.prompt as usize..).unwrap_or_default();
+            let length = after_prompt.len().min(sequence.completion as usize);
+            let (completion, rest) = after_prompt.split_at(length);
+            *ids = rest;
+            Some(completion)
+        })
+}

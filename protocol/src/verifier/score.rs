@@ -1,0 +1,177 @@
+//! Converts the token lists of a statement into gaps and log-probabilities, in nats.
+
+use super::tolerance::Tolerance;
+use crate::circuit::PublicInput;
+use crate::circuit::descriptor::Descriptor;
+use crate::circuit::lists::{self, ListsError, MassTable, ScoredRow, Truncation};
+
+/// A token with its log-probability.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct TokenLogprob {
+    /// Token id.
+    pub id: u32,
+    /// The natural logarithm of its probability at temperature 1.
+    pub logprob: f64,
+}
+
+/// What a statement says about one token of a completion.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct TokenScore {
+    /// The served token.
+    pub id: u32,
+    /// The token that the model chooses after the served tokens before it.
+    pub choice: u32,
+    /// The logit of `choice` minus that of `id`, with the noise of a sampled answer.
+    pub gap: f64,
+    /// The served token's log-probability at temperature 1, if the statement has it.
+    pub logprob: Option<f64>,
+    /// The likeliest tokens in order, if the statement has log-probabilities.
+    pub top: Vec<TokenLogprob>,
+}
+
+/// What a statement says about one completion.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct CompletionScore {
+    tokens: Vec<TokenScore>,
+    truncation: Option<Truncation>,
+    logprob_error: Option<f64>,
+}
+
+impl CompletionScore {
+    /// Returns what a statement claims about each completion, without verifying anything. Take
+    /// proved scores from [`Verdict::scores`](super::Verdict::scores).
+    ///
+    /// # Errors
+    /// [`ListsError`] if the lists are malformed or do not fit the model.
+    pub fn claimed(descriptor: &Descriptor, input: &PublicInput) -> Result<Vec<Self>, ListsError> {
+        if input.sequences.is_empty() {
+            return Ok(Vec::new());
+        }
+        let all_lists = lists::decode(input)?;
+        let model = (!input.output.is_empty()).then(|| lists::check_descriptor(descriptor));
+        let model = model.transpose()?;
+        let unit = model.map_or(1.0, |(_, fraction)| 2f64.powi(fraction.into()));
+        let scored_model = model.filter(|_| all_lists.iter().any(|lists| !lists.scores.is_empty()));
+        let table = scored_model
+            .map(|(model, _)| MassTable::new(model))
+            .transpose()?;
+        let logprob_error = scored_model
+            .zip(table.as_ref())
+            .map(|((model, _), table)| table.error_bound(model.head_outputs()));
+        let mut scores = Vec::new();
+        let sequences = input.sequences.iter().zip(lists::completions(input));
+        for ((sequence, completion), lists) in sequences.zip(&all_lists) {
+            let token = |(index, &id): (usize, &u32)| {
+                let mut token = TokenScore {
+                    id,
+                    choice: id,
+                    gap: 0.0,
+                    logprob: None,
+                    top: Vec::new(),
+                };
+                // The statement's own check has shown that a truncated answer is the drawn one.
+                if lists.truncation.is_none() {
+                    let list = lists.choice(sequence.sampling.is_some(), index, id);
+                    let best = list.ranking()[0];
+                    token.choice = best.id;
+                    token.gap =
+                        f64::from(best.difference - list.difference(id).unwrap_or(0)) / unit;
+                }
+                if let (Some(row), Some(table)) = (lists.scores.get(index), &table) {
+                    token.set_logprobs(row, table.anchor_logprob(row), unit);
+                }
+                token
+            };
+            scores.push(Self {
+                tokens: completion.iter().enumerate().map(token).collect(),
+                truncation: lists.truncation,
+                logprob_error: logprob_error.filter(|_| !lists.scores.is_empty()),
+            });
+        }
+        Ok(scores)
+    }
+
+    /// Returns one entry for each token of the completion.
+    #[must_use]
+    pub fn tokens(&self) -> &[TokenScore] {
+        &self.tokens
+    }
+
+    /// Returns the top-k and top-p with which the completion was sampled.
+    #[must_use]
+    pub const fn truncation(&self) -> Option<Truncation> {
+        self.truncation
+    }
+
+    /// Returns the number of tokens that are the model's own choice.
+    #[must_use]
+    pub fn exact_tokens(&self) -> usize {
+        self.tokens
+            .iter()
+            .filter(|token| token.id == token.choice)
+            .count()
+    }
+
+    /// Returns whether every token is the model's own choice.
+    #[must_use]
+    pub fn is_exact(&self) -> bool {
+        self.exact_tokens() == self.tokens.len()
+    }
+
+    /// Returns the largest gap.
+    #[must_use]
+    pub fn largest_gap(&self) -> f64 {
+        self.tokens
+            .iter()
+            .map(|token| token.gap)
+            .fold(0.0, f64::max)
+    }
+
+    /// Returns the sum of the gaps.
+    #[must_use]
+    pub fn gap_sum(&self) -> f64 {
+        self.tokens.iter().fold(0.0, |sum, token| sum + token.gap)
+    }
+
+    /// Returns the least tolerance that admits the completion, or `None` if none does.
+    #[must_use]
+    pub fn least_tolerance(&self) -> Option<Tolerance> {
+        Tolerance::least_for(self)
+    }
+
+    /// Returns the log-probability of the whole completion, if the statement has it.
+    #[must_use]
+    pub fn logprob(&self) -> Option<f64> {
+        self.tokens.iter().map(|token| token.logprob).sum()
+    }
+
+    /// Returns the completion's perplexity, if the statement has log-probabilities.
+    #[must_use]
+    pub fn perplexity(&self) -> Option<f64> {
+        Some((-self.logprob()? / self.tokens.len() as f64).exp())
+    }
+
+    /// Returns a bound on the distance of each token's log-probability from the one that the
+    /// integer logits give exactly. Typical errors are far smaller.
+    #[must_use]
+    pub const fn logprob_error(&self) -> Option<f64> {
+        self.logprob_error
+    }
+}
+
+impl TokenScore {
+    /// Sets the log-probabilities. `unit` is one nat in the logits' fixed-point format.
+    fn set_logprobs(&mut self, row: &ScoredRow, anchor_logprob: f64, unit: f64) {
+        let logprob = |difference: i32| (anchor_logprob + f64::from(difference) / unit).min(0.0);
+        self.logprob = row.list.difference(self.id).map(logprob);
+        let ranking = row.list.ranking().into_iter();
+        self.top = ranking
+            .map(|token| TokenLogprob {
+                id: token.id,
+                logprob: logprob(token.difference),
+            })
+            .collect();
+    }
+}

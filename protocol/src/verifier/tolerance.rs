@@ -1,0 +1,108 @@
+//! Defines the policy by which a verifier accepts answers that another engine served.
+
+use super::score::CompletionScore;
+use std::fmt;
+use std::str::FromStr;
+
+/// Fixed-point scale of a tolerance.
+const PARTS: u32 = 1000;
+/// The largest tolerance in nats. Beyond it, tokens that are 20,000 times less likely than the
+/// model's choice would pass.
+const MAX_NATS: u32 = 10;
+/// The mean gap that a tolerance of 1 allows is the inverse of this number. Errors of size `s` in
+/// the logits give mean gaps in proportion to `s^2`, so the allowance grows with the square.
+const MEAN_DIVISOR: f64 = 128.0;
+
+/// A value that is not a tolerance.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "a tolerance is a number of nats from 0 to {MAX_NATS}, but this is {0}: use 0.25 for an F16 \
+     engine, 0.5 for BF16, or 1 for 8-bit weights"
+)]
+pub struct ToleranceError(String);
+
+/// How far a served answer may be from the model's own choices. A token's *gap* is the largest
+/// logit minus its own, in nats. At tolerance `t`, an answer of `n` tokens passes if no gap exceeds
+/// `t` and their sum is at most `t + n t^2 / 128`.
+///
+/// The default accepts only exact answers. A tolerance must come from the verifier's caller, never
+/// from the prover.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Tolerance(u32);
+
+impl Tolerance {
+    /// Accepts only the model's own choices, so not even the other token of a tie.
+    pub const EXACT: Self = Self(0);
+
+    /// Creates a tolerance, rounded down to three decimals.
+    ///
+    /// # Errors
+    /// Fails unless `nats` is a number from 0 to 10.
+    pub fn new(nats: f64) -> Result<Self, ToleranceError> {
+        // A decimal such as 0.29 is stored as slightly less, and must not be rounded down.
+        const SLACK: f64 = 1e-6;
+        if !(0.0..=f64::from(MAX_NATS)).contains(&nats) {
+            return Err(ToleranceError(nats.to_string()));
+        }
+        Ok(Self((nats * f64::from(PARTS) + SLACK) as u32))
+    }
+
+    /// Returns the largest gap that passes.
+    #[must_use]
+    pub fn nats(self) -> f64 {
+        f64::from(self.0) / f64::from(PARTS)
+    }
+
+    /// Returns the largest mean gap over many answers, as in an audit.
+    #[must_use]
+    pub fn allowed_mean(self) -> f64 {
+        self.nats() * self.nats() / MEAN_DIVISOR
+    }
+
+    /// Returns the largest sum of the gaps of an answer with this many tokens.
+    #[must_use]
+    pub fn allowed_sum(self, tokens: usize) -> f64 {
+        self.nats() + tokens as f64 * self.allowed_mean()
+    }
+
+    /// Returns whether an answer passes.
+    #[must_use]
+    pub fn admits(self, score: &CompletionScore) -> bool {
+        score.is_exact()
+            || (self != Self::EXACT
+                && score.largest_gap() <= self.nats()
+                && score.gap_sum() <= self.allowed_sum(score.tokens().len()))
+    }
+
+    /// Returns the least tolerance that admits an answer, or `None` if none does.
+    pub(super) fn least_for(score: &CompletionScore) -> Option<Self> {
+        let largest = Self(MAX_NATS * PARTS);
+        let mut range = 0..largest.0;
+        while !range.is_empty() {
+            let middle = range.start.midpoint(range.end);
+            if Self(middle).admits(score) {
+                range.end = middle;
+            } else {
+                range.start = middle + 1;
+            }
+        }
+        largest.admits(score).then_some(Self(range.start))
+    }
+}
+
+impl FromStr for Tolerance {
+    type Err = ToleranceError;
+
+    fn from_str(text: &str) -> Result<Self, ToleranceError> {
+        Self::new(
+            text.parse()
+                .map_err(|_| ToleranceError(format!("{text:?}")))?,
+        )
+    }
+}
+
+impl fmt::Display for Tolerance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.nats().fmt(f)
+    }
+}

@@ -1,0 +1,331 @@
+//! Measures a completion that is given instead of generated: the gap of each token, and optionally
+//! log-probabilities. One prefill yields the token lists that a proof of the completion states.
+
+use super::super::InferError;
+use super::super::batching::MAX_ROWS_PER_STEP;
+use super::super::sequences::InputToken;
+use super::super::source::Source;
+use super::accelerator::TokenRequest;
+use super::decode::{Session, normalise_rows};
+use super::shape;
+use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::descriptor::{Bias, Descriptor, Int16Model};
+use obelysk_protocol::circuit::int16::ABSENT;
+use obelysk_protocol::circuit::lists::{
+    self, ListsError, MassTable, ScoredRow, SequenceLists, TokenList, Truncation,
+};
+use obelysk_protocol::circuit::sampling::Noise;
+use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_protocol::verifier::CompletionScore;
+
+/// The largest number of likeliest tokens that can be requested, as in OpenAI's API.
+pub const MAX_TOP_LOGPROBS: u32 = 20;
+/// Number of rows whose logits are in memory at once.
+const ROWS_PER_HEAD_PASS: usize = 64;
+
+/// The reason why a completion cannot be measured.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ScoreError {
+    /// The tokens do not suit the model, or its weights cannot be read.
+    #[error(transparent)]
+    Infer(#[from] InferError),
+    /// The model cannot have token lists, or a truncated answer is not the model's.
+    #[error(transparent)]
+    Lists(#[from] ListsError),
+    /// The completion has no tokens.
+    #[error("the completion has no tokens: give at least one")]
+    EmptyCompletion,
+    /// Too many likeliest tokens were requested.
+    #[error("at most {MAX_TOP_LOGPROBS} likeliest tokens can be proved, but {0} are requested")]
+    TopLogprobs(u32),
+    /// A greedy answer has top-k or top-p.
+    #[error("top-k and top-p apply to sampled answers: give a temperature above 0")]
+    GreedyTruncation,
+    /// The logits of this token, counted from 0, differ by more than a proof can state.
+    #[error(
+        "token {0} of the completion is so unlikely that a proof cannot state its gap: check that \
+         the ids come from this model's tokenizer"
+    )]
+    TooFar(usize),
+}
+
+/// A prompt with a completion from any source, and what to measure about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GivenCompletion {
+    prompt: Vec<u32>,
+    completion: Vec<u32>,
+    sampling: Option<Sampling>,
+    truncation: Option<Truncation>,
+    top_logprobs: Option<u32>,
+}
+
+impl GivenCompletion {
+    /// Creates a completion that is compared with the model's greedy choices.
+    #[must_use]
+    pub const fn new(prompt: Vec<u32>, completion: Vec<u32>) -> Self {
+        Self {
+            prompt,
+            completion,
+            sampling: None,
+            truncation: None,
+            top_logprobs: None,
+        }
+    }
+
+    /// Compares the completion with the model's choices under this sampling noise. The engine must
+    /// have added the same noise.
+    #[must_use]
+    pub fn sampled(self, sampling: Option<Sampling>) -> Self {
+        Self { sampling, ..self }
+    }
+
+    /// States that the integer model sampled the completion with this top-k and top-p. Such a
+    /// completion must be exact.
+    #[must_use]
+    pub fn truncated(self, truncation: Option<Truncation>) -> Self {
+        Self { truncation, ..self }
+    }
+
+    /// Also measures log-probabilities at temperature 1: those of the completion's tokens, and of
+    /// at least this many likeliest tokens at each position.
+    #[must_use]
+    pub fn logprobs(self, top_logprobs: Option<u32>) -> Self {
+        Self {
+            top_logprobs,
+            ..self
+        }
+    }
+
+    /// Returns the token ids of the prompt, followed by those of the completion.
+    #[must_use]
+    pub fn ids(&self) -> Vec<u32> {
+        [&self.prompt[..], &self.completion].concat()
+    }
+
+    /// Returns the lengths and the sampling parameters.
+    #[must_use]
+    pub const fn sequence(&self) -> Sequence {
+        Sequence {
+            prompt: self.prompt.len() as u32,
+            completion: self.completion.len() as u32,
+            sampling: self.sampling,
+        }
+    }
+
+    /// Checks everything that does not need the weights.
+    ///
+    /// # Errors
+    /// [`ScoreError`] if the completion or its options do not suit the model.
+    pub fn check(&self, descriptor: &Descriptor) -> Result<(), ScoreError> {
+        let (model, fraction) = lists::check_descriptor(descriptor)?;
+        if self.completion.is_empty() {
+            return Err(ScoreError::EmptyCompletion);
+        }
+        if let Some(top) = self.top_logprobs {
+            lists::check_logprobs(model)?;
+            if top > MAX_TOP_LOGPROBS {
+                return Err(ScoreError::TopLogprobs(top));
+            }
+        }
+        match self.sampling {
+            Some(sampling) if !sampling.fits(fraction) => Err(InferError::Sampling.into()),
+            None if self.truncation.is_some() => Err(ScoreError::GreedyTruncation),
+            _ => Ok(shape::check_input(model, &self.input())?),
+        }
+    }
+
+    fn input(&self) -> PublicInput {
+        PublicInput {
+            ids: self.ids(),
+            sequences: vec![self.sequence()],
+            output: Vec::new(),
+        }
+    }
+}
+
+/// The result of [`measure`].
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Measured {
+    /// The lists that a proof of the completion states.
+    pub lists: SequenceLists,
+    /// The values that a verifier of that proof obtains.
+    pub score: CompletionScore,
+}
+
+/// Runs the integer model over a given completion on the CPU, and generates nothing.
+///
+/// # Errors
+/// [`ScoreError`] if the completion does not suit the model, or if the weights cannot be read.
+pub fn measure<S: Source + ?Sized>(
+    descriptor: &Descriptor,
+    source: &S,
+    given: &GivenCompletion,
+) -> Result<Measured, ScoreError> {
+    given.check(descriptor)?;
+    let (model, fraction) = lists::check_descriptor(descriptor)?;
+    let source: &dyn Source = &source;
+    let table = given
+        .top_logprobs
+        .map(|_| MassTable::new(model))
+        .transpose()?;
+    let noise_source = given
+        .sampling
+        .map(|sampling| sampling.for_prompt(&given.prompt));
+    let noise_source = noise_source.filter(|_| given.truncation.is_none());
+    let mut input = given.input();
+    let first_checked = given.prompt.len() - 1;
+    let width = model.width as usize;
+    let mut session = Session::new(model, 1);
+    let mut states = Vec::new();
+    // The last token is predicted but never read.
+    for ids in input.ids[..input.tokens()].chunks(MAX_ROWS_PER_STEP) {
+        let tokens: Vec<_> = ids
+            .iter()
+            .map(|&id| InputToken { sequence: 0, id })
+            .collect();
+        let skipped = first_checked
+            .saturating_sub(session.length(0))
+            .min(ids.len());
+        // A pool thread distributes work much faster than an outside thread does.
+        let x = rayon::scope(|_| session.feed(source, &tokens))?;
+        states.extend_from_slice(&x[skipped * width..]);
+    }
+    let mut lists = SequenceLists::default();
+    lists.truncation = given.truncation;
+    for (pass, states) in states.chunks(ROWS_PER_HEAD_PASS * width).enumerate() {
+        let measure_row = |(row, logits): (usize, Vec<i32>)| {
+            let index = pass * ROWS_PER_HEAD_PASS + row;
+            let position = (first_checked + index) as u32;
+            let noise = noise_source.and_then(|source| source.noise(fraction, position));
+            RowLists::new(model, given, index, logits, noise, table.as_ref())
+                .ok_or(ScoreError::TooFar(index))
+        };
+        let logits = head_logits(model, source, states)?;
+        let rows: Vec<_> = logits
+            .into_par_iter()
+            .enumerate()
+            .map(measure_row)
+            .collect();
+        for (row, index) in rows.into_iter().zip((pass * ROWS_PER_HEAD_PASS) as u32..) {
+            let RowLists { choice, score } = row?;
+            lists.choices.extend(choice.map(|list| (index, list)));
+            lists.scores.extend(score);
+        }
+    }
+    input.output = lists::encode(std::slice::from_ref(&lists));
+    lists::check_choices(model, &input)?;
+    let score = CompletionScore::claimed(descriptor, &input)?
+        .pop()
+        .unwrap_or_default();
+    Ok(Measured { lists, score })
+}
+
+/// The lists of one token of a completion.
+struct RowLists {
+    choice: Option<TokenList>,
+    score: Option<ScoredRow>,
+}
+
+impl RowLists {
+    /// Returns `None` if a difference of logits is too large.
+    fn new(
+        model: &Int16Model,
+        given: &GivenCompletion,
+        index: usize,
+        mut logits: Vec<i32>,
+        noise: Option<Noise>,
+        table: Option<&MassTable>,
+    ) -> Option<Self> {
+        let vocab = model.vocab as usize;
+        let served = Some(given.completion[index]);
+        let candidates = given
+            .truncation
+            .map_or(1, |truncation| truncation.candidates(model.vocab));
+        let mut score = None;
+        if let Some(table) = table {
+            let top = (given.top_logprobs? as usize).max(candidates);
+            let list = TokenList::from_logits(&logits[..vocab], top, served)?;
+            let mass = table.sums(list.gaps(&logits)?);
+            score = Some(ScoredRow::new(list, mass));
+        }
+        match noise {
+            Some(noise) => noise.add_to(0, &mut logits[..vocab]),
+            None if score.is_some() => {
+                return Some(Self {
+                    choice: None,
+                    score,
+                });
+            }
+            None => {}
+        }
+        let list = TokenList::from_logits(&logits[..vocab], candidates, served)?;
+        Some(Self {
+            choice: Some(list).filter(|list| !list.others.is_empty()),
+            score,
+        })
+    }
+}
+
+/// Returns the logits of each row of the residual stream `x`, which is indexed by `row * width +
+/// c`. They include those of the padding tokens.
+fn head_logits(
+    model: &Int16Model,
+    source: &dyn Source,
+    x: &[i32],
+) -> Result<Vec<Vec<i32>>, InferError> {
+    let segment = model.layers.len() + 1;
+    let weights = source.packed(segment)?;
+    shape::check_packed(model, &weights, segment)?;
+    let rows = x.len() / model.width as usize;
+    let u = normalise_rows(&model.head.norm, x, model.width as usize);
+    let biases = weights.biases.hidden_or(Bias::Head, &model.head.bias);
+    let chunks =
+        weights.matrices[0].map_products(model.vocab as usize, &u, |_, sums| sums.to_vec());
+    let row_logits = |row: usize| {
+        let mut logits = Vec::with_capacity(model.head_outputs());
+        for chunk in &chunks {
+            logits.extend(chunk.iter().skip(row).step_by(rows));
+        }
+        for (logit, &bias) in logits.iter_mut().zip(biases) {
+            *logit = i32::wrapping_add(*logit, bias);
+        }
+        logits.resize(model.head_outputs(), ABSENT);
+        logits
+    };
+    Ok((0..rows).into_par_iter().map(row_logits).collect())
+}
+
+/// Returns the token that follows each requested row of the residual stream `x`, when some rows
+/// have top-k or top-p and so need whole rows of logits.
+pub(in crate::infer) fn next_tokens(
+    model: &Int16Model,
+    source: &dyn Source,
+    x: &[i32],
+    requests: &[TokenRequest],
+    truncation: &(dyn Fn(u32) -> Option<Truncation> + Sync),
+) -> Result<Vec<u32>, InferError> {
+    let width = model.width as usize;
+    let choose = |(mut logits, request): (Vec<i32>, &TokenRequest)| {
+        let logits = &mut logits[..model.vocab as usize];
+        if let Some((truncation, noise)) = truncation(request.row).zip(request.noise) {
+            let list = TokenList::from_logits(logits, truncation.candidates(model.vocab), None)?;
+            return truncation.choose(&list, &noise, model.vocab);
+        }
+        request
+            .noise
+            .iter()
+            .for_each(|noise| noise.add_to(0, logits));
+        Some(TokenList::from_logits(logits, 1, None)?.anchor)
+    };
+    let mut ids = Vec::new();
+    for requests in requests.chunks(ROWS_PER_HEAD_PASS) {
+        let row = |request: &TokenRequest| &x[request.row as usize * width..][..width];
+        let states: Vec<i32> = requests.iter().flat_map(row).copied().collect();
+        let logits = head_logits(model, source, &states)?;
+        let chosen: Option<Vec<u32>> = logits.into_par_iter().zip(requests).map(choose).collect();
+        ids.extend(chosen.ok_or(InferError::Drawn)?);
+    }
+    Ok(ids)
+}
