@@ -34,6 +34,7 @@ mod int16_forged_layer;
 mod int16_forged_statement;
 mod int16_forger;
 mod int16_hidden;
+mod int16_lists;
 mod int16_one_witness;
 mod int16_sampling;
 mod int16_sampling_blocks;

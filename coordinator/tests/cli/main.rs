@@ -22,6 +22,7 @@ mod embedding_settings;
 mod encrypted_log;
 mod endpoint;
 mod faults;
+mod gaps;
 mod generation;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;

@@ -6,6 +6,7 @@ use obelysk_protocol::circuit::descriptor::{
     Descriptor, Int16Head, Int16Layer, Int16Model, NormSpec, ResidualProjection, Sections,
 };
 use obelysk_protocol::circuit::input::HIDDEN_ID;
+use obelysk_protocol::circuit::lists::{self, ListedToken, SequenceLists, TokenList};
 use obelysk_protocol::circuit::{self, BuildError, Circuit, PublicInput, Sampling, Sequence};
 use std::ops::RangeInclusive;
 
@@ -270,10 +271,31 @@ pub fn for_each_case(
                         HEAD,
                     )?,
                 )?;
+                add(
+                    format!("{name}, {decoding}, with a list"),
+                    Some(token),
+                    build_circuit(variant, &model, &listed_input(token, sampling), HEAD)?,
+                )?;
             }
         }
     }
     Ok(())
+}
+
+/// Returns an input whose served token is far below the model's choice, `anchor`.
+fn listed_input(anchor: u32, sampling: Option<Sampling>) -> PublicInput {
+    let served = ListedToken::new(
+        (anchor + 1) % VOCABULARY,
+        1 - lists::DIFFERENCE_LIMIT as i32,
+    );
+    let mut listed = SequenceLists::default();
+    listed
+        .choices
+        .insert(0, TokenList::new(anchor, vec![served]));
+    PublicInput {
+        output: lists::encode(&[listed]),
+        ..two_token_input([0, 1, served.id], sampling)
+    }
 }
 
 /// Returns every combination of stream bits, stream shift and limb bits. They also cover every pair

@@ -175,3 +175,21 @@ impl TokenScore {
             .collect();
     }
 }
+
+#[cfg(test)]
+impl CompletionScore {
+    /// Returns a completion of `length` tokens, of which the first have these gaps.
+    pub(super) fn with_gaps(gaps: &[f64], length: usize) -> Self {
+        let token = |index: usize| TokenScore {
+            id: 0,
+            choice: (index < gaps.len()).into(),
+            gap: gaps.get(index).copied().unwrap_or(0.0),
+            logprob: None,
+            top: Vec::new(),
+        };
+        Self {
+            tokens: (0..length).map(token).collect(),
+            ..Self::default()
+        }
+    }
+}

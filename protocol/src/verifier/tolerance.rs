@@ -106,3 +106,37 @@ impl fmt::Display for Tolerance {
         self.nats().fmt(f)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tolerances_are_bounded_and_never_rounded_up() {
+        for (text, shown) in [
+            ("0", "0"),
+            ("0.29", "0.29"),
+            ("0.2509", "0.25"),
+            ("10", "10"),
+        ] {
+            assert_eq!(text.parse::<Tolerance>().unwrap().to_string(), shown);
+        }
+        for text in ["-0.1", "NaN", "inf", "10.1", "", "1,5"] {
+            assert!(text.parse::<Tolerance>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn both_the_largest_gap_and_the_sum_are_bounded() {
+        let tolerance = Tolerance::new(1.0).unwrap();
+        let answer = |gaps: &[f64]| CompletionScore::with_gaps(gaps, 128);
+        assert!(tolerance.admits(&answer(&[1.0, 1.0])));
+        assert!(!tolerance.admits(&answer(&[1.001])));
+        let many_small = answer(&[0.25; 9]);
+        assert!(!tolerance.admits(&many_small));
+        // 1.082 + 1.082^2 is the first such sum above 2.25.
+        assert_eq!(many_small.least_tolerance(), Tolerance::new(1.082).ok());
+        assert_eq!(answer(&[10.5]).least_tolerance(), None);
+        assert_eq!(answer(&[]).least_tolerance(), Some(Tolerance::EXACT));
+    }
+}

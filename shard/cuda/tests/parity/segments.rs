@@ -11,9 +11,11 @@ use obelysk_cuda::counts::BUDGET_BYTES;
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
+use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::infer::{self, int16};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::lists::{self, SequenceLists};
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, Sampling, Sequence, exp_tables};
 use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
@@ -410,6 +412,51 @@ fn sampled_proof_with_sparse_products_matches_the_cpu() {
     );
     assert!(backend.device().launched().contains("gather_runs"));
     assert_no_cpu_columns(backend.device());
+}
+
+#[test]
+fn head_with_token_lists_matches_the_cpu_and_refuses_false_ones() {
+    let Some(host) = host() else { return };
+    let backend = CudaBackend::new(host);
+    let model = toy::int16(&Int16Toy {
+        layers: 1,
+        biases: true,
+        fraction: Some(24),
+        ..Int16Toy::default()
+    });
+    let sampling = Some(Sampling {
+        temperature: 700,
+        seed: 1,
+    });
+    // With log-probabilities the sampled tokens have two rows each, which makes two blocks.
+    for logprobs in [None, Some(5)] {
+        let given = [
+            GivenCompletion::new(vec![3, 4], vec![20, 0, 7]).logprobs(logprobs),
+            GivenCompletion::new(vec![5], (0..33).map(|k| k % 21).collect())
+                .sampled(sampling)
+                .logprobs(logprobs),
+        ];
+        let measure = |given| {
+            measure(&model.descriptor, &model.weights, given)
+                .unwrap()
+                .lists
+        };
+        let job = |lists: &[SequenceLists]| {
+            let input = PublicInput {
+                ids: given.iter().flat_map(GivenCompletion::ids).collect(),
+                sequences: given.iter().map(GivenCompletion::sequence).collect(),
+                output: lists::encode(lists),
+            };
+            Int16Job::new(&model, input, None)
+        };
+        let mut lists = given.each_ref().map(measure);
+        let state = job(&lists).assert_matches_cpu(&backend, &[2]);
+        match lists[0].choices.values_mut().next() {
+            Some(list) => list.others[0].difference += 1,
+            None => lists[0].scores[0].mass[1] += 1,
+        }
+        assert!(job(&lists).on_device(&backend, 2, &state).is_err());
+    }
 }
 
 /// Returns a narrow model with a real vocabulary, biases and sampling.
