@@ -17,7 +17,17 @@ ROOT: Final = Path(__file__).resolve().parent.parent.parent
 # The benchmark's workflow pushes each image here, under the entry's name.
 IMAGE_REGISTRY: Final = "ghcr.io/ai-verification-observatory"
 # Options with which a proof would state less than "this is the committed model's greedy reply to this prompt".
-FORBIDDEN_FLAGS: Final = ["--accept-low-fidelity", "--format", "--hide", "--sampled", "--temperature"]
+FORBIDDEN_FLAGS: Final = [
+    "--accept-low-fidelity",
+    "--format",
+    "--hide",
+    "--sampled",
+    "--scored",
+    "--temperature",
+    "--tolerance",
+    "--top-k",
+    "--top-p",
+]
 # Limit of `commit` and of `prove`: several times the estimate for Llama 3.1 8B on the profile's 15 CPUs.
 TIMEOUT_S: Final = 5400
 
