@@ -16,7 +16,7 @@ from typing import Any
 import openai
 
 BASE, MODEL, *OBELYSK = sys.argv[1:]
-SAMPLING_MODEL = "drawn"
+SAMPLING_MODEL = "caller"
 """Name of a model that supports sampling."""
 QUESTION = "Who made the heavens?"
 CLIENT = openai.OpenAI(base_url=BASE, api_key="none", max_retries=0)
