@@ -1,9 +1,6 @@
-//! Measures the ceilings of this machine: the peak throughput of one CPU core on each proving
-//! kernel, with all data in cache. They are measured in the same benchmark run that is compared
-//! with them.
-//!
-//! Dividing the work of a proving phase by these rates gives a lower bound on its time; `bench`
-//! prints the fraction of the ceiling that was reached.
+//! Measures the throughput of one CPU core on each of the prover's own kernels, with all data in
+//! cache. These rates show what a whole proof loses to memory; they are no lower bound on its time,
+//! for which see [`crate::peak`].
 
 use crate::kernels::proof::ProofKernels;
 use crate::kernels::simd::int8::{self, Path};
@@ -48,7 +45,7 @@ pub struct Work {
 }
 
 impl Work {
-    /// Returns the minimum time for this work at the rates in `ceilings`, in core-seconds.
+    /// Estimates the time for this work at the rates in `ceilings`, in core-seconds.
     #[must_use]
     pub fn seconds(&self, ceilings: &Ceilings) -> f64 {
         self.logup / ceilings.logup
@@ -61,7 +58,7 @@ impl Work {
 /// Counts the work of each proving phase of a segment from its circuit, as `(phase name, work)`
 /// pairs. Committed rows have `2^row_log` cells.
 ///
-/// Multiplication counts follow the design's cost model: 14 per committed cell and 6 per lookup in
+/// Multiplication counts are estimates: 14 per committed cell and 6 per lookup in
 /// the sumchecks, half a multiplication per cell to combine rows, and three per position of the
 /// combined codeword.
 #[must_use]
@@ -133,10 +130,10 @@ const REPETITIONS: usize = 5;
 
 /// A clock that returns CPU time, so that other load on the machine does not lower the measured
 /// ceilings.
-type Clock<'a> = &'a dyn Fn() -> Duration;
+pub(crate) type Clock<'a> = &'a dyn Fn() -> Duration;
 
 /// Returns the throughput of `f` in items per second, as the best of [`REPETITIONS`] runs.
-fn best_rate(items: f64, clock: Clock<'_>, mut f: impl FnMut()) -> f64 {
+pub(crate) fn best_rate(items: f64, clock: Clock<'_>, mut f: impl FnMut()) -> f64 {
     let mut best = f64::INFINITY;
     for _ in 0..REPETITIONS {
         let start = clock();
@@ -147,7 +144,7 @@ fn best_rate(items: f64, clock: Clock<'_>, mut f: impl FnMut()) -> f64 {
 }
 
 /// Returns an arbitrary field element, by multiplicative hashing of `i`.
-fn sample_m31(i: usize) -> M31 {
+pub(crate) fn sample_m31(i: usize) -> M31 {
     M31::from_u32_unchecked((i as u32).wrapping_mul(2_654_435_761) >> 2)
 }
 
@@ -238,7 +235,7 @@ fn measure_merkle(clock: Clock<'_>) -> f64 {
     })
 }
 
-fn measure_products(clock: Clock<'_>) -> f64 {
+pub(crate) fn measure_products(clock: Clock<'_>) -> f64 {
     let pack = |i: usize| PackedQM31::from_array(std::array::from_fn(|l| sample_qm31(i * 16 + l)));
     let packs = 1usize << 5;
     let a: Vec<PackedQM31> = (0..packs).map(pack).collect();
@@ -256,7 +253,7 @@ fn measure_products(clock: Clock<'_>) -> f64 {
     })
 }
 
-fn measure_memory_read(clock: Clock<'_>) -> f64 {
+pub(crate) fn measure_memory_read(clock: Clock<'_>) -> f64 {
     // This is 256 MiB, in packs of 64 bytes.
     let data: Vec<PackedM31> = vec![PackedM31::broadcast(sample_m31(9)); 1 << 22];
     let bytes = (data.len() * 64) as f64;

@@ -12,6 +12,7 @@ pub mod job;
 pub mod kernels;
 pub mod local;
 mod packed;
+pub mod peak;
 pub mod prover;
 pub mod registration;
 pub mod witness;

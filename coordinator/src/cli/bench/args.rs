@@ -122,6 +122,32 @@ pub struct GenerateBenchArgs {
     /// The device that generates.
     #[command(flatten)]
     pub device: crate::cli::generation_device::GenerationDeviceArgs,
+    /// The engine to compare with.
+    #[command(flatten)]
+    pub peer: GeneratePeerArgs,
+}
+
+/// Options of `bench generate` that compare with llama.cpp.
+#[derive(Debug, Args)]
+pub struct GeneratePeerArgs {
+    /// Alternate with this llama-bench program of llama.cpp, and print the ratios. Compile it for
+    /// this CPU: packaged builds may lack vector instructions.
+    #[arg(long, value_name = "PROGRAM", requires_all = ["peer_model", "peer_build"])]
+    pub peer: Option<PathBuf>,
+    /// The same model as a GGUF file, for the peer.
+    #[arg(long, value_name = "FILE", requires = "peer")]
+    pub peer_model: Option<PathBuf>,
+    /// The peer's version and build flags, which are recorded with the result.
+    #[arg(
+        long,
+        value_name = "TEXT",
+        requires = "peer",
+        allow_hyphen_values = true
+    )]
+    pub peer_build: Option<String>,
+    /// Number of alternating pairs of runs.
+    #[arg(long, default_value_t = 5, requires = "peer", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub runs: u32,
 }
 
 /// Arguments of `bench scheduler`.

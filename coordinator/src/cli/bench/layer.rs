@@ -10,14 +10,15 @@ use super::super::exit::{Code, ExitCodeExt as _, Failure};
 use super::super::home::Home;
 use super::super::output::{Out, format_size};
 use super::args::LayerArgs;
-use super::{Model, Row, measure, measure_ceilings, on_threads, print_row};
+use super::{Model, Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
 use crate::cli::args::Weights;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{StoredModel, WeightSource as _, preset, store};
 use obelysk_node::{NodeSuite, local_prover, usage};
 use obelysk_protocol::transcript::HashSuite as _;
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::ceilings::{self, Ceilings};
+use obelysk_shard::ceilings;
+use obelysk_shard::peak::Operations;
 use serde::Serialize;
 use std::time::Instant;
 
@@ -84,7 +85,7 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     if let Some(peer) = &args.peer {
         return super::peer::run(out, home, args, &shape, peer);
     }
-    let ceilings = measure_ceilings(out)?;
+    let peak = measure_peak_rates(out)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let begin = Instant::now();
     let stream_rate = on_threads(cores, || {
@@ -106,7 +107,7 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
             home,
             args,
             &shape,
-            &ceilings,
+            &peak,
             stream_rate,
             cores,
         )?);
@@ -128,7 +129,7 @@ fn measure_model(
     home: &Home,
     args: &LayerArgs,
     shape: &Shape,
-    ceilings: &Ceilings,
+    peak: &Operations,
     stream_rate: f64,
     cores: usize,
 ) -> Result<ModelResult, Failure> {
@@ -165,6 +166,7 @@ fn measure_model(
     let register_seconds = start.elapsed().as_secs_f64();
     bar.finish_and_clear();
     let weights = stored.cells()?;
+    let weight_bytes = weights * bytes_per_weight(stored.descriptor());
     let model = Model::with_tile_limit(registered, stored, dir.path().to_path_buf(), 0);
     out.heading(&format!(
         "{} layers, {:.1} M weights",
@@ -180,9 +182,9 @@ fn measure_model(
     );
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
-        let row = measure(out, &model, ceilings, tokens, cores)?;
+        let row = measure(out, &model, peak, tokens, cores)?;
         print_row(out, &row);
-        let reads = weight_reads(&row, weights, model.model.segments());
+        let reads = weight_reads(&row, weight_bytes, model.model.segments());
         print_reads(out, &reads, stream_rate);
         rows.push(LayerRow { row, reads });
     }
@@ -195,12 +197,12 @@ fn measure_model(
 }
 
 /// Computes the read statistics. Each span in `WEIGHT_READ_SPANS` reads one segment's weights once.
-fn weight_reads(row: &Row, weights: usize, segments: usize) -> Vec<WeightRead> {
+fn weight_reads(row: &Row, weight_bytes: usize, segments: usize) -> Vec<WeightRead> {
     let read_statistics = |(name, label): (&str, &'static str)| {
         let span_time = row.spans.time_of(name);
         let passes = span_time.count as f64 / segments as f64;
         let bytes_per_second = if span_time.seconds > 0.0 {
-            weights as f64 * passes / span_time.seconds
+            weight_bytes as f64 * passes / span_time.seconds
         } else {
             0.0
         };

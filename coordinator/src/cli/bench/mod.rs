@@ -1,10 +1,10 @@
 //! Implements `obelysk bench`, which reports the cost of proving on this machine as a fraction of
 //! its ceilings.
 //!
-//! A ceiling is the peak rate of a kernel on one core with all data in cache, measured in the same
-//! run. A phase's fraction is the time that its work would take at the ceilings, divided by the CPU
-//! time that it took, so it does not depend on the machine's load. The forward pass and grinding
-//! (the proof of work before a challenge) are reported separately.
+//! A phase's ceiling is the time that its counted field products, hashes and memory reads take at
+//! one core's peak rates, measured in the same run. Its fraction is that time divided by the CPU
+//! time that it took. The forward pass and grinding (the proof of work before a challenge) are
+//! reported separately.
 
 pub mod args;
 mod cluster;
@@ -12,6 +12,7 @@ mod estimate;
 mod fit;
 mod fleet;
 mod generate;
+mod generate_peer;
 mod gpu;
 mod layer;
 mod layer_on_gpu;
@@ -30,10 +31,12 @@ use args::{BenchArgs, BenchCommand};
 use fit::{evaluate_fit, fit_quadratic};
 use obelysk_model::infer::generate_batch;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence, build, exp_tables, segment_count};
 use obelysk_protocol::verifier::aggregate::verify_registered;
-use obelysk_shard::ceilings::{self, Ceilings, Work};
+use obelysk_shard::ceilings::{self, Ceilings};
 use obelysk_shard::job::LoadedModel;
+use obelysk_shard::peak::{self, Operations};
 use serde::Serialize;
 use spans::Spans;
 use std::time::Instant;
@@ -107,32 +110,43 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
         return gpu::run(out, home, args, &device);
     }
     let folder = crate::cli::register::open(out, home, &args.model)?;
-    let ceilings = measure_ceilings(out)?;
+    let peak = measure_peak_rates(out)?;
+    let kernels = on_threads(1, || ceilings::measure(&usage::cpu_time))?;
+    print_kernel_rates(out, &kernels);
     let model = folder.load::<NodeSuite, NodeBackend>()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
-        let row = measure(out, &model, &ceilings, tokens, cores)?;
+        let row = measure(out, &model, &peak, tokens, cores)?;
         print_row(out, &row);
         rows.push(row);
     }
-    let scaling = measure_scaling(out, &model, &ceilings, &rows, cores)?;
+    let scaling = measure_scaling(out, &model, &peak, &rows, cores)?;
     let fitted = fit_rows(out, &rows);
     out.json(&serde_json::json!({
-        "ceilings": { "logup_fractions": ceilings.logup, "fft_cells": ceilings.fft, "merkle_cells": ceilings.merkle,
-            "qm31_products": ceilings.products, "stream_bytes": ceilings.stream },
+        "ceilings": { "logup_fractions": kernels.logup, "fft_cells": kernels.fft, "merkle_cells": kernels.merkle,
+            "qm31_products": kernels.products, "stream_bytes": kernels.stream },
+        "peak_rates": { "m31_products": peak.base_products, "qm31_products": peak.extension_products,
+            "blake2s_compressions": peak.compressions, "stream_bytes": peak.bytes },
         "cores": cores, "rows": rows, "scaling_from_one_core": scaling, "core_seconds_fit": fitted,
     }));
     Ok(())
 }
 
-/// Measures and prints this machine's ceilings.
-fn measure_ceilings(out: &Out) -> Result<Ceilings, Failure> {
-    let spinner = out.spinner("measuring ceilings on one core");
-    let ceilings = on_threads(1, || ceilings::measure(&usage::cpu_time))?;
+/// Measures and prints this machine's peak rates.
+fn measure_peak_rates(out: &Out) -> Result<Operations, Failure> {
+    let spinner = out.spinner("measuring peak rates on one core");
+    let peak = on_threads(1, || peak::measure(&usage::cpu_time))?;
     spinner.finish_and_clear();
-    print_ceilings(out, &ceilings);
-    Ok(ceilings)
+    out.heading("Peak rates of one core");
+    out.field("M31", millions(peak.base_products, "products"));
+    out.field("QM31", millions(peak.extension_products, "products"));
+    out.field("Blake2s", millions(peak.compressions, "compressions"));
+    out.field(
+        "memory stream",
+        format_args!("{:.1} GB/s", peak.bytes / 1e9),
+    );
+    Ok(peak)
 }
 
 /// Runs `f` on a pool of `n` threads.
@@ -149,7 +163,7 @@ fn on_threads<T: Send>(n: usize, f: impl FnOnce() -> T + Send) -> Result<T, Fail
 fn measure(
     out: &Out,
     model: &Model,
-    ceilings: &Ceilings,
+    peak: &Operations,
     tokens: usize,
     threads: usize,
 ) -> Result<Row, Failure> {
@@ -172,7 +186,7 @@ fn measure(
     let work = work_by_phase(model, &input)?;
     let phase_core_seconds = |phase: &str| spans.phase_core_seconds(phase);
     let with_ceiling = PHASES.iter().zip(&work).map(|(&phase, phase_work)| {
-        let min_seconds = phase_work.seconds(ceilings);
+        let min_seconds = phase_work.seconds(peak);
         let core_seconds = phase_core_seconds(phase);
         PhaseRow {
             phase,
@@ -189,7 +203,7 @@ fn measure(
     });
     let work_seconds = work
         .iter()
-        .map(|phase_work| phase_work.seconds(ceilings))
+        .map(|phase_work| phase_work.seconds(peak))
         .sum::<f64>();
     let proving_seconds: f64 =
         PHASES.iter().map(|p| phase_core_seconds(p)).sum::<f64>() + phase_core_seconds("witness");
@@ -237,31 +251,35 @@ fn input_variant(model: &Model, tokens: usize, number: u32) -> Result<PublicInpu
 }
 
 /// Sums the work of all segments by phase, in the order of [`PHASES`].
-fn work_by_phase(model: &Model, input: &PublicInput) -> Result<Vec<Work>, Failure> {
+fn work_by_phase(model: &Model, input: &PublicInput) -> Result<Vec<Operations>, Failure> {
     let descriptor = &model.registered.descriptor;
     let exponential_tables = exp_tables();
-    let mut sums = vec![Work::default(); PHASES.len()];
+    let mut sums = vec![Operations::default(); PHASES.len()];
     for segment in 0..segment_count(descriptor) {
         let circuit = build(descriptor, &exponential_tables, input, segment)?;
-        for (sum, (_, phase_work)) in sums.iter_mut().zip(ceilings::work(
+        let counts = peak::count(
             &circuit,
             usize::from(descriptor.row_log()),
             usize::from(descriptor.blowup_log()),
-        )) {
-            sum.logup += phase_work.logup;
-            sum.fft += phase_work.fft;
-            sum.merkle += phase_work.merkle;
-            sum.products += phase_work.products;
+            bytes_per_weight(descriptor),
+        );
+        for (sum, count) in sums.iter_mut().zip(counts) {
+            *sum += count;
         }
     }
     Ok(sums)
+}
+
+/// Returns the bytes that a weight takes in memory while it is proved.
+fn bytes_per_weight(descriptor: &Descriptor) -> usize {
+    if descriptor.int16().is_some() { 2 } else { 1 }
 }
 
 /// Measures the speedup from one thread to two, at the largest benchmarked token count up to 128.
 fn measure_scaling(
     out: &Out,
     model: &Model,
-    ceilings: &Ceilings,
+    peak: &Operations,
     rows: &[Row],
     cores: usize,
 ) -> Result<Option<f64>, Failure> {
@@ -276,8 +294,8 @@ fn measure_scaling(
         out.note("one core only: scaling is not measured");
         return Ok(None);
     }
-    let one_thread = measure(out, model, ceilings, row.tokens, 1)?;
-    let two_threads = measure(out, model, ceilings, row.tokens, 2)?;
+    let one_thread = measure(out, model, peak, row.tokens, 1)?;
+    let two_threads = measure(out, model, peak, row.tokens, 2)?;
     let ratio = one_thread.seconds / two_threads.seconds;
     out.field(
         "scaling",
@@ -313,17 +331,15 @@ fn fit_rows(out: &Out, rows: &[Row]) -> Option<[f64; 3]> {
     Some(fit)
 }
 
-fn print_ceilings(out: &Out, ceilings: &Ceilings) {
-    out.heading("Ceilings (peak rates on one core, data in cache)");
-    let mega = |v: f64, unit: &str| format!("{:.1} M {unit}/s", v / 1e6);
-    out.field("LogUp", mega(ceilings.logup, "fractions"));
-    out.field("circle FFT", mega(ceilings.fft, "cells"));
-    out.field("Merkle", mega(ceilings.merkle, "cells"));
-    out.field("products", mega(ceilings.products, "QM31"));
-    out.field(
-        "memory stream",
-        format_args!("{:.1} GB/s", ceilings.stream / 1e9),
-    );
+fn millions(rate: f64, unit: &str) -> String {
+    format!("{:.1} M {unit}/s", rate / 1e6)
+}
+
+fn print_kernel_rates(out: &Out, kernels: &Ceilings) {
+    out.heading("The prover's kernels on one core, with data in cache");
+    out.field("LogUp", millions(kernels.logup, "fractions"));
+    out.field("circle FFT", millions(kernels.fft, "cells"));
+    out.field("Merkle", millions(kernels.merkle, "cells"));
 }
 
 fn print_row(out: &Out, row: &Row) {
