@@ -341,7 +341,10 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
                 .with_outgoing(&boundary_values.1),
         );
         let first_private_pad = shared_pads(&padded_input) as usize;
-        let fork = || segment_fork::<S>(start, statement, segment);
+        let fork = || {
+            segment_fork::<S>(start, statement, segment)
+                .with_stretching(registered.security.is_stretched())
+        };
 
         // Prove the claims, masking every value sent with a pad.
         // A backend that folds resident weights reads those that it opens below.

@@ -674,7 +674,8 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             .with_incoming(&before)
             .with_outgoing(&after),
     );
-    let mut transcript = segment_fork::<S>(start, statement, segment);
+    let mut transcript = segment_fork::<S>(start, statement, segment)
+        .with_stretching(model.registered.security.is_stretched());
     let grinder = BackendGrinder(backend);
     // If the backend supports it, fold the resident weights that will be opened later, instead of
     // copying them to the backend twice.

@@ -345,6 +345,10 @@ pub enum ModelCommand {
         /// does a registered name unless you pass `--replace` [default: 3].
         #[arg(long, value_enum, conflicts_with = "hidden")]
         format: Option<super::register::Format>,
+        /// Security level in bits that every proof of the model reaches. It is part of the model
+        /// id.
+        #[arg(long, value_enum, value_name = "BITS", default_value = "100")]
+        security: super::register::Security,
         /// The device that encodes and hashes the weights.
         #[command(flatten)]
         encoder: super::register::EncoderArgs,

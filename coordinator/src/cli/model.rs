@@ -21,7 +21,7 @@ use obelysk_node::models::RegisteredFolder as _;
 use obelysk_protocol::circuit::{encode, segment_count};
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
-use obelysk_protocol::verifier::{link, soundness};
+use obelysk_protocol::verifier::{link, soundness, stretching};
 use obelysk_shard::registration::blank_input;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -70,6 +70,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             hidden,
             accept_low_fidelity,
             format,
+            security,
             encoder,
             cluster,
         } => {
@@ -89,6 +90,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     hidden,
                     accept_low_fidelity,
                     format,
+                    security,
                 };
                 return register_cluster::run(out, home, address, &cluster, options);
             }
@@ -100,7 +102,8 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .weights(weights)
                 .hidden(hidden)
                 .accept_low_fidelity(accept_low_fidelity)
-                .format(format);
+                .format(format)
+                .security(security);
             let model = register::fetch_and_register(out, home, &source, &name, &options)?;
             print_registered(out, &name, &model);
             Ok(())
@@ -395,6 +398,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: usize) -> Result<(), Failure> {
     let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &statement.circuits);
     let joint_bits =
         soundness::minimum(&joint_budget).min(soundness::minimum(&mode2_segment_budget));
+    let seed_grinding = stretching::seed_grinding(registered, &statement)?;
     let fidelity = fidelity_report(out, model);
     let roots: Vec<Option<String>> = registered
         .roots
@@ -410,7 +414,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: usize) -> Result<(), Failure> {
         "vocab": descriptor.vocab(), "positions": descriptor.positions(), "width": descriptor.width(), "heads": descriptor.heads(), "head_dim": descriptor.head_dim(),
         "ffn": descriptor.ffn(), "layers": descriptor.layer_count(), "segments": segment_count(descriptor),
         "row_log": descriptor.row_log(), "blowup_log": descriptor.blowup_log(), "tile_logs": [descriptor.tile_k_log(), descriptor.tile_n_log()],
-        "queries": registered.security.queries, "grinding": { "seed": registered.security.g_seed, "fold": registered.security.g_fold, "query": registered.security.g_query },
+        "queries": registered.security.queries, "grinding": { "seed": seed_grinding, "fold": registered.security.g_fold, "query": registered.security.g_query },
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
         "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": joint_bits, "joint_security": table(&joint_budget), "fidelity": fidelity,
         "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(),

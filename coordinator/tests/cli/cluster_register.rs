@@ -290,6 +290,31 @@ fn nodes_register_in_either_format() {
 }
 
 #[test]
+fn nodes_register_at_a_higher_security_level() {
+    let cluster = Cluster::start();
+    let _node = cluster.start_node("only", None, &[]);
+    let result = cluster.register(
+        &cluster.folder_url(),
+        &["--trust-nodes", "--security", "128"],
+    );
+    let source = format!("buckets/{BUCKET}/tiny");
+    let local = cluster.sandbox.run(&[
+        "model",
+        "register",
+        &source,
+        "--name",
+        "local",
+        "--security",
+        "128",
+        "--json",
+    ]);
+    assert_eq!(
+        result.expect(0).json()["model_id"],
+        local.expect(0).json()["model_id"]
+    );
+}
+
+#[test]
 fn three_nodes_match_local_registration_when_one_is_killed() {
     let cluster = Cluster::start();
     let proxies = [

@@ -50,6 +50,7 @@ mod report_stores;
 mod run;
 mod sdk;
 mod secrets;
+mod security;
 mod seeds;
 mod stand_in;
 mod toy;

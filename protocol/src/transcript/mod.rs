@@ -1,5 +1,5 @@
 //! Implements the Fiat–Shamir transcript: labelled, length-prefixed absorption, domain-separated
-//! challenges, and grinding (proof of work).
+//! challenges, grinding (proof of work) and stretching (slow challenges).
 //!
 //! The transcript does not enforce any protocol. The order of calls *is* the protocol, and the
 //! verifier defines that order.
@@ -17,10 +17,17 @@ pub use suite::{Datum, Digest, ForkName, HashSuite};
 use crate::field::{M31, P, QM31};
 use std::marker::PhantomData;
 
+/// Hashes that a stretched challenge costs per unit of degree. A challenge with the error `d / q`
+/// then gives a prover `1 / (17 q)` per hash, which is below 2^-128; 16 would fall just short.
+pub const HASHES_PER_DEGREE: usize = 17;
+/// The degree that every stretched challenge pays for. It covers the rounds of all sumchecks.
+const MIN_DEGREE: usize = 5;
+
 /// A running transcript over hash suite `S`.
 #[derive(Clone, Debug)]
 pub struct Transcript<S: HashSuite> {
     state: Digest,
+    is_stretched: bool,
     suite: PhantomData<S>,
 }
 
@@ -28,10 +35,7 @@ impl<S: HashSuite> Transcript<S> {
     /// Starts a transcript whose first absorbed datum is `label`.
     #[must_use]
     pub fn new(label: &str) -> Self {
-        let mut transcript = Self {
-            state: [0; 32],
-            suite: PhantomData,
-        };
+        let mut transcript = Self::from_state([0; 32]);
         transcript.absorb_bytes("init", label.as_bytes());
         transcript
     }
@@ -39,8 +43,23 @@ impl<S: HashSuite> Transcript<S> {
     pub(crate) fn from_state(state: Digest) -> Self {
         Self {
             state,
+            is_stretched: false,
             suite: PhantomData,
         }
+    }
+
+    /// Sets whether each later challenge costs [`HASHES_PER_DEGREE`] hashes per unit of its degree,
+    /// for prover and verifier alike. A fork does not inherit this.
+    #[must_use]
+    pub fn with_stretching(mut self, is_stretched: bool) -> Self {
+        self.is_stretched = is_stretched;
+        self
+    }
+
+    /// Returns whether challenges are stretched.
+    #[must_use]
+    pub fn is_stretched(&self) -> bool {
+        self.is_stretched
     }
 
     /// Returns the raw state, which a verifier that runs in several steps saves between them. Other
@@ -92,9 +111,25 @@ impl<S: HashSuite> Transcript<S> {
         self.absorb(label, Datum::U32s(values));
     }
 
+    /// Absorbs the XOR of many hashes of the state. It is uniform until the last of them is known,
+    /// so nobody learns the next challenge for less.
+    fn stretch(&mut self, degree: usize) {
+        let mut sum = Digest::default();
+        for index in 0..degree.max(MIN_DEGREE).saturating_mul(HASHES_PER_DEGREE) {
+            let hash = S::stream(&self.state, index as u64);
+            sum.iter_mut()
+                .zip(hash)
+                .for_each(|(sum, byte)| *sum ^= byte);
+        }
+        self.absorb_bytes("stretch", &sum);
+    }
+
     /// Advances the state by a draw under `label`, and returns the words that the new state seeds.
-    fn draw_stream(&mut self, label: &str) -> WordStream<S> {
+    fn draw_stream(&mut self, label: &str, degree: usize) -> WordStream<S> {
         self.state = S::draw(&self.state, label);
+        if self.is_stretched {
+            self.stretch(degree);
+        }
         WordStream {
             seed: self.state,
             counter: 0,
@@ -105,19 +140,29 @@ impl<S: HashSuite> Transcript<S> {
     }
 
     /// Draws one challenge, uniform in QM31 (words equal to p are rejected, so there is no bias).
+    ///
+    /// # Soundness
+    /// Unless grinding precedes it, its error must be at most `5 / q`, where `q` is the size of
+    /// QM31. Otherwise use [`Self::draw_with_degree`].
     pub fn draw(&mut self, label: &str) -> QM31 {
-        self.draw_stream(label).next_qm31()
+        self.draw_with_degree(label, MIN_DEGREE)
     }
 
-    /// Draws `n` challenges at once.
+    /// Draws a challenge whose error is at most `degree / q`, such as one whose powers batch
+    /// `degree` claims. Only a stretched transcript reads the degree.
+    pub fn draw_with_degree(&mut self, label: &str, degree: usize) -> QM31 {
+        self.draw_stream(label, degree).next_qm31()
+    }
+
+    /// Draws `n` challenges at once, as the point of a multilinear polynomial, of degree `n`.
     pub fn draw_many(&mut self, label: &str, n: usize) -> Vec<QM31> {
-        let mut stream = self.draw_stream(label);
+        let mut stream = self.draw_stream(label, n);
         (0..n).map(|_| stream.next_qm31()).collect()
     }
 
     /// Draws `count` independent, uniform positions in `[0, 2^log_size)`. Duplicates are kept.
     pub fn draw_positions(&mut self, label: &str, log_size: u32, count: usize) -> Vec<usize> {
-        let mut stream = self.draw_stream(label);
+        let mut stream = self.draw_stream(label, MIN_DEGREE);
         let mask = (1u64 << log_size) - 1;
         (0..count)
             .map(|_| (u64::from(stream.next_word()) & mask) as usize)
@@ -203,7 +248,7 @@ mod tests {
         let mut transcript = Transcript::<S>::new("uniform");
         let mut ones = [[0usize; 32]; 8];
         for i in 0..SAMPLES {
-            let mut stream = transcript.draw_stream(&format!("{i}"));
+            let mut stream = transcript.draw_stream(&format!("{i}"), 1);
             for ones in &mut ones[..S::UNIFORM_BYTES / 4] {
                 let word = stream.next_word();
                 ones.iter_mut()

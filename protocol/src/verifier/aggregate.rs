@@ -27,6 +27,7 @@ use super::segment::{
 };
 use super::soundness;
 pub use super::statement::{LazyStatement, Statement, StatementView, check_input, check_suite};
+use super::stretching;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::segment::Circuit;
@@ -78,7 +79,7 @@ pub fn main_transcript<S: HashSuite>(
     model: &Registered,
     statement: &impl StatementView,
 ) -> Transcript<S> {
-    statement_transcript(&model.write(), statement)
+    statement_transcript(&model.write(), statement).with_stretching(model.security.is_stretched())
 }
 
 /// Like [`main_transcript`], but takes the registration's canonical bytes.
@@ -227,7 +228,8 @@ pub fn input_for_segment<'a, S: HashSuite>(
 }
 
 /// Returns the initial transcript of a segment's fork. `start` is the seed or, in mode 0 after the
-/// first segment, the result of [`next_start`].
+/// first segment, the result of [`next_start`]. For a stretched registration, the caller must add
+/// [`Transcript::with_stretching`].
 #[must_use]
 pub fn segment_fork<S: HashSuite>(
     start: &Seed,
@@ -349,7 +351,8 @@ pub fn verify_segment<S: HashSuite>(
         circuit,
         root,
     } = instance;
-    let mut transcript = segment_fork::<S>(&seeds.start, statement, index);
+    let mut transcript = segment_fork::<S>(&seeds.start, statement, index)
+        .with_stretching(model.security.is_stretched());
     // Only a model with hidden weights has an epoch. Its proof masks every sent value with a
     // one-time pad.
     if model.epoch.is_some() {
@@ -412,6 +415,7 @@ pub fn verify_segment_opening<S: HashSuite>(
         root,
     } = instance;
     check_registered(model, index, circuit)?;
+    stretching::check_transcript(model, &transcript)?;
     if claims.tables.is_some() && model.tables.is_none() {
         return Err(VerifyError::Input(
             "the circuit opens functions that the model has not registered".to_owned(),
@@ -462,6 +466,7 @@ pub fn verify_joint<S: HashSuite>(
     reduced: &[ReducedOracle],
     proof: &CombinedProof,
 ) -> Result<(), VerifyError> {
+    stretching::check_transcript(model, transcript)?;
     let params = model.opening();
     absorb_all(transcript, &params, reduced.len());
     verify_combined(transcript, &params, reduced, proof)
@@ -533,9 +538,11 @@ pub fn open_statement<S: HashSuite>(
         boundary_count(model, &input),
     )?;
     let statement = LazyStatement::with_model_id(model, input, header.mode, model_id)?;
-    let mut transcript = statement_transcript::<S>(&registration, &statement);
+    let mut transcript = statement_transcript::<S>(&registration, &statement)
+        .with_stretching(model.security.is_stretched());
     absorb_roots(&mut transcript, &header.roots);
-    if !transcript.accept_pow(u32::from(model.security.g_seed), header.seed_nonce) {
+    let seed_bits = stretching::seed_grinding(model, &statement)?;
+    if !transcript.accept_pow(seed_bits, header.seed_nonce) {
         return Err(VerifyError::Grinding("the seed"));
     }
     let seed = Seed(transcript.digest());

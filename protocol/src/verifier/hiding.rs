@@ -295,6 +295,7 @@ pub fn verify_padded<S: HashSuite>(
     proof: &SegmentProof,
 ) -> Result<(), VerifyError> {
     check_supported(model, mode)?;
+    super::stretching::check_transcript(model, transcript)?;
     let (Some(pads), Some(combined)) = (&proof.pads, &proof.opening.combined) else {
         return Err(VerifyError::Count {
             step: "values under pads",

@@ -86,7 +86,7 @@ pub fn verify<S: HashSuite>(
 /// draws η. Shared with the prover.
 pub fn draw_eta<S: HashSuite>(transcript: &mut Transcript<S>, equations: &Equations) -> QM31 {
     transcript.absorb_felts("line.inverse", &[equations.inverse.sent]);
-    transcript.draw("line.eta")
+    transcript.draw_with_degree("line.eta", equations.all.len())
 }
 
 /// Absorbs the lower coefficients and draws Δ. Shared with the prover.

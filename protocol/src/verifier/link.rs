@@ -15,7 +15,7 @@ use super::mode::MODE_FORKED;
 use super::opening::{
     Claim, CombinedProof, Form, MaskedClaims, OpeningError, OpeningProof, OpeningShape,
     OracleClaim, OracleShape, ReducedOracle, absorb_statement, masked_bits, reduce_rows, row_vars,
-    verify_masked,
+    stretched_bits, verify_masked,
 };
 use super::registered::Registered;
 use super::segment::registered_rows;
@@ -101,7 +101,8 @@ impl<'a> Link<'a> {
     /// fresh tree.
     #[must_use]
     pub fn transcript<S: HashSuite>(&self, root: &Digest) -> Transcript<S> {
-        let mut transcript = Transcript::new("obelysk link");
+        let mut transcript =
+            Transcript::new("obelysk link").with_stretching(self.new.security.is_stretched());
         transcript.absorb_large("old", &self.old.write());
         transcript.absorb_large("new", &self.new.write());
         transcript.absorb_digest("root", root);
@@ -296,7 +297,11 @@ pub fn verify<S: HashSuite>(
     )
     .map_err(opening_error)?;
     let shape = link.shape();
-    let bits = masked_bits(&shape, 1, shape.oracles.len());
+    let bits = if new.security.is_stretched() {
+        stretched_bits(&params)
+    } else {
+        masked_bits(&shape, 1, shape.oracles.len())
+    };
     let bits = bits
         .into_iter()
         .map(|(_, bits, grinding)| bits + f64::from(grinding))

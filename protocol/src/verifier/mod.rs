@@ -34,6 +34,7 @@ pub mod segment;
 pub mod soundness;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod statement;
+pub mod stretching;
 pub mod sumcheck;
 pub mod tables;
 pub mod text;

@@ -100,7 +100,7 @@ pub fn absorb_accumulators<S: HashSuite, V: Value>(
     accumulators: &[V],
 ) -> QM31 {
     transcript.absorb_felts("product.accumulators", &V::sent(accumulators));
-    transcript.draw("product.lambda")
+    transcript.draw_with_degree("product.lambda", accumulators.len())
 }
 
 /// Absorbs the values at kappa; shared with the prover.

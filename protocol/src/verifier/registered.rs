@@ -11,6 +11,7 @@
 
 use super::bytes::{BytesError, Reader};
 use super::opening::OpeningParams;
+use super::stretching::STRETCH_BIT;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::descriptor::Descriptor;
 use crate::circuit::{encode, segment_count};
@@ -23,7 +24,8 @@ use crate::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript};
 pub struct SecurityParams {
     /// Number of query positions per opening.
     pub queries: u16,
-    /// Grinding bits before the seed.
+    /// Grinding bits before the seed, unless [`Self::is_stretched`]. The bits of a statement are
+    /// given by [`super::stretching::seed_grinding`].
     pub g_seed: u8,
     /// Grinding bits before each row and fold challenge.
     pub g_fold: u8,
@@ -107,6 +109,11 @@ const MAGIC: [u8; 4] = *b"OBKR";
 /// Version of the hiding scheme, written before the epoch. Any change to the scheme needs a new
 /// number, because it would change the meaning of existing proofs.
 const HIDING_VERSION: u8 = 1;
+/// The last bytes of a stretched registration, with the version of the scheme. Releases that do not
+/// stretch reject them as trailing bytes.
+const STRETCH_TRAILER: [u8; 4] = *b"STR1";
+/// Size of the hiding scheme's version and the epoch.
+const EPOCH_BYTES: usize = 1 + size_of::<Epoch>();
 /// A row's random tail is `2^-TAIL_LOG` times as long as the row, which is more positions than one
 /// proof opens.
 const TAIL_LOG: u32 = 4;
@@ -215,7 +222,11 @@ impl Registered {
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
         let security = &self.security;
         out.extend_from_slice(&security.queries.to_le_bytes());
-        out.extend_from_slice(&[security.g_seed, security.g_fold, security.g_query]);
+        out.extend_from_slice(&[
+            security.g_seed & !STRETCH_BIT,
+            security.g_fold,
+            security.g_query,
+        ]);
         out.extend_from_slice(&self.manifest);
         let descriptor_bytes = encode::encode(&self.descriptor);
         out.reserve_exact(
@@ -236,6 +247,9 @@ impl Registered {
                 .iter()
                 .flat_map(|epoch| std::iter::once(&HIDING_VERSION).chain(epoch)),
         );
+        if security.is_stretched() {
+            out.extend_from_slice(&STRETCH_TRAILER);
+        }
         out
     }
 
@@ -293,12 +307,17 @@ impl Registered {
             ));
         }
         let queries = u16::from(reader.u8()?) | u16::from(reader.u8()?) << 8;
-        let security = SecurityParams {
+        let mut security = SecurityParams {
             queries,
             g_seed: reader.u8()?,
             g_fold: reader.u8()?,
             g_query: reader.u8()?,
         };
+        if security.is_stretched() {
+            return Err(RegisteredError::Content(
+                "it demands more grinding than any nonce can have",
+            ));
+        }
         let manifest = reader.digest()?;
         let len = reader.count(MAX_DESCRIPTOR_BYTES)?;
         let descriptor = encode::decode(reader.take(len)?)?;
@@ -316,7 +335,9 @@ impl Registered {
             .then(|| reader.digest())
             .transpose()?;
         let mut epoch = None;
-        if reader.remaining() == const { 1 + size_of::<Epoch>() } {
+        if [EPOCH_BYTES, const { EPOCH_BYTES + STRETCH_TRAILER.len() }]
+            .contains(&reader.remaining())
+        {
             if reader.u8()? != HIDING_VERSION {
                 return Err(RegisteredError::Content(
                     "it uses a hiding scheme that this version does not support",
@@ -324,7 +345,10 @@ impl Registered {
             }
             epoch = reader.take(size_of::<Epoch>())?.try_into().ok();
         }
-        if reader.remaining() != 0 {
+        let trailer = reader.take(reader.remaining())?;
+        if trailer == STRETCH_TRAILER {
+            security = security.stretched();
+        } else if !trailer.is_empty() {
             return Err(RegisteredError::Content("bytes follow the last root"));
         }
         Ok(Self {

@@ -10,7 +10,7 @@
 use super::error::VerifyError;
 use super::final_sumcheck::{self, FinalProof, RowShape, closing_columns, point_len};
 use super::logup::{self, GkrLayer, LeafClaim};
-use super::plan::{PlanInput, plan};
+use super::plan::{PlanInput, item_count, plan};
 use super::points::{Points, tile_point, tile_weights, weight_rows};
 use super::product::{self, ProductProof};
 use super::tables;
@@ -292,7 +292,7 @@ pub fn reduce<S: HashSuite, V: Value>(
         checks,
     )?;
     product::verify(transcript, circuit, &mut points, &proof.product, checks)?;
-    let lambda = transcript.draw("final.lambda");
+    let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
     let plan = plan(
         circuit,
         &points,

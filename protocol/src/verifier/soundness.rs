@@ -5,7 +5,7 @@
 use super::aggregate::MINIMUM_SECURITY_BITS;
 use super::hiding::{equation_count, max_pads};
 use super::mode::Mode;
-use super::opening::{combined_bits, masked_bits, opening_bits, row_bits};
+use super::opening::{combined_bits, masked_bits, opening_bits, row_bits, stretched_bits};
 use super::plan::item_count;
 use super::proof::opening_shape;
 use super::registered::Registered;
@@ -39,15 +39,16 @@ pub const JOINT: &str = "all segments";
 #[must_use]
 pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry> {
     let security = &model.security;
-    // In sequential mode a prover can re-randomise a fork with another query nonce in the previous
-    // fork, if that is cheaper than grinding a new seed.
-    let fork_grinding_bits = match mode {
-        Mode::Sequential => security.g_seed.min(security.g_query),
-        Mode::Forked | Mode::Aggregated => security.g_seed,
-    };
     let log_q = 4.0 * f64::from(P).log2();
     let mut entries = Vec::new();
     for circuit in circuits {
+        let seed_bits = security.seed_grinding_for(circuit);
+        // In sequential mode a prover can re-randomise a fork with another query nonce in the
+        // previous fork, if that is cheaper than grinding a new seed.
+        let fork_grinding_bits = match mode {
+            Mode::Sequential => seed_bits.min(security.g_query.into()),
+            Mode::Forked | Mode::Aggregated => seed_bits,
+        };
         let mut add_entry = |challenge: String, bits: f64, grinding: u32| {
             entries.push(Entry {
                 segment: circuit.name.clone(),
@@ -63,17 +64,9 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
             add_entry(
                 "alpha, beta: (tuple + 1) leaves / q".into(),
                 log_q - (leaves * (MAX_TUPLE + 1) as f64).log2(),
-                u32::from(fork_grinding_bits),
+                fork_grinding_bits,
             );
-            // Mu batches a layer's numerator and denominator claims.
-            add_entry("logup layer merge and mu: 2/q".into(), log_q - 1.0, 0);
-            add_entry("logup round: 4/q".into(), log_q - 2.0, 0);
         }
-        add_entry(
-            "rho as zerocheck and accumulator point: variables/q".into(),
-            log_q - (circuit.rho_len().max(1) as f64).log2(),
-            0,
-        );
         // With hidden weights, the one-time mask that both neighbours add to a boundary's values
         // takes one more coordinate.
         let boundary_vars = circuit
@@ -86,7 +79,23 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
         add_entry(
             "boundary point: variables/q".into(),
             log_q - (boundary_vars.max(1) as f64).log2(),
-            u32::from(security.g_seed),
+            seed_bits,
+        );
+        if security.is_stretched() {
+            for (name, bits, grinding) in stretched_bits(&model.opening()) {
+                add_entry(name, bits, grinding);
+            }
+            continue;
+        }
+        if circuit.tree_log() > 0 {
+            // Mu batches a layer's numerator and denominator claims.
+            add_entry("logup layer merge and mu: 2/q".into(), log_q - 1.0, 0);
+            add_entry("logup round: 4/q".into(), log_q - 2.0, 0);
+        }
+        add_entry(
+            "rho as zerocheck and accumulator point: variables/q".into(),
+            log_q - (circuit.rho_len().max(1) as f64).log2(),
+            0,
         );
         // Each lambda batches the claims of one sumcheck. Each gamma batches the claims on weight
         // matrices or on function tables for the opening.
@@ -144,10 +153,12 @@ pub fn joint_budget(model: &Registered) -> Vec<Entry> {
         bits,
         grinding,
     };
-    combined_bits(&model.opening(), oracles)
-        .into_iter()
-        .map(entry)
-        .collect()
+    let challenges = if model.security.is_stretched() {
+        stretched_bits(&model.opening())
+    } else {
+        combined_bits(&model.opening(), oracles)
+    };
+    challenges.into_iter().map(entry).collect()
 }
 
 /// Returns the minimum of error bits plus grinding bits over all challenges. Returns NaN, meaning

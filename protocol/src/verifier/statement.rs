@@ -118,6 +118,7 @@ impl LazyStatement {
         if model.descriptor.generates() && !input.output.is_empty() {
             lists::check_model(model)?;
         }
+        super::stretching::check_supported(model, mode)?;
         check_input(&model.descriptor, &input)?;
         check_output(&model.descriptor, &input)?;
         if input.hidden_tokens() > 0 && model.epoch.is_none() {

@@ -383,6 +383,16 @@ pub enum RegistrationError {
          --accept-low-fidelity to `model register` or `model quantise`"
     )]
     LowFidelity(LowFidelity),
+    /// Some proofs of this model could not reach the requested security level.
+    #[error("this model cannot reach {requested} bits, because {cause}: use --security {possible}")]
+    Security {
+        /// The requested level in bits.
+        requested: u32,
+        /// The highest level that is possible.
+        possible: u32,
+        /// What limits the level.
+        cause: &'static str,
+    },
     /// An encoder's weights cannot be hidden.
     #[error(
         "this model is an encoder, and only weights of language models can be hidden: remove \

@@ -92,8 +92,9 @@ impl Home {
     /// ```
     ///
     /// # Errors
-    /// Fails if the source cannot be read or quantised, the selected GPU cannot be opened, or the
-    /// name belongs to another model. A model that already has the name is then unchanged.
+    /// Fails if the source cannot be read or quantised, the selected GPU cannot be opened, the
+    /// security level is out of reach, or the name belongs to another model. A model that already
+    /// has the name is then unchanged.
     pub fn register(
         &self,
         source: &str,

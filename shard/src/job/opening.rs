@@ -248,7 +248,8 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
         &circuit,
         boundary_values,
     );
-    let mut transcript = segment_fork::<S>(start, statement, segment);
+    let mut transcript = segment_fork::<S>(start, statement, segment)
+        .with_stretching(model.registered.security.is_stretched());
     let open_claims = verify_claims(&mut transcript, &input, &claims.proof)?;
     let oracles = oracle_claims(
         &model.registered,

@@ -22,6 +22,7 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::CombinedProof;
 use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::stretching::seed_grinding;
 pub(crate) use pipeline::witness_cache_bytes;
 use pipeline::{
     PhaseProgress, Pipeline, ReducedSegment, create_pipelines, in_segment_order, run_in_parallel,
@@ -264,7 +265,8 @@ fn transcript_up_to_seed<S: HashSuite, B: Backend>(
 ) -> SeededTranscript<S> {
     let mut transcript = main_transcript::<S>(model, statement);
     absorb_roots(&mut transcript, roots);
-    let bits = u32::from(model.security.g_seed);
+    // A statement whose circuits cannot be built has no valid proof, whatever its nonce.
+    let bits = seed_grinding(model, statement).unwrap_or(0);
     let nonce = backend.grind::<S>(&transcript.pow_prefix(bits), bits);
     transcript.accept_pow(bits, nonce);
     let seed = Seed(transcript.digest());

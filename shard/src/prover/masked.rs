@@ -80,8 +80,10 @@ pub fn prove_masked<S: HashSuite, B: CommitKernels>(
         &zeta,
     ));
     weights.push(ZERO);
-    let challenges = (0..row_vars(vectors.len()))
-        .map(|_| grind_and_draw(backend, transcript, params.g_fold, label::THETA));
+    let theta_vars = row_vars(vectors.len()) as usize;
+    let theta_bits = params.theta_grinding(transcript, theta_vars);
+    let challenges =
+        (0..theta_vars).map(|_| grind_and_draw(backend, transcript, theta_bits, label::THETA));
     let (mut theta_nonces, theta): (Vec<u64>, Vec<QM31>) = challenges.unzip();
     let theta = eq_vector(&theta);
     let at_zeta = inner(&theta, &values);

@@ -78,8 +78,9 @@ pub fn prove<S: HashSuite, B: CommitKernels>(
     );
 
     // Step 3: combination G = sum_o eq(θ, o) F_o.
+    let theta_bits = params.theta_grinding(transcript, oracle_vars as usize);
     let (theta_nonces, theta): (Vec<u64>, Vec<QM31>) = (0..oracle_vars)
-        .map(|_| grind_and_draw(backend, transcript, params.g_fold, label::THETA))
+        .map(|_| grind_and_draw(backend, transcript, theta_bits, label::THETA))
         .unzip();
     let theta = eq_vector(&theta);
     let terms: Vec<(&B::Ext, QM31)> = folded_rows.iter().zip(theta.iter().copied()).collect();

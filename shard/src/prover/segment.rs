@@ -11,7 +11,7 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::final_sumcheck::stack_value;
-use obelysk_protocol::verifier::plan::plan;
+use obelysk_protocol::verifier::plan::{item_count, plan};
 use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::segment::{
     ClaimsProof, OpeningClaims, SegmentInput, collect_plan_input, extend_rho, join_tiles, open_fork,
@@ -106,7 +106,7 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
         )
     })?;
     let _span = tracing::info_span!("final").entered();
-    let lambda = transcript.draw("final.lambda");
+    let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
     let plan = plan(
         &without_noise(circuit),
         &points,

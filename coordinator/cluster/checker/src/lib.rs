@@ -314,7 +314,8 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                         .with_incoming(&boundaries.0)
                         .with_outgoing(&boundaries.1),
                 );
-                let mut transcript = segment_fork::<S>(&open_job.seed, statement, segment);
+                let mut transcript = segment_fork::<S>(&open_job.seed, statement, segment)
+                    .with_stretching(job.model.security.is_stretched());
                 let opening_claims = verify_claims(&mut transcript, &input, &proof)?;
                 let felt_count = opening_claims.values.0.len()
                     + opening_claims

@@ -101,7 +101,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &["model register"],
         &[
             ("Quantisation", "weights accept-low-fidelity"),
-            ("Commitment", "codewords suite hidden format"),
+            ("Commitment", "codewords suite hidden format security"),
             DEVICE,
         ],
     ),

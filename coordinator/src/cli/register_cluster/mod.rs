@@ -18,7 +18,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
-use super::register::Format;
+use super::register::{Format, Security};
 pub use args::ClusterArgs;
 use driver::Driver;
 use obelysk_node::CoordinatorAddress;
@@ -47,6 +47,7 @@ pub struct Options<'a> {
     pub hidden: bool,
     pub accept_low_fidelity: bool,
     pub format: Format,
+    pub security: Security,
 }
 
 impl Options<'_> {
@@ -87,6 +88,7 @@ pub fn run(
     // This only validates the name.
     home.model(name)?;
     let suite = options.supported_suite()?;
+    options.security.check_suite(suite)?;
     let runtime = runtime()?;
     let mut dialer = dialer(home, address, args)?;
     if let Ok(model) = runtime
@@ -103,7 +105,13 @@ pub fn run(
     }
     let folder = tempfile::tempdir()?;
     let source = source::pin(out, options.source, args.share_hub_token, folder.path())?;
-    let pipeline = Pipeline::new(source, folder.path(), suite, options.format)?;
+    let pipeline = Pipeline::new(
+        source,
+        folder.path(),
+        suite,
+        options.format,
+        options.security,
+    )?;
     let label = pipeline.source().label();
 
     let timeout = Duration::from_secs(args.wait);

@@ -8,12 +8,12 @@
 
 use super::super::exit::{Code, Failure};
 use super::super::manifest::{FIDELITY_FILE, MANIFEST_FILE};
-use super::super::register::Format;
+use super::super::register::{Format, Security};
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::{Driver, Input, Job};
 use super::schedule::NodeRequirements;
 use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
-use obelysk_model::import::{ImportError, TensorStore};
+use obelysk_model::import::{Config, ImportError, TensorStore};
 use obelysk_model::manifest::{self, FileEntry};
 use obelysk_model::quantise::{QuantiseError, QuantiseOptions};
 use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
@@ -52,6 +52,7 @@ pub struct Pipeline<'a> {
     folder: &'a Path,
     steps: Steps,
     suite: u8,
+    security: Security,
 }
 
 /// A registered model, whose weights are in the coordinator's store.
@@ -72,12 +73,13 @@ struct CommonInputs {
 }
 
 impl<'a> Pipeline<'a> {
-    /// Checks the architecture, and the name and shape of every tensor.
+    /// Checks the architecture, the security level, and the name and shape of every tensor.
     pub fn new(
         source: PinnedCheckpoint,
         folder: &'a Path,
         suite: u8,
         format: Format,
+        security: Security,
     ) -> Result<Self, Failure> {
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
@@ -94,6 +96,9 @@ impl<'a> Pipeline<'a> {
                 other => other.into(),
             })?;
         let plan = plan.with_sections(&format.sections())?;
+        if security != Security::default() {
+            security.check_config(&Config::Decoder(plan.config().clone()), suite)?;
+        }
         let source = Arc::new(source);
         let sizes = source
             .files()
@@ -106,6 +111,7 @@ impl<'a> Pipeline<'a> {
             folder,
             steps,
             suite,
+            security,
         })
     }
 
@@ -379,8 +385,11 @@ impl<'a> Pipeline<'a> {
         std::fs::write(dest.join(FIDELITY_FILE), &assembled.report)?;
         std::fs::write(dest.join(MANIFEST_FILE), &manifest)?;
         let committer = Committer::new(self.suite, dest, Codewords::Recomputed);
-        let registered =
+        let mut registered =
             committer.finish(assembled.descriptor, roots, blake3::hash(&manifest).into())?;
+        registered.security = self
+            .security
+            .parameters(&registered.descriptor, self.suite)?;
         std::fs::write(dest.join(REGISTERED_FILE), registered.write())?;
         let (manifest, files) = ModelManifest::from_folder(&ModelFolder::open_any(dest)?)?;
         let small_files = files

@@ -10,6 +10,10 @@
 //! linear subcode, so do the two words that span it.
 
 use super::shape::{OpeningParams, OpeningShape, STEP};
+use crate::transcript::HASHES_PER_DEGREE;
+
+/// The security of Blake2s-256 against collisions, which only stretched proofs come close to.
+const COLLISION_BITS: f64 = 128.0;
 
 /// Returns log2 of `q`, the size of the challenge field.
 fn field_bits() -> f64 {
@@ -148,14 +152,41 @@ fn post_batching_bits(params: &OpeningParams, vectors: usize) -> Vec<ChallengeBi
             params.g_fold,
         ));
     }
+    challenges.push(query_bits(params));
+    challenges
+}
+
+/// Returns the security of the query positions.
+fn query_bits(params: &OpeningParams) -> ChallengeBits {
     // Here delta is the unique-decoding radius: half of the code's relative distance.
     let delta = params.distance() / 2.0;
-    challenges.push((
+    (
         format!("{} queries: (1-delta)^queries", params.queries),
         -(params.queries as f64) * (1.0 - delta).log2(),
         params.g_query,
-    ));
-    challenges
+    )
+}
+
+/// Returns the security of every challenge of a stretched transcript, except for those that the
+/// seed's grinding protects. It depends on neither the circuit nor the number of oracles.
+pub(in crate::verifier) fn stretched_bits(params: &OpeningParams) -> Vec<ChallengeBits> {
+    let codeword_len = f64::from(params.log_n()).exp2();
+    vec![
+        // A row coordinate can also be a round of the final sumcheck, with the error 5/q. The
+        // larger error of theta is paid for by `OpeningParams::theta_grinding`.
+        (
+            "row, theta, chi and fold: (n+5)/q".to_owned(),
+            field_bits() - (codeword_len + 5.0).log2(),
+            params.g_fold,
+        ),
+        query_bits(params),
+        (
+            format!("stretched challenge: d/q in {HASHES_PER_DEGREE}d hashes"),
+            field_bits() + (HASHES_PER_DEGREE as f64).log2(),
+            0,
+        ),
+        ("hash collisions".to_owned(), COLLISION_BITS, 0),
+    ]
 }
 
 #[cfg(test)]

@@ -43,13 +43,9 @@ pub fn verify_combined<S: HashSuite>(
 
     // Step 3: combination `G = sum_o eq(θ, o) F_o`, for a challenge θ.
     let mut theta = Vec::new();
+    let theta_bits = params.theta_grinding(transcript, proof.theta_nonces.len());
     for nonce in &proof.theta_nonces {
-        theta.push(draw_with_pow(
-            transcript,
-            params.g_fold,
-            *nonce,
-            label::THETA,
-        )?);
+        theta.push(draw_with_pow(transcript, theta_bits, *nonce, label::THETA)?);
     }
     let theta = eq_vector(&theta);
 

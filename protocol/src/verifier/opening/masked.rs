@@ -74,10 +74,8 @@ impl BatchedClaim {
         claims: &MaskedClaims<'_>,
         sigma: impl FnOnce(&[QM31]) -> QM31,
     ) -> (Self, QM31) {
-        let tau = powers(
-            transcript.draw(label::TAU),
-            claims.oracles.len() + claims.zeros.len(),
-        );
+        let count = claims.oracles.len() + claims.zeros.len();
+        let tau = powers(transcript.draw_with_degree(label::TAU, count), count);
         let (weights, zero_weights) = tau.split_at(claims.oracles.len());
         let mut form = Affine::default();
         for (oracle, &weight) in claims.oracles.iter().zip(weights) {
@@ -216,14 +214,16 @@ pub fn verify_masked<S: HashSuite>(
     // weight. The kernel terms add up to the sumcheck's final `claim`, and the θ terms to χ times
     // `proof.values[1]`, so no single vector's value is revealed.
     let mut challenges = Vec::new();
+    let theta_vars = row_vars(vector_count) as usize;
+    let theta_bits = params.theta_grinding(transcript, theta_vars);
     for (i, nonce) in proof.theta_nonces.iter().enumerate() {
-        let is_chi = i == row_vars(vector_count) as usize;
+        let is_chi = i == theta_vars;
         if is_chi {
             transcript.absorb_felts(label::VALUES, &proof.values[1..]);
         }
         challenges.push(draw_with_pow(
             transcript,
-            params.g_fold,
+            if is_chi { params.g_fold } else { theta_bits },
             *nonce,
             if is_chi { label::CHI } else { label::THETA },
         )?);

@@ -20,6 +20,7 @@ mod masked;
 mod proof;
 mod shape;
 
+pub(super) use bits::stretched_bits;
 pub use bits::{combined_bits, masked_bits, opening_bits, row_bits};
 pub use combined::verify_combined;
 pub use masked::{BatchedClaim, FRESH_ROWS, MaskedClaims, fresh_coefficients, verify_masked};

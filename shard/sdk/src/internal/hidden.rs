@@ -410,13 +410,22 @@ pub fn register(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Result<Registered, RegisterError>, HiddenError> {
-    register_with(&NodeBackend::default(), model, manifest, dir, progress)
+    let security = SecurityParams::with_tails(model.descriptor().blowup_log());
+    register_with(
+        &NodeBackend::default(),
+        model,
+        security,
+        manifest,
+        dir,
+        progress,
+    )
 }
 
-/// Like [`register`], with any encoder.
+/// Like [`register`], with any encoder and security parameters.
 pub(crate) fn register_with<E: WeightEncoder>(
     encoder: &E,
     model: &dyn WeightSource,
+    security: SecurityParams,
     manifest: Digest,
     dir: &Path,
     progress: &dyn Fn(usize),
@@ -432,7 +441,6 @@ pub(crate) fn register_with<E: WeightEncoder>(
     restricted
         .and_then(|()| write_key(&secret, &path))
         .map_err(|source| HiddenError::File { path, source })?;
-    let security = SecurityParams::with_tails(model.descriptor().blowup_log());
     let result = hiding::register_hidden::<NodeSuite, E>(
         encoder, model, security, manifest, &secret, dir, progress,
     );
@@ -478,7 +486,10 @@ pub(crate) fn renew_with(
     let open = |path: &Path| StoredModel::open(path, WEIGHT_BYTES / 2).map_err(|e| to_error(&e));
     let old_model = open(&old.path)?;
     let new_model = open(dir)?;
-    let registered = register_with(encoder, &new_model, old.registered.manifest, dir, progress)?
+    let Registered {
+        security, manifest, ..
+    } = old.registered;
+    let registered = register_with(encoder, &new_model, security, manifest, dir, progress)?
         .map_err(|e| to_error(&e))?;
     let backend = &NodeBackend::default();
     let secrets = [

@@ -6,6 +6,7 @@ mod options;
 mod progress;
 mod quantising;
 mod recompute;
+mod security;
 mod streaming;
 
 pub use format::Format;
@@ -13,6 +14,7 @@ pub use options::{RegisterOptions, Suite, Weights};
 pub use progress::folder_bytes;
 pub use quantising::{Purpose, QuantiseRequest, Quantiser};
 pub use recompute::{RecomputedRegistration, recompute};
+pub use security::Security;
 
 use super::encoder::Encoder;
 use super::home::{HomeFolder, write_atomic};
@@ -20,15 +22,15 @@ use super::host::{Host, format_bytes};
 use super::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use super::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
 use super::model_folder::{ModelFolder, REGISTERED_FILE};
-use super::{NodeSuite, hidden, local_prover};
+use super::{hidden, local_prover};
 use crate::DeviceChoice;
 use crate::error::{Error, RegistrationError};
 use obelysk_cuda::CudaBackend;
 use obelysk_model::fetch::space;
+use obelysk_model::import::import;
 use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
-use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::registration::{self, Codewords, Committer};
 use quantising::QuantiseOutput;
 use std::path::{Path, PathBuf};
@@ -45,6 +47,8 @@ pub struct CommitOptions {
     suite: u8,
     /// Whether the encoded weights are stored on disk or recomputed during proving.
     codewords: Codewords,
+    /// The level that every proof must reach. It does not change the committed weights.
+    security: Security,
 }
 
 impl CommitOptions {
@@ -115,6 +119,7 @@ pub fn register_with_encoder(
         hidden,
         accept_low_fidelity,
         format,
+        security,
         ..
     } = *options;
     home.model(name)?;
@@ -139,13 +144,18 @@ pub fn register_with_encoder(
         .into());
     }
     let commit_options = CommitOptions {
-        suite: if for_contract {
-            Poseidon252::ID
-        } else {
-            NodeSuite::ID
-        },
+        suite: suite.id(),
         codewords,
+        security,
     };
+    // A level that is out of reach is refused before anything is quantised or copied.
+    if security != Security::default() {
+        if is_integer_model {
+            security.parameters(StoredModel::open(source, 0)?.descriptor(), suite.id())?;
+        } else {
+            security.check_config(&import(source)?.config, suite.id())?;
+        }
+    }
     let request = QuantiseRequest {
         blowup_log: None,
         weights: weights.or(hidden.then_some(Weights::Int16)),
@@ -186,6 +196,12 @@ pub fn register_with_encoder(
     encoder.report_usage();
     // This process ran the bounds check on the weights that it committed.
     home.record_checked(&model)?;
+    if model.registered.security.is_stretched() {
+        host.note(
+            "at this security level, proofs cannot use mode 0, and earlier releases cannot verify \
+             them",
+        );
+    }
     if format.is_none()
         && model
             .registered
@@ -231,13 +247,18 @@ fn write_registration(
     host.release_memory();
     let spinner = host.spinner("checking circuits");
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
+    let security = commit_options
+        .security
+        .parameters(&descriptor, commit_options.suite)?;
     let registered = Committer::new(commit_options.suite, dest, commit_options.codewords)
         .finish_with(encoder, descriptor, &roots, manifest);
     spinner.finish();
+    let mut registered = registered?;
+    registered.security = security;
     // This file is written last, because its presence marks the folder as complete.
     Ok(std::fs::write(
         dest.join(REGISTERED_FILE),
-        registered?.write(),
+        registered.write(),
     )?)
 }
 
@@ -433,10 +454,14 @@ fn commit_integer_model(
     hidden: bool,
     dest: &Path,
 ) -> Result<(), Error> {
-    let CommitOptions { suite, codewords } = commit_options;
+    let CommitOptions {
+        suite,
+        codewords,
+        security,
+    } = commit_options;
     let model = &StoredModel::open(dest, 0)?;
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
-    let security = SecurityParams::standard(model.descriptor().blowup_log());
+    let security = security.parameters(model.descriptor(), suite)?;
     let needed = (0..model.segments())
         .map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment))
         .sum();
@@ -445,7 +470,7 @@ fn commit_integer_model(
     let bar = host.bar(model.segments(), "committing weights");
     let progress = |done: usize| bar.set_position(done as u64);
     let registered = if hidden {
-        hidden::register_with(encoder, model, manifest, dest, &progress)?
+        hidden::register_with(encoder, model, security, manifest, dest, &progress)?
     } else {
         local_prover::register_with(
             encoder, suite, model, security, manifest, dest, codewords, &progress,

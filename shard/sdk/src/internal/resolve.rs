@@ -74,8 +74,9 @@ pub fn fetch_and_register(
     name: &str,
     options: &RegisterOptions,
 ) -> Result<ModelFolder, Error> {
-    // Check the name and the GPU before a download that may be long.
+    // Check the name, the security level and the GPU before a download that may be long.
     home.model(name)?;
+    options.check_security()?;
     let encoder = open_encoder(host, home, options)?;
     let folder = local_folder(host, home, source)?;
     register_with_encoder(host, &encoder, home, &folder, name, options)

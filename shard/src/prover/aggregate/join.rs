@@ -332,21 +332,15 @@ impl<S: HashSuite> JointRounds<S> {
         let values = values.concat();
         self.transcript.absorb_felts(label::VALUES, &values);
         let vars = row_vars(values.len());
+        let theta_bits = self.params.theta_grinding(&self.transcript, vars as usize);
         let challenges: Result<Vec<(u64, QM31)>, OpeningError> = match nonces {
             None => Ok((0..vars)
-                .map(|_| {
-                    grind_and_draw(
-                        backend,
-                        &mut self.transcript,
-                        self.params.g_fold,
-                        label::THETA,
-                    )
-                })
+                .map(|_| grind_and_draw(backend, &mut self.transcript, theta_bits, label::THETA))
                 .collect()),
             Some(nonces) if nonces.len() == vars as usize => nonces
                 .iter()
                 .map(|&nonce| {
-                    let valid = self.transcript.accept_pow(self.params.g_fold, nonce);
+                    let valid = self.transcript.accept_pow(theta_bits, nonce);
                     valid
                         .then(|| (nonce, self.transcript.draw(label::THETA)))
                         .ok_or(OpeningError::Pow { step: label::THETA })

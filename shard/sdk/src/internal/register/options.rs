@@ -1,7 +1,9 @@
 //! Defines the options for registering a model.
 
-use super::Format;
-use crate::DeviceChoice;
+use super::{Format, Security};
+use crate::internal::NodeSuite;
+use crate::{DeviceChoice, Error};
+use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_shard::registration::Codewords;
 
 /// The hash function that proofs use.
@@ -13,6 +15,15 @@ pub enum Suite {
     Blake2s,
     /// Cheap to verify in a Starknet contract.
     Poseidon252,
+}
+
+impl Suite {
+    pub(super) const fn id(self) -> u8 {
+        match self {
+            Self::Blake2s => NodeSuite::ID,
+            Self::Poseidon252 => Poseidon252::ID,
+        }
+    }
 }
 
 /// Precision of a decoder's weights.
@@ -45,6 +56,7 @@ pub struct RegisterOptions {
     pub(super) hidden: bool,
     pub(super) accept_low_fidelity: bool,
     pub(super) format: Option<Format>,
+    pub(super) security: Security,
     /// The index of the GPU that encodes and hashes the weights.
     pub(super) gpu: Option<usize>,
     pub(super) gpu_only: bool,
@@ -60,6 +72,7 @@ impl Default for RegisterOptions {
             hidden: false,
             accept_low_fidelity: false,
             format: None,
+            security: Security::default(),
             gpu: None,
             gpu_only: false,
         }
@@ -118,6 +131,18 @@ impl RegisterOptions {
     pub fn format(mut self, format: impl Into<Option<Format>>) -> Self {
         self.format = format.into();
         self
+    }
+
+    /// Sets the security level that every proof of the model reaches. It is part of the model id.
+    #[must_use]
+    pub fn security(mut self, security: Security) -> Self {
+        self.security = security;
+        self
+    }
+
+    /// Refuses a security level that no model reaches with these options, before any download.
+    pub(crate) fn check_security(&self) -> Result<(), Error> {
+        self.security.check_suite(self.suite.id())
     }
 
     /// Encodes and hashes the weights on this device; of several GPUs, the first is used. The model

@@ -3,7 +3,7 @@
 
 use super::Weights;
 use super::{
-    CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, check_disk_for_copy,
+    CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, check_disk_for_copy,
     commit_integer_model, copy_integer_model, write_registration,
 };
 use crate::Error;
@@ -39,6 +39,8 @@ pub fn recompute(
     let commit_options = CommitOptions {
         suite: claimed.registered.suite(),
         codewords: Codewords::Recomputed,
+        // The level changes neither the descriptor nor the roots, which the caller compares.
+        security: Security::default(),
     };
     std::fs::create_dir_all(home.cache())?;
     let staging = tempfile::Builder::new()

@@ -1,0 +1,115 @@
+//! Defines the rules of a *stretched* registration, whose proofs can be more secure than the size
+//! of the challenge field allows (`docs/soundness.md` §8, "Stretching").
+//!
+//! Its transcripts spend hashes on every challenge in proportion to the challenge's error, and the
+//! grinding before its seed grows with the statement's lookups. Proofs keep their format.
+
+use super::error::VerifyError;
+use super::mode::Mode;
+use super::opening::{MAX_POW, OpeningParams};
+use super::registered::{Registered, SecurityParams};
+use super::statement::StatementView;
+use crate::circuit::segment::{Circuit, log2_ceil};
+use crate::circuit::segment_count;
+use crate::transcript::{HashSuite, Transcript};
+
+/// The bit of [`SecurityParams::g_seed`] that marks a stretched registration, because a released
+/// struct cannot gain a field. No nonce has that many zero bits, so no provable registration had
+/// it.
+pub(super) const STRETCH_BIT: u8 = 0x80;
+/// Smaller lookup trees are ground like one of this depth, because the seed also protects the
+/// boundary points.
+const MIN_TREE_LOG: usize = 8;
+
+impl SecurityParams {
+    /// Returns these parameters with stretching. `g_seed`, which must be below 128, then counts the
+    /// bits that are ground in addition to log2 of the leaves of the largest lookup tree.
+    #[must_use]
+    pub const fn stretched(mut self) -> Self {
+        self.g_seed |= STRETCH_BIT;
+        self
+    }
+
+    /// Returns whether the transcripts of a proof stretch their challenges.
+    #[must_use]
+    pub const fn is_stretched(&self) -> bool {
+        self.g_seed & STRETCH_BIT != 0
+    }
+
+    /// Returns the grinding bits that a segment with this circuit requires before the seed.
+    #[must_use]
+    pub fn seed_grinding_for(&self, circuit: &Circuit) -> u32 {
+        if !self.is_stretched() {
+            return u32::from(self.g_seed);
+        }
+        let tree_log = circuit.tree_log().max(MIN_TREE_LOG) as u32;
+        (tree_log + u32::from(self.g_seed & !STRETCH_BIT)).min(MAX_POW)
+    }
+}
+
+impl OpeningParams {
+    /// Returns the grinding bits before each of the `coordinates` coordinates of θ. Their error is
+    /// `coordinates` times that of a fold, and a stretched transcript grinds that much longer.
+    #[must_use]
+    pub fn theta_grinding<S: HashSuite>(
+        &self,
+        transcript: &Transcript<S>,
+        coordinates: usize,
+    ) -> u32 {
+        if transcript.is_stretched() {
+            self.g_fold + log2_ceil(coordinates) as u32
+        } else {
+            self.g_fold
+        }
+    }
+}
+
+/// Returns the grinding bits before the seed of this statement. For a stretched registration, this
+/// builds every circuit, one at a time.
+///
+/// # Errors
+/// As [`StatementView::circuit`].
+pub fn seed_grinding(
+    model: &Registered,
+    statement: &impl StatementView,
+) -> Result<u32, VerifyError> {
+    if !model.security.is_stretched() {
+        return Ok(u32::from(model.security.g_seed));
+    }
+    (0..segment_count(&model.descriptor)).try_fold(0, |bits: u32, index| {
+        let circuit = statement.circuit(model, index)?;
+        Ok(bits.max(model.security.seed_grinding_for(&circuit)))
+    })
+}
+
+/// Rejects what a stretched registration does not support. In mode 0, every segment could redraw
+/// its lookup challenges for the price of a query nonce, which is far below that of the seed.
+pub(super) fn check_supported(model: &Registered, mode: Mode) -> Result<(), VerifyError> {
+    let reason = match mode {
+        _ if !model.security.is_stretched() => return Ok(()),
+        _ if model.tables.is_some() => {
+            "a contract cannot stretch challenges: register the model again with --security 110"
+        }
+        Mode::Sequential => {
+            "mode 0 cannot reach the security level that this model is registered for: use mode 1"
+        }
+        Mode::Forked | Mode::Aggregated => return Ok(()),
+    };
+    Err(VerifyError::Input(reason.to_owned()))
+}
+
+/// Rejects a caller's transcript that does not stretch as the registration demands, because the
+/// budget would then overstate the proof's security.
+pub(super) fn check_transcript<S: HashSuite>(
+    model: &Registered,
+    transcript: &Transcript<S>,
+) -> Result<(), VerifyError> {
+    if transcript.is_stretched() == model.security.is_stretched() {
+        return Ok(());
+    }
+    Err(VerifyError::Input(
+        "the transcript does not stretch challenges as the registration demands: start it with \
+         `Transcript::with_stretching`"
+            .to_owned(),
+    ))
+}
