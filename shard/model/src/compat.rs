@@ -102,7 +102,39 @@ pub(crate) mod validate {
 }
 
 pub(crate) mod vector {
-    pub use crate::vector::packing_offset as middle;
+    use crate::vector::{GROUP, dot};
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn middle(bits: usize) -> i16 {
+        (1u16 << (7 + bits)).cast_signed()
+    }
+
+    /// Unpacks groups of `8 + BITS`-bit weights, stored with an offset of `middle(BITS)`. A group's
+    /// low bytes are followed by `n = BYTES - GROUP` bytes of high bits. Those of weight `i` are in
+    /// byte `i % n`, directly above those of weight `i - n`.
+    #[doc(hidden)]
+    pub fn unpack<const BITS: usize, const BYTES: usize>(bytes: &[u8], out: &mut [[i16; GROUP]]) {
+        for (bytes, out) in bytes.as_chunks::<BYTES>().0.iter().zip(out) {
+            let (low, high) = bytes.split_at(GROUP);
+            for (i, out) in out.iter_mut().enumerate() {
+                let high =
+                    high[i % high.len()] >> (i / high.len() * BITS) & (u8::MAX >> (8 - BITS));
+                *out = i16::from_le_bytes([low[i], high]).wrapping_sub(middle(BITS));
+            }
+        }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn packed_dots<const BITS: usize, const BYTES: usize, const C: usize>(
+        bytes: &[u8],
+        columns: [&[[i16; GROUP]]; C],
+    ) -> Option<[i32; C]> {
+        let mut row = vec![[0; GROUP]; bytes.len() / BYTES];
+        unpack::<BITS, BYTES>(bytes, &mut row);
+        Some(columns.map(|column| dot(row.as_flattened(), column.as_flattened())))
+    }
 
     #[doc(hidden)]
     pub fn products(

@@ -1,15 +1,16 @@
 //! Packs weights into a compact form that is fast to unpack. Generation reads every weight for
 //! every token, so its speed is limited by memory bandwidth.
 //!
-//! Most int16 weights need only 10 or 12 bits. Each row stores that many bits per weight, and keeps
-//! its few outliers in a separate list. Packing is lossless: products equal those of the original
-//! matrices.
+//! Most int16 weights need only 10 to 12 bits. Every 16 rows form a panel (see `vector::panels`),
+//! which stores that many bits per weight and keeps its few outliers in a separate list. Packing is
+//! lossless: products equal those of the original matrices.
 //!
 //! A row holds the weights of one output, and a column is one input vector. In formulas, `n`
-//! indexes outputs, `k` inputs and `t` columns. Weights are packed in groups of `GROUP` (64).
+//! indexes outputs, `k` inputs and `t` columns.
 
 use crate::biases::Biases;
-use crate::vector::{GROUP, dot_products, packed_dots, packing_offset, unpack};
+use crate::vector::panels::{BIT_WIDTHS, LANES, Line, PackedPanel, Panels, Products, pack};
+use crate::vector::{GROUP, prefetch};
 use crate::weights::{Matrix, SegmentWeights};
 use crate::wide;
 use obelysk_parallel::prelude::*;
@@ -18,47 +19,31 @@ use std::ops::Range;
 #[doc(hidden)]
 pub use crate::compat::packed::*;
 
-/// Number of weights unpacked at a time before multiplication. Together with a few columns they fit
-/// in the L1 cache.
-const UNPACK_BATCH_WEIGHTS: usize = 1 << 13;
+/// Number of rows unpacked at a time before multiplication: the two panels that the widest kernel
+/// multiplies together. Every task starts at a multiple of it.
+const UNPACK_BATCH_ROWS: usize = 2 * LANES;
 /// Number of weights per parallel task. This is a few microseconds of work, so threads rarely fetch
 /// new tasks and still finish at about the same time.
 const WEIGHTS_PER_TASK: usize = 1 << 16;
 /// Number of rows that one task packs.
-const ROWS_PER_PACK_TASK: usize = 64;
+const ROWS_PER_PACK_TASK: usize = 4 * LANES;
+/// Number of packed bits that take as long to read as one outlier takes to read and multiply.
+const OUTLIER_COST_BITS: usize = 128;
 
-/// Number of bits that a row stores per weight.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum BitWidth {
-    #[default]
-    Ten,
-    Twelve,
-    Sixteen,
-}
-
-impl BitWidth {
-    /// Returns the size in bytes of one group of `GROUP` weights.
-    const fn bytes(self) -> usize {
-        match self {
-            Self::Ten => GROUP + GROUP / 4,
-            Self::Twelve => GROUP + GROUP / 2,
-            Self::Sixteen => 2 * GROUP,
-        }
-    }
-}
-
-/// A row's bit width and its start offsets in the packed bytes and the outlier list.
-#[derive(Clone, Copy, Debug, Default)]
-struct RowHeader {
-    bits: BitWidth,
-    byte_offset: usize,
+/// A panel's bit width and its start offsets in the packed lines and the outlier list.
+#[derive(Clone, Copy, Debug)]
+struct PanelHeader {
+    bits: usize,
+    line_offset: usize,
     outlier_offset: usize,
 }
 
-/// A weight that needs more bits than its row stores. The packed row has a zero in its position.
+/// A weight that needs more bits than its panel stores. The panel has a zero in its position.
 #[derive(Clone, Copy, Debug)]
 struct Outlier {
-    input: u16,
+    input: u32,
+    /// The row within the panel.
+    lane: u8,
     weight: i16,
 }
 
@@ -69,9 +54,9 @@ pub struct PackedMatrix {
     pub inputs: usize,
     /// N: length of the output axis.
     pub outputs: usize,
-    /// One entry per row plus a sentinel, so that each row ends where the next entry starts.
-    rows: Vec<RowHeader>,
-    bytes: Vec<u8>,
+    /// One entry per panel plus a sentinel, so that each panel ends where the next entry starts.
+    panels: Vec<PanelHeader>,
+    lines: Vec<Line>,
     outliers: Vec<Outlier>,
 }
 
@@ -103,7 +88,9 @@ impl PackedWeights {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let bytes = |matrix: &PackedMatrix| {
-            matrix.bytes.len() + size_of_val(&matrix.rows[..]) + size_of_val(&matrix.outliers[..])
+            size_of_val(&matrix.lines[..])
+                + size_of_val(&matrix.panels[..])
+                + size_of_val(&matrix.outliers[..])
         };
         self.matrices.iter().map(bytes).sum::<usize>() + self.biases.bytes()
     }
@@ -113,19 +100,19 @@ impl PackedMatrix {
     fn new(matrix: &Matrix) -> Option<Self> {
         let has_valid_size = matrix.inputs.checked_mul(matrix.outputs) == Some(matrix.data.len())
             && (matrix.high.is_empty() || matrix.high.len() == matrix.data.len());
-        if !has_valid_size {
+        if !has_valid_size || u32::try_from(matrix.inputs).is_err() {
             return None;
         }
         let pack_rows = |first: usize| {
-            let mut part = Self {
-                inputs: matrix.inputs,
-                ..Self::default()
-            };
-            let mut row = Vec::new();
-            for n in first..matrix.outputs.min(first + ROWS_PER_PACK_TASK) {
-                row.clear();
-                matrix.widen(n..n + 1, &mut row);
-                part.push_row(&mut row);
+            let rows = first..matrix.outputs.min(first + ROWS_PER_PACK_TASK);
+            let mut weights = Vec::new();
+            matrix.widen(rows.clone(), &mut weights);
+            // A matrix without inputs still has rows.
+            let length = matrix.inputs.max(1);
+            weights.resize(rows.len() * length, 0);
+            let mut part = Self::default();
+            for panel in Panels::from_vectors(&weights, length, stride(length)).panels_mut() {
+                part.push_panel(panel);
             }
             part
         };
@@ -139,91 +126,66 @@ impl PackedMatrix {
             ..Self::default()
         };
         packed
-            .bytes
-            .reserve_exact(parts.iter().map(|part| part.bytes.len()).sum());
+            .lines
+            .reserve_exact(parts.iter().map(|part| part.lines.len()).sum());
         packed
             .outliers
             .reserve_exact(parts.iter().map(|part| part.outliers.len()).sum());
-        packed.rows.reserve_exact(matrix.outputs + 1);
+        packed
+            .panels
+            .reserve_exact(matrix.outputs.div_ceil(LANES) + 1);
         for part in parts {
-            let byte_offset = packed.bytes.len();
+            let line_offset = packed.lines.len();
             let outlier_offset = packed.outliers.len();
-            packed.rows.extend(part.rows.iter().map(|row| RowHeader {
-                byte_offset: byte_offset + row.byte_offset,
-                outlier_offset: outlier_offset + row.outlier_offset,
-                ..*row
-            }));
-            packed.bytes.extend_from_slice(&part.bytes);
+            packed
+                .panels
+                .extend(part.panels.iter().map(|panel| PanelHeader {
+                    line_offset: line_offset + panel.line_offset,
+                    outlier_offset: outlier_offset + panel.outlier_offset,
+                    ..*panel
+                }));
+            packed.lines.extend_from_slice(&part.lines);
             packed.outliers.extend_from_slice(&part.outliers);
         }
-        packed.rows.push(RowHeader {
-            bits: BitWidth::Ten,
-            byte_offset: packed.bytes.len(),
-            outlier_offset: packed.outliers.len(),
-        });
+        packed.push_header(0);
         Some(packed)
     }
 
-    /// Appends a row, using the bit width that takes the fewest bytes.
-    fn push_row(&mut self, weights: &mut Vec<i16>) {
-        let count_outliers = |bits: u32| {
-            let half = 1i16 << (bits - 1);
-            wide!(
-                weights
-                    .iter()
-                    .fold(0u32, |sum, &w| sum + u32::from(w < -half || w >= half))
-            ) as usize
-        };
-        let size = |bits: BitWidth, outlier_count: usize| {
-            weights.len().div_ceil(GROUP) * bits.bytes() + outlier_count * size_of::<Outlier>()
-        };
-        let choices = [
-            (BitWidth::Ten, count_outliers(10)),
-            (BitWidth::Twelve, count_outliers(12)),
-            (BitWidth::Sixteen, 0),
-        ];
-        // Outliers have 16-bit indices, so longer rows must store all bits.
-        let choices = if weights.len() > 1 << 16 {
-            &choices[2..]
-        } else {
-            &choices[..]
-        };
-        let bits = choices
-            .iter()
-            .min_by_key(|(bits, outlier_count)| size(*bits, *outlier_count))
-            .map_or(BitWidth::Sixteen, |choice| choice.0);
-        self.rows.push(RowHeader {
+    fn push_header(&mut self, bits: usize) {
+        self.panels.push(PanelHeader {
             bits,
-            byte_offset: self.bytes.len(),
+            line_offset: self.lines.len(),
             outlier_offset: self.outliers.len(),
         });
-        let unused_bits = match bits {
-            BitWidth::Ten => 6,
-            BitWidth::Twelve => 4,
-            BitWidth::Sixteen => 0,
+    }
+
+    /// Appends a panel, using the bit width that is fastest to multiply.
+    fn push_panel(&mut self, panel: &mut [Line]) {
+        let cost = |&bits: &usize| {
+            panel.len() * 2 * LANES * bits + count_outliers(panel, bits) * OUTLIER_COST_BITS
         };
-        let outliers = weights
-            .iter_mut()
-            .enumerate()
-            .filter(|(_, w)| **w << unused_bits >> unused_bits != **w);
-        self.outliers.extend(outliers.map(|(input, w)| Outlier {
-            input: input as u16,
-            weight: std::mem::take(w),
-        }));
-        weights.resize(weights.len().next_multiple_of(GROUP), 0);
-        for group in weights.as_chunks().0 {
-            match bits {
-                BitWidth::Ten => self
-                    .bytes
-                    .extend_from_slice(&pack::<2, { BitWidth::Ten.bytes() }>(group)),
-                BitWidth::Twelve => self
-                    .bytes
-                    .extend_from_slice(&pack::<4, { BitWidth::Twelve.bytes() }>(group)),
-                BitWidth::Sixteen => self
-                    .bytes
-                    .extend_from_slice(&pack::<8, { BitWidth::Sixteen.bytes() }>(group)),
+        let bits = BIT_WIDTHS.into_iter().min_by_key(cost).unwrap_or(16);
+        self.push_header(bits);
+        let largest = largest_weight(bits);
+        wide!(for (index, line) in panel.iter_mut().enumerate() {
+            let mut has_outlier = false;
+            for &weight in &line.0 {
+                has_outlier |= is_outlier(weight, largest);
             }
-        }
+            if !has_outlier {
+                continue;
+            }
+            for (at, weight) in line.0.iter_mut().enumerate() {
+                if is_outlier(*weight, largest) {
+                    self.outliers.push(Outlier {
+                        input: (2 * index + at % 2) as u32,
+                        lane: (at / 2) as u8,
+                        weight: std::mem::take(weight),
+                    });
+                }
+            }
+        });
+        pack(panel, bits, &mut self.lines);
     }
 
     /// Returns the distance between the starts of two input columns. Values beyond [`Self::inputs`]
@@ -233,87 +195,82 @@ impl PackedMatrix {
         stride(self.inputs)
     }
 
-    /// Returns the bit width, packed bytes and outliers of row `n`.
-    fn row(&self, n: usize) -> (BitWidth, &[u8], &[Outlier]) {
-        let row = self.rows[n];
-        let end = self.rows[n + 1];
+    /// Returns the panel that starts at row `first`, and its outliers.
+    #[inline]
+    fn panel(&self, first: usize) -> (PackedPanel<'_>, &[Outlier]) {
+        let header = self.panels[first / LANES];
+        let end = self.panels[first / LANES + 1];
         (
-            row.bits,
-            &self.bytes[row.byte_offset..end.byte_offset],
-            &self.outliers[row.outlier_offset..end.outlier_offset],
+            PackedPanel {
+                bits: header.bits,
+                lines: &self.lines[header.line_offset..end.line_offset],
+            },
+            &self.outliers[header.outlier_offset..end.outlier_offset],
         )
     }
 
-    /// Unpacks row `n` into `out`, padded with zeros to [`Self::stride`].
-    fn unpack(&self, n: usize, out: &mut [i16]) {
-        let (bits, bytes, outliers) = self.row(n);
-        let groups = out.as_chunks_mut().0;
-        match bits {
-            BitWidth::Ten => unpack::<2, { BitWidth::Ten.bytes() }>(bytes, groups),
-            BitWidth::Twelve => unpack::<4, { BitWidth::Twelve.bytes() }>(bytes, groups),
-            BitWidth::Sixteen => unpack::<8, { BitWidth::Sixteen.bytes() }>(bytes, groups),
-        }
-        for outlier in outliers {
-            out[usize::from(outlier.input)] = outlier.weight;
-        }
-    }
-
-    /// Computes the dot products of packed row `n` with a few columns, without unpacking it.
-    /// Returns `None` if the CPU does not support that.
-    fn dots<const C: usize>(&self, n: usize, columns: [&[i16]; C]) -> Option<[i32; C]> {
-        let (bits, bytes, outliers) = self.row(n);
-        let groups = columns.map(|column| column.as_chunks().0);
-        let mut sums = match bits {
-            BitWidth::Ten => packed_dots::<2, { BitWidth::Ten.bytes() }, C>(bytes, groups),
-            BitWidth::Twelve => packed_dots::<4, { BitWidth::Twelve.bytes() }, C>(bytes, groups),
-            BitWidth::Sixteen => packed_dots::<8, { BitWidth::Sixteen.bytes() }, C>(bytes, groups),
-        }?;
-        for outlier in outliers {
-            for (sum, column) in sums.iter_mut().zip(columns) {
-                *sum = sum.wrapping_add(
-                    i32::from(outlier.weight) * i32::from(column[usize::from(outlier.input)]),
-                );
-            }
-        }
-        Some(sums)
-    }
-
-    /// Computes [`Self::dots`] for a range of rows. Returns `false` if the CPU does not support
-    /// that.
+    /// Implements [`Self::multiply`] for `C` columns, without unpacking the weights to memory.
     fn multiply_few_columns<const C: usize>(
         &self,
         rows: Range<usize>,
         columns: &[i16],
         out: &mut [i32],
-    ) -> bool {
-        let columns = std::array::from_fn(|t| &columns[t * self.stride()..][..self.stride()]);
-        rows.zip(out.as_chunks_mut().0)
-            .all(|(n, out)| self.dots::<C>(n, columns).map(|sums| *out = sums).is_some())
+    ) {
+        let stride = self.stride();
+        let out = out.as_chunks_mut::<C>().0;
+        for (first, out) in rows.step_by(LANES).zip(out.chunks_mut(LANES)) {
+            let (panel, outliers) = self.panel(first);
+            prefetch(outliers);
+            let mut sums = panel.products::<C>(columns);
+            for outlier in outliers {
+                for (t, sums) in sums.iter_mut().enumerate() {
+                    let value = columns[t * stride + outlier.input as usize];
+                    let sum = &mut sums[usize::from(outlier.lane)];
+                    *sum = sum.wrapping_add(i32::from(outlier.weight) * i32::from(value));
+                }
+            }
+            for (lane, out) in out.iter_mut().enumerate() {
+                for (out, sums) in out.iter_mut().zip(&sums) {
+                    *out = sums[lane];
+                }
+            }
+        }
     }
 
     /// Computes `out[n - rows.start][t] = sum_k w[n][k] columns[t][k]` with wrapping 32-bit sums.
+    /// `rows` must start at a panel, and `out` must be zero.
     fn multiply(&self, rows: Range<usize>, columns: &[i16], out: &mut [i32]) {
-        let stride = self.stride();
-        let column_count = columns.len() / stride;
-        let batch_rows = (UNPACK_BATCH_WEIGHTS / stride).max(2);
-        let done = match column_count {
-            1 => self.multiply_few_columns::<1>(rows.clone(), columns, out),
-            2 => self.multiply_few_columns::<2>(rows.clone(), columns, out),
-            _ => false,
-        };
-        if done {
-            return;
+        let column_count = columns.len() / self.stride();
+        match column_count {
+            1 => return self.multiply_few_columns::<1>(rows, columns, out),
+            2 => return self.multiply_few_columns::<2>(rows, columns, out),
+            _ => {}
         }
-        let mut weights = vec![0i16; batch_rows.min(rows.len()) * stride];
-        for (first, out) in rows
-            .step_by(batch_rows)
-            .zip(out.chunks_mut(batch_rows * column_count))
+        let mut weights = Panels::zeros(UNPACK_BATCH_ROWS, self.stride());
+        for (first, values) in rows
+            .step_by(UNPACK_BATCH_ROWS)
+            .zip(out.chunks_mut(UNPACK_BATCH_ROWS * column_count))
         {
-            let weights = &mut weights[..out.len() / column_count * stride];
-            for (n, weights) in (first..).zip(weights.chunks_exact_mut(stride)) {
-                self.unpack(n, weights);
+            let row_count = values.len() / column_count;
+            for (first, lines) in (first..first + row_count)
+                .step_by(LANES)
+                .zip(weights.panels_mut())
+            {
+                let (panel, outliers) = self.panel(first);
+                prefetch(outliers);
+                panel.unpack(lines);
+                for outlier in outliers {
+                    let input = outlier.input as usize;
+                    lines[input / 2].0[2 * usize::from(outlier.lane) + input % 2] = outlier.weight;
+                }
             }
-            dot_products(weights, columns, stride, out, column_count);
+            weights.set_vector_count(row_count);
+            let mut out = Products {
+                values,
+                row_stride: 1,
+                vector_stride: column_count,
+            };
+            weights.add_products(columns, &mut out);
         }
     }
 
@@ -342,7 +299,9 @@ impl PackedMatrix {
     }
 
     fn rows_per_task(&self) -> usize {
-        (WEIGHTS_PER_TASK / self.stride()).max(2)
+        (WEIGHTS_PER_TASK / self.stride())
+            .max(1)
+            .next_multiple_of(UNPACK_BATCH_ROWS)
     }
 }
 
@@ -392,19 +351,31 @@ pub fn multiply_all<'a>(
     out
 }
 
-/// Packs one group of weights into the format that [`unpack`] reads: every weight's low byte,
-/// followed by the `BITS` bits of each weight above that byte.
-fn pack<const BITS: usize, const BYTES: usize>(weights: &[i16; GROUP]) -> [u8; BYTES] {
-    let mut out = [0; BYTES];
-    let high_bytes = GROUP * BITS / 8;
-    for (i, &weight) in weights.iter().enumerate() {
-        let [low, high] = weight.wrapping_add(packing_offset(BITS)).to_le_bytes();
-        out[i] = low;
-        // The high bits fill the lowest `BITS` bits of all `high_bytes` bytes first, then the next
-        // `BITS` bits of each, and so on.
-        out[GROUP + i % high_bytes] |= (high & (u8::MAX >> (8 - BITS))) << (i / high_bytes * BITS);
-    }
-    out
+/// Returns the largest weight that fits in `bits` bits with its sign.
+const fn largest_weight(bits: usize) -> i16 {
+    i16::MAX >> (16 - bits)
+}
+
+/// Returns whether a weight is outside `[-largest - 1, largest]`.
+#[inline(always)]
+const fn is_outlier(weight: i16, largest: i16) -> bool {
+    weight ^ (weight >> 15) > largest
+}
+
+/// Counts the weights of a panel that do not fit in `bits` bits.
+fn count_outliers(panel: &[Line], bits: usize) -> usize {
+    let largest = largest_weight(bits);
+    let count_chunk = |lines: &[Line]| {
+        let mut counts = [0u16; 2 * LANES];
+        wide!(for line in lines {
+            for (count, &weight) in counts.iter_mut().zip(&line.0) {
+                *count = count.wrapping_add(is_outlier(weight, largest).into());
+            }
+        });
+        counts.into_iter().map(usize::from).sum::<usize>()
+    };
+    // The chunks are short enough for 16-bit counters.
+    panel.chunks(u16::MAX.into()).map(count_chunk).sum()
 }
 
 #[cfg(test)]
@@ -412,15 +383,15 @@ mod tests {
     use super::*;
     use crate::toy::Prng;
 
-    /// Returns a matrix with every kind of row: small weights with a few outliers, and only large
-    /// weights.
+    /// Returns a matrix with several kinds of panel: small weights with a few outliers, and only
+    /// large weights.
     fn mixed_width_matrix(inputs: usize, outputs: usize) -> Matrix {
         let mut rng = Prng::new(inputs as u64);
         let mut weight = |i: usize| {
-            let max_weight = [500, 511, 2000, 2047, 32_639][i / inputs % 5];
+            let max_weight = [500, 511, 2000, 2047, 32_639][i / inputs / LANES % 5];
             // Truncating these extreme weights to 10 or 12 bits would change them greatly.
-            match i % 41 {
-                0 => [32_639, -32_639, 32_256, 30_720][i / 41 % 4],
+            match i % 411 {
+                0 => [32_639, -32_639, 32_256, 30_720][i / 411 % 4],
                 1 => rng.range(-32_639, 32_639) as i16,
                 _ => rng.range(-max_weight, max_weight) as i16,
             }
@@ -435,6 +406,7 @@ mod tests {
             (1, 1, 1),
             (64, 5, 2),
             (100, 70, 1),
+            (101, 83, 2),
             (576, 300, 3),
             (1536, 11, 9),
         ] {
@@ -443,12 +415,10 @@ mod tests {
                 matrices: vec![matrix.clone()],
             })
             .unwrap();
-            let kinds = [BitWidth::Ten, BitWidth::Twelve, BitWidth::Sixteen]
-                .map(|bits| packed.matrices[0].rows.iter().any(|row| row.bits == bits));
-            assert!(
-                outputs < 5 || inputs < 100 || kinds == [true; 3],
-                "{kinds:?}"
-            );
+            let panels = &packed.matrices[0].panels;
+            let kinds = [10, 12, 16].map(|bits| panels.iter().any(|panel| panel.bits == bits));
+            assert!(outputs < 5 * LANES || kinds == [true; 3], "{kinds:?}");
+            assert!(inputs < 100 || !packed.matrices[0].outliers.is_empty());
             let mut rng = Prng::new(3);
             let mut columns = vec![0i16; column_count * stride(inputs)];
             for column in columns.chunks_exact_mut(stride(inputs)) {
@@ -484,14 +454,14 @@ mod tests {
 
     #[test]
     fn small_weights_pack_tightly_and_wrong_dimensions_are_rejected() {
-        let mut matrix = Matrix::from_int16("m", 640, 10, &[300; 6400]);
+        let mut matrix = Matrix::from_int16("m", 640, 16, &[300; 10_240]);
         let weights = |matrix: &Matrix| {
             PackedWeights::new(&SegmentWeights {
                 matrices: vec![matrix.clone()],
             })
         };
         assert!(
-            weights(&matrix).unwrap().bytes() < 6400 * 10 / 8 + 11 * size_of::<RowHeader>() + 1
+            weights(&matrix).unwrap().bytes() < 10_240 * 10 / 8 + 2 * size_of::<PanelHeader>() + 1
         );
         matrix.high.pop();
         assert!(weights(&matrix).is_none());

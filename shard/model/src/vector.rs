@@ -5,18 +5,20 @@
     reason = "calling a `#[target_feature]` function from other code requires `unsafe`"
 )]
 
-#[cfg(target_arch = "x86_64")]
-mod bits;
+mod exp;
 #[cfg(target_arch = "x86_64")]
 mod floats;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod madd;
+pub(crate) mod panels;
+
+pub(crate) use exp::exp_in_place;
+use panels::{Panels, Products};
 
 #[doc(hidden)]
 pub use crate::compat::vector::*;
 
-/// Number of weights in a packed group. A packed weight has 8 low bits and a few high bits; a group
-/// stores all low bytes first, followed by the high bits.
+/// The length of a packed row is padded to a multiple of this number of weights.
 pub const GROUP: usize = 64;
 
 /// Runs `work` compiled for AVX2 if the CPU supports it. On Arm, all code is already compiled with
@@ -133,6 +135,64 @@ fn partial_lane_dots(lanes: &[[[f64; 8]; 4]], factors: &[[f64; 4]]) -> [[f64; 8]
     sums
 }
 
+/// Computes four sums of `lanes[j] * factors[j][i]`, one for each `i`, for each of 8 lanes. Every
+/// sum is accumulated in the order of `j`.
+#[inline(always)]
+pub(crate) fn panel_dots(lanes: &[[f64; 8]], factors: &[[f64; 4]]) -> [[f64; 8]; 4] {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        // SAFETY: AVX2 support was just detected.
+        return unsafe { floats::panel_dots(lanes, factors) };
+    }
+    let mut sums = [[0f64; 8]; 4];
+    for (values, factors) in lanes.iter().zip(factors) {
+        for (sums, factor) in sums.iter_mut().zip(factors) {
+            sums.iter_mut()
+                .zip(values)
+                .for_each(|(sum, value)| *sum += value * factor);
+        }
+    }
+    sums
+}
+
+/// Computes [`calibrate::dot`](crate::calibrate::dot) of `other` with each of four rows of the same
+/// length. The four sums hide the latency of an addition.
+#[inline(always)]
+pub(crate) fn row_dots(rows: [&[f32]; 4], other: &[f32]) -> [f32; 4] {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        let (whole, remainder) = other.as_chunks();
+        let mut chunks = [whole; 4];
+        for (chunks, row) in chunks.iter_mut().zip(rows) {
+            *chunks = row.as_chunks().0;
+        }
+        // SAFETY: AVX2 support was just detected.
+        let partial_sums = unsafe { floats::partial_row_dots(chunks, whole) };
+        let mut sums = [0f32; 4];
+        for (r, sum) in sums.iter_mut().enumerate() {
+            let mut remainder_sum = 0.0;
+            for (a, b) in rows[r][8 * whole.len()..].iter().zip(remainder) {
+                remainder_sum += a * b;
+            }
+            *sum = partial_sums[r].iter().sum::<f32>() + remainder_sum;
+        }
+        return sums;
+    }
+    rows.map(|row| crate::calibrate::dot(row, other))
+}
+
+/// Starts to load `values` into the cache, on CPUs for which that has been measured to help.
+#[inline(always)]
+pub(crate) fn prefetch<T>(values: &[T]) {
+    #[cfg(target_arch = "x86_64")]
+    for offset in (0..=size_of_val(values)).step_by(64) {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        // SAFETY: every x86-64 CPU has SSE, and prefetching any address is harmless.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(values.as_ptr().wrapping_byte_add(offset).cast()) };
+    }
+    let _ = values;
+}
+
 /// `wide!(work)` lets the compiler auto-vectorise the scalar loop `work` with wide SIMD registers.
 /// Every function that the loop calls must be inlined.
 #[macro_export]
@@ -151,6 +211,18 @@ macro_rules! wide {
 /// # Panics
 /// Panics if `out` is too short.
 pub fn dot_products(rows: &[i16], columns: &[i16], length: usize, out: &mut [i32], stride: usize) {
+    // Rearranging the columns pays off only if enough rows use them.
+    if rows.len() >= panels::LANES * length && Panels::suit(columns.len() / length.max(1), length) {
+        for out in out.chunks_mut(stride).take(rows.len() / length) {
+            out[..columns.len() / length].fill(0);
+        }
+        let mut out = Products {
+            values: out,
+            row_stride: stride,
+            vector_stride: 1,
+        };
+        return Panels::from_vectors(columns, length, length).add_products(rows, &mut out);
+    }
     #[cfg(target_arch = "x86_64")]
     {
         if is_x86_feature_detected!("avx512bw") && is_x86_feature_detected!("avx512vl") {
@@ -186,57 +258,6 @@ fn dot_products_scalar(
     }
 }
 
-/// Returns the offset that is added to weights of `8 + bits` bits so that they can be packed as
-/// non-negative numbers.
-#[must_use]
-pub const fn packing_offset(bits: usize) -> i16 {
-    (1u16 << (7 + bits)).cast_signed()
-}
-
-/// Unpacks groups of `8 + BITS`-bit weights into `out`. Each group takes `BYTES` bytes: the low
-/// bytes are followed by `n = BYTES - GROUP` bytes of high bits. The high bits of weight `i` are in
-/// byte `i % n` of these, directly above those of weight `i - n`.
-pub fn unpack<const BITS: usize, const BYTES: usize>(bytes: &[u8], out: &mut [[i16; GROUP]]) {
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("avx2") {
-        // SAFETY: AVX2 support was just detected.
-        return unsafe { bits::unpack::<BITS, BYTES>(bytes, out) };
-    }
-    unpack_scalar::<BITS, BYTES>(bytes, out);
-}
-
-fn unpack_scalar<const BITS: usize, const BYTES: usize>(bytes: &[u8], out: &mut [[i16; GROUP]]) {
-    for (bytes, out) in bytes.as_chunks::<BYTES>().0.iter().zip(out) {
-        let (low, high_byte) = bytes.split_at(GROUP);
-        for (i, (out, low)) in out
-            .chunks_exact_mut(high_byte.len())
-            .zip(low.chunks_exact(high_byte.len()))
-            .enumerate()
-        {
-            for ((out, &low), &high_byte) in out.iter_mut().zip(low).zip(high_byte) {
-                let high = i16::from(high_byte >> (i * BITS) & (u8::MAX >> (8 - BITS))) << 8;
-                *out = (i16::from(low) | high).wrapping_sub(packing_offset(BITS));
-            }
-        }
-    }
-}
-
-/// Computes the dot products of a packed row with `columns` without unpacking the row to memory.
-/// Returns `None` if the CPU lacks the required instructions.
-#[must_use]
-pub fn packed_dots<const BITS: usize, const BYTES: usize, const C: usize>(
-    bytes: &[u8],
-    columns: [&[[i16; GROUP]]; C],
-) -> Option<[i32; C]> {
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("avx2") {
-        // SAFETY: AVX2 support was just detected.
-        return Some(unsafe { bits::dots::<BITS, BYTES, C>(bytes, columns) });
-    }
-    let _ = (bytes, columns);
-    None
-}
-
 /// Returns the dot product of `a` and `b` as a wrapping 32-bit sum.
 #[inline(always)]
 pub fn dot(a: &[i16], b: &[i16]) -> i32 {
@@ -248,20 +269,6 @@ pub fn dot(a: &[i16], b: &[i16]) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn check_packed_kernels<const BITS: usize, const BYTES: usize>() {
-        let bytes: Vec<u8> = (0..3 * BYTES)
-            .map(|i| (i.wrapping_mul(2_654_435_761) >> 9) as u8)
-            .collect();
-        let mut results = [[[7i16; GROUP]; 3]; 2];
-        unpack_scalar::<BITS, BYTES>(&bytes, &mut results[0]);
-        unpack::<BITS, BYTES>(&bytes, &mut results[1]);
-        assert_eq!(results[0], results[1]);
-        let columns = [&[[i16::MIN; GROUP]; 3], &results[0]];
-        let expected = columns.map(|column| dot(results[0].as_flattened(), column.as_flattened()));
-        let dots = packed_dots::<BITS, BYTES, 2>(&bytes, columns.map(|column| &column[..]));
-        assert!(dots.is_none_or(|dots| dots == expected));
-    }
 
     /// On a CPU with AVX-512, only this test runs the `avx2_pair` kernel.
     #[test]
@@ -286,10 +293,33 @@ mod tests {
     }
 
     #[test]
-    fn simd_unpacking_matches_scalar_unpacking() {
-        check_packed_kernels::<2, 80>();
-        check_packed_kernels::<4, 96>();
-        check_packed_kernels::<8, 128>();
+    fn four_dot_products_together_equal_each_alone() {
+        let value = |i: usize| (i.wrapping_mul(2_654_435_761) % 20_011) as f32 / 977.0 - 10.0;
+        for length in [1, 8, 61] {
+            let values: Vec<f32> = (0..5 * length).map(value).collect();
+            let rows = [1, 2, 3, 4].map(|r| &values[r * length..][..length]);
+            let other = &values[..length];
+            let alone = rows.map(|row| crate::calibrate::dot(row, other));
+            assert_eq!(row_dots(rows, other), alone);
+        }
+    }
+
+    #[test]
+    fn released_group_format_still_unpacks_and_multiplies() {
+        // With two high bits, weight 17 has them in bits 2 and 3 of the second byte after the low
+        // bytes. The stored numbers are the weights plus 512.
+        let mut bytes = [0u8; 80];
+        bytes[17] = 5;
+        bytes[GROUP + 1] = 0b1100;
+        let mut expected = [-512; GROUP];
+        expected[17] = 261;
+        let mut weights = [[7; GROUP]];
+        unpack::<2, 80>(&bytes, &mut weights);
+        assert_eq!(weights, [expected]);
+        assert_eq!(
+            packed_dots::<2, 80, 1>(&bytes, [&[[2; GROUP]]]),
+            Some([2 * (261 - 63 * 512)])
+        );
     }
 
     #[test]
@@ -308,6 +338,7 @@ mod tests {
             (5, 9, 64),
             (16, 3, 100),
             (7, 8, 33),
+            (17, 19, 34),
         ] {
             let values =
                 |n: usize, from: usize| (from..from + n * length).map(value).collect::<Vec<i16>>();

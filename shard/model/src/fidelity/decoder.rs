@@ -54,11 +54,12 @@ pub(crate) struct DecoderTotals {
 }
 
 /// Comparison of the two models' predictions at one position.
+#[derive(Debug, PartialEq)]
 pub(super) struct PositionComparison {
-    agrees: bool,
-    float_loss: f64,
-    integer_loss: f64,
-    divergence: f64,
+    pub agrees: bool,
+    pub float_loss: f64,
+    pub integer_loss: f64,
+    pub divergence: f64,
 }
 
 impl PositionComparison {

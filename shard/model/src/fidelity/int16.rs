@@ -3,15 +3,15 @@
 //! subtracting each position's mean. The same is done for the residual stream of a model with
 //! LayerNorm.
 
-use super::decoder::{DecoderTotals, PositionComparison, stream_cosine};
-use super::{FidelityError, cosine};
+use super::FidelityError;
+use super::decoder::{DecoderTotals, stream_cosine};
+use super::logits::LogitPair;
 use crate::graph::decoder::{DecoderGraph, DecoderLayer};
 use crate::graph::decoder_float as float;
 use crate::import::DecoderConfig;
 use crate::infer::InferError;
 use crate::infer::int16::{self as integer, padded_rows};
 use crate::weights::{IntegerModel, SegmentWeights};
-use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 
@@ -135,18 +135,11 @@ impl DecoderTotals {
                     .collect::<Result<_, _>>()?,
             );
         }
-        stream_pairs.iter().try_for_each(|streams| {
-            self.add_logits(
-                graph,
-                descriptor,
-                segment(descriptor.layers.len() + 1)?,
-                fraction,
-                streams,
-            )
-        })
+        let head = segment(descriptor.layers.len() + 1)?;
+        self.add_logits(graph, descriptor, head, fraction, &stream_pairs)
     }
 
-    /// Adds the logits of a text that has passed all layers; `fraction` is the number of fraction
+    /// Adds the logits of texts that have passed all layers; `fraction` is the number of fraction
     /// bits of an integer logit.
     pub fn add_logits(
         &mut self,
@@ -154,54 +147,29 @@ impl DecoderTotals {
         descriptor: &Int16Model,
         weights: &SegmentWeights,
         fraction: i32,
-        streams: &StreamPair,
+        texts: &[StreamPair],
     ) -> Result<(), FidelityError> {
-        let config = &graph.config;
-        let ids = &streams.input.ids;
-        let head = integer::head(descriptor, weights, &streams.integer, &streams.input)?;
-        let float = float::logits(
-            graph,
-            &streams.float,
-            streams.input.tokens(),
-            &mut |_, _, _, _| (),
-        )?;
-        let row_stride = head.u.len() / config.width;
-        let unit = 2f64.powi(-fraction);
-        let compare_position = |(t, row): (usize, &[f32])| {
-            let logit = |j: usize| {
-                i64::from(head.acc[j * row_stride + t])
-                    + i64::from(descriptor.head.bias.get(j).copied().unwrap_or(0))
-            };
-            let real = (0..row.len()).map(|j| logit(j) as f64 * unit);
-            let integer: Vec<f64> = real
-                .map(|y| config.logit_cap.map_or(y, |c| c * libm::tanh(y / c)))
-                .collect();
-            let mean = |sum: f64| sum / row.len() as f64;
-            let means = [
-                mean(row.iter().map(|&v| f64::from(v)).sum()),
-                mean(integer.iter().sum()),
-            ];
-            let centre_pair =
-                |(&a, &b): (&f32, &f64)| ((f64::from(a) - means[0]) as f32, (b - means[1]) as f32);
-            (
-                PositionComparison::new(row, &integer, ids[t + 1]),
-                cosine(row.iter().zip(&integer).map(centre_pair)),
-            )
-        };
-        let comparisons: Vec<(PositionComparison, f64)> = float
-            .par_chunks_exact(config.vocab)
-            .enumerate()
-            .map(compare_position)
-            .collect();
-        comparisons
-            .iter()
-            .for_each(|(position, _)| self.add_position(position));
-        self.add_logit_cosines(
-            &comparisons
-                .into_iter()
-                .map(|(_, cosine)| cosine)
-                .collect::<Vec<_>>(),
-        );
+        let float_head = graph.head().map_err(crate::graph::FloatError::from)?;
+        for text in texts {
+            let integer =
+                integer::head_accumulators(descriptor, weights, &text.integer, &text.input)?;
+            let float = float::logits_by_id(graph, &float_head, &text.float, text.input.tokens())?;
+            let comparisons = LogitPair {
+                next_ids: &text.input.ids[1..],
+                float: &float,
+                integer: &integer,
+                integer_stride: integer.len() / descriptor.head_outputs(),
+                bias: &descriptor.head.bias,
+                unit: 2f64.powi(-fraction),
+                cap: graph.config.logit_cap,
+            }
+            .compare();
+            for comparison in &comparisons {
+                self.add_position(&comparison.prediction);
+            }
+            let cosines: Vec<f64> = comparisons.iter().map(|c| c.cosine).collect();
+            self.add_logit_cosines(&cosines);
+        }
         Ok(())
     }
 }

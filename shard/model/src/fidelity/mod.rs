@@ -4,6 +4,7 @@
 pub(crate) mod decoder;
 mod gate;
 pub(crate) mod int16;
+mod logits;
 
 pub use decoder::{DecoderFidelity, measure_decoder};
 pub use gate::LowFidelity;
@@ -277,6 +278,11 @@ fn cosine(pairs: impl Iterator<Item = (f32, f32)>) -> f64 {
         aa += a * a;
         bb += b * b;
     }
+    cosine_from_sums(ab, aa, bb)
+}
+
+/// Returns the cosine of two vectors `a` and `b` from their three dot products.
+fn cosine_from_sums(ab: f64, aa: f64, bb: f64) -> f64 {
     if aa == 0.0 && bb == 0.0 {
         1.0
     } else {

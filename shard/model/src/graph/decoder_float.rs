@@ -5,11 +5,13 @@
 //! many inputs can read a layer once and pass each input through [`layer`]. Empty input, ids
 //! outside the vocabulary and more tokens than positions are rejected.
 
+use super::attention::causal_attention;
 use super::decoder::{DecoderGraph, DecoderLayer};
 use super::float::FloatError;
 use super::matmul::PackedMatrix;
 use crate::import::{DecoderConfig, HiddenAct, ImportError};
 use crate::tables::gelu;
+use crate::vector::exp_in_place;
 use obelysk_parallel::prelude::*;
 use std::f64::consts::FRAC_2_PI;
 
@@ -17,6 +19,8 @@ use std::f64::consts::FRAC_2_PI;
 pub const FINAL: usize = usize::MAX;
 /// Number of head weights held in memory at once: 64 MiB, regardless of the vocabulary size.
 const HEAD_CHUNK_VALUES: usize = 1 << 24;
+/// Number of activations that are computed together. They stay in the L1 cache.
+const ACTIVATION_BLOCK: usize = 512;
 
 /// An intermediate tensor that is passed to an observer. Each variant gives its number of channels,
 /// where `d` is the hidden width. Values are laid out as `channels x tokens`, token fastest.
@@ -195,13 +199,7 @@ pub fn logits(
     observer: &mut Observer,
 ) -> Result<Vec<f32>, FloatError> {
     let config = &graph.config;
-    let normed = norm(
-        config,
-        x,
-        &graph.final_norm()?,
-        graph.final_norm_bias()?.as_deref(),
-        tokens,
-    );
+    let normed = final_norm(graph, x, tokens)?;
     observer(FINAL, Stage::FinalNorm, &normed, tokens);
     let packed = PackedMatrix::new(&normed, tokens);
     let rows_per_chunk = (HEAD_CHUNK_VALUES / config.width).max(1);
@@ -210,10 +208,7 @@ pub fn logits(
         let part = graph.head_rows(from..config.vocab.min(from + rows_per_chunk))?;
         rows.extend(packed.apply_weights(&part, None));
     }
-    if let Some(cap) = config.logit_cap {
-        rows.par_iter_mut()
-            .for_each(|v| *v = (cap * libm::tanh(f64::from(*v) / cap)) as f32);
-    }
+    cap_logits(config, &mut rows);
     observer(FINAL, Stage::Logits, &rows, tokens);
     let mut out = vec![0f32; rows.len()];
     out.par_chunks_exact_mut(config.vocab)
@@ -224,6 +219,33 @@ pub fn logits(
                 .for_each(|(o, v)| *o = *v);
         });
     Ok(out)
+}
+
+/// Like [`logits`], for a caller that has read the whole `head`. Returns `vocab x tokens` values.
+pub(crate) fn logits_by_id(
+    graph: &DecoderGraph,
+    head: &[f32],
+    x: &[f32],
+    tokens: usize,
+) -> Result<Vec<f32>, FloatError> {
+    let normed = final_norm(graph, x, tokens)?;
+    let mut logits = PackedMatrix::new(&normed, tokens).apply_weights(head, None);
+    cap_logits(&graph.config, &mut logits);
+    Ok(logits)
+}
+
+fn final_norm(graph: &DecoderGraph, x: &[f32], tokens: usize) -> Result<Vec<f32>, FloatError> {
+    let gain = graph.final_norm()?;
+    let bias = graph.final_norm_bias()?;
+    Ok(norm(&graph.config, x, &gain, bias.as_deref(), tokens))
+}
+
+fn cap_logits(config: &DecoderConfig, logits: &mut [f32]) {
+    if let Some(cap) = config.logit_cap {
+        logits
+            .par_iter_mut()
+            .for_each(|v| *v = (cap * libm::tanh(f64::from(*v) / cap)) as f32);
+    }
 }
 
 fn check_token_count(config: &DecoderConfig, tokens: usize) -> Result<(), FloatError> {
@@ -306,8 +328,8 @@ fn down_input(
     let packed = PackedMatrix::new(&normed, tokens);
     let mut gate = packed.apply_weights(&weights.gate, weights.gate_bias.as_deref());
     observe(Stage::GatePre, &gate);
-    gate.par_iter_mut()
-        .for_each(|v| *v = activate(config.activation, f64::from(*v)) as f32);
+    gate.par_chunks_mut(ACTIVATION_BLOCK)
+        .for_each(|values| activate(config.activation, values));
     observe(Stage::Gate, &gate);
     if config.gated {
         let up = packed.apply_weights(&weights.up, None);
@@ -336,14 +358,32 @@ fn feed_forward_block(
     out
 }
 
-fn activate(kind: HiddenAct, x: f64) -> f64 {
-    match kind {
-        HiddenAct::Gelu => gelu(x),
-        HiddenAct::Silu => x / (1.0 + libm::exp(-x)),
+/// Applies the activation function in place to at most [`ACTIVATION_BLOCK`] values.
+fn activate(kind: HiddenAct, values: &mut [f32]) {
+    let scalar: fn(f64) -> f64 = match kind {
+        HiddenAct::Silu => return silu(values),
+        HiddenAct::Gelu => gelu,
         HiddenAct::GeluTanh => {
-            0.5 * x * (1.0 + libm::tanh(FRAC_2_PI.sqrt() * (x + 0.044_715 * x * x * x)))
+            |x| 0.5 * x * (1.0 + libm::tanh(FRAC_2_PI.sqrt() * (x + 0.044_715 * x * x * x)))
         }
+    };
+    for v in values {
+        *v = scalar(f64::from(*v)) as f32;
     }
+}
+
+/// Computes `x / (1 + exp(-x))` in place for at most [`ACTIVATION_BLOCK`] values.
+fn silu(values: &mut [f32]) {
+    let mut exponentials = [0f64; ACTIVATION_BLOCK];
+    crate::wide!({
+        for (e, &v) in exponentials.iter_mut().zip(values.iter()) {
+            *e = -f64::from(v);
+        }
+        exp_in_place(&mut exponentials[..values.len()]);
+        for (v, e) in values.iter_mut().zip(&exponentials) {
+            *v = (f64::from(*v) / (1.0 + e)) as f32;
+        }
+    });
 }
 
 /// Computes `x / rms(x) * gain + bias` for each token. For LayerNorm, the mean is subtracted first.
@@ -434,89 +474,6 @@ fn apply_head_norm_and_rotary(
                 *b = (y * cos + x * sin) as f32;
             }
         });
-}
-
-/// Computes causal attention of each query head over the keys of its group, limited to the last
-/// `window` keys.
-fn causal_attention(
-    config: &DecoderConfig,
-    window: Option<usize>,
-    [q, k, v]: [&[f32]; 3],
-    tokens: usize,
-) -> Vec<f32> {
-    let per_head = config.head_dim * tokens;
-    let mut out = vec![0f32; q.len()];
-    out.par_chunks_exact_mut(per_head)
-        .enumerate()
-        .for_each(|(h, out)| {
-            let kv_head = h / config.group();
-            let q = &q[h * per_head..][..per_head];
-            let k = &k[kv_head * per_head..][..per_head];
-            let v = &v[kv_head * per_head..][..per_head];
-            let mut weights = vec![0f64; tokens];
-            crate::wide!(for i in 0..tokens {
-                let from = window.map_or(0, |w| (i + 1).saturating_sub(w));
-                let weights = &mut weights[from..=i];
-                attention_weights(
-                    config,
-                    weights,
-                    q[i..].iter().step_by(tokens),
-                    k.chunks_exact(tokens).map(|row| &row[from..=i]),
-                );
-                let total: f64 = weights.iter().sum();
-                for (out, v) in out.chunks_exact_mut(tokens).zip(v.chunks_exact(tokens)) {
-                    out[i] = (dot(weights, &v[from..=i]) / total) as f32;
-                }
-            });
-        });
-    out
-}
-
-/// Computes `exp(score - largest score)` of one query with each visible key. `query` and `keys`
-/// iterate over channels.
-#[inline(always)]
-fn attention_weights<'a>(
-    config: &DecoderConfig,
-    weights: &mut [f64],
-    query: impl Iterator<Item = &'a f32>,
-    keys: impl Iterator<Item = &'a [f32]>,
-) {
-    weights.fill(0.0);
-    for (&q, keys) in query.zip(keys) {
-        let q = f64::from(q) * config.attention_scale;
-        weights
-            .iter_mut()
-            .zip(keys)
-            .for_each(|(w, &k)| *w += q * f64::from(k));
-    }
-    if let Some(cap) = config.score_cap {
-        weights
-            .iter_mut()
-            .for_each(|w| *w = cap * libm::tanh(*w / cap));
-    }
-    let max = weights.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-    weights.iter_mut().for_each(|w| *w = libm::exp(*w - max));
-}
-
-/// Computes a dot product with four partial sums, so that the loop vectorises without reordering
-/// any sum.
-#[inline(always)]
-fn dot(a: &[f64], b: &[f32]) -> f64 {
-    let mut sums = [0f64; 4];
-    let a4 = a.chunks_exact(4);
-    let b4 = b.chunks_exact(4);
-    let remainder_sum: f64 = a4
-        .remainder()
-        .iter()
-        .zip(b4.remainder())
-        .map(|(a, &b)| a * f64::from(b))
-        .sum();
-    for (a, b) in a4.zip(b4) {
-        for (s, (a, &b)) in sums.iter_mut().zip(a.iter().zip(b)) {
-            *s += a * f64::from(b);
-        }
-    }
-    sums.iter().sum::<f64>() + remainder_sum
 }
 
 impl From<ImportError> for FloatError {

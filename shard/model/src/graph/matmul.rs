@@ -94,11 +94,11 @@ impl PackedMatrix {
                 for (weight, out) in groups {
                     let row = |r: usize| &weight[r * self.inputs + from..r * self.inputs + to];
                     if weight.len() == TILE_ROWS * self.inputs {
-                        self.add_tile(
-                            tile,
-                            &float_dots::<TILE_ROWS, TILE>(std::array::from_fn(row), panel),
-                            out,
-                        );
+                        let mut rows = [&[][..]; TILE_ROWS];
+                        for (r, slot) in rows.iter_mut().enumerate() {
+                            *slot = row(r);
+                        }
+                        self.add_tile(tile, &float_dots::<TILE_ROWS, TILE>(rows, panel), out);
                         continue;
                     }
                     for (r, out) in out.chunks_mut(self.tokens).enumerate() {
@@ -112,12 +112,16 @@ impl PackedMatrix {
     #[inline(always)]
     fn add_tile<const TILE: usize>(&self, tile: usize, sums: &[[f32; TILE]], out: &mut [f32]) {
         let from = tile * TILE;
-        for (sums, row) in sums.iter().zip(out.chunks_exact_mut(self.tokens)) {
-            let to = self.tokens.min(from + TILE);
-            row[from..to]
-                .iter_mut()
-                .zip(sums)
-                .for_each(|(o, s)| *o += s);
+        for (r, sums) in sums.iter().enumerate() {
+            let row = &mut out[r * self.tokens..][from..self.tokens];
+            if let Some(row) = row.first_chunk_mut::<TILE>() {
+                // Adding to a copy lets the compiler use whole registers.
+                let mut totals = *row;
+                totals.iter_mut().zip(sums).for_each(|(t, s)| *t += s);
+                *row = totals;
+            } else {
+                row.iter_mut().zip(sums).for_each(|(o, s)| *o += s);
+            }
         }
     }
 }

@@ -5,6 +5,7 @@
 //! matrix, token fastest. The list does not assume an architecture: the quantiser matches the
 //! pattern that it supports, and reports any other by name.
 
+mod attention;
 mod bert;
 pub mod decoder;
 pub mod decoder_float;

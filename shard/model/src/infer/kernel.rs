@@ -6,28 +6,49 @@
 
 use super::multiplier;
 use crate::vector::dot_products;
+use crate::vector::panels::{Panels, Products};
 use crate::weights::Matrix;
 use crate::wide;
 use obelysk_parallel::prelude::*;
 
 /// Matrix rows (outputs) per task. Their weights are widened to 16 bits once and stay in the L2
 /// cache.
-const ROWS_PER_TASK: usize = 16;
+const ROWS_PER_TASK: usize = 32;
 /// Columns transposed per task, which is half a cache line of each input's values.
 const COLUMNS_PER_TASK: usize = 16;
 
 /// Computes the matrix product `out[n][t] = sum_k matrix[n][k] x[k][t]`, for output `n`, input `k`
 /// and token `t`.
-///
-/// On the CPU it uses dot products of contiguous 16-bit values, because a single instruction
-/// multiplies two pairs of them and adds the results.
 pub fn accumulate(matrix: &Matrix, x: &[i16], t_pad: usize) -> Vec<i32> {
     multiplier::product(matrix, x, t_pad).unwrap_or_else(|| accumulate_on_cpu(matrix, x, t_pad))
 }
 
 fn accumulate_on_cpu(matrix: &Matrix, x: &[i16], t_pad: usize) -> Vec<i32> {
     let inputs = matrix.inputs.max(1);
-    let columns = transpose(x, t_pad, inputs);
+    if !Panels::suit(t_pad, inputs) {
+        let columns = transpose(x, t_pad, inputs);
+        return map_rows(matrix, t_pad, &|weights, out| {
+            dot_products(weights, &columns, inputs, out, t_pad);
+        });
+    }
+    let panels = Panels::from_columns(x, t_pad);
+    map_rows(matrix, t_pad, &|weights, values| {
+        let mut out = Products {
+            values,
+            row_stride: t_pad,
+            vector_stride: 1,
+        };
+        panels.add_products(weights, &mut out);
+    })
+}
+
+/// Calls `multiply` in parallel with the 16-bit weights of some rows and their zeroed outputs, and
+/// returns all outputs.
+fn map_rows(
+    matrix: &Matrix,
+    t_pad: usize,
+    multiply: &(impl Fn(&[i16], &mut [i32]) + Sync),
+) -> Vec<i32> {
     let mut out = vec![0i32; matrix.outputs * t_pad];
     out.par_chunks_mut(ROWS_PER_TASK * t_pad)
         .enumerate()
@@ -37,7 +58,7 @@ fn accumulate_on_cpu(matrix: &Matrix, x: &[i16], t_pad: usize) -> Vec<i32> {
                 task * ROWS_PER_TASK..matrix.outputs.min((task + 1) * ROWS_PER_TASK),
                 widened_weights,
             );
-            dot_products(widened_weights, &columns, inputs, rows, t_pad);
+            multiply(widened_weights, rows);
         });
     out
 }

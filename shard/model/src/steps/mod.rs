@@ -250,9 +250,7 @@ impl Steps {
         let mut chunks = plan.read_test_streams(layer_index, streams)?;
         if !plan.is_layer(segment) {
             let mut totals = DecoderTotals::default();
-            chunks.iter().try_for_each(|chunk| {
-                totals.add_logits(&self.graph, &descriptor, weights, logit_fraction, chunk)
-            })?;
+            totals.add_logits(&self.graph, &descriptor, weights, logit_fraction, &chunks)?;
             return Ok(MeasureOutput {
                 streams: Vec::new(),
                 statistics: plan.write_totals(&totals),

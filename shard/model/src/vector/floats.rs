@@ -66,6 +66,43 @@ dots!(
     _mm512_add_ps
 );
 
+/// Computes four sums of `lanes[j] * factors[j][i]`, one for each `i`, for each of 8 lanes.
+#[target_feature(enable = "avx2")]
+pub(super) fn panel_dots(lanes: &[[f64; 8]], factors: &[[f64; 4]]) -> [[f64; 8]; 4] {
+    use std::arch::x86_64::{__m256d, _mm256_add_pd, _mm256_mul_pd, _mm256_set1_pd};
+    use std::mem::transmute;
+    let mut sums = [[_mm256_set1_pd(0.0); 2]; 4];
+    for (lanes, factors) in lanes.iter().zip(factors) {
+        // SAFETY: two `__m256d` vectors consist of exactly eight f64 values.
+        let values = unsafe { transmute::<[f64; 8], [__m256d; 2]>(*lanes) };
+        for i in 0..4 {
+            let factor = _mm256_set1_pd(factors[i]);
+            for half in 0..2 {
+                sums[i][half] = _mm256_add_pd(sums[i][half], _mm256_mul_pd(values[half], factor));
+            }
+        }
+    }
+    // SAFETY: two `__m256d` vectors consist of exactly eight f64 values.
+    unsafe { transmute::<[[__m256d; 2]; 4], [[f64; 8]; 4]>(sums) }
+}
+
+/// Computes eight interleaved partial sums of the dot product of `other` with each of four rows.
+#[target_feature(enable = "avx2")]
+pub(super) fn partial_row_dots(rows: [&[[f32; 8]]; 4], other: &[[f32; 8]]) -> [[f32; 8]; 4] {
+    use std::arch::x86_64::{__m256, _mm256_add_ps, _mm256_mul_ps, _mm256_set1_ps};
+    use std::mem::transmute;
+    let mut sums = [_mm256_set1_ps(0.0); 4];
+    for (at, values) in other.iter().enumerate() {
+        for r in 0..4 {
+            // SAFETY: an `__m256` vector consists of exactly eight f32 values.
+            let [a, b] = unsafe { transmute::<[[f32; 8]; 2], [__m256; 2]>([rows[r][at], *values]) };
+            sums[r] = _mm256_add_ps(sums[r], _mm256_mul_ps(a, b));
+        }
+    }
+    // SAFETY: an `__m256` vector consists of exactly eight f32 values.
+    unsafe { transmute::<[__m256; 4], [[f32; 8]; 4]>(sums) }
+}
+
 /// Computes four interleaved partial sums of `lanes[j] * factors[j]` for each of 8 lanes.
 #[target_feature(enable = "avx2")]
 pub(super) fn partial_lane_dots(lanes: &[[[f64; 8]; 4]], factors: &[[f64; 4]]) -> [[f64; 8]; 4] {

@@ -148,7 +148,7 @@ kernel!(
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx2")]
-fn add_eight(sum: __m256i, a: __m256i, b: __m256i) -> __m256i {
+pub fn add_eight(sum: __m256i, a: __m256i, b: __m256i) -> __m256i {
     _mm256_add_epi32(sum, _mm256_madd_epi16(a, b))
 }
 
@@ -156,7 +156,7 @@ fn add_eight(sum: __m256i, a: __m256i, b: __m256i) -> __m256i {
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx2")]
-pub fn eight(v: __m256i) -> i32 {
+fn eight(v: __m256i) -> i32 {
     let v = _mm_add_epi32(_mm256_castsi256_si128(v), _mm256_extracti128_si256::<1>(v));
     let v = _mm_add_epi32(v, _mm_shuffle_epi32::<0b01_00_11_10>(v));
     _mm_cvtsi128_si32(_mm_add_epi32(v, _mm_shuffle_epi32::<0b10_11_00_01>(v)))
@@ -175,7 +175,7 @@ fn add_sixteen(sum: __m512i, a: __m512i, b: __m512i) -> __m512i {
 #[cfg(target_arch = "aarch64")]
 #[inline]
 #[target_feature(enable = "neon")]
-fn add_both([first, last]: [int32x4_t; 2], a: int16x8_t, b: int16x8_t) -> [int32x4_t; 2] {
+pub fn add_both([first, last]: [int32x4_t; 2], a: int16x8_t, b: int16x8_t) -> [int32x4_t; 2] {
     [
         vmlal_s16(first, vget_low_s16(a), vget_low_s16(b)),
         vmlal_high_s16(last, a, b),

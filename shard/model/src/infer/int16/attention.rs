@@ -147,12 +147,11 @@ pub(super) fn attention(
                     visible,
                     key_range.clone(),
                 );
-                let values: Vec<i16> = (0..dim)
-                    .flat_map(|c| {
-                        &v[v_layout.channel(head % kv_heads, c) * rows..][key_range.clone()]
-                    })
-                    .copied()
-                    .collect();
+                let mut values = Vec::with_capacity(dim * key_range.len());
+                for c in 0..dim {
+                    let channel = &v[v_layout.channel(head % kv_heads, c) * rows..];
+                    values.extend_from_slice(&channel[key_range.clone()]);
+                }
                 dot_products(
                     &values,
                     &weights,

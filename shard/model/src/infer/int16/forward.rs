@@ -27,6 +27,7 @@ use obelysk_protocol::circuit::int16::{
 };
 use obelysk_protocol::circuit::sampling::Noise;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
+use std::sync::Arc;
 
 /// Runs the embedding segment.
 ///
@@ -447,6 +448,35 @@ pub(super) fn gated_product(activation: i32, up: i16, shift: u8) -> i32 {
         >> shift
 }
 
+/// Returns the accumulators of [`head`], without selecting tokens.
+pub(crate) fn head_accumulators(
+    descriptor: &Int16Model,
+    weights: &SegmentWeights,
+    x: &[i32],
+    input: &PublicInput,
+) -> Result<Vec<i32>, InferError> {
+    shape::check_input(descriptor, input)?;
+    let rows = padded_rows(input);
+    shape::check_head(descriptor, weights, x, rows)?;
+    let checked: Vec<u32> = input.checked().iter().map(|c| c.row).collect();
+    let head_rows = TokenBlocks::blocks(checked.len()).rows();
+    let u = select_rows(
+        &norm(&descriptor.head.norm, x, rows).u,
+        rows,
+        &checked,
+        head_rows,
+    );
+    let mut acc = accumulate(&weights.matrices[0], &u, head_rows);
+    let biases = Biases::from_weights(weights);
+    add_hidden_biases(
+        &mut acc,
+        biases.hidden(Bias::Head),
+        head_rows,
+        checked.len(),
+    );
+    Ok(acc)
+}
+
 /// Adds each output's hidden bias to the first `real_rows` of its `rows` accumulators.
 fn add_hidden_biases(acc: &mut [i32], hidden_bias: &[i32], rows: usize, real_rows: usize) {
     for (acc, &bias) in acc.chunks_exact_mut(rows).zip(hidden_bias) {
@@ -493,28 +523,34 @@ pub(super) fn project_qkv(
     if !descriptor.rotates() {
         return (qkv, [Vec::new(), Vec::new()]);
     }
+    // Treat all rows as a single block.
+    let tables = rope_tables(
+        &descriptor.frequencies,
+        positions,
+        positions.len().next_power_of_two().trailing_zeros() as usize,
+        descriptor.qk_part_log(),
+    );
     let rotated = [(descriptor.heads, 0), (descriptor.kv_heads, 1)]
-        .map(|(heads, i)| rotate_heads(descriptor, heads, &qkv[i].y, positions));
+        .map(|(heads, i)| rotate_heads(descriptor, heads, &qkv[i].y, &tables[0]));
     (qkv, rotated)
 }
 
-/// Applies the rotary embedding (RoPE) to the queries or keys `y`.
-fn rotate_heads(descriptor: &Int16Model, heads: u32, y: &[i16], positions: &[u32]) -> Vec<i16> {
-    let rows = positions.len();
+/// Applies the rotary embedding (RoPE) to the queries or keys `y`. `rotations` has the cosines and
+/// sines of each part of a head.
+fn rotate_heads(
+    descriptor: &Int16Model,
+    heads: u32,
+    y: &[i16],
+    rotations: &[[Arc<Vec<i32>>; 2]],
+) -> Vec<i16> {
+    let rows = y.len() / (heads as usize * descriptor.head_dim as usize);
     let part_log = descriptor.qk_part_log();
     let half = descriptor.head_dim as usize / 2;
     let layout = HeadLayout::new(descriptor, heads, part_log);
-    // Treat all rows as a single block.
-    let rotations = rope_tables(
-        &descriptor.frequencies,
-        positions,
-        rows.next_power_of_two().trailing_zeros() as usize,
-        part_log,
-    );
     let mut out = vec![0i16; y.len()];
     for head in 0..heads as usize {
         for j in 0..half {
-            let [cos, sin] = &rotations[0][j >> part_log];
+            let [cos, sin] = &rotations[j >> part_log];
             let at = (j & ((1 << part_log) - 1)) * rows;
             let a = layout.channel(head, j) * rows;
             let b = layout.channel(head, j + half) * rows;
@@ -615,16 +651,25 @@ fn add_branch(
     v: &[i32],
     rows: usize,
 ) -> ResidualAddTrace {
-    let split_limbs = |row: &[i32]| {
-        let limb = |i: usize| row.iter().map(move |&v| limbs(spec, v)[i]);
-        limb(0).chain(limb(1)).collect::<Vec<i16>>()
-    };
-    let split: Vec<i16> = v.par_chunks_exact(rows).concat_map(split_limbs);
+    let mut split = vec![0i16; 2 * v.len()];
+    split
+        .par_chunks_exact_mut(2 * rows)
+        .zip(v.par_chunks_exact(rows))
+        .for_each(|(out, v)| {
+            let (low, high) = out.split_at_mut(rows);
+            crate::wide!(for ((low, high), &v) in low.iter_mut().zip(high).zip(v) {
+                [*low, *high] = limbs(spec, v);
+            });
+        });
     let mut acc = accumulate(matrix, &split, 2 * rows);
     acc.chunks_exact_mut(2 * rows)
         .zip(hidden_bias)
         .for_each(|(acc, &bias)| add_hidden_biases(&mut acc[rows..], &[bias], rows, rows));
-    let mut out = ResidualAddTrace::default();
+    let mut out = ResidualAddTrace {
+        low: Vec::with_capacity(x.len()),
+        high: Vec::with_capacity(x.len()),
+        x: Vec::with_capacity(x.len()),
+    };
     for (n, (acc, x)) in acc
         .chunks_exact(2 * rows)
         .zip(x.chunks_exact(rows))

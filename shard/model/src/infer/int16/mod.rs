@@ -23,6 +23,7 @@ use crate::weights::{IntegerModel, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
+pub(crate) use forward::head_accumulators;
 pub use forward::{embed, head, layer, normalised_stream};
 pub use trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,

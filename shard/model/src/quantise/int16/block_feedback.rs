@@ -4,6 +4,7 @@
 //! blocks, so time and memory grow only linearly with their number.
 
 use super::super::feedback::{Feedback, LANES};
+use crate::vector::row_dots;
 use obelysk_parallel::prelude::*;
 
 /// Maximum number of inputs in a block. Errors are compensated only within a block.
@@ -64,15 +65,7 @@ impl BlockFeedback {
                 .skip(block_index)
                 .step_by(block_count)
                 .collect();
-            let mut products = vec![0f64; inputs.len() * inputs.len()];
-            products
-                .par_chunks_exact_mut(inputs.len().max(1))
-                .enumerate()
-                .for_each(|(i, out)| {
-                    crate::wide!(for (out, &j) in out.iter_mut().zip(&inputs[..=i]) {
-                        *out = dot_over_sequences(&rows[inputs[i]], &rows[j]);
-                    });
-                });
+            let products = lower_products(&rows, &inputs);
             let feedback = Feedback::new(&products, inputs.len());
             Block { inputs, feedback }
         };
@@ -144,6 +137,34 @@ fn weighted_input(sequences: &[Vec<f32>], weights: &[Vec<f64>], k: usize) -> Vec
             .collect()
     };
     sequences.iter().zip(weights).map(weigh_sequence).collect()
+}
+
+/// Returns a square matrix whose lower triangle holds [`dot_over_sequences`] for each pair of
+/// `inputs`. The other entries are unspecified.
+fn lower_products(rows: &[Vec<Vec<f32>>], inputs: &[usize]) -> Vec<f64> {
+    let count = inputs.len();
+    let mut products = vec![0f64; count * count];
+    products
+        .par_chunks_mut(4 * count.max(1))
+        .enumerate()
+        .for_each(|(task, out)| {
+            // Rows beyond the last input repeat it.
+            let tile = [0, 1, 2, 3].map(|r| inputs[(4 * task + r).min(count - 1)]);
+            for sequence in 0..rows[tile[0]].len() {
+                let tile = tile.map(|input| &rows[input][sequence][..]);
+                crate::wide!(
+                    for (j, &other) in inputs.iter().enumerate().take(4 * task + 4) {
+                        let dots = row_dots(tile, &rows[other][sequence]);
+                        for (r, dot) in dots.into_iter().enumerate() {
+                            if let Some(product) = out.get_mut(r * count + j) {
+                                *product += f64::from(dot);
+                            }
+                        }
+                    }
+                );
+            }
+        });
+    products
 }
 
 /// Returns the dot product of two inputs over all sequences. The summation order depends only on
