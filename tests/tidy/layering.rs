@@ -14,6 +14,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-test-support",
         "obelysk-files",
         "obelysk-protocol",
+        "obelysk-text",
         "obelysk-verify",
         "obelysk-parallel",
         "obelysk-poseidon",

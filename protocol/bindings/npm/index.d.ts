@@ -25,6 +25,60 @@ export interface Accepted extends Statement {
   digest: string;
   /** Ways in which the prover could have influenced the answer. Show them with the result. */
   warnings: string[];
+  /** Decoders only: how each completion compares with the model's own choices. */
+  scores: Score[];
+}
+
+/** One token of a completion. Gaps and log-probabilities are in nats. */
+export interface TokenScore {
+  id: number;
+  /** The token that the model would have chosen here. */
+  choice: number;
+  /** The logit of `choice` minus that of `id`. */
+  gap: number;
+  /** The token's log-probability, if the proof states it. */
+  logprob: number | null;
+  /** The likeliest tokens, if the proof states them. */
+  top: [id: number, logprob: number][];
+}
+
+export interface Score {
+  /** Whether every token is the model's own choice. */
+  exact: boolean;
+  exactTokens: number;
+  /** The least tolerance that admits the completion, if any does. */
+  leastTolerance: number | null;
+  largestGap: number;
+  gapSum: number;
+  /** The completion's log-probability, if the proof states it. */
+  logprob: number | null;
+  /** A bound on the error of each token's log-probability. */
+  logprobError: number | null;
+  perplexity: number | null;
+  /** The top-k and top-p with which the completion was sampled, if it had either. */
+  topK: number | null;
+  topP: number | null;
+  tokens: TokenScore[];
+}
+
+/** The decoded texts of one sequence. An encoder's input is one prompt without a completion. */
+export interface Texts {
+  /** The prompt with its special tokens, or `null` if the proof hides it. */
+  prompt: string | null;
+  /** The completion without its end token, or `null` if the proof hides it. */
+  completion: string | null;
+  /** Whether tokenising `prompt` gives back exactly its proved ids. */
+  exact: boolean;
+  /** How the completion ends, if it is visible and the model id covers the end tokens. */
+  end: "ended" | "cut_off" | "goes_on" | null;
+  /** The part of `completion` that each of its tokens adds. */
+  pieces: string[];
+}
+
+export interface AcceptedTexts extends Accepted {
+  texts: Texts[];
+  /** The text of each token that `scores` names as another choice or in `top`, by its id. */
+  tokenTexts: Record<number, string>;
 }
 
 export interface VerifyOptions {
@@ -40,6 +94,30 @@ export interface VerifyOptions {
   hidden?: boolean;
   /** You, or somebody you trust, ran `obelysk model check` on this registration. Removes the warning about it. */
   weightsChecked?: boolean;
+  /** Accept tokens within this gap, in nats, of the model's own choice. Never take it from the prover. Default: exact answers only. */
+  tolerance?: number;
+  /** Accept any completion, with a warning: the proof then shows only how the model scores it. */
+  scored?: boolean;
+  /** Require sampling from this many likeliest tokens. */
+  topK?: number;
+  /** Require sampling from the likeliest tokens that have this much probability together. */
+  topP?: number;
+}
+
+/** The texts apply to `sequence`, or else to the first sequence. An unknown option, or a text that is `null` or `undefined`, is an error. */
+export interface TextOptions extends VerifyOptions {
+  /** Require this prompt, tokenised without a chat template. */
+  prompt?: string;
+  /** Require this conversation, rendered with the model's chat template. */
+  messages?: { role: string; content: string }[];
+  /** Require this completion. */
+  completion?: string;
+  /** The request's stop sequences: `completion` ends where the first of them begins. */
+  stop?: string | string[];
+  /** Require that the completion ends with its end token. Without `sequence`, all completions must. */
+  ended?: boolean;
+  /** Encoders: require this input. */
+  text?: string;
 }
 
 /** The unverified contents of a proof's header. */
@@ -64,11 +142,31 @@ export interface Verifier {
    * @throws {Rejected} if the bytes are not a proof
    */
   inspect(proof: Bytes): Header;
+  /**
+   * Returns a verifier that also compares and decodes texts.
+   * @param files the contents of those `MODEL_FILES` that the model has, by name; in Node also the path of their folder
+   * @param module the compiled `obelysk_text.wasm`, if it cannot be fetched from this script's folder
+   */
+  withFiles(files: Record<string, Bytes | undefined> | string, module?: WebAssembly.Module | Promise<WebAssembly.Module>): Promise<TextVerifier>;
 }
+
+export interface TextVerifier extends Pick<Verifier, "modelId" | "inspect"> {
+  /**
+   * Verifies a proof and the expected texts.
+   * @throws {Rejected} with the reason
+   * @throws {Error} for invalid options, and for files that the model id does not cover
+   */
+  verify(proof: Bytes, options?: TextOptions): AcceptedTexts;
+}
+
+/** The files that `withFiles` reads, as far as the model has them. */
+export const MODEL_FILES: readonly string[];
 
 /** The verifier rejected the proof. The message gives the reason. */
 export class Rejected extends Error {
   name: "Rejected";
+  /** The proof is valid, but its tokens are further from the model's own choices than the tolerance allows. */
+  inexact: boolean;
 }
 
 /**

@@ -1,4 +1,4 @@
-// Verifies Obelysk proofs. This is a thin wrapper: all verification happens in `obelysk_verify.wasm`.
+// Verifies Obelysk proofs. This is a thin wrapper: `obelysk_verify.wasm` verifies proofs, and `obelysk_text.wasm` compares texts.
 
 const LENGTH_BYTES = 4;
 
@@ -7,6 +7,20 @@ export class Rejected extends Error {
   name = "Rejected";
 }
 
+/** The files that `withFiles` reads, as far as the model has them. */
+export const MODEL_FILES = Object.freeze([
+  "manifest.json",
+  "tokenizer.json",
+  "tokenizer_config.json",
+  "chat_template.jinja",
+  "generation_config.json",
+  "config.json",
+]);
+
+const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored"];
+const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", "topK", "topP"];
+const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
+
 /**
  * Creates a verifier for one model's proofs.
  * @param registration the contents of the model's `registered.obr` file
@@ -14,29 +28,86 @@ export class Rejected extends Error {
  */
 export async function createVerifier(registration, module) {
   const registrationBytes = bytesOf(registration, "the registration").slice();
-  const compiled = await (module ?? loadModule());
-  const verifier = new Verifier(compiled, await WebAssembly.instantiate(compiled), registrationBytes);
-  const { model_id: modelId } = verifier.invoke("obelysk_model", registrationBytes);
-  return Object.freeze({
-    modelId,
-    verify: (proof, options = {}) => verifier.verify(bytesOf(proof, "the proof"), optionBytes(options)),
-    inspect: (proof) => camelCaseKeys(verifier.invoke("obelysk_inspect", bytesOf(proof, "the proof"))),
-  });
-}
+  const proofs = await Library.of(module ?? loadModule(new URL("./obelysk_verify.wasm", import.meta.url)));
+  const { model_id: modelId, manifest } = proofs.invoke("obelysk_model", registrationBytes);
+  const inspect = (proof) => camelCaseKeys(proofs.invoke("obelysk_inspect", bytesOf(proof, "the proof")));
 
-class Verifier {
-  #compiled;
-  #instance;
-  #registration;
-
-  constructor(compiled, instance, registration) {
-    this.#compiled = compiled;
-    this.#instance = instance;
-    this.#registration = registration;
+  function verify(proof, options = {}) {
+    const unchecked = TEXT_OPTIONS.find((name) => name in options);
+    if (unchecked) throw new TypeError(`${unchecked} needs the model's tokenizer: use the verifier that withFiles returns`);
+    return camelCaseKeys(proofs.invoke("obelysk_verify_with_options", registrationBytes, bytesOf(proof, "the proof"), optionBytes(options)));
   }
 
-  verify(proof, options) {
-    return camelCaseKeys(this.invoke("obelysk_verify_with_options", this.#registration, proof, options));
+  async function withFiles(files, textModule) {
+    const { listing, contents } = concatenate(files);
+    const texts = await Library.of(textModule ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
+    function verifyTexts(proof, options = {}) {
+      const { expected, others } = splitOptions(options);
+      const accepted = verify(proof, others);
+      const { ids, sequences, scores } = accepted;
+      const request = { manifest, files: listing, ids, sequences, expected, named_ids: namedIds(scores), time: Math.floor(Date.now() / 1000) };
+      const checked = texts.invoke("obelysk_check_texts", new TextEncoder().encode(JSON.stringify(request)), contents);
+      return { ...accepted, texts: checked.texts, tokenTexts: checked.token_texts, warnings: [...accepted.warnings, ...checked.warnings] };
+    }
+    return Object.freeze({ modelId, verify: verifyTexts, inspect });
+  }
+
+  return Object.freeze({ modelId, verify, inspect, withFiles });
+}
+
+/** Copies the model's files into one block, and lists their names and lengths. */
+function concatenate(files) {
+  const names = MODEL_FILES.filter((name) => files[name] !== undefined);
+  const parts = names.map((name) => bytesOf(files[name], name));
+  const contents = new Uint8Array(parts.reduce((sum, part) => sum + part.length, 0));
+  let offset = 0;
+  for (const part of parts) {
+    contents.set(part, offset);
+    offset += part.length;
+  }
+  return { listing: names.map((name, i) => ({ name, bytes: parts[i].length })), contents };
+}
+
+/** Separates the expected texts from the options that concern the proof. */
+function splitOptions(options) {
+  const expected = {};
+  const others = {};
+  for (const [name, value] of Object.entries(options)) {
+    // A misspelt name or a missing value must not skip a comparison.
+    if (TEXT_OPTIONS.includes(name)) {
+      if (value === undefined || value === null) throw new TypeError(`${name} is ${value}: give a value, or leave the option out`);
+      expected[name] = name === "stop" ? [value].flat() : value;
+    } else if (FLAG_OPTIONS.includes(name) || NUMBER_OPTIONS.includes(name)) {
+      others[name] = value;
+    } else {
+      throw new TypeError(`there is no option ${name}`);
+    }
+  }
+  if (others.sequence !== undefined && others.sequence !== null) {
+    expected.sequence = Number(others.sequence);
+  } else if (!expected.ended && ["prompt", "messages", "completion"].some((name) => name in expected)) {
+    // As in `obelysk verify`, the other requirements apply to the sequence whose texts are compared.
+    others.sequence = 0;
+  }
+  return { expected, others };
+}
+
+/** Returns the tokens that the scores name beside the proved ones. */
+function namedIds(scores) {
+  const tokens = scores.flatMap((score) => score.tokens);
+  return [...new Set(tokens.flatMap(({ id, choice, top }) => [...(choice === id ? [] : [choice]), ...top.map(([likely]) => likely)]))];
+}
+
+/** One WebAssembly module and its instance. */
+class Library {
+  #compiled;
+  #instance;
+
+  static async of(module) {
+    const library = new Library();
+    library.#compiled = await module;
+    library.#instance = await WebAssembly.instantiate(library.#compiled);
+    return library;
   }
 
   /** Calls a WebAssembly function with byte strings. Returns its result, or throws the error that it reports. */
@@ -50,7 +121,7 @@ class Verifier {
       this.#instance = undefined;
       throw new Error(`the verifier crashed, so nothing is proved: ${cause.message}`, { cause });
     }
-    if (result.reason !== undefined) throw new Rejected(result.reason);
+    if (result.reason !== undefined) throw Object.assign(new Rejected(result.reason), { inexact: result.inexact === true });
     if (result.unusable !== undefined) throw new Error(result.unusable);
     return result;
   }
@@ -73,23 +144,27 @@ function call(exports, name, inputs) {
 }
 
 /** Encodes the options for the module, which validates their values. */
-function optionBytes({ drawn, hidden, weightsChecked = false, temperature, seed, sequence }) {
-  // The string "false" must not remove a warning.
-  if (typeof weightsChecked !== "boolean") throw new TypeError("weightsChecked must be true or false");
-  const flags = Object.entries({ drawn, hidden, weights_checked: weightsChecked });
-  const words = flags.filter(([, set]) => set).map(([name]) => name);
-  for (const [name, value] of Object.entries({ temperature, seed, sequence })) {
+function optionBytes(options) {
+  // The string "false" must not remove a warning or admit an answer.
+  for (const name of ["weightsChecked", "scored"]) {
+    if (options[name] !== undefined && typeof options[name] !== "boolean") throw new TypeError(`${name} must be true or false`);
+  }
+  const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+  const words = FLAG_OPTIONS.filter((name) => options[name]).map(snakeCase);
+  for (const name of NUMBER_OPTIONS) {
+    const value = options[name];
     if (value === undefined || value === null) continue;
     if (typeof value !== "number" && typeof value !== "bigint") throw new TypeError(`${name} must be a number`);
-    words.push(`${name}=${value}`);
+    words.push(`${snakeCase(name)}=${value}`);
   }
   return new TextEncoder().encode(words.join(" "));
 }
 
-/** Converts the keys of a result from snake_case to camelCase. */
+/** Converts the keys of a result and of its scores from snake_case to camelCase. */
 function camelCaseKeys(result) {
   const camel = (key) => key.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
-  return Object.fromEntries(Object.entries(result).map(([key, value]) => [camel(key), value]));
+  const convert = ([key, value]) => [camel(key), key === "scores" ? value.map(camelCaseKeys) : value];
+  return Object.fromEntries(Object.entries(result).map(convert));
 }
 
 function bytesOf(value, what) {
@@ -98,19 +173,22 @@ function bytesOf(value, what) {
   throw new TypeError(`${what} must be an ArrayBuffer or a view of one, such as Uint8Array`);
 }
 
-let fetching;
+const modules = new Map();
 
-/** Fetches and compiles the WebAssembly module once. After a failure, the next call retries. */
-function loadModule() {
-  fetching ??= fetchModule().catch((error) => {
-    fetching = undefined;
-    throw error;
-  });
-  return fetching;
+/** Fetches and compiles a WebAssembly module once. After a failure, the next call retries. */
+function loadModule(url) {
+  if (!modules.has(url.href)) {
+    const forget = (error) => {
+      modules.delete(url.href);
+      throw error;
+    };
+    modules.set(url.href, fetchModule(url).catch(forget));
+  }
+  return modules.get(url.href);
 }
 
-async function fetchModule() {
-  const response = await fetch(new URL("./obelysk_verify.wasm", import.meta.url));
+async function fetchModule(url) {
+  const response = await fetch(url);
   if (!response.ok) throw new Error(`${response.url}: ${response.status} ${response.statusText}`);
   // Streaming compilation needs the application/wasm content type, which many servers do not send.
   return WebAssembly.compile(await response.arrayBuffer());

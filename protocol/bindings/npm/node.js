@@ -1,13 +1,34 @@
-// Entry point for Node, which reads the WebAssembly module from disk instead of fetching it.
+// Entry point for Node, which reads the WebAssembly modules from disk instead of fetching them.
 
 import { readFile } from "node:fs/promises";
-import { createVerifier as create } from "./index.js";
+import { join } from "node:path";
+import { MODEL_FILES, createVerifier as create } from "./index.js";
 
-export { Rejected } from "./index.js";
+export { MODEL_FILES, Rejected } from "./index.js";
 
-let compiling;
+const modules = new Map();
 
-export function createVerifier(registration, module) {
-  compiling ??= readFile(new URL("./obelysk_verify.wasm", import.meta.url)).then((bytes) => WebAssembly.compile(bytes));
-  return create(registration, module ?? compiling);
+function loadModule(name) {
+  if (!modules.has(name)) modules.set(name, readFile(new URL(name, import.meta.url)).then((bytes) => WebAssembly.compile(bytes)));
+  return modules.get(name);
+}
+
+/** Reads those of the model's files that a folder has. */
+async function readFolder(folder) {
+  const files = {};
+  for (const name of MODEL_FILES) {
+    try {
+      files[name] = await readFile(join(folder, name));
+    } catch (error) {
+      if (error.code !== "ENOENT") throw error;
+    }
+  }
+  return files;
+}
+
+export async function createVerifier(registration, module) {
+  const verifier = await create(registration, module ?? loadModule("./obelysk_verify.wasm"));
+  const withFiles = async (files, textModule) =>
+    verifier.withFiles(typeof files === "string" ? await readFolder(files) : files, textModule ?? loadModule("./obelysk_text.wasm"));
+  return Object.freeze({ ...verifier, withFiles });
 }

@@ -8,11 +8,26 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
+mod json;
+#[cfg(feature = "proofs")]
 mod options;
+#[cfg(feature = "proofs")]
+mod proofs;
+#[cfg(feature = "proofs")]
 mod response;
+#[cfg(feature = "text")]
+mod text;
 
+#[cfg(feature = "proofs")]
+pub use proofs::{
+    obelysk_inspect, obelysk_model, obelysk_verify, obelysk_verify_hidden,
+    obelysk_verify_hidden_with_draws, obelysk_verify_with_draws, obelysk_verify_with_options,
+};
+#[cfg(feature = "proofs")]
 pub use response::{inspect, model, verify, verify_hidden, verify_with_draws, verify_with_options};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+#[cfg(feature = "text")]
+pub use text::obelysk_check_texts;
 
 /// Size of a response's length prefix.
 const PREFIX_BYTES: usize = size_of::<u32>();
@@ -43,139 +58,8 @@ pub unsafe extern "C" fn obelysk_free(block: *mut u8, len: usize) {
     }
 }
 
-/// Verifies a proof with options given as UTF-8 text; see [`verify_with_options`].
+/// Borrows the caller's bytes. A null pointer gives an empty slice.
 ///
-/// # Safety
-/// Each pointer must be valid for reads of its length, and the bytes must not be modified during
-/// the call.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_verify_with_options(
-    registration: *const u8,
-    registration_len: usize,
-    proof: *const u8,
-    proof_len: usize,
-    options: *const u8,
-    options_len: usize,
-) -> *mut u8 {
-    // SAFETY: the caller guarantees that all three pointers are valid for their lengths.
-    let [registration, proof, options] = unsafe {
-        [
-            slice_from_raw(registration, registration_len),
-            slice_from_raw(proof, proof_len),
-            slice_from_raw(options, options_len),
-        ]
-    };
-    respond(|| verify_with_options(registration, proof, &String::from_utf8_lossy(options)))
-}
-
-/// Verifies a proof against a registered model; see [`verify`].
-///
-/// # Safety
-/// Both pointers must be valid for reads of their lengths, and the bytes must not be modified
-/// during the call.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_verify(
-    registration: *const u8,
-    registration_len: usize,
-    proof: *const u8,
-    proof_len: usize,
-) -> *mut u8 {
-    // SAFETY: the caller guarantees that both pointers are valid for their lengths.
-    let (registration, proof) = unsafe {
-        (
-            slice_from_raw(registration, registration_len),
-            slice_from_raw(proof, proof_len),
-        )
-    };
-    respond(|| verify(registration, proof))
-}
-
-/// Verifies a proof that may have sampled completions; see [`verify_with_draws`].
-///
-/// # Safety
-/// The same requirements as for [`obelysk_verify`] apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_verify_with_draws(
-    registration: *const u8,
-    registration_len: usize,
-    proof: *const u8,
-    proof_len: usize,
-) -> *mut u8 {
-    // SAFETY: the caller guarantees that both pointers are valid for their lengths.
-    let (registration, proof) = unsafe {
-        (
-            slice_from_raw(registration, registration_len),
-            slice_from_raw(proof, proof_len),
-        )
-    };
-    respond(|| verify_with_draws(registration, proof))
-}
-
-/// Verifies a proof that may hide prompts or completions; see [`verify_hidden`].
-///
-/// # Safety
-/// The same requirements as for [`obelysk_verify`] apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_verify_hidden(
-    registration: *const u8,
-    registration_len: usize,
-    proof: *const u8,
-    proof_len: usize,
-) -> *mut u8 {
-    // SAFETY: the caller guarantees that both pointers are valid for their lengths.
-    let (registration, proof) = unsafe {
-        (
-            slice_from_raw(registration, registration_len),
-            slice_from_raw(proof, proof_len),
-        )
-    };
-    respond(|| verify_hidden(registration, proof, false))
-}
-
-/// Verifies a proof that may hide text and may have sampled completions; see [`verify_hidden`].
-///
-/// # Safety
-/// The same requirements as for [`obelysk_verify`] apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_verify_hidden_with_draws(
-    registration: *const u8,
-    registration_len: usize,
-    proof: *const u8,
-    proof_len: usize,
-) -> *mut u8 {
-    // SAFETY: the caller guarantees that both pointers are valid for their lengths.
-    let (registration, proof) = unsafe {
-        (
-            slice_from_raw(registration, registration_len),
-            slice_from_raw(proof, proof_len),
-        )
-    };
-    respond(|| verify_hidden(registration, proof, true))
-}
-
-/// Returns the claims in a proof's header without verifying them; see [`inspect`].
-///
-/// # Safety
-/// The pointer must be valid for reads of `len` bytes, which must not be modified during the call.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_inspect(proof: *const u8, len: usize) -> *mut u8 {
-    // SAFETY: the caller guarantees that the pointer is valid for `len` bytes.
-    let proof = unsafe { slice_from_raw(proof, len) };
-    respond(|| inspect(proof))
-}
-
-/// Returns the model id and hash suite of a registration; see [`model`].
-///
-/// # Safety
-/// The pointer must be valid for reads of `len` bytes, which must not be modified during the call.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn obelysk_model(registration: *const u8, len: usize) -> *mut u8 {
-    // SAFETY: the caller guarantees that the pointer is valid for `len` bytes.
-    let registration = unsafe { slice_from_raw(registration, len) };
-    respond(|| model(registration))
-}
-
-/// Borrows the caller's bytes. A null pointer gives an empty slice. ¶
 /// # Safety
 /// Unless it is null, `pointer` must be valid for reads of `len` bytes, which must not be modified
 /// while the slice is in use.
@@ -195,7 +79,8 @@ fn respond(call: impl FnOnce() -> String) -> *mut u8 {
             .downcast_ref::<&str>()
             .copied()
             .or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        response::failure(message.unwrap_or("no panic message"))
+        // A `failure` is neither an acceptance nor a rejection.
+        json::message_object("failure", &message.unwrap_or("no panic message"))
     });
     let mut block = Vec::with_capacity(PREFIX_BYTES + json.len());
     // The length is far below 4 GiB, because no list in a response is longer than those in a proof.

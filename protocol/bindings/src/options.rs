@@ -3,8 +3,9 @@
 //!
 //! The options have the same meaning and limits as the flags of `obelysk verify`.
 
+use obelysk_protocol::circuit::lists::{Truncation, TruncationError};
 use obelysk_protocol::verifier::verdict::temperature_parts;
-use obelysk_protocol::verifier::{SamplingPolicy, VerifyOptions};
+use obelysk_protocol::verifier::{SamplingPolicy, ToleranceError, VerifyOptions};
 
 /// The reason why the options are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +20,14 @@ pub(crate) enum OptionError {
     ConflictingSampling,
     #[error("seed needs a temperature")]
     SeedWithoutTemperature,
+    #[error("top_p must be a number, not {0}")]
+    TopP(String),
+    #[error("top_k and top_p need a temperature")]
+    TruncationWithoutTemperature,
+    #[error(transparent)]
+    Tolerance(#[from] ToleranceError),
+    #[error(transparent)]
+    Truncation(#[from] TruncationError),
 }
 
 /// Parses space-separated options. The error names the invalid option.
@@ -27,12 +36,25 @@ pub(crate) fn parse(text: &str) -> Result<VerifyOptions, OptionError> {
     let mut accepts_sampled = false;
     let mut temperature = None;
     let mut seed = None;
+    let mut top_k = None;
+    let mut top_p = None;
     for option in text.split_ascii_whitespace() {
         match option.split_once('=') {
-            // `drawn` accepts completions that were sampled with any temperature and seed.
+            // `drawn` accepts completions that were sampled with any temperature, seed, top-k and
+            // top-p.
             None if option == "drawn" => accepts_sampled = true,
             None if option == "hidden" => options = options.hidden_text(true),
             None if option == "weights_checked" => options = options.weights_checked(true),
+            None if option == "scored" => options = options.scored(true),
+            Some(("tolerance", value)) => options = options.tolerance(value.parse()?),
+            Some(("top_k", value)) => top_k = Some(parse_integer("top_k", value)?),
+            Some(("top_p", value)) => {
+                top_p = Some(
+                    value
+                        .parse()
+                        .map_err(|_| OptionError::TopP(value.to_owned()))?,
+                )
+            }
             Some(("temperature", value)) => {
                 // `temperature_parts` converts the temperature to an integer number of thousandths.
                 let invalid = || OptionError::Temperature(value.to_owned());
@@ -58,7 +80,14 @@ pub(crate) fn parse(text: &str) -> Result<VerifyOptions, OptionError> {
         None if accepts_sampled => SamplingPolicy::Any,
         None => SamplingPolicy::Greedy,
     };
-    Ok(options.sampling(sampling))
+    let truncation = Truncation::new(top_k, top_p)?;
+    if truncation.is_some() && temperature.is_none() {
+        return Err(OptionError::TruncationWithoutTemperature);
+    }
+    Ok(options
+        .sampling(sampling)
+        .truncation(truncation)
+        .any_truncation(accepts_sampled))
 }
 
 fn parse_integer<T: std::str::FromStr>(name: &'static str, value: &str) -> Result<T, OptionError> {

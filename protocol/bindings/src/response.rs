@@ -1,23 +1,23 @@
 //! Formats the verifier's responses as JSON, with the same keys as `obelysk verify --json` and
 //! `obelysk inspect --json`.
-//!
-//! The JSON is written by hand: it holds only numbers, hex digits and simple strings, which does
-//! not justify shipping a JSON library with every web page that verifies.
 
+use crate::json::{add_field, close_object, json_array, json_string, message_object, open_object};
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{self, Verdict};
-use std::fmt::{Display, Write as _};
+use obelysk_protocol::verifier::{
+    self, CompletionScore, Rejection, TokenLogprob, TokenScore, Tolerance, Verdict,
+};
 
 /// Verifies a proof. The response is the proved statement with its `warnings`, the `reason` for a
 /// rejection, or an `unusable` message if the registration or the options are invalid.
 ///
 /// `options` is a space-separated list of: `drawn` (accept sampled completions), `hidden`,
-/// `weights_checked`, `temperature=T`, `seed=N`, `sequence=N`.
+/// `weights_checked`, `scored`, `temperature=T`, `seed=N`, `top_k=K`, `top_p=P`, `sequence=N`,
+/// `tolerance=T`. A rejection also has `inexact` if the proof is valid, but outside the tolerance.
 #[must_use]
 pub fn verify_with_options(registration: &[u8], proof: &[u8], options: &str) -> String {
     let options = match crate::options::parse(options) {
@@ -30,6 +30,11 @@ pub fn verify_with_options(registration: &[u8], proof: &[u8], options: &str) -> 
     };
     match verifier::verify(&model, proof, &options) {
         Ok(verdict) => statement_json(&verdict),
+        Err(reason @ Rejection::Inexact { .. }) => {
+            let mut out = open_object("reason", json_string(&reason.to_string()));
+            add_field(&mut out, "inexact", true);
+            close_object(out)
+        }
         Err(reason) => message_object("reason", &reason),
     }
 }
@@ -74,27 +79,33 @@ pub fn inspect(proof: &[u8]) -> String {
         "model_id",
         json_string(&hex::encode(header.model_id)),
     );
-    add_input_fields(&mut out, &header.ids, &header.sequences, &header.output);
+    // A decoder's header has token lists in this place, which mean nothing until they are verified.
+    let output = if header.sequences.is_empty() {
+        &header.output[..]
+    } else {
+        &[]
+    };
+    add_input_fields(&mut out, &header.ids, &header.sequences, output);
     close_object(out)
 }
 
-/// Returns a registered model's id and hash suite, or an `unusable` message if the registration is
-/// invalid.
+/// Returns a registered model's id, hash suite and manifest digest, or an `unusable` message if the
+/// registration is invalid.
 #[must_use]
 pub fn model(registration: &[u8]) -> String {
     match Registered::read(registration) {
         Ok(model) => {
             let mut out = open_object("model_id", json_string(&hex::encode(model.id())));
             add_field(&mut out, "suite", model.suite());
+            add_field(
+                &mut out,
+                "manifest",
+                json_string(&hex::encode(model.manifest)),
+            );
             close_object(out)
         }
         Err(error) => message_object("unusable", &error),
     }
-}
-
-/// Returns the response for a verifier that panicked. It is neither an acceptance nor a rejection.
-pub(crate) fn failure(message: &str) -> String {
-    message_object("failure", &message)
 }
 
 /// Formats the statement of an accepted proof, with its warnings.
@@ -112,6 +123,11 @@ fn statement_json(verdict: &Verdict) -> String {
         &accepted.ids,
         &accepted.sequences,
         &accepted.output,
+    );
+    add_field(
+        &mut out,
+        "scores",
+        json_array(verdict.scores().iter().map(score_json)),
     );
     add_field(
         &mut out,
@@ -172,45 +188,59 @@ fn sampling_json(params: Sampling) -> String {
     close_object(out)
 }
 
-/// Begins a JSON object with its first field.
-fn open_object(key: &str, value: impl Display) -> String {
-    format!("{{\"{key}\":{value}")
+fn score_json(score: &CompletionScore) -> String {
+    let truncation = score.truncation();
+    let mut out = open_object("exact", score.is_exact());
+    add_field(&mut out, "exact_tokens", score.exact_tokens());
+    add_field(
+        &mut out,
+        "least_tolerance",
+        optional_number(score.least_tolerance().map(Tolerance::nats)),
+    );
+    add_field(&mut out, "largest_gap", score.largest_gap());
+    add_field(&mut out, "gap_sum", score.gap_sum());
+    add_field(&mut out, "logprob", optional_number(score.logprob()));
+    add_field(
+        &mut out,
+        "logprob_error",
+        optional_number(score.logprob_error()),
+    );
+    add_field(&mut out, "perplexity", optional_number(score.perplexity()));
+    add_field(
+        &mut out,
+        "top_k",
+        optional_number(truncation.map(|cut| f64::from(cut.top_k()))),
+    );
+    add_field(
+        &mut out,
+        "top_p",
+        optional_number(truncation.map(|cut| cut.top_p())),
+    );
+    add_field(
+        &mut out,
+        "tokens",
+        json_array(score.tokens().iter().map(token_json)),
+    );
+    close_object(out)
 }
 
-fn add_field(out: &mut String, key: &str, value: impl Display) {
-    // Writing to a string does not fail.
-    let _ = write!(out, ",\"{key}\":{value}");
+fn token_json(token: &TokenScore) -> String {
+    let likely_json = |likely: &TokenLogprob| json_array([f64::from(likely.id), likely.logprob]);
+    let mut out = open_object("id", token.id);
+    add_field(&mut out, "choice", token.choice);
+    add_field(&mut out, "gap", token.gap);
+    add_field(&mut out, "logprob", optional_number(token.logprob));
+    add_field(
+        &mut out,
+        "top",
+        json_array(token.top.iter().map(likely_json)),
+    );
+    close_object(out)
 }
 
-fn close_object(mut out: String) -> String {
-    out.push('}');
-    out
-}
-
-fn message_object(key: &str, value: &impl Display) -> String {
-    close_object(open_object(key, json_string(&value.to_string())))
-}
-
-fn json_array<T: Display>(values: impl IntoIterator<Item = T>) -> String {
-    let mut out = String::from("[");
-    for (i, value) in values.into_iter().enumerate() {
-        let _ = write!(out, "{}{value}", if i == 0 { "" } else { "," });
-    }
-    out.push(']');
-    out
-}
-
-fn json_string(text: &str) -> String {
-    let mut out = String::from("\"");
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => out.extend(['\\', c]),
-            c if c < ' ' => {
-                let _ = write!(out, "\\u{:04x}", u32::from(c));
-            }
-            c => out.push(c),
-        }
-    }
-    out.push('"');
-    out
+/// Formats a number, or `null` if there is none or JSON cannot represent it.
+fn optional_number(value: Option<f64>) -> String {
+    value
+        .filter(|value| value.is_finite())
+        .map_or_else(|| "null".to_owned(), |value| value.to_string())
 }

@@ -28,7 +28,8 @@ for (const { name, registration, proof, options: { weights_checked: weightsCheck
       return;
     }
     if (options.drawn) assert.throws(() => verifier.verify(readFileSync(proof)), /^Rejected: the proof is valid, but an answer was sampled/);
-    const { securityBits, modelId, output, ...rest } = verify();
+    const { securityBits, modelId, output, scores, ...rest } = verify();
+    assert.equal(scores.length, rest.sequences.length);
     const { security_bits: bits, model_id: id, ...expected } = verdict;
     assert.ok(Math.abs(securityBits - bits) < 1e-9, `${securityBits} and ${bits} bits`);
     assert.equal(modelId, id);
@@ -47,10 +48,10 @@ test("an invalid registration gives an error that names it", async () => {
 test("invalid options are an error, not a verdict", async () => {
   const verifier = await verifierFor(table[0].registration);
   const proof = readFileSync(table[0].proof);
-  for (const options of [{ seed: 5 }, { temperature: 3 }, { temperature: 1, seed: -1 }, { temperature: 1, drawn: true }]) {
+  for (const options of [{ seed: 5 }, { temperature: 3 }, { temperature: 1, seed: -1 }, { temperature: 1, drawn: true }, { tolerance: -1 }, { tolerance: NaN }, { topK: 5 }]) {
     assert.throws(() => verifier.verify(proof, options), { name: "Error" });
   }
-  for (const options of [{ weightsChecked: "false" }, { temperature: "1 weights_checked" }]) {
+  for (const options of [{ weightsChecked: "false" }, { temperature: "1 weights_checked" }, { scored: "false" }, { tolerance: "1" }, { prompt: "Hi" }]) {
     assert.throws(() => verifier.verify(proof, options), TypeError);
   }
 });

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 import obelysk
 
 TABLE: list[dict[str, Any]] = json.loads(Path(os.environ["OBELYSK_TABLE"]).read_text())
+TEXTS: list[dict[str, Any]] = json.loads(Path(os.environ["OBELYSK_TEXTS"]).read_text())
 
 
 class Verdicts(unittest.TestCase):
@@ -39,9 +40,34 @@ class Verdicts(unittest.TestCase):
                 sampling = [drawn and drawn._asdict() for drawn in accepted.sampling]
                 found = asdict(accepted) | {"sequences": [list(pair) for pair in accepted.sequences], "sampling": sampling}
                 self.assertEqual(bool(found.pop("output")), not accepted.sequences)
+                self.assertEqual(len(found.pop("scores")), len(accepted.sequences))
+                self.assertEqual((found.pop("texts"), found.pop("token_texts")), ([], {}))
                 self.assertEqual(found, row["verdict"])
                 self.assertEqual(obelysk.model_id(registration) != accepted.model_id, row["name"].startswith("older proof"))
                 self.assertEqual(obelysk.inspect(memoryview(proof)).ids, accepted.ids)
+
+    def test_texts_get_the_verdicts_of_the_native_program(self) -> None:
+        """Expected texts, tolerances and changed model files give the same outcome."""
+        for row in TEXTS:
+            proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
+            options = row["options"] | {"files": row["folder"]}
+            with self.subTest(row["name"]):
+                if "unusable" in row:
+                    with self.assertRaisesRegex(ValueError, row["unusable"]):
+                        obelysk.verify(proof, registration, **options)
+                elif "reason" in row:
+                    with self.assertRaises(obelysk.Rejected) as rejected:
+                        obelysk.verify(proof, registration, **options)
+                    self.assertEqual(str(rejected.exception), row["reason"])
+                    self.assertEqual(rejected.exception.inexact, "tolerance" in row["reason"])
+                else:
+                    accepted = obelysk.verify(proof, registration, **options)
+                    found = [{"prompt": t.prompt, "completion": t.completion, "end": t.end} for t in accepted.texts]
+                    self.assertEqual(found, row["texts"])
+                    self.assertEqual(len(accepted.warnings), len(row["warnings"]))
+                    self.assertEqual(sum(s.gap_sum for s in accepted.scores), sum(s["gap_sum"] for s in row["scores"] or []))
+                    choices = {token.choice for score in accepted.scores for token in score.tokens if token.choice != token.id}
+                    self.assertLessEqual(choices, accepted.token_texts.keys())
 
     def test_invalid_options_are_an_error(self) -> None:
         """Invalid options raise ValueError or TypeError, not Rejected."""
@@ -52,6 +78,10 @@ class Verdicts(unittest.TestCase):
             (ValueError, {"temperature": float("nan")}),
             (ValueError, {"temperature": 1, "seed": -1}),
             (ValueError, {"temperature": 1, "drawn": True}),
+            (ValueError, {"tolerance": -1}),
+            (ValueError, {"top_k": 5}),
+            (ValueError, {"prompt": "Hi"}),
+            (TypeError, {"scored": "false"}),
             (TypeError, {"weights_checked": "false"}),
             (TypeError, {"temperature": "1 weights_checked"}),
         ]

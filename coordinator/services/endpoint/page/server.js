@@ -1,6 +1,8 @@
 // API client of the demo page. The API key, if the server needs one, is stored until the tab closes.
 
 const KEY = "obelysk-key";
+/** How long a request for a proof's state waits. It is short, so that the progress keeps moving. */
+const POLL_SECONDS = 2;
 
 /** A failed request, with its HTTP status (0 if there was no response) and a message for the user. */
 export class RequestError extends Error {
@@ -22,7 +24,8 @@ async function request(path, options = {}) {
   let response;
   try {
     response = await fetch(path, { ...options, headers });
-  } catch {
+  } catch (error) {
+    if (options.signal?.aborted) throw error;
     throw new RequestError(0, "Cannot reach the server. Is `obelysk serve` still running?");
   }
   if (response.ok) return response;
@@ -33,10 +36,14 @@ async function request(path, options = {}) {
 export const json = async (path) => (await request(path)).json();
 export const bytes = async (path) => new Uint8Array(await (await request(path)).arrayBuffer());
 
-/** Sends a streaming request and yields each server-sent event. */
-export async function* stream(path, body) {
+/** Sends a streaming request. Returns its server-sent events, and the id of its proof, which is known before the answer. */
+export async function stream(path, body, signal) {
   const headers = { "content-type": "application/json" };
-  const response = await request(path, { method: "POST", headers, body: JSON.stringify({ ...body, stream: true }) });
+  const response = await request(path, { method: "POST", headers, body: JSON.stringify({ ...body, stream: true }), signal });
+  return { proofId: response.headers.get("x-obelysk-proof-id"), events: eventsOf(response) };
+}
+
+async function* eventsOf(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
   for (;;) {
@@ -54,14 +61,16 @@ export async function* stream(path, body) {
   }
 }
 
+/** Downloads a proof's file. */
+export const proofFile = (id) => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk`);
+
 /** Polls a proof and yields its state until that state is final. */
 export async function* proofStates(id) {
   let wait = 0;
   for (;;) {
-    const state = await json(`/v1/proofs/${id}?wait=${wait}`);
+    const state = await json(`/v1/proofs/${encodeURIComponent(id)}?wait=${wait}`);
     yield state;
     if (!["answering", "queued", "proving"].includes(state.state)) return;
-    // Poll more often during proving, to keep the progress bar moving.
-    wait = state.state === "proving" ? 2 : 30;
+    wait = POLL_SECONDS;
   }
 }

@@ -11,7 +11,7 @@ use axum::http::header::{
 use axum::http::{Response, StatusCode};
 
 /// Content security policy: no external resources, and no code except our scripts and the
-/// verifier's WebAssembly module.
+/// verifier's WebAssembly modules.
 const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src 'self'; script-src 'self' \
                       'wasm-unsafe-eval'; style-src 'self'; worker-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
@@ -30,17 +30,27 @@ macro_rules! file {
 const INDEX_PAGE: &[u8] = include_bytes!("../page/index.html");
 const CLUSTER_PAGE: &[u8] = include_bytes!("../page/cluster.html");
 /// Name, content type and bytes of each asset.
-const FILES: [(&str, &str, &[u8]); 8] = [
+const FILES: [(&str, &str, &[u8]); 14] = [
+    file!("answer.js", SCRIPT, "../page/answer.js"),
+    file!("chat.js", SCRIPT, "../page/chat.js"),
     file!("cluster.js", SCRIPT, "../page/cluster.js"),
+    file!("dom.js", SCRIPT, "../page/dom.js"),
     file!("icon.svg", "image/svg+xml", "../page/icon.svg"),
     file!("page.css", "text/css; charset=utf-8", "../page/page.css"),
     file!("page.js", SCRIPT, "../page/page.js"),
     file!("server.js", SCRIPT, "../page/server.js"),
+    file!("verdict.js", SCRIPT, "../page/verdict.js"),
+    file!("verifier.js", SCRIPT, "../page/verifier.js"),
     file!("worker.js", SCRIPT, "../page/worker.js"),
     file!(
         "verify/index.js",
         SCRIPT,
         "../../../../protocol/bindings/npm/index.js"
+    ),
+    file!(
+        "verify/obelysk_text.wasm",
+        "application/wasm",
+        "../../../../protocol/bindings/npm/obelysk_text.wasm"
     ),
     file!(
         "verify/obelysk_verify.wasm",

@@ -4,9 +4,24 @@
 """
 
 from ._client import Client, NotProved, RequestFailed
-from ._verifier import Accepted, Header, Rejected, Sampling, Sequence, inspect, model_id, verify
+from ._verifier import (
+    MODEL_FILES,
+    Accepted,
+    Header,
+    Rejected,
+    Sampling,
+    Score,
+    Sequence,
+    Texts,
+    TokenLogprob,
+    TokenScore,
+    inspect,
+    model_id,
+    verify,
+)
 
 __all__ = [
+    "MODEL_FILES",
     "Accepted",
     "Client",
     "Header",
@@ -14,7 +29,11 @@ __all__ = [
     "Rejected",
     "RequestFailed",
     "Sampling",
+    "Score",
     "Sequence",
+    "Texts",
+    "TokenLogprob",
+    "TokenScore",
     "inspect",
     "model_id",
     "verify",

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::import::TextTokenizer;
+use obelysk_text::chat::MAX_TEMPLATE_BYTES;
 
 /// ChatML style: turns between markers, with a default system prompt.
 const CHATML: &str = r"{%- if messages[0].role == 'system' %}
@@ -292,7 +293,7 @@ fn templates_are_found_where_publishers_put_them() {
 fn template_size_steps_and_output_are_bounded() {
     let long = "x".repeat(MAX_TEMPLATE_BYTES + 1);
     assert!(matches!(
-        ChatTemplate::new(long, BTreeMap::new()),
+        Template::new(long, BTreeMap::new()),
         Err(ChatError::Bound {
             what: "bytes of template",
             ..

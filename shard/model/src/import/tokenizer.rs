@@ -4,12 +4,14 @@
 
 mod class;
 mod file;
-mod format_v2;
+#[cfg(test)]
+mod format_v2_tests;
 mod resolve;
 mod special;
 
 use super::sentence::{SETTINGS_FILE, SentenceSettings};
 use super::{ImportError, detect_wrong_format, read_file};
+use obelysk_text::tokenizer::{self, Tokenize, format_v2};
 use std::path::Path;
 use std::sync::Arc;
 use tokenizers::Tokenizer;
@@ -78,14 +80,7 @@ impl TextTokenizer {
             },
             None => ImportError::Tokenizer(e.to_string()),
         };
-        let converted = format_v2::convert_to_v1(bytes).map_err(|reason| parse_error(&reason))?;
-        let text = std::str::from_utf8(converted.as_deref().unwrap_or(bytes))
-            .map_err(|e| parse_error(&e))?;
-        // Parse from a string: that parser is already compiled in the library, whereas the one for
-        // bytes would be compiled again in this crate.
-        let mut inner: Tokenizer = text.parse().map_err(|e| parse_error(&e))?;
-        inner.with_padding(None);
-        inner.with_truncation(None).map_err(|e| parse_error(&e))?;
+        let inner = tokenizer::parse(bytes).map_err(|e| parse_error(&e))?;
         Ok(Self {
             inner: Arc::new(inner),
             bytes: bytes.into(),
@@ -244,6 +239,20 @@ impl TextTokenizer {
             ));
         }
         files
+    }
+}
+
+impl Tokenize for TextTokenizer {
+    fn to_ids(&self, text: &str, add_special: bool) -> Option<Vec<u32>> {
+        if add_special {
+            self.encode(text).ok()
+        } else {
+            self.encode_plain(text).ok()
+        }
+    }
+
+    fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String> {
+        self.decode(ids, show_special).ok()
     }
 }
 

@@ -1,155 +1,10 @@
-//! Decodes token ids into text without hiding any of them.
-//!
-//! A tokenizer encodes a text as exactly one list of ids, but many lists decode to that text: lists
-//! with extra special tokens, with ids that have no text, or with words split differently. A model
-//! responds differently to each list, so a reader must know whether the displayed text identifies
-//! the ids exactly.
+//! Decodes token ids with a model's tokenizer, using [`obelysk_text::detokenizer`].
 
 use obelysk_model::import::TextTokenizer;
-use serde::Serialize;
-
-/// A placeholder prefix: a text that every tokenizer can encode and that does not merge with
-/// preceding text.
-const ANCHOR: &str = "a";
-
-/// The text decoded from a list of token ids.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct DecodedText {
-    /// The text. Special tokens are written out, unless the tokenizer adds them automatically when
-    /// encoding.
-    pub text: String,
-    /// Whether encoding the text gives exactly the original ids.
-    pub exact: bool,
-}
+pub use obelysk_text::detokenizer::DecodedText;
 
 /// Decodes token ids with a model's tokenizer, and checks whether the text round-trips.
-pub struct Detokenizer {
-    tokenizer: TextTokenizer,
-    /// The token ids of [`ANCHOR`].
-    anchor: Vec<u32>,
-}
-
-impl Detokenizer {
-    /// Creates a detokenizer for the given tokenizer.
-    pub fn new(tokenizer: TextTokenizer) -> Self {
-        let anchor = tokenizer.encode_plain(ANCHOR).unwrap_or_default();
-        Self { tokenizer, anchor }
-    }
-
-    /// Returns the tokenizer.
-    pub fn tokenizer(&self) -> &TextTokenizer {
-        &self.tokenizer
-    }
-
-    /// Decodes ids that start at the beginning of a text. Two different lists of ids never have the
-    /// same exact text.
-    pub fn decode_full(&self, ids: &[u32]) -> DecodedText {
-        let without_special = self.decode(ids, false);
-        if self.encodes_to(&without_special, ids) {
-            return DecodedText {
-                text: without_special,
-                exact: true,
-            };
-        }
-        let with_special = self.decode_verbose(&[], ids);
-        // The tokenizer's decoder drops a space at the start of a text, including text that follows
-        // a leading special token, so also try decoding each run separately.
-        let decoded_by_run: String = ids
-            .chunk_by(|&a, &b| !self.is_special(a) && !self.is_special(b))
-            .map(|run| self.decode_verbose(&[], run))
-            .collect();
-        let is_exact = |text: &String| {
-            self.encodes_plain_to(text, ids) && !self.round_trips_without_special(text)
-        };
-        let exact = [&with_special, &decoded_by_run]
-            .into_iter()
-            .find(|text| is_exact(text))
-            .cloned();
-        DecodedText {
-            exact: exact.is_some(),
-            text: exact.unwrap_or(with_special),
-        }
-    }
-
-    /// Decodes ids that follow the tokens in `before`, with all special tokens written out. The
-    /// decoder's special handling of the start of a text does not apply to them.
-    pub fn decode_continuation(&self, before: &[u32], ids: &[u32]) -> DecodedText {
-        let text = self.decode_verbose(before, ids);
-        let exact =
-            self.encodes_plain_to(&text, ids) || self.decode_full(&[before, ids].concat()).exact;
-        DecodedText { text, exact }
-    }
-
-    /// Returns placeholder tokens for an unknown prefix, so that the ids after them are not decoded
-    /// as the start of a text.
-    pub fn anchor(&self) -> &[u32] {
-        &self.anchor
-    }
-
-    /// Returns whether a token is special, that is, it appears in decoded text only when special
-    /// tokens are written out.
-    pub fn is_special(&self, id: u32) -> bool {
-        !self.is_unknown(id) && self.adds_no_text(id, false)
-    }
-
-    /// Returns whether an id never produces any text, because the tokenizer does not know it.
-    fn is_unknown(&self, id: u32) -> bool {
-        self.adds_no_text(id, true)
-    }
-
-    /// Returns whether appending `id` leaves the decoded text unchanged.
-    fn adds_no_text(&self, id: u32, show_special: bool) -> bool {
-        self.decode(&[&self.anchor[..], &[id]].concat(), show_special)
-            == self.decode(&self.anchor, show_special)
-    }
-
-    /// Decodes ids with special tokens written out, and with `<id N>` for ids that have no text.
-    fn decode_verbose(&self, before: &[u32], ids: &[u32]) -> String {
-        let mut text = String::new();
-        let mut context = before.to_vec();
-        for run in ids.chunk_by(|&a, &b| self.is_unknown(a) == self.is_unknown(b)) {
-            if run.first().is_some_and(|&id| self.is_unknown(id)) {
-                text.extend(run.iter().map(|id| format!("<id {id}>")));
-                continue;
-            }
-            let context_text = self.decode(&context, true);
-            context.extend(run);
-            let full_text = self.decode(&context, true);
-            // The new ids may complete a multi-byte character that the preceding ids left
-            // unfinished.
-            let new_text = full_text.strip_prefix(&context_text).or_else(|| {
-                full_text.strip_prefix(context_text.trim_end_matches(char::REPLACEMENT_CHARACTER))
-            });
-            text += &new_text.map_or_else(|| self.decode(run, true), str::to_owned);
-        }
-        text
-    }
-
-    /// Returns whether a text is also what some list of ids decodes to when special tokens are
-    /// omitted.
-    fn round_trips_without_special(&self, text: &str) -> bool {
-        self.tokenizer
-            .encode(text)
-            .is_ok_and(|ids| self.decode(&ids, false) == text)
-    }
-
-    fn encodes_to(&self, text: &str, ids: &[u32]) -> bool {
-        self.tokenizer
-            .encode(text)
-            .is_ok_and(|encoded| encoded == ids)
-    }
-
-    /// Like `encodes_to`, but without the special tokens that the tokenizer adds automatically.
-    fn encodes_plain_to(&self, text: &str, ids: &[u32]) -> bool {
-        self.tokenizer
-            .encode_plain(text)
-            .is_ok_and(|encoded| encoded == ids)
-    }
-
-    fn decode(&self, ids: &[u32], show_special: bool) -> String {
-        self.tokenizer.decode(ids, show_special).unwrap_or_default()
-    }
-}
+pub type Detokenizer = obelysk_text::detokenizer::Detokenizer<TextTokenizer>;
 
 #[cfg(test)]
 mod tests {
@@ -213,7 +68,7 @@ mod tests {
         // The ids cover special tokens, letters, letter pairs, the characters that spell a special
         // token, and an id that has no text.
         let llama = tiny_detokenizer(Family::Llama);
-        let written = llama.tokenizer.encode_plain("ab <|us").unwrap();
+        let written = llama.tokenizer().encode_plain("ab <|us").unwrap();
         let alphabet: Vec<u32> = [BOS, 1, 2, 400].into_iter().chain(written).collect();
         for (detokenizer, alphabet) in [
             (tiny_detokenizer(Family::Qwen3), alphabet.clone()),
@@ -244,7 +99,7 @@ mod tests {
     #[test]
     fn special_and_unknown_tokens_are_written_out() {
         let detokenizer = tiny_detokenizer(Family::Llama);
-        let text = detokenizer.tokenizer.encode("ab ab").unwrap();
+        let text = detokenizer.tokenizer().encode("ab ab").unwrap();
         assert_eq!(
             detokenizer.decode_full(&text),
             DecodedText {
@@ -273,7 +128,12 @@ mod tests {
         // The same letters, split into different tokens.
         let letters: Vec<u32> = "ab"
             .chars()
-            .flat_map(|c| detokenizer.tokenizer.encode_plain(&c.to_string()).unwrap())
+            .flat_map(|c| {
+                detokenizer
+                    .tokenizer()
+                    .encode_plain(&c.to_string())
+                    .unwrap()
+            })
             .collect();
         let decoded = detokenizer.decode_full(&[&[BOS], &letters[..], end].concat());
         assert_eq!(
@@ -293,7 +153,7 @@ mod tests {
     #[test]
     fn continuation_keeps_its_leading_space() {
         let detokenizer = space_prefixing_detokenizer();
-        let text = detokenizer.tokenizer.encode("a b ab").unwrap();
+        let text = detokenizer.tokenizer().encode("a b ab").unwrap();
         assert_eq!(
             detokenizer.decode_full(&text),
             DecodedText {
@@ -328,7 +188,7 @@ mod tests {
     #[test]
     fn character_split_across_tokens_is_reassembled() {
         let detokenizer = tiny_detokenizer(Family::Qwen3);
-        let ids = detokenizer.tokenizer.encode_plain("né").unwrap();
+        let ids = detokenizer.tokenizer().encode_plain("né").unwrap();
         let (before, after) = ids.split_at(2);
         assert_eq!(
             detokenizer.decode_continuation(before, after),

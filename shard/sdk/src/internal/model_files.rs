@@ -13,6 +13,7 @@ use crate::internal::model_folder::ModelFolder;
 use obelysk_model::chat::{self, ChatError, ChatTemplate};
 use obelysk_model::import::{ImportError, SentenceSettings, TextTokenizer};
 use obelysk_protocol::transcript::Digest;
+use obelysk_text::eos;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Read as _};
@@ -24,10 +25,6 @@ pub const TOKENIZER_FILE: &str = "tokenizer.json";
 /// File with an encoder's pre- and post-processing settings, present only if they differ from the
 /// defaults.
 pub const SENTENCE_FILE: &str = "sentence.json";
-/// File with the publisher's generation settings.
-const GENERATION_FILE: &str = "generation_config.json";
-/// The model's configuration file, which can also list its end-of-sequence tokens.
-const CONFIG_FILE: &str = "config.json";
 /// Files that generation needs besides the weights and tokenizer. They define the chat template,
 /// special tokens and end-of-sequence tokens.
 pub const GENERATION_FILES: [&str; 4] = obelysk_model::manifest::GENERATION_FILES;
@@ -165,16 +162,12 @@ impl ModelFiles {
     /// Returns a [`ModelFileError`] if a configuration file is invalid or does not match the
     /// manifest.
     pub fn eos_tokens(&self) -> Result<FileContent<Vec<u32>>, ModelFileError> {
-        for name in [GENERATION_FILE, CONFIG_FILE] {
+        for name in eos::FILES {
             let Some(bytes) = self.read_verified(name)? else {
                 continue;
             };
             let config: Value = self.parse_json(name, &bytes)?;
-            let id = |v: &Value| v.as_u64().and_then(|v| u32::try_from(v).ok());
-            let tokens: Vec<u32> = match config.get("eos_token_id") {
-                Some(Value::Array(list)) => list.iter().filter_map(id).collect(),
-                single => single.and_then(id).into_iter().collect(),
-            };
+            let tokens = eos::ids(&config);
             if !tokens.is_empty() {
                 return Ok(FileContent {
                     content: tokens,
@@ -308,6 +301,9 @@ impl ModelFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const GENERATION_FILE: &str = "generation_config.json";
+    const CONFIG_FILE: &str = "config.json";
 
     /// Creates a folder with the given files and a manifest that lists them.
     fn folder(files: &[(&str, &str)]) -> (tempfile::TempDir, ModelFiles) {

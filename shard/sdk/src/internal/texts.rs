@@ -5,6 +5,7 @@ use super::hidden_text::is_hidden;
 use super::model_files::{FileContent, ModelFileError, ModelFiles};
 use obelysk_model::import::{SentenceSettings, TextTokenizer};
 use obelysk_protocol::circuit::Sequence;
+pub use obelysk_text::eos::CompletionEnd;
 use serde::Serialize;
 
 /// The decoded prompt and completion of one sequence.
@@ -28,30 +29,6 @@ pub struct SequenceText {
 /// Returns whether the proof reveals both the prompt and the completion.
 fn is_fully_revealed(hidden: &[bool; 2]) -> bool {
     !hidden.contains(&true)
-}
-
-/// The way a completion ends. A proof shows that each token follows from the previous tokens, but
-/// not that generation stopped at the right point.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CompletionEnd {
-    /// The completion ended naturally: its last token is its first end-of-sequence (EOS) token.
-    Ended,
-    /// The completion has no EOS token, so it was cut off.
-    CutOff,
-    /// The completion continues after an EOS token.
-    GoesOn,
-}
-
-impl CompletionEnd {
-    /// Classifies a completion, given the model's EOS tokens.
-    pub fn classify(completion: &[u32], eos_ids: &[u32]) -> Self {
-        match completion.iter().position(|id| eos_ids.contains(id)) {
-            None => Self::CutOff,
-            Some(position) if position + 1 == completion.len() => Self::Ended,
-            Some(_) => Self::GoesOn,
-        }
-    }
 }
 
 /// The reason why a model's end-of-sequence tokens cannot be trusted.
@@ -212,23 +189,13 @@ impl TextDecoder {
         let Ok(detokenizer) = &self.detokenizer else {
             return false;
         };
-        let is_eos = |id| match &self.eos_tokens {
-            Ok(eos_tokens) if !eos_tokens.content.is_empty() => eos_tokens.content.contains(&id),
-            _ => detokenizer.is_special(id),
-        };
-        let without_eos = completion
-            .split_last()
-            .filter(|&(&last, _)| is_eos(last))
-            .map(|(_, without_eos)| without_eos);
-        [Some(completion), without_eos]
-            .into_iter()
-            .flatten()
-            .any(|ids| {
-                detokenizer
-                    .decode_continuation(decoding_context(detokenizer, prompt), ids)
-                    .text
-                    == text
-            })
+        let eos_ids = self.eos_tokens.as_ref().map_or(&[][..], |eos| &eos.content);
+        detokenizer.completion_matches(
+            decoding_context(detokenizer, prompt),
+            completion,
+            eos_ids,
+            text,
+        )
     }
 }
 

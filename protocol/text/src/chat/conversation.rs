@@ -1,7 +1,7 @@
 //! Renders conversations that need more than roles and texts: tools, tool calls and their results,
 //! template variables, and replies that the caller has begun.
 
-use super::{ChatError, ChatTemplate};
+use super::{ChatError, Template};
 use minijinja::value::{Serde, Value};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ pub struct Conversation {
     pub end: PromptEnd,
 }
 
-impl ChatTemplate {
+impl Template {
     /// Renders a conversation. If it has tools and the model has a template named `tool_use`, that
     /// template is used. A template that knows no tools may leave them out without an error.
     ///

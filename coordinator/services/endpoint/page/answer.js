@@ -1,0 +1,35 @@
+// Draws a question with its answer, and the badge that shows a verdict.
+import { element } from "./dom.js";
+
+/** A verdict's label, which opens to its details. */
+export class Badge {
+  #label = element("span", { role: "status" });
+  #details = element("div");
+  node = element("details", {}, element("summary", {}, this.#label), this.#details);
+
+  /** Shows a verdict, followed by some buttons. The elements stay, and so does the keyboard focus. */
+  show({ tone, label, summary, facts }, ...buttons) {
+    this.node.className = `badge ${tone}`;
+    this.#label.textContent = label;
+    const rows = facts.flatMap(({ name, value }) => [element("dt", {}, name), element("dd", {}, value)]);
+    this.#details.replaceChildren(element("p", {}, summary), element("dl", { hidden: rows.length === 0 }, ...rows), ...buttons);
+  }
+}
+
+/** A question and its answer. */
+export class Exchange {
+  text = element("p", { className: "text" });
+  #note = element("p", { className: "note", hidden: true });
+  reply = element("div", { className: "reply" }, this.text, this.#note);
+
+  constructor(question) {
+    this.node = element("article", { className: "turn" }, element("p", { className: "question", hidden: !question }, question), this.reply);
+  }
+
+  /** Shows the answer. A span with a title is marked. */
+  show(spans, note) {
+    this.text.replaceChildren(...spans.map(({ text, title }) => (title ? element("mark", { title }, text) : text)));
+    this.#note.textContent = note ?? "";
+    this.#note.hidden = !note;
+  }
+}

@@ -1,0 +1,157 @@
+// The conversation: sends messages, streams the answers and follows their proofs.
+//
+// Turns are stored until the tab closes. Verdicts are not: after a reload, every proof is verified again.
+import { Badge, Exchange } from "./answer.js";
+import { download, element, find, showError } from "./dom.js";
+import { proofFile, proofStates, RequestError, stream } from "./server.js";
+import { judgeTurn, pending, unverified } from "./verdict.js";
+import { verify } from "./verifier.js";
+
+/** Limits the answer: small models do not always stop, and long answers take longer to prove. */
+const MAX_TOKENS = 200;
+const HISTORY_KEY = "obelysk-chat";
+const NO_PROOF = {
+  not_asked: "This server does not prove this answer",
+  expired: "The server no longer has this proof",
+  failed: "The server failed to prove this answer",
+};
+
+/** The tolerance that the user chose. Nothing that the server sends can change it. */
+export const chosenTolerance = () => Number(find("#tolerance").value);
+
+/** One turn on the page. `turn` has what was sent and received, and is stored as JSON. */
+class TurnView {
+  #badge = new Badge();
+  #proof;
+  #verificationCount = 0;
+
+  constructor(turn) {
+    this.turn = turn;
+    this.exchange = new Exchange(turn.question);
+    this.exchange.reply.append(this.#badge.node);
+    this.#show(pending("Answering …", "The proof is made when the answer is complete."));
+    find("#chat").append(this.exchange.node);
+  }
+
+  #show(verdict) {
+    const note = this.turn.stopped ? "The answer was stopped." : verdict.note;
+    this.exchange.show(verdict.spans ?? [{ text: this.turn.text }], note);
+    const save = () => download(`${this.turn.proofId}.obk`, this.#proof.bytes);
+    this.#badge.show(verdict, ...(this.#proof ? [element("button", { className: "quiet", onclick: save }, "Download proof")] : []));
+  }
+
+  /** Waits for the proof, showing its progress, and verifies it. */
+  async follow() {
+    const waiting = "The answer is not verified until its proof has been checked in your browser.";
+    this.#show(pending("Waiting for the proof …", waiting));
+    try {
+      for await (const { state, percent, sequence, reason } of proofStates(this.turn.proofId)) {
+        if (!this.exchange.node.isConnected) return;
+        if (state === "proving") this.#badge.show(pending(`Proving … ${Number(percent)} %`, waiting));
+        else if (state === "proved") this.#proof = { sequence, bytes: await proofFile(this.turn.proofId) };
+        else if (!["answering", "queued"].includes(state)) this.#show(unverified([NO_PROOF[state] ?? "There is no proof", reason].filter(Boolean).join(": ")));
+      }
+    } catch (error) {
+      this.#show(unverified(error.message));
+    }
+    await this.verify();
+  }
+
+  /** Verifies the proof, if it has arrived, with the present tolerance. */
+  async verify() {
+    if (!this.#proof) return;
+    const number = ++this.#verificationCount;
+    this.#show(pending("Verifying …", "Your browser is checking the proof."));
+    const run = (options) => verify(this.turn.model, this.#proof.bytes, options);
+    const verdict = await judgeTurn(run, this.turn, this.#proof.sequence, chosenTolerance()).catch((error) => unverified(error.message));
+    // The tolerance may have changed meanwhile.
+    if (number === this.#verificationCount) this.#show(verdict);
+  }
+}
+
+let views = [];
+
+function save() {
+  try {
+    sessionStorage.setItem(HISTORY_KEY, JSON.stringify(views.map((view) => view.turn)));
+  } catch {
+    // The storage is full, so the chat lasts only until the next reload.
+  }
+}
+
+/** Shows the stored turns, unless the page already has some. */
+export function restore() {
+  if (views.length > 0) return;
+  views = JSON.parse(sessionStorage.getItem(HISTORY_KEY) ?? "[]").map((turn) => new TurnView(turn));
+  for (const view of views) view.follow();
+}
+
+export function clear() {
+  views = [];
+  find("#chat").replaceChildren();
+  save();
+}
+
+export function verifyAgain() {
+  for (const view of views) view.verify();
+}
+
+/** Returns the request's sampling parameters. The page chooses the seed or the nonce, so that the server cannot. */
+function samplingFor({ seed_key: key, accepts_raw_seed: acceptsSeed }, temperature) {
+  if (temperature === 0) return undefined;
+  const [seed, ...words] = crypto.getRandomValues(new Uint32Array(5));
+  // Prefer a raw seed, which this page can check.
+  return acceptsSeed ? { temperature, seed } : { temperature, seed_key: key, seed_nonce: words.map((word) => word.toString(16).padStart(8, "0")).join("") };
+}
+
+/** Streams an answer into its view. */
+async function receive({ turn, exchange }, signal) {
+  const path = turn.input.messages ? "/v1/chat/completions" : "/v1/completions";
+  const { proofId, events } = await stream(path, { model: turn.model, ...turn.input, ...turn.sampling, max_tokens: MAX_TOKENS, prove: true }, signal);
+  turn.proofId = proofId;
+  let finished = false;
+  for await (const { choices, obelysk } of events) {
+    const text = choices[0]?.delta?.content ?? choices[0]?.text ?? "";
+    const form = find("#ask");
+    const follows = form.getBoundingClientRect().top < innerHeight;
+    turn.text += text;
+    exchange.text.append(text);
+    if (follows) form.scrollIntoView({ block: "nearest" });
+    turn.seedSignature ??= obelysk?.proofs[0].seed_signature;
+    finished ||= Boolean(choices[0]?.finish_reason);
+  }
+  if (!finished) throw new RequestError(0, "The response ended before the answer was complete.");
+}
+
+/**
+ * Adds a question to the conversation, and streams the answer until it ends or `signal` stops it.
+ * Returns whether there is an answer. Without one, the question is removed again.
+ */
+export async function ask(model, question, temperature, signal) {
+  const history = views.flatMap(({ turn }) => [
+    { role: "user", content: turn.question },
+    { role: "assistant", content: turn.text },
+  ]);
+  const input = model.obelysk.kind === "chat" ? { messages: [...history, { role: "user", content: question }] } : { prompt: question };
+  const view = new TurnView({ model: model.id, question, input, sampling: samplingFor(model.obelysk, temperature), text: "", stopped: false });
+  const { turn, exchange } = view;
+  // Screen readers announce the answer once, when it is complete.
+  Object.assign(exchange.text, { ariaLive: "polite", ariaBusy: "true" });
+  find("#ask").scrollIntoView({ block: "nearest" });
+  try {
+    await receive(view, signal);
+  } catch (error) {
+    turn.stopped = true;
+    if (!signal.aborted) showError(error);
+  }
+  exchange.text.ariaBusy = "false";
+  if (!exchange.node.isConnected) return true;
+  if (turn.stopped && !turn.text) {
+    exchange.node.remove();
+    return false;
+  }
+  views.push(view);
+  save();
+  view.follow();
+  return true;
+}

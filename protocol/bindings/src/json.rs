@@ -1,0 +1,49 @@
+//! Writes JSON by hand. Verdicts hold only numbers, hex digits and simple strings, which does not
+//! justify shipping a JSON library with every web page that verifies.
+
+use std::fmt::{Display, Write as _};
+
+/// Begins a JSON object with its first field.
+pub(crate) fn open_object(key: &str, value: impl Display) -> String {
+    format!("{{\"{key}\":{value}")
+}
+
+#[cfg(feature = "proofs")]
+pub(crate) fn add_field(out: &mut String, key: &str, value: impl Display) {
+    // Writing to a string does not fail.
+    let _ = write!(out, ",\"{key}\":{value}");
+}
+
+pub(crate) fn close_object(mut out: String) -> String {
+    out.push('}');
+    out
+}
+
+pub(crate) fn message_object(key: &str, value: &impl Display) -> String {
+    close_object(open_object(key, json_string(&value.to_string())))
+}
+
+#[cfg(feature = "proofs")]
+pub(crate) fn json_array<T: Display>(values: impl IntoIterator<Item = T>) -> String {
+    let mut out = String::from("[");
+    for (i, value) in values.into_iter().enumerate() {
+        let _ = write!(out, "{}{value}", if i == 0 { "" } else { "," });
+    }
+    out.push(']');
+    out
+}
+
+pub(crate) fn json_string(text: &str) -> String {
+    let mut out = String::from("\"");
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => out.extend(['\\', c]),
+            c if c < ' ' => {
+                let _ = write!(out, "\\u{:04x}", u32::from(c));
+            }
+            c => out.push(c),
+        }
+    }
+    out.push('"');
+    out
+}

@@ -1,0 +1,113 @@
+// Tests that the npm package gives the CLI's verdicts on texts, and what the web page of `serve` says about them.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { createVerifier } from "@obelysk/verify";
+
+const table = JSON.parse(readFileSync(process.env.OBELYSK_TEXTS, "utf8"));
+// Node takes a `.js` file outside a package for CommonJS, so import the page's module from its text.
+const page = await import(`data:text/javascript;base64,${readFileSync(join(process.env.OBELYSK_PAGE, "verdict.js"), "base64")}`);
+
+const verifierFor = async (folder) => (await createVerifier(readFileSync(join(folder, "registered.obr")))).withFiles(folder);
+const camelCase = (object) =>
+  Object.fromEntries(Object.entries(object).map(([key, value]) => [key.replace(/_(.)/g, (_, letter) => letter.toUpperCase()), value]));
+// The last digits of a logarithm depend on the platform.
+const rounded = (value) => JSON.parse(JSON.stringify(value, (_, number) => (typeof number === "number" ? Number(number.toFixed(6)) : number)));
+const rowNamed = (name) => table.find((row) => row.name === name);
+
+for (const row of table) {
+  test(row.name, async () => {
+    const verifier = await verifierFor(row.folder);
+    const verify = () => verifier.verify(readFileSync(row.proof), camelCase(row.options));
+    if (row.unusable) return assert.throws(verify, { name: "Error", message: new RegExp(row.unusable) });
+    if (row.reason) return assert.throws(verify, { name: "Rejected", message: row.reason, inexact: row.reason.includes("tolerance") });
+    const { texts, sequences, warnings, scores } = verify();
+    // The CLI leaves out the scores of plain exact answers.
+    if (row.scores) assert.deepEqual(rounded(scores.map(({ exact, ...score }) => score)), rounded(row.scores.map(camelCase)));
+    else assert.ok(scores.every((score) => score.exact));
+    assert.deepEqual(texts.map(({ prompt, completion, end }) => ({ prompt, completion, end })), row.texts);
+    assert.deepEqual(texts.map(({ pieces }) => pieces.length), sequences.map(([, completion]) => completion));
+    assert.equal(warnings.length, row.warnings.length);
+  });
+}
+
+test("a misspelt option or a missing text does not skip a comparison", async () => {
+  const { folder, proof } = rowNamed("true chat");
+  const verifier = await verifierFor(folder);
+  for (const options of [{ completoin: "a" }, { completion: undefined }, { prompt: null }]) {
+    assert.throws(() => verifier.verify(readFileSync(proof), options), TypeError);
+  }
+  assert.throws(() => verifier.verify(readFileSync(proof), { completion: 5 }), { name: "Error" });
+});
+
+/** Returns the function that the page's worker provides, and the turn of a chat that shows this row's texts. */
+async function pageOf(name) {
+  const { folder, proof, options } = rowNamed(name);
+  const verifier = await verifierFor(folder);
+  const verify = (options) => {
+    try {
+      return { accepted: { ...verifier.verify(readFileSync(proof), options), seconds: 0 } };
+    } catch (error) {
+      return { reason: error.message, judged: error.name === "Rejected", inexact: error.inexact };
+    }
+  };
+  return { verify, turn: { input: { messages: options.messages }, text: options.completion, stopped: false } };
+}
+
+const shownText = ({ spans }) => spans.map((span) => span.text).join("");
+
+test("the page accepts a true text, and rejects a changed one", async () => {
+  const { verify, turn } = await pageOf("true chat");
+  const verdict = await page.judgeTurn(verify, turn, 0, 0);
+  assert.equal(verdict.tone, "verified");
+  assert.equal(shownText(verdict), turn.text);
+  assert.ok(verdict.spans.every((span) => !span.title));
+  assert.match(verdict.note, /cut off/);
+  for (const change of [
+    { text: `${turn.text}!` },
+    { text: turn.text.slice(0, -1) },
+    { text: `${turn.text}!`, stopped: true },
+    { input: { messages: turn.input.messages.slice(1) } },
+    { sampling: { temperature: 0.5, seed: 1 } },
+  ]) {
+    assert.equal((await page.judgeTurn(verify, { ...turn, ...change }, 0, 0)).label, "✗ Rejected", JSON.stringify(change));
+  }
+  const stopped = { ...turn, text: turn.text.slice(0, 1), stopped: true };
+  assert.equal(shownText(await page.judgeTurn(verify, stopped, 0, 0)), stopped.text);
+  // The server names another sequence of the proof.
+  assert.equal((await page.judgeTurn(verify, turn, 1, 0)).label, "✗ Rejected");
+});
+
+test("the page gives no verdict with a tokenizer that the model id does not cover", async () => {
+  const { verify, turn } = await pageOf("other-tokenizer.json");
+  assert.equal((await page.judgeTurn(verify, turn, 0, 0)).label, "Not verified");
+});
+
+test("the page needs the user's tolerance for a served answer, and marks its tokens", async () => {
+  const { verify, turn } = await pageOf("within the tolerance");
+  assert.equal((await page.judgeTurn(verify, turn, 0, 0)).label, "✗ Outside your tolerance");
+  assert.equal((await page.judgeFile(verify, 0)).label, "✗ Outside your tolerance");
+  const verdict = await page.judgeTurn(verify, turn, 0, 10);
+  assert.match(verdict.label, /^✓ Verified within tolerance 10/);
+  assert.equal(shownText(verdict), "é");
+  // Both tokens of the character are marked on it.
+  assert.match(verdict.spans[0].title, /^the model prefers ".*" by [\d.]+; the model prefers/s);
+});
+
+test("the page shows a proof file as text", async () => {
+  const { verify } = await pageOf("nothing expected");
+  const { tone, sequences } = await page.judgeFile(verify, 0);
+  assert.equal(tone, "verified");
+  const texts = sequences.map((sequence) => ({ prompt: sequence.prompt, completion: shownText(sequence), end: "cut_off" }));
+  assert.deepEqual(texts, rowNamed("nothing expected").texts);
+});
+
+test("the page does not call a scored text an answer", async () => {
+  const { verify } = await pageOf("scored");
+  const { tone, label, sequences } = await page.judgeFile(verify, 0);
+  // The last mark stands for the end token, which was not the model's choice either.
+  assert.equal(shownText(sequences[0]), "né, ok. No ∎");
+  assert.deepEqual({ tone, label }, { tone: "caution", label: "Scored text, not the model's answer" });
+});

@@ -1,0 +1,43 @@
+//! Parses a `tokenizer.json`.
+
+pub mod format_v2;
+
+use tokenizers::Tokenizer;
+
+/// Converts between text and token ids. The methods return `None` if the tokenizer fails.
+pub trait Tokenize {
+    /// Encodes a text, with the special tokens that the model puts around it if `add_special` is
+    /// set.
+    fn to_ids(&self, text: &str, add_special: bool) -> Option<Vec<u32>>;
+
+    /// Decodes token ids. Unknown ids are skipped, and so are special tokens unless `show_special`
+    /// is set.
+    fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String>;
+}
+
+impl Tokenize for Tokenizer {
+    fn to_ids(&self, text: &str, add_special: bool) -> Option<Vec<u32>> {
+        let encoding = self.encode(text, add_special).ok()?;
+        Some(encoding.get_ids().to_vec())
+    }
+
+    fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String> {
+        self.decode(ids, !show_special).ok()
+    }
+}
+
+/// Loads a tokenizer with its padding and truncation switched off, because a proof covers exactly
+/// the tokens of the text.
+///
+/// # Errors
+/// Fails on unknown components or an unknown format version.
+pub fn parse(bytes: &[u8]) -> tokenizers::Result<Tokenizer> {
+    let converted = format_v2::convert_to_v1(bytes)?;
+    // Parse from a string: that parser is already compiled in the library, whereas the one for
+    // bytes would be compiled again in this crate.
+    let mut tokenizer: Tokenizer =
+        std::str::from_utf8(converted.as_deref().unwrap_or(bytes))?.parse()?;
+    tokenizer.with_padding(None);
+    tokenizer.with_truncation(None)?;
+    Ok(tokenizer)
+}
