@@ -447,7 +447,8 @@ fn malformed_lists_are_refused() {
     }
     let given = served().logprobs(Some(1));
     let scored = true_lists(case(), &given);
-    let edits: [(&dyn Fn(&mut SequenceLists), &str); 4] = [
+    type Edit<'a> = &'a dyn Fn(&mut SequenceLists);
+    let edits: [(Edit<'_>, &str); 4] = [
         (
             &|lists| lists.scores[0].mass[0] += obelysk_protocol::field::P,
             "too large",

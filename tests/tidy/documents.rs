@@ -12,6 +12,8 @@ const BENCH_ARGUMENTS: &str = "coordinator/src/cli/bench/args.rs";
 const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/endpoint/args.rs";
 const RELAY_ARGUMENTS: &str = "coordinator/src/cli/relay/args.rs";
 const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/secrets/args.rs";
+const SCORE_ARGUMENTS: &str = "coordinator/src/cli/score.rs";
+const SERVED_ARGUMENTS: &str = "coordinator/src/cli/served.rs";
 const RUN_ARGUMENTS: &str = "coordinator/src/cli/run/args.rs";
 const CHAIN_ARGUMENTS: &str = "coordinator/services/starknet/src/command.rs";
 const POOL_ARGUMENTS: &str = "coordinator/services/pool/src/command/args.rs";
@@ -75,6 +77,8 @@ fn argument_sources() -> String {
         + &read(RELAY_ARGUMENTS)
         + &read(SECRETS_ARGUMENTS)
         + &read(RUN_ARGUMENTS)
+        + &read(SCORE_ARGUMENTS)
+        + &read(SERVED_ARGUMENTS)
         + &read(CHAIN_ARGUMENTS)
         + &read(POOL_ARGUMENTS)
 }
