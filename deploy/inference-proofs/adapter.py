@@ -42,7 +42,7 @@ WORKLOADS: Final = ["l1-gpt2-p512-o512", "l1-l31-8b-p512-o512"]
 # The benchmark's only profile for provers. Its GPU is charged even if the entry proves on the CPU.
 PROFILE: Final = "prover-h200-hosted"
 # The security levels on offer, in bits. The first is the default of `obelysk model register`.
-SECURITY_LEVELS: Final = (100,)
+SECURITY_LEVELS: Final = (100, 110, 128)
 # Allowed root folders of a job's paths, and the environment variable that relocates each.
 ROOTS: Final = {"io": "IPROOFS_IO", "models": "IPROOFS_MODELS"}
 # The data folder of obelysk. It is not named `home`, because the benchmark redacts paths that look like a user's.

@@ -42,7 +42,7 @@ PASSAGES: Final = {
         SOUNDNESS,
         "For each k, `c_k` is the smallest index of the largest logit that the integer model registered > under this id gives",
     ),
-    "bound": (SOUNDNESS, "So `Q` hash queries, however distributed, are at most `Q` attempts, each bounded by the largest error"),
+    "bound": (SOUNDNESS, "Any prover makes this verifier accept a proof of a false statement with probability at most"),
     "entry's bound": (
         MANUAL,
         "for one proof of an entry and any prover, `obelysk verify` accepts a false reply with at most this probability, where "

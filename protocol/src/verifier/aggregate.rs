@@ -309,7 +309,7 @@ pub fn oracle_claims<F>(
 }
 
 /// Verifies a single segment up to, but not including, its opening. Returns the claims that remain
-/// to be opened.
+/// to be opened. For a stretched registration, the caller must pass a transcript that stretches.
 ///
 /// # Errors
 /// [`VerifyError`] if a lookup, constraint or sumcheck of the segment does not verify.
