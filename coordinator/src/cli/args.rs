@@ -624,7 +624,7 @@ pub struct VerifyArgs {
     /// chosen by `--sequence`.
     #[arg(long)]
     pub ended: bool,
-    /// Accept sampled answers with any temperature, seed, top-k and top-p. Prints a warning,
+    /// Accept sampled answers with any temperature and seed. Prints a warning,
     /// because a prover that chooses the seed can try many and pick the answer.
     #[arg(long = "sampled", alias = "drawn", conflicts_with = "temperature")]
     pub drawn: bool,

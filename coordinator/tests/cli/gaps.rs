@@ -174,8 +174,8 @@ fn golden_proofs_are_reproduced_alone_and_on_a_cluster() {
     )
     .expect(1);
     assert_says(
-        &run(&home, "verify p.obk --sampled").expect(0),
-        "not compared",
+        &run(&home, "verify p.obk --sampled").expect(1),
+        "--top-k 5 --top-p 0.9",
     );
 }
 
@@ -335,5 +335,17 @@ fn the_library_proves_the_scores_that_it_measured() {
             .verify(&proof)
             .is_err()
     );
+    // A completion whose ids are compared must be within the tolerance, selected or not.
+    let completions = [
+        own.completion_ids().to_vec(),
+        vec![top[1].id],
+        vec![top[63].id],
+    ];
+    let all_compared = second.clone().completion_ids(completions.to_vec());
+    let rejection = all_compared
+        .tolerance(tolerance)
+        .verify(&proof)
+        .unwrap_err();
+    assert!(rejection.to_string().contains("tolerance"), "{rejection}");
     assert!(second.tolerance(Tolerance::EXACT).verify(&proof).is_err());
 }

@@ -84,10 +84,7 @@ pub(crate) fn parse(text: &str) -> Result<VerifyOptions, OptionError> {
     if truncation.is_some() && temperature.is_none() {
         return Err(OptionError::TruncationWithoutTemperature);
     }
-    Ok(options
-        .sampling(sampling)
-        .truncation(truncation)
-        .any_truncation(accepts_sampled))
+    Ok(options.sampling(sampling).truncation(truncation))
 }
 
 fn parse_integer<T: std::str::FromStr>(name: &'static str, value: &str) -> Result<T, OptionError> {

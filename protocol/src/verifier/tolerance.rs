@@ -23,7 +23,8 @@ pub struct ToleranceError(String);
 
 /// How far a served answer may be from the model's own choices. A token's *gap* is the largest
 /// logit minus its own, in nats. At tolerance `t`, an answer of `n` tokens passes if no gap exceeds
-/// `t` and their sum is at most `t + n t^2 / 128`.
+/// `t` and their sum is at most `t + n t^2 / 128`. The same must hold for each of its prefixes, so
+/// that a prover gains no allowance by appending tokens after the answer's end.
 ///
 /// The default accepts only exact answers. A tolerance must come from the verifier's caller, never
 /// from the prover.
@@ -68,10 +69,14 @@ impl Tolerance {
     /// Returns whether an answer passes.
     #[must_use]
     pub fn admits(self, score: &CompletionScore) -> bool {
+        let mut sum = 0.0;
+        let mut prefixes = score.tokens().iter().zip(1..);
         score.is_exact()
             || (self != Self::EXACT
-                && score.largest_gap() <= self.nats()
-                && score.gap_sum() <= self.allowed_sum(score.tokens().len()))
+                && prefixes.all(|(token, length)| {
+                    sum += token.gap;
+                    token.gap <= self.nats() && sum <= self.allowed_sum(length)
+                }))
     }
 
     /// Returns the least tolerance that admits an answer, or `None` if none does.
@@ -130,12 +135,17 @@ mod tests {
     fn both_the_largest_gap_and_the_sum_are_bounded() {
         let tolerance = Tolerance::new(1.0).unwrap();
         let answer = |gaps: &[f64]| CompletionScore::with_gaps(gaps, 128);
-        assert!(tolerance.admits(&answer(&[1.0, 1.0])));
+        assert!(tolerance.admits(&answer(&[1.0])));
+        // The second gap is affordable after 128 tokens, but tokens that follow it do not count.
+        let mut far_apart = [0.0; 128];
+        (far_apart[0], far_apart[127]) = (1.0, 1.0);
+        assert!(tolerance.admits(&answer(&far_apart)));
+        assert!(!tolerance.admits(&answer(&[1.0, 1.0])));
         assert!(!tolerance.admits(&answer(&[1.001])));
         let many_small = answer(&[0.25; 9]);
         assert!(!tolerance.admits(&many_small));
-        // 1.082 + 1.082^2 is the first such sum above 2.25.
-        assert_eq!(many_small.least_tolerance(), Tolerance::new(1.082).ok());
+        // 1.976 + 9 * 1.976^2 / 128 is the first such sum above 2.25.
+        assert_eq!(many_small.least_tolerance(), Tolerance::new(1.976).ok());
         assert_eq!(answer(&[10.5]).least_tolerance(), None);
         assert_eq!(answer(&[]).least_tolerance(), Some(Tolerance::EXACT));
     }

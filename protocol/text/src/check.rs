@@ -260,9 +260,10 @@ impl Checker<'_> {
     }
 
     fn completion_matches(&self, context: &[u32], ids: &[u32], text: &str) -> bool {
+        let without_eos = self.detokenizer.without_eos(ids, &self.eos_ids);
         match self
             .detokenizer
-            .before_stop(context, ids, &self.expected.stop)
+            .before_stop(context, without_eos, &self.expected.stop)
         {
             Some(cut) => cut == text,
             None => self

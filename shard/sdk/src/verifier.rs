@@ -100,7 +100,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Requires an answer that was sampled with this top-k and top-p. Without them it must have
-    /// neither, unless the sampling policy is [`SamplingPolicy::Any`].
+    /// neither, whatever the sampling policy.
     #[must_use]
     pub fn truncated(mut self, truncation: Option<Truncation>) -> Self {
         self.expected.truncation = truncation;

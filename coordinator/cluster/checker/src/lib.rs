@@ -902,6 +902,12 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             *embedding +=
                 job.spec.ids.len() as u64 * u64::from(descriptor.vocab()) * SELECTION_CELL_BYTES;
         }
+        // Token lists can double both the head's rows and its columns.
+        if let Some(head) = bytes.last_mut()
+            && job.spec.has_lists()
+        {
+            *head = head.saturating_mul(4);
+        }
         bytes
     }
 

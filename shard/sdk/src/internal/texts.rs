@@ -197,6 +197,14 @@ impl TextDecoder {
             text,
         )
     }
+
+    /// Returns a completion without its final EOS token, if it has one.
+    pub(super) fn without_eos<'a>(&self, completion: &'a [u32]) -> &'a [u32] {
+        let eos_ids = self.eos_tokens.as_ref().map_or(&[][..], |eos| &eos.content);
+        self.detokenizer.as_ref().map_or(completion, |detokenizer| {
+            detokenizer.without_eos(completion, eos_ids)
+        })
+    }
 }
 
 /// Returns the context in which a completion is decoded: its prompt, or stand-in tokens if the

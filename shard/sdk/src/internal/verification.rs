@@ -20,7 +20,7 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_protocol::verifier::verdict::former_registration;
-use obelysk_protocol::verifier::{self, SamplingPolicy, Verdict, VerifyOptions};
+use obelysk_protocol::verifier::{self, SamplingPolicy, Verdict, VerifyOptions, Warning};
 
 /// The caller's expectations. The methods of [`crate::Verifier`] describe each.
 #[derive(Clone, Debug, Default)]
@@ -90,7 +90,6 @@ impl Expectations {
             .tolerance(self.tolerance)
             .scored(self.scored)
             .truncation(self.truncation)
-            .any_truncation(self.truncation.is_none() && self.sampling == Some(SamplingPolicy::Any))
             .hidden_text(true)
             .opening(self.opening.clone())
     }
@@ -228,13 +227,51 @@ impl<'a> Verification<'a> {
         }
         if !accepted.sequences.is_empty() {
             self.check_sequences(accepted)?;
+            self.check_scored_texts(&verdict)?;
         }
         Ok(verdict)
+    }
+
+    /// Checks the compared completions that are not the model's answers. The caller must have
+    /// allowed each, and a text must be scored in its usual tokens, since others are less likely.
+    fn check_scored_texts(&self, verdict: &Verdict) -> Result<(), Rejection> {
+        let expected = self.expected;
+        let accepted = verdict.accepted();
+        let sequences: Vec<_> = split_sequences(&accepted.ids, &accepted.sequences).collect();
+        let not_answers = verdict
+            .warnings()
+            .iter()
+            .filter_map(|warning| match warning {
+                Warning::Scored(indices) => Some(indices),
+                _ => None,
+            });
+        for &sequence in not_answers.flatten() {
+            let score = &verdict.scores()[sequence];
+            let is_allowed = expected.scored && score.logprob().is_some();
+            if expected.completion_ids.is_some() && !is_allowed {
+                let least = score.least_tolerance();
+                return Err(verifier::Rejection::Inexact { sequence, least }.into());
+            }
+            if sequence == expected.selected_sequence && expected.completion.is_some() {
+                let (prompt, completion) = sequences[sequence];
+                let text_ids = self.text_decoder.without_eos(completion);
+                let has_usual_tokens = (text_ids == completion || expected.must_end_at_eos)
+                    && self
+                        .text_decoder
+                        .decode_pair(prompt, text_ids)
+                        .is_some_and(|[_, proved]| proved.exact);
+                if !has_usual_tokens {
+                    return Err(Rejection::Completion);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether a completion reads as `text`, after it is cut at its first stop sequence.
     fn completion_matches(&self, prompt: &[u32], completion: &[u32], text: &str) -> bool {
         let before_stop = || {
+            let completion = self.text_decoder.without_eos(completion);
             let [_, proved] = self.text_decoder.decode_pair(prompt, completion)?;
             let stops = self.expected.stops.iter().filter(|stop| !stop.is_empty());
             let end = stops.filter_map(|stop| proved.text.find(stop)).min()?;
