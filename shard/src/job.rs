@@ -501,10 +501,14 @@ pub fn commit_with_callback<S: HashSuite, B: Backend>(
 /// A hidden state in the backend's memory.
 pub(crate) type DeviceState<B> = <B as CommitKernels>::Base;
 
+/// log2 of the number of leaves from which a witness's Merkle tree is pruned. Smaller trees take
+/// less than 4 MiB, and an opening would recompute a large share of them.
+const MIN_PRUNED_TREE_LOG: u32 = 16;
+
 /// The source of a segment's Merkle tree.
 pub(crate) enum TreeSource<B: Backend> {
     /// Encode the rows and build a new tree. The codewords are cached if they take at most
-    /// `max_codeword_bytes`.
+    /// `max_codeword_bytes` and the tree is not pruned.
     New { max_codeword_bytes: usize },
     /// Reuse a tree that was built earlier from the same witness.
     Existing(CommittedTree<B>),
@@ -540,13 +544,20 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     // A cell takes four bytes. A row has `2^code.h` cells, and its codeword `2^code.log_n()`.
     let codeword_bytes = (4 * rows) << code.log_n();
     let values = match tree_source {
-        TreeSource::New { max_codeword_bytes } => CommittedValues::from_rows::<S>(
-            backend,
-            code,
-            stacked,
-            rows,
-            codeword_bytes <= max_codeword_bytes,
-        ),
+        TreeSource::New { max_codeword_bytes } => {
+            let commit = if code.log_n() >= MIN_PRUNED_TREE_LOG {
+                CommittedValues::pruned::<S>
+            } else {
+                CommittedValues::from_rows::<S>
+            };
+            commit(
+                backend,
+                code,
+                stacked,
+                rows,
+                codeword_bytes <= max_codeword_bytes,
+            )
+        }
         TreeSource::Existing(tree) => tree.with_rows(stacked),
     };
     let codeword_bytes = if values.has_words() {

@@ -29,7 +29,7 @@ mod tests;
 
 pub use hasher::Hasher;
 pub use masks::Masks;
-pub use tree::HostTree;
+pub use tree::{HostTree, PRUNED_LEVELS};
 
 use obelysk_protocol::field::{M31, QM31, signed};
 use obelysk_protocol::masks::{Key, Stream};
@@ -122,6 +122,15 @@ pub trait CommitKernels: Send + Sync {
     /// codewords in memory at once.
     fn base_tree<S: HashSuite>(&self, rows: &Self::Base, code: CodeShape) -> Self::Tree {
         self.words_tree::<S>(&self.encode_base(rows, code), code)
+    }
+    /// Builds [`Self::base_tree`] without its lowest [`PRUNED_LEVELS`] levels, so that the nodes of
+    /// the next level are the leaves. Returns `None` if the backend prefers to keep the whole tree.
+    fn pruned_tree<S: HashSuite>(
+        &self,
+        _rows: &Self::Base,
+        _code: CodeShape,
+    ) -> Option<Self::Tree> {
+        None
     }
     /// Like [`Self::base_tree`], but with tails and salts.
     fn masked_tree<S: HashSuite>(

@@ -73,6 +73,25 @@ pub enum Sum<'a, K: ProofKernels + ?Sized> {
     ChipValue(&'a K::Chip),
 }
 
+impl<K: ProofKernels + ?Sized> Sum<'_, K> {
+    /// Computes the sum. A result with fewer than four values is padded with zeros.
+    pub(crate) fn evaluate(&self, backend: &K) -> Evals {
+        let single = |value| [value, ZERO, ZERO, ZERO];
+        match self {
+            Sum::First(v) => single(backend.first(v)),
+            Sum::Column(column, eq) => single(backend.evaluate(column, eq)),
+            Sum::Linear(rest, l) => {
+                let [a, b] = backend.linear_round(rest, l);
+                [a, b, ZERO, ZERO]
+            }
+            Sum::Product(factors, None) => backend.product_round(factors),
+            Sum::Product(factors, Some(claim)) => backend.product_round_of(factors, *claim),
+            Sum::Chip(chip, rest) => backend.chip_round(chip, rest),
+            Sum::ChipValue(chip) => single(backend.chip_value(chip)),
+        }
+    }
+}
+
 /// The arguments of [`ProofKernels::eq_among`], for [`ProofKernels::eq_all`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -260,20 +279,7 @@ pub trait ProofKernels: Send + Sync + 'static {
     /// Computes all sums of a round in one batch, so that a GPU is synchronised only once. Results
     /// with fewer than four values are padded with zeros.
     fn round_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
-        let single = |value| [value, ZERO, ZERO, ZERO];
-        let values = |sum: &Sum<'_, Self>| match sum {
-            Sum::First(v) => single(self.first(v)),
-            Sum::Column(column, eq) => single(self.evaluate(column, eq)),
-            Sum::Linear(rest, l) => {
-                let [a, b] = self.linear_round(rest, l);
-                [a, b, ZERO, ZERO]
-            }
-            Sum::Product(factors, None) => self.product_round(factors),
-            Sum::Product(factors, Some(claim)) => self.product_round_of(factors, *claim),
-            Sum::Chip(chip, rest) => self.chip_round(chip, rest),
-            Sum::ChipValue(chip) => single(self.chip_value(chip)),
-        };
-        sums.iter().map(values).collect()
+        sums.iter().map(|sum| sum.evaluate(self)).collect()
     }
 
     /// Builds the `2^tree_log` leaves of the circuit's LogUp tree. A leaf's denominator is the
@@ -285,8 +291,8 @@ pub trait ProofKernels: Send + Sync + 'static {
         alpha: QM31,
         beta: QM31,
     ) -> Self::Fractions;
-    /// Returns whether the layer consists of leaves that are not stored, but recomputed on every
-    /// read.
+    /// Returns whether the layer consists of leaves that are too many to store, and are recomputed
+    /// on every read.
     fn computes(&self, _f: &Self::Fractions) -> bool {
         false
     }
@@ -299,6 +305,17 @@ pub trait ProofKernels: Send + Sync + 'static {
     /// `n0/d0` and `n1/d1` are the even and odd children. The challenge `mu` batches the claim on
     /// the denominators with that on the numerators.
     fn gkr_start(&self, f: Self::Fractions, point: &[QM31], mu: QM31) -> Self::Layer;
+    /// Like [`Self::gkr_start`], but may skip work by using `first_values`, the values at 0 and 1
+    /// of the sum that the first [`Self::gkr_round`] evaluates.
+    fn gkr_start_from(
+        &self,
+        f: Self::Fractions,
+        point: &[QM31],
+        mu: QM31,
+        _first_values: [QM31; 2],
+    ) -> Self::Layer {
+        self.gkr_start(f, point, mu)
+    }
     /// Binds the previous challenge, drops the eq factor of the next variable and returns
     /// `sum_i rest[i] (n0 d1 + n1 d0 + mu d0 d1)(X, i)` at X = 0 and X = 2.
     fn gkr_round(&self, layer: &mut Self::Layer, bind: Option<QM31>) -> [QM31; 2];

@@ -3,6 +3,7 @@
 
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Coord, PublicColumn};
+use obelysk_protocol::circuit::table::TableColumn;
 use obelysk_protocol::field::{M31, signed};
 
 #[doc(hidden)]
@@ -51,6 +52,27 @@ pub fn derived_rows(circuit: &Circuit, source: Source, n: usize) -> Vec<M31> {
         Source::Public(id) => public_column(circuit, id, n),
         Source::Mask => mask_column(circuit),
         Source::Col(_) | Source::Sum(_) => Vec::new(),
+    }
+}
+
+/// Returns the `2^log_size` rows of a lookup table's column. The common kinds have their own loops,
+/// because every layer expands its tables again.
+pub(crate) fn table_column(column: &TableColumn, log_size: usize) -> Vec<M31> {
+    let rows = 0..1usize << log_size;
+    match column {
+        TableColumn::Identity { offset } => rows.map(|i| signed(i as i64 + offset)).collect(),
+        TableColumn::Fields { offset, fields } => {
+            let value = |i: usize| {
+                fields.iter().fold(*offset, |sum, field| {
+                    sum + field.scale * (i >> field.from & ((1 << field.len) - 1)) as i64
+                })
+            };
+            rows.map(|i| signed(value(i))).collect()
+        }
+        TableColumn::Function(values) | TableColumn::HalfFunction(values) => rows
+            .map(|i| signed(values.get(i).map_or(0, |&v| v.into())))
+            .collect(),
+        _ => rows.map(|i| signed(column.value(i, log_size))).collect(),
     }
 }
 

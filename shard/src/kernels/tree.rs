@@ -3,6 +3,10 @@
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::merkle::flat_index;
 
+/// Number of levels that a pruned Merkle tree omits. That leaves a sixteenth of its size, and the
+/// sixteen leaves below a stored node cost no more to encode than one of them.
+pub const PRUNED_LEVELS: u32 = 4;
+
 /// All nodes of a tree over `2^depth` leaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostTree {
@@ -20,6 +24,7 @@ impl HostTree {
         debug_assert!(leaves.len().is_power_of_two());
         let depth = leaves.len().trailing_zeros();
         let mut nodes = leaves;
+        nodes.reserve_exact(nodes.len() - 1);
         let mut start = 0;
         let mut parents = Vec::new();
         for k in 0..depth {

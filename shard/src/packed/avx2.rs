@@ -45,6 +45,11 @@ impl Unit for Avx2 {
     }
 
     #[inline(always)]
+    fn prefetch<T>(value: &T) {
+        unsafe { _mm_prefetch::<_MM_HINT_T1>(std::ptr::from_ref(value).cast()) }
+    }
+
+    #[inline(always)]
     fn splat(v: u32) -> Self {
         unsafe { Self(_mm256_set1_epi32(v.cast_signed())) }
     }
@@ -108,7 +113,12 @@ impl Unit for Avx2 {
 
     #[inline(always)]
     fn odd(self) -> Self {
-        unsafe { Self(_mm256_srli_epi64::<32>(self.0)) }
+        // Unlike a shift, this shuffle can be part of a load.
+        unsafe {
+            Self(_mm256_castps_si256(_mm256_movehdup_ps(
+                _mm256_castsi256_ps(self.0),
+            )))
+        }
     }
 
     #[inline(always)]
@@ -119,6 +129,16 @@ impl Unit for Avx2 {
     #[inline(always)]
     fn add_wide(self, o: Self) -> Self {
         unsafe { Self(_mm256_add_epi64(self.0, o.0)) }
+    }
+
+    #[inline(always)]
+    fn high_words(self) -> Self {
+        unsafe { Self(_mm256_srli_epi64::<32>(self.0)) }
+    }
+
+    #[inline(always)]
+    fn low_words(self) -> Self {
+        unsafe { Self(_mm256_blend_epi32::<ODD>(self.0, _mm256_setzero_si256())) }
     }
 
     #[inline(always)]

@@ -44,6 +44,11 @@ impl Unit for Avx512 {
     }
 
     #[inline(always)]
+    fn prefetch<T>(value: &T) {
+        unsafe { _mm_prefetch::<_MM_HINT_T1>(std::ptr::from_ref(value).cast()) }
+    }
+
+    #[inline(always)]
     fn splat(v: u32) -> Self {
         unsafe { Self(_mm512_set1_epi32(v.cast_signed())) }
     }
@@ -90,7 +95,12 @@ impl Unit for Avx512 {
 
     #[inline(always)]
     fn odd(self) -> Self {
-        unsafe { Self(_mm512_srli_epi64::<32>(self.0)) }
+        // Unlike a shift, this shuffle can be part of a load.
+        unsafe {
+            Self(_mm512_castps_si512(_mm512_movehdup_ps(
+                _mm512_castsi512_ps(self.0),
+            )))
+        }
     }
 
     #[inline(always)]
@@ -104,10 +114,20 @@ impl Unit for Avx512 {
     }
 
     #[inline(always)]
+    fn high_words(self) -> Self {
+        unsafe { Self(_mm512_srli_epi64::<32>(self.0)) }
+    }
+
+    #[inline(always)]
+    fn low_words(self) -> Self {
+        unsafe { Self(_mm512_maskz_mov_epi32(!ODD, self.0)) }
+    }
+
+    #[inline(always)]
     fn split(self, odd: Self) -> (Self, Self) {
         unsafe {
-            let high = _mm512_mask_mov_epi32(_mm512_srli_epi64::<32>(self.0), ODD, odd.0);
-            let low = _mm512_mask_mov_epi32(self.0, ODD, _mm512_slli_epi64::<32>(odd.0));
+            let high = _mm512_mask_shuffle_epi32::<0b11_11_01_01>(odd.0, !ODD, self.0);
+            let low = _mm512_mask_shuffle_epi32::<0b10_10_00_00>(self.0, ODD, odd.0);
             (Self(high), Self(low))
         }
     }

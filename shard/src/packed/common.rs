@@ -2,7 +2,7 @@
 //! extension-field elements, so that kernels can be generic over both.
 
 use super::{PackedM31, PackedQM31, Unit};
-use bytemuck::{Pod, Zeroable};
+use bytemuck::Pod;
 use std::ops::{Add, Mul, Sub};
 
 /// A pack of base-field or extension-field elements. Multiplying by base elements costs a quarter
@@ -10,39 +10,23 @@ use std::ops::{Add, Mul, Sub};
 pub trait Packed<U: Unit>:
     Pod + Send + Sync + Add<Output = Self> + Sub<Output = Self> + Mul<Output = Self>
 {
-    /// Returns a pack of zeros.
-    fn zero() -> Self;
     /// Splits two adjacent packs into their even and odd elements.
     fn split(self, other: Self) -> (Self, Self);
-    /// Returns `2 other - self`: the value at 2 of the line that is `self` at 0 and `other` at 1.
-    fn at_two(self, other: Self) -> Self;
-    /// Interpolates linearly: `self + r (other - self)`.
-    fn interpolate(self, other: Self, r: PackedQM31<U>) -> PackedQM31<U>;
     /// Multiplies by the extension elements `d`.
     fn times(self, d: PackedQM31<U>) -> PackedQM31<U>;
-    /// Converts the elements to the extension field.
-    fn lift(self) -> PackedQM31<U>;
+    /// Multiplies two lines, each given by its values at 0 and 1, and a weight. Returns the values
+    /// at 0 and 1 and the leading coefficient.
+    fn weighted_line_product(
+        a: [Self; 2],
+        b: [Self; 2],
+        weight: PackedQM31<U>,
+    ) -> [PackedQM31<U>; 3];
 }
 
 impl<U: Unit> Packed<U> for PackedM31<U> {
     #[inline(always)]
-    fn zero() -> Self {
-        Zeroable::zeroed()
-    }
-
-    #[inline(always)]
     fn split(self, other: Self) -> (Self, Self) {
         self.deinterleave(other)
-    }
-
-    #[inline(always)]
-    fn at_two(self, other: Self) -> Self {
-        other + other - self
-    }
-
-    #[inline(always)]
-    fn interpolate(self, other: Self, r: PackedQM31<U>) -> PackedQM31<U> {
-        r * (other - self) + self
     }
 
     #[inline(always)]
@@ -51,30 +35,24 @@ impl<U: Unit> Packed<U> for PackedM31<U> {
     }
 
     #[inline(always)]
-    fn lift(self) -> PackedQM31<U> {
-        PackedQM31::from_packed_m31s([self, Self::zero(), Self::zero(), Self::zero()])
+    fn weighted_line_product(
+        a: [Self; 2],
+        b: [Self; 2],
+        weight: PackedQM31<U>,
+    ) -> [PackedQM31<U>; 3] {
+        let leading = (a[1] - a[0]) * (b[1] - b[0]);
+        [
+            weight * (a[0] * b[0]),
+            weight * (a[1] * b[1]),
+            weight * leading,
+        ]
     }
 }
 
 impl<U: Unit> Packed<U> for PackedQM31<U> {
     #[inline(always)]
-    fn zero() -> Self {
-        Zeroable::zeroed()
-    }
-
-    #[inline(always)]
     fn split(self, other: Self) -> (Self, Self) {
         self.deinterleave(other)
-    }
-
-    #[inline(always)]
-    fn at_two(self, other: Self) -> Self {
-        other + other - self
-    }
-
-    #[inline(always)]
-    fn interpolate(self, other: Self, r: PackedQM31<U>) -> PackedQM31<U> {
-        self + (other - self) * r
     }
 
     #[inline(always)]
@@ -83,7 +61,12 @@ impl<U: Unit> Packed<U> for PackedQM31<U> {
     }
 
     #[inline(always)]
-    fn lift(self) -> PackedQM31<U> {
-        self
+    fn weighted_line_product(
+        a: [Self; 2],
+        b: [Self; 2],
+        weight: PackedQM31<U>,
+    ) -> [PackedQM31<U>; 3] {
+        let a = [a[0] * weight, a[1] * weight];
+        [a[0] * b[0], a[1] * b[1], (a[1] - a[0]) * (b[1] - b[0])]
     }
 }

@@ -2,7 +2,7 @@
 //! coordinate.
 
 use super::{N_LANES, PackedM31, Plain, Unit, difference, element, packs, reduced, shared, sum};
-use obelysk_protocol::field::{M31, P, QM31};
+use obelysk_protocol::field::{P, QM31};
 use std::ops::{Add, AddAssign, Mul, MulAssign, Sub};
 
 /// Sixteen extension elements.
@@ -24,12 +24,13 @@ unsafe impl<U: Unit> bytemuck::Zeroable for PackedQM31<U> {}
 unsafe impl<U: Unit> bytemuck::Pod for PackedQM31<U> {}
 
 /// One register for each of the four coordinates.
-type Coordinates<U> = [U; 4];
+pub(super) type Coordinates<U> = [U; 4];
 
-/// Multiplies in `M31[i][u]`, where `i² = -1` and `u² = 2 + i`. Each coordinate is a sum of four
-/// products of values up to p, so it fits in 64 bits and is reduced only once.
+/// Multiplies in `M31[i][u]`, where `i² = -1` and `u² = 2 + i`, and returns the unreduced
+/// coordinates of the even and the odd lanes. Each is a sum of four products of values up to p, so
+/// it fits in 64 bits.
 #[inline(always)]
-fn multiply<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> Coordinates<U> {
+pub(super) fn wide_product<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> [Coordinates<U>; 2] {
     let p = U::splat(P);
     // The coordinates of `a` stand for `(a0 + a1 i) + (a2 + a3 i) u`, and likewise for `b`.
     // `negated` holds `-a1` and `-a3`, for the terms with `i²`.
@@ -52,6 +53,13 @@ fn multiply<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> Coordinates<U> {
         [negated[0].odd(), negated[1].odd()],
         [twisted[0].odd(), twisted[1].odd()],
     );
+    [even, odd]
+}
+
+/// Multiplies with one reduction per coordinate.
+#[inline(always)]
+fn multiply<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> Coordinates<U> {
+    let [even, odd] = wide_product(a, b);
     [
         reduce_wide(even[0], odd[0]),
         reduce_wide(even[1], odd[1]),
@@ -61,9 +69,9 @@ fn multiply<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> Coordinates<U> {
 }
 
 /// Reduces the 64-bit sums of the even and odd lanes and merges them into one register of field
-/// elements.
+/// elements. Their high words must be below 2p.
 #[inline(always)]
-fn reduce_wide<U: Unit>(even: U, odd: U) -> U {
+pub(super) fn reduce_wide<U: Unit>(even: U, odd: U) -> U {
     // 2^32 is 2 mod p.
     let (high, low) = even.split(odd);
     let high = reduced(high);
@@ -96,12 +104,79 @@ fn dot<U: Unit>(x: Coordinates<U>, y: Coordinates<U>) -> U {
         .add_wide(x[3].products(y[3]))
 }
 
+/// An extension element that multiplies every lane. Everything that a product derives from it is
+/// computed once, and it is the same for even and odd lanes, so a loop keeps it in nine registers.
+#[derive(Clone, Copy)]
+pub struct Multiplier<U: Unit> {
+    /// Row `c` holds the weights of the other operand's coordinates in coordinate `c`.
+    matrix: [Coordinates<U>; 4],
+}
+
+impl<U: Unit> Multiplier<U> {
+    #[inline(always)]
+    pub fn new(v: QM31) -> Self {
+        let [a, b, c, d] = v.to_m31_array().map(|v| v.0);
+        let [a, b, c, d] = [U::splat(a), U::splat(b), U::splat(c), U::splat(d)];
+        // `e + f i` is `(2 + i) (c + d i)`, for the terms with `u²`.
+        let e = difference(sum(c, c), d);
+        let f = sum(c, sum(d, d));
+        let p = U::splat(P);
+        Self {
+            matrix: [
+                [a, p.sub(b), e, p.sub(f)],
+                [b, a, f, e],
+                [c, p.sub(d), a, p.sub(b)],
+                [d, c, b, a],
+            ],
+        }
+    }
+
+    #[inline(always)]
+    fn apply(&self, even: Coordinates<U>) -> Coordinates<U> {
+        let odd = [even[0].odd(), even[1].odd(), even[2].odd(), even[3].odd()];
+        let mut out = even;
+        for (out, &row) in out.iter_mut().zip(&self.matrix) {
+            *out = reduce_wide(dot(even, row), dot(odd, row));
+        }
+        out
+    }
+}
+
+impl<U: Unit> Mul<Multiplier<U>> for PackedQM31<U> {
+    type Output = Self;
+
+    #[inline(always)]
+    fn mul(self, o: Multiplier<U>) -> Self {
+        Self::from_registers(
+            #[inline(always)]
+            |i| o.apply(self.at(i)),
+        )
+    }
+}
+
 impl<U: Unit> PackedQM31<U> {
+    /// Hints that the pack will be read soon.
+    #[inline(always)]
+    pub fn prefetch(&self) {
+        for coordinate in &self.0 {
+            U::prefetch(coordinate);
+        }
+    }
+
     /// Returns register `i` of each coordinate.
     #[inline(always)]
-    fn at(&self, i: usize) -> Coordinates<U> {
+    pub(super) fn at(&self, i: usize) -> Coordinates<U> {
         let [a, b, c, d] = &self.0;
         [a.at(i), b.at(i), c.at(i), d.at(i)]
+    }
+
+    /// Builds a pack; `f(i)` returns register `i` of each coordinate.
+    #[inline(always)]
+    pub(super) fn from_registers(f: impl FnMut(usize) -> Coordinates<U>) -> Self {
+        shared!(U => {
+            let [a, b, c, d] = U::packs(f);
+            Self([PackedM31(a), PackedM31(b), PackedM31(c), PackedM31(d)])
+        })
     }
 
     /// Returns a pack with `v` in every lane.
@@ -159,16 +234,6 @@ impl<U: Unit> PackedQM31<U> {
             (Self([a.0, b.0, c.0, d.0]), Self([a.1, b.1, c.1, d.1]))
         })
     }
-
-    /// Returns the sum of all lanes.
-    #[must_use]
-    pub fn pointwise_sum(self) -> QM31 {
-        let coordinate = |v: [u32; N_LANES]| {
-            let total: u64 = v.into_iter().map(u64::from).sum();
-            M31::from_u32_unchecked((total % u64::from(P)) as u32)
-        };
-        QM31::from_m31_array(bytemuck::cast::<_, [[u32; N_LANES]; 4]>(self).map(coordinate))
-    }
 }
 
 impl<U: Unit> Add for PackedQM31<U> {
@@ -207,10 +272,10 @@ impl<U: Unit> Mul for PackedQM31<U> {
 
     #[inline(always)]
     fn mul(self, o: Self) -> Self {
-        shared!(U => {
-            let [a, b, c, d] = packs!(U, i => multiply(self.at(i), o.at(i)));
-            Self([PackedM31(a), PackedM31(b), PackedM31(c), PackedM31(d)])
-        })
+        Self::from_registers(
+            #[inline(always)]
+            |i| multiply(self.at(i), o.at(i)),
+        )
     }
 }
 

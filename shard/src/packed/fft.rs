@@ -13,6 +13,10 @@ pub const MIN_LOG: u32 = 5;
 /// log2 of the largest block that stays in the L1 cache while all its layers are computed.
 const CACHE_BLOCK_LOG: usize = 12;
 
+/// Number of register pairs whose last layers are computed together. Each pair's layers form one
+/// chain of dependent instructions, which alone would leave the vector units idle.
+const INTERLEAVED_PAIRS: usize = 4;
+
 /// The doubled twiddles of one row, indexed by layer. Entry j of layer k belongs to block j, which
 /// has `2^(k + 1)` elements.
 pub type Twiddles<'a> = [&'a [u32]];
@@ -22,6 +26,16 @@ pub type Twiddles<'a> = [&'a [u32]];
 pub struct PositionFilter<'a>(pub Option<&'a [usize]>);
 
 impl PositionFilter<'_> {
+    /// Keeps only the positions in block `block_index`, where blocks have `2^log` positions.
+    #[inline(always)]
+    fn within_block(self, block_index: usize, log: usize) -> Self {
+        Self(self.0.map(|positions| {
+            let from = positions.partition_point(|&position| position >> log < block_index);
+            let to = positions.partition_point(|&position| position >> log <= block_index);
+            &positions[from..to]
+        }))
+    }
+
     /// Returns whether any selected position is in block `block_index`, where blocks have `2^log`
     /// positions.
     #[inline(always)]
@@ -162,7 +176,8 @@ fn transform_block_inner<U: Unit>(
     filter: PositionFilter<'_>,
 ) {
     let log = block.len().trailing_zeros() as usize + U::LOG;
-    if !filter.overlaps_block(block_index, log) {
+    let filter = filter.within_block(block_index, log);
+    if filter.0.is_some_and(<[usize]>::is_empty) {
         return;
     }
     if log <= CACHE_BLOCK_LOG {
@@ -198,91 +213,82 @@ fn transform_in_cache<U: Unit>(
 ) {
     let log = block.len().trailing_zeros() as usize + U::LOG;
     let mut layer = log - 1;
-    while layer > U::LOG + 2 {
+    // The layers above `U::LOG` combine different pairs of registers, two layers in each pass.
+    while layer > U::LOG {
         let first = block_index << (log - 1 - layer);
         for (i, part) in block.chunks_exact_mut(2 << (layer - U::LOG)).enumerate() {
-            if filter.overlaps_block(first + i, layer + 1) {
+            if !filter.overlaps_block(first + i, layer + 1) {
+                continue;
+            }
+            if layer > U::LOG + 1 {
                 apply_two_layers(part, &TwoLayerTwiddles::new(twiddles, layer, first + i));
+            } else {
+                let t = broadcast_twiddle(twiddles[layer][first + i]);
+                for k in 0..2 {
+                    (part[k], part[k + 2]) = butterfly(part[k], part[k + 2], t);
+                }
             }
         }
-        layer -= 2;
+        layer = U::LOG.max(layer - 2);
     }
-    // Zero, one or two layers remain above layer `U::LOG`, which combines the two registers of a
-    // pair. The branches handle zero, two and one, on groups of 2, 8 and 4 registers.
-    let first = block_index << (log - 1 - layer);
-    if layer == U::LOG {
-        for (i, pair) in block
-            .as_chunks_mut()
+    let first = block_index << (log - 1 - U::LOG);
+    let pairs = block.as_chunks_mut::<2>().0;
+    if filter.0.is_none() && pairs.len() >= INTERLEAVED_PAIRS {
+        for (i, pairs) in pairs
+            .as_chunks_mut::<INTERLEAVED_PAIRS>()
             .0
             .iter_mut()
             .enumerate()
-            .filter(|(i, _)| filter.overlaps_block(first + i, layer + 1))
         {
-            apply_lane_layers(pair, twiddles, first + i);
+            apply_lane_layers(pairs, twiddles, first + INTERLEAVED_PAIRS * i);
         }
-    } else if layer == U::LOG + 2 {
-        for (i, part) in block
-            .as_chunks_mut::<8>()
-            .0
-            .iter_mut()
-            .enumerate()
-            .filter(|(i, _)| filter.overlaps_block(first + i, layer + 1))
-        {
-            let layer_twiddles = TwoLayerTwiddles::new(twiddles, layer, first + i);
-            for offset in 0..2 {
-                [
-                    part[offset],
-                    part[offset + 2],
-                    part[offset + 4],
-                    part[offset + 6],
-                ] = layer_twiddles.apply([
-                    part[offset],
-                    part[offset + 2],
-                    part[offset + 4],
-                    part[offset + 6],
-                ]);
-            }
-            for (k, pair) in part.as_chunks_mut().0.iter_mut().enumerate() {
-                apply_lane_layers(pair, twiddles, 4 * (first + i) + k);
-            }
-        }
-    } else {
-        for (i, part) in block
-            .as_chunks_mut::<4>()
-            .0
-            .iter_mut()
-            .enumerate()
-            .filter(|(i, _)| filter.overlaps_block(first + i, layer + 1))
-        {
-            let t = broadcast_twiddle(twiddles[layer][first + i]);
-            for k in 0..2 {
-                (part[k], part[k + 2]) = butterfly(part[k], part[k + 2], t);
-            }
-            for (k, pair) in part.as_chunks_mut().0.iter_mut().enumerate() {
-                apply_lane_layers(pair, twiddles, 2 * (first + i) + k);
-            }
+        return;
+    }
+    for (i, pair) in pairs.iter_mut().enumerate() {
+        if filter.overlaps_block(first + i, U::LOG + 1) {
+            apply_lane_layers(std::array::from_mut(pair), twiddles, first + i);
         }
     }
 }
 
-/// Computes the layers from [`Unit::LOG`] down to 0 for the register pair at `block_index`.
+/// Computes the layers from [`Unit::LOG`] down to 0 for consecutive register pairs, of which the
+/// first is at `block_index`.
 #[inline(always)]
-fn apply_lane_layers<U: Unit>(pair: &mut [U; 2], twiddles: &Twiddles<'_>, block_index: usize) {
-    let (mut a, mut b) = butterfly(
-        pair[0],
-        pair[1],
-        broadcast_twiddle(twiddles[U::LOG][block_index]),
-    );
-    for layer in (0..U::LOG).rev() {
-        (a, b) = a.interleave(b);
-        let twiddle_count_log = U::LOG - layer;
-        let twiddles = U::repeat(
-            &twiddles[layer][block_index << twiddle_count_log..],
-            twiddle_count_log,
-        )
-        .factor_from_twice();
-        (a, b) = sum_and_difference(a, product(b, twiddles));
+fn apply_lane_layers<U: Unit, const N: usize>(
+    pairs: &mut [[U; 2]; N],
+    twiddles: &Twiddles<'_>,
+    block_index: usize,
+) {
+    let mut values = *pairs;
+    for ([a, b], &twiddle) in values.iter_mut().zip(&twiddles[U::LOG][block_index..][..N]) {
+        (*a, *b) = butterfly(*a, *b, broadcast_twiddle(twiddle));
     }
-    let (a, b) = a.interleave(b);
-    *pair = [reduced(a), reduced(b)];
+    // These calls are written out, because each layer must be compiled for its own constants.
+    apply_lane_layer::<U, N, 1>(&mut values, twiddles, block_index);
+    apply_lane_layer::<U, N, 2>(&mut values, twiddles, block_index);
+    apply_lane_layer::<U, N, 3>(&mut values, twiddles, block_index);
+    apply_lane_layer::<U, N, 4>(&mut values, twiddles, block_index);
+    for (pair, &[a, b]) in pairs.iter_mut().zip(&values) {
+        let (a, b) = a.interleave(b);
+        *pair = [reduced(a), reduced(b)];
+    }
+}
+
+/// Computes the layer that has `2^STEP` twiddles for each register pair, if the registers are that
+/// wide.
+#[inline(always)]
+fn apply_lane_layer<U: Unit, const N: usize, const STEP: usize>(
+    pairs: &mut [[U; 2]; N],
+    twiddles: &Twiddles<'_>,
+    block_index: usize,
+) {
+    let Some(layer) = U::LOG.checked_sub(STEP) else {
+        return;
+    };
+    let twiddles = &twiddles[layer][block_index << STEP..][..N << STEP];
+    for (k, [a, b]) in pairs.iter_mut().enumerate() {
+        let (low, high) = a.interleave(*b);
+        let twiddles = U::repeat(&twiddles[k << STEP..], STEP).factor_from_twice();
+        (*a, *b) = sum_and_difference(low, product(high, twiddles));
+    }
 }

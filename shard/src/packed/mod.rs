@@ -24,13 +24,14 @@ mod registers;
 #[cfg(test)]
 mod tests;
 mod unit;
+pub mod wide;
 
 #[cfg(target_arch = "x86_64")]
 pub use avx2::Avx2;
 #[cfg(target_arch = "x86_64")]
 pub use avx512::Avx512;
 pub use common::Packed;
-pub use extension::PackedQM31;
+pub use extension::{Multiplier, PackedQM31};
 #[cfg(target_arch = "aarch64")]
 pub use neon::Neon;
 pub use portable::Plain;

@@ -132,6 +132,20 @@ impl Unit for Neon {
     }
 
     #[inline(always)]
+    fn high_words(self) -> Self {
+        unsafe {
+            Self(vreinterpretq_u32_u64(vshrq_n_u64::<32>(
+                vreinterpretq_u64_u32(self.0),
+            )))
+        }
+    }
+
+    #[inline(always)]
+    fn low_words(self) -> Self {
+        unsafe { Self(vtrn1q_u32(self.0, vdupq_n_u32(0))) }
+    }
+
+    #[inline(always)]
     fn split(self, odd: Self) -> (Self, Self) {
         unsafe {
             (

@@ -142,6 +142,16 @@ impl Unit for Plain {
     }
 
     #[inline(always)]
+    fn high_words(self) -> Self {
+        self.odd()
+    }
+
+    #[inline(always)]
+    fn low_words(self) -> Self {
+        Self([self.0[0], 0, self.0[2], 0])
+    }
+
+    #[inline(always)]
     fn split(self, odd: Self) -> (Self, Self) {
         let e = self.0;
         let o = odd.0;

@@ -79,9 +79,12 @@ mod each {
                 let c = c[i];
                 assert_eq!(lanes.map(|v| v[i]), [a + b, a - b, a * b, a * c, a + c]);
             }
+            assert_eq!((x * Multiplier::new(b[3])).to_array(), a.map(|a| a * b[3]));
+            let mut sum = wide::WideSum::zero();
+            sum.add_product(x, y);
             assert_eq!(
-                x.pointwise_sum(),
-                a.into_iter().fold(QM31::default(), |sum, v| sum + v)
+                sum.total(),
+                (0..N_LANES).fold(QM31::default(), |sum, i| sum + a[i] * b[i])
             );
         }
     }
@@ -169,6 +172,12 @@ impl Unit for SixteenLanes {
     fn add_wide(self, o: Self) -> Self {
         let joined = |v: [u32; 2]| u64::from(v[0]) | u64::from(v[1]) << 32;
         self.zip_pairs_with(o, |a, b| joined(a).wrapping_add(joined(b)))
+    }
+    fn high_words(self) -> Self {
+        self.odd()
+    }
+    fn low_words(self) -> Self {
+        self.zip_pairs_with(self, |a, _| a[0].into())
     }
     fn split(self, odd: Self) -> (Self, Self) {
         let gather = |k: usize| {

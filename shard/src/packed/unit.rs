@@ -34,6 +34,10 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     /// Returns register `i` of a pack.
     fn at(pack: &Self::Pack, i: usize) -> Self;
 
+    /// Hints that the cache line of `value` will be read soon.
+    #[inline(always)]
+    fn prefetch<T>(_value: &T) {}
+
     /// Fills every lane with `v`.
     fn splat(v: u32) -> Self;
     /// Loads the first [`Self::LANES`] words of a slice.
@@ -52,12 +56,16 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     fn rotated<const R: i32, const L: i32>(self) -> Self;
     /// Moves the odd words into the even lanes and leaves the odd lanes unspecified. If it suits
     /// the instruction set better, the upper half of the register counts as odd and the lower half
-    /// as even, here and in the next three functions.
+    /// as even, here and in [`Self::products`] and [`Self::split`].
     fn odd(self) -> Self;
     /// Multiplies the even words into 64-bit products.
     fn products(self, o: Self) -> Self;
     /// Adds 64-bit lanes.
     fn add_wide(self, o: Self) -> Self;
+    /// Replaces each 64-bit lane with its high word.
+    fn high_words(self) -> Self;
+    /// Replaces each 64-bit lane with its low word.
+    fn low_words(self) -> Self;
     /// Splits 64-bit lanes into high and low words. The words of `odd` go into the odd lanes.
     fn split(self, odd: Self) -> (Self, Self);
 

@@ -6,8 +6,9 @@
 //! symbol i of every codeword. For zero knowledge, masks add a tail (random coefficients) to each
 //! row and salts (random symbols) to each leaf.
 
+use super::value_tree::ValueTree;
 use crate::kernels::reference::join_digit_planes;
-use crate::kernels::{CodeShape, CommitKernels, Masks};
+use crate::kernels::{CodeShape, CommitKernels, Hasher, Masks};
 use memmap2::{Mmap, MmapMut};
 use obelysk_protocol::field::{M31, QM31, signed};
 use obelysk_protocol::transcript::{Digest, HashSuite};
@@ -61,7 +62,7 @@ pub struct CommittedValues<B: CommitKernels> {
     values: B::Base,
     masks: Option<Masks>,
     codewords: Option<B::Words>,
-    tree: B::Tree,
+    tree: ValueTree<B>,
     root: Digest,
 }
 
@@ -70,15 +71,14 @@ pub struct CommittedTree<B: CommitKernels> {
     code: CodeShape,
     rows: usize,
     masks: Option<Masks>,
-    tree: B::Tree,
+    tree: ValueTree<B>,
     root: Digest,
 }
 
 impl<B: CommitKernels> CommittedTree<B> {
     /// Returns the memory in use, in bytes.
     pub fn bytes(&self) -> usize {
-        // Two 32-byte nodes per leaf.
-        64 << self.code.log_n()
+        self.tree.bytes(self.code)
     }
 
     /// Reattaches the committed values.
@@ -138,8 +138,31 @@ impl<B: CommitKernels> CommittedValues<B> {
             values,
             masks: None,
             codewords,
-            tree,
+            tree: ValueTree::whole(tree),
             root,
+        }
+    }
+
+    /// Like [`Self::from_rows`], but retains neither the codewords nor the tree's lowest levels if
+    /// the backend prunes trees. An opening then recomputes the little that it needs of them.
+    pub(crate) fn pruned<S: HashSuite>(
+        backend: &B,
+        code: CodeShape,
+        values: B::Base,
+        rows: usize,
+        store_codewords: bool,
+    ) -> Self {
+        let Some(tree) = backend.pruned_tree::<S>(&values, code) else {
+            return Self::from_rows::<S>(backend, code, values, rows, store_codewords);
+        };
+        Self {
+            code,
+            rows,
+            values,
+            masks: None,
+            codewords: None,
+            root: backend.root(&tree),
+            tree: ValueTree::pruned(tree, Hasher::of::<S>()),
         }
     }
 
@@ -163,7 +186,7 @@ impl<B: CommitKernels> CommittedValues<B> {
             values,
             masks: Some(masks),
             codewords: None,
-            tree,
+            tree: ValueTree::whole(tree),
             root,
         }
     }
@@ -189,8 +212,7 @@ impl<B: CommitKernels> CommittedValues<B> {
 
     /// Returns the size of the tree in bytes.
     pub fn tree_bytes(&self) -> usize {
-        // Two 32-byte nodes per leaf.
-        64 << self.code.log_n()
+        self.tree.bytes(self.code)
     }
 
     /// Returns whether the codewords are retained.
@@ -249,7 +271,17 @@ impl<B: CommitKernels> Oracle<B> for CommittedValues<B> {
     }
 
     fn nodes(&self, backend: &B, node_ids: &[(u32, usize)]) -> Vec<Digest> {
-        backend.nodes(&self.tree, node_ids)
+        self.opened(backend, &[], node_ids).1
+    }
+
+    fn opened(
+        &self,
+        backend: &B,
+        positions: &[usize],
+        node_ids: &[(u32, usize)],
+    ) -> (Vec<M31>, Vec<Digest>) {
+        let leaves = |positions: &[usize]| self.leaves(backend, positions);
+        self.tree.open(backend, positions, node_ids, leaves)
     }
 }
 

@@ -67,24 +67,29 @@ pub fn prove_blinded<S: HashSuite, K: ProofKernels>(
         tree.push(layer);
     }
     let mut layers = Vec::new();
+    let mut children = [ZERO; 4];
     while let Some(layer) = tree.pop() {
         let below = tree.last().and_then(Option::as_ref);
         let Some(layer) = layer.or_else(|| below.map(|below| backend.next_layer(below))) else {
             break;
         };
-        let (rounds, point, children) = if layers.is_empty() {
+        let (rounds, point, values) = if layers.is_empty() {
             (Vec::new(), Vec::new(), backend.children(&layer))
         } else {
             let mu = transcript.draw("logup.mu");
+            // The first variable selects between the two children of the layer above, whose values
+            // at the other coordinates are known.
+            let first_values = [0, 1].map(|child| children[child] + mu * children[2 + child]);
             layer_sumcheck(
                 transcript,
                 backend,
-                backend.gkr_start(layer, &claim.point, mu),
+                backend.gkr_start_from(layer, &claim.point, mu, first_values),
                 &claim,
                 mu,
                 blinder,
             )
         };
+        children = values;
         let sent = children.map(|value| blinder.value(value));
         // The challenge `y` merges the claims about the even and the odd child into one. A layer's
         // `mask` is GKR's name for these four sent values, not a zero-knowledge mask.

@@ -12,6 +12,7 @@ pub mod opening;
 pub mod product;
 pub mod segment;
 mod sparse_product;
+mod value_tree;
 
 #[doc(hidden)]
 pub use crate::compat::prover::*;

@@ -11,10 +11,12 @@ pub mod int16;
 mod multiplicity;
 mod norm;
 mod rounding;
+mod table_rows;
 
+use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::field::{M31, signed};
+use obelysk_protocol::field::{M31, P, signed};
 use std::collections::BTreeMap;
 
 pub use multiplicity::{centred, count};
@@ -168,12 +170,27 @@ impl<'a> ColumnBuilder<'a> {
 
 /// Builds a column of `len` values that are computed from their index.
 fn column(len: usize, value: impl Fn(usize) -> i64 + Sync) -> Vec<M31> {
-    write_in_parallel(len, &|first, cells| {
-        cells
-            .iter_mut()
-            .zip(first..)
-            .for_each(|(cell, k)| *cell = signed(value(k)))
-    })
+    write_in_parallel(len, &|first, cells| write_cells(cells, first, &value))
+}
+
+/// Writes the values with consecutive indices from `first` on.
+fn write_cells(cells: &mut [M31], first: usize, value: &impl Fn(usize) -> i64) {
+    // Almost all values are between -p and p. A loop that assumes so has no branch and vectorises.
+    let are_small = wide!({
+        let mut are_small = true;
+        for (cell, k) in cells.iter_mut().zip(first..) {
+            let v = value(k);
+            let positive = v + (v >> 63 & i64::from(P));
+            are_small &= positive.cast_unsigned() < u64::from(P);
+            *cell = M31::from_u32_unchecked(positive as u32);
+        }
+        are_small
+    });
+    if !are_small {
+        for (cell, k) in cells.iter_mut().zip(first..) {
+            *cell = signed(value(k));
+        }
+    }
 }
 
 /// Builds a column on all cores; `write` receives each chunk with the index of its first cell. This

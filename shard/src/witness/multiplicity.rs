@@ -1,16 +1,19 @@
 //! Computes the LogUp multiplicities: the number of times that each table row is looked up.
 
 use super::WitnessError;
-use crate::kernels::rows::derived_rows;
+use super::table_rows::find_rows;
+use crate::kernels::rows::{derived_rows, table_column};
 use crate::kernels::simd::add_products;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Lookup};
+use obelysk_protocol::circuit::table::{RowIndex, Table, TableColumn};
 use obelysk_protocol::field::{M31, P, signed};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Returns the representative of a field element in `(-p/2, p/2]`.
+#[inline]
 #[must_use]
 pub fn centred(v: M31) -> i64 {
     let v = i64::from(v.0);
@@ -90,8 +93,8 @@ fn count_table(
     sources: LookupSources<'_>,
     table: usize,
 ) -> Result<Vec<M31>, WitnessError> {
-    let rows = circuit.tables[table].materialise();
-    let zero_counts = || vec![0u32; rows.first().map_or(0, Vec::len)];
+    let rows = columns_to_compare(&circuit.tables[table]);
+    let zero_counts = || vec![0u32; 1 << circuit.tables[table].log_size];
     let add = |mut a: Vec<u32>, b: Vec<u32>| {
         a.iter_mut().zip(b).for_each(|(x, y)| *x += y);
         Ok(a)
@@ -117,15 +120,29 @@ fn count_table(
     Ok(counts.into_iter().map(|n| signed(i64::from(n))).collect())
 }
 
+/// Returns the contents of a table's columns, with an empty vector for a column that a tuple cannot
+/// differ from, because its row is computed from that entry alone.
+fn columns_to_compare(table: &Table) -> Vec<Vec<M31>> {
+    let contents = |(i, column): (usize, &TableColumn)| match (column, &table.index) {
+        (TableColumn::Identity { offset: a }, RowIndex::First { offset: b })
+            if i == 0 && a == b =>
+        {
+            Vec::new()
+        }
+        _ => table_column(column, table.log_size),
+    };
+    table.columns.iter().enumerate().map(contents).collect()
+}
+
 /// Number of rows that are looked up together, chosen so that their tuples stay in the L1 cache.
 const ROWS_PER_CHUNK: usize = 1 << 10;
 
-/// Adds one lookup's hits to `counts`. `rows` holds the table's contents, column by column.
+/// Adds one lookup's hits to `counts`. `columns` comes from [`columns_to_compare`].
 fn count_lookup(
     circuit: &Circuit,
     sources: LookupSources<'_>,
     lookup: &Lookup,
-    rows: &[Vec<M31>],
+    columns: &[Vec<M31>],
     counts: &mut [u32],
 ) -> Result<(), WitnessError> {
     let table = &circuit.tables[lookup.table];
@@ -138,35 +155,42 @@ fn count_lookup(
     let mask_rows = lookup
         .masked
         .map(|mask| sources.derived.rows(mask, lookup.log_size));
-    let mut values = vec![[signed(0); ROWS_PER_CHUNK]; inputs.len()];
-    let mut tuple = vec![0i64; inputs.len()];
-    for from in (0..size).step_by(ROWS_PER_CHUNK) {
-        let count = ROWS_PER_CHUNK.min(size);
-        values
-            .iter_mut()
-            .zip(&inputs)
-            .for_each(|(out, input)| input.evaluate(from, &mut out[..count]));
-        for i in 0..count {
-            if mask_rows.is_some_and(|m| m[from + i].0 == 0) {
-                continue;
-            }
-            tuple
-                .iter_mut()
-                .zip(&values)
-                .for_each(|(slot, v)| *slot = centred(v[i]));
-            let matches_tuple = |&r: &usize| {
-                r < counts.len() && rows.iter().zip(&values).all(|(col, v)| col[r] == v[i])
+    let count = ROWS_PER_CHUNK.min(size);
+    let mut buffers = vec![vec![signed(0); count]; inputs.len()];
+    let mut rows = vec![0i64; count];
+    for from in (0..size).step_by(count) {
+        let entries = inputs.iter().zip(&mut buffers);
+        let entries: Vec<&[M31]> = entries
+            .map(|(input, buffer)| input.evaluate(from, buffer))
+            .collect();
+        find_rows(&table.index, &entries, &mut rows);
+        let mask = mask_rows.map(|mask| &mask[from..from + count]);
+        let is_active = |i: usize| mask.is_none_or(|mask| mask[i].0 != 0);
+        // A negative row becomes an index past the end of every table.
+        let indexed_rows = || rows.iter().map(|&row| row as usize).enumerate();
+        let mut first_invalid = count;
+        for (i, row) in indexed_rows().filter(|&(i, _)| is_active(i)) {
+            let Some(hits) = counts.get_mut(row) else {
+                first_invalid = i;
+                break;
             };
-            match table.index.row(&tuple).filter(matches_tuple) {
-                Some(r) => counts[r] += 1,
-                None => {
-                    return Err(WitnessError::Lookup {
-                        table: table.name.clone(),
-                        row: from + i,
-                        tuple,
-                    });
-                }
-            }
+            *hits += 1;
+        }
+        for (column, entry) in columns.iter().zip(&entries).filter(|(c, _)| !c.is_empty()) {
+            let differs =
+                |((i, row), v): ((usize, usize), &M31)| column.get(row) != Some(v) && is_active(i);
+            let position = indexed_rows().zip(*entry).position(differs);
+            first_invalid = first_invalid.min(position.unwrap_or(count));
+        }
+        if first_invalid < count {
+            return Err(WitnessError::Lookup {
+                table: table.name.clone(),
+                row: from + first_invalid,
+                tuple: entries
+                    .iter()
+                    .map(|entry| centred(entry[first_invalid]))
+                    .collect(),
+            });
         }
     }
     Ok(())
@@ -197,23 +221,23 @@ impl<'a> Expression<'a> {
         )
     }
 
-    /// Evaluates the expression on `out.len()` rows, starting at row `from`.
-    fn evaluate(&self, from: usize, out: &mut [M31]) {
-        out.fill(signed(0));
-        for (coef, factors) in &self.0 {
-            let offset = |f: &'_ Cow<'_, [M31]>| from & (f.len() - 1);
-            match factors.as_slice() {
-                [a] if coef.0 == 1 && self.0.len() == 1 => {
-                    out.copy_from_slice(&a[offset(a)..][..out.len()])
-                }
-                factors => {
-                    let factors: Vec<&[M31]> = factors
-                        .iter()
-                        .map(|f| &f[offset(f)..][..out.len()])
-                        .collect();
-                    add_products(out, *coef, &factors);
-                }
-            }
+    /// Evaluates the expression on `buffer.len()` rows, starting at row `from`. A plain column is
+    /// returned without a copy.
+    fn evaluate<'b>(&'b self, from: usize, buffer: &'b mut [M31]) -> &'b [M31] {
+        let len = buffer.len();
+        let chunk = |factor: &'b Cow<'a, [M31]>| &factor[from & (factor.len() - 1)..][..len];
+        if let [(coef, factors)] = self.0.as_slice()
+            && let (1, [column]) = (coef.0, factors.as_slice())
+        {
+            return chunk(column);
         }
+        buffer.fill(signed(0));
+        let mut chunks = Vec::new();
+        for (coef, factors) in &self.0 {
+            chunks.clear();
+            chunks.extend(factors.iter().map(chunk));
+            add_products(buffer, *coef, &chunks);
+        }
+        buffer
     }
 }

@@ -5,21 +5,23 @@
 //! chunks, so there is no per-element dispatch.
 
 use super::SimdExt;
-use super::ext::{bind, sum_tasks};
+use super::ext::{bind, in_pairs, sum_tasks};
 use super::proof::Column;
 use super::shared::SharedPacks;
 use crate::kernels::proof::Evals;
 use crate::kernels::rows::derived_rows;
+use crate::packed::wide::WideSum;
 use crate::packed::{
     N_LANES, Packed, PackedM31, PackedQM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised,
 };
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::field::{QM31, ZERO};
+use obelysk_protocol::field::{QM31, ZERO, signed_ext};
+use std::borrow::Cow;
 
 /// Number of output packs per parallel task.
-const PACKS_PER_TASK: usize = 16;
+const PACKS_PER_TASK: usize = 32;
 
 /// The values of one source (a column that is a factor of some monomial) over all rows of its chip
 /// group.
@@ -31,19 +33,24 @@ enum Rows {
 }
 
 impl Rows {
-    fn base(&self) -> Option<&[PackedM31]> {
-        if let Self::Base(rows) = self {
-            Some(rows)
-        } else {
-            None
+    fn base(&self) -> Option<Cow<'_, [PackedM31]>> {
+        match self {
+            Self::Base(rows) => Some(in_pairs(rows)),
+            Self::Ext(_) => None,
         }
     }
 
-    fn ext(&self) -> Option<&[PackedQM31]> {
-        if let Self::Ext(rows) = self {
-            Some(&rows.packs)
-        } else {
-            None
+    fn ext(&self) -> Option<Cow<'_, [PackedQM31]>> {
+        match self {
+            Self::Base(_) => None,
+            Self::Ext(rows) => Some(in_pairs(&rows.packs)),
+        }
+    }
+
+    fn first(&self) -> QM31 {
+        match self {
+            Self::Base(rows) => rows[0].to_array()[0].into(),
+            Self::Ext(rows) => rows.at(0),
         }
     }
 }
@@ -87,7 +94,7 @@ impl Chip {
             Some(col) => Rows::Base(repeat_column(&col.packs, col.len, log).into()),
             None => Rows::Base(Column::new(&derived_rows(circuit, *s, log)).packs),
         };
-        let index = |s: &Source| unique_sources.iter().position(|x| x == s).unwrap_or(0);
+        let index = |s: &Source| unique_sources.binary_search(s).unwrap_or(0);
         let terms = terms
             .iter()
             .map(|(w, f)| (*w, f.iter().map(index).collect()))
@@ -102,108 +109,57 @@ impl Chip {
     /// Returns the round polynomial at X = 0..=3, with the rows weighted by the eq vector `rest`,
     /// which has length `2^(unbound_vars - 1)`.
     pub(super) fn round(&self, registers: Registers, rest: &SimdExt) -> Evals {
-        if 1usize << self.unbound_vars < 2 * N_LANES {
-            return self.round_small(&rest.to_host());
-        }
+        // All sources are in the same field, so one of these is empty.
+        let base: Vec<_> = self.sources.iter().filter_map(Rows::base).collect();
+        let ext: Vec<_> = self.sources.iter().filter_map(Rows::ext).collect();
         let tasks = rest.packs.par_chunks(PACKS_PER_TASK).enumerate().map(|(chunk, rest)| {
-            vectorised!(registers, U => {
-                let mut sums = [PackedQM31::<U>::broadcast(ZERO); 4];
-                let mut parts = [[PackedQM31::<U>::broadcast(ZERO); PACKS_PER_TASK]; 4];
-                for (w, factors) in &self.terms {
-                    let (from, w) = (2 * chunk * PACKS_PER_TASK, PackedQM31::broadcast(*w));
-                    let base: Vec<&[PackedM31<U>]> =
-                        factors.iter().filter_map(|&f| self.sources[f].base()).map(|rows| cast_packs(&rows[from..])).collect();
-                    if base.len() == factors.len() {
-                        add_products(&mut parts, w, &base, rest.len());
-                    } else {
-                        let ext: Vec<&[PackedQM31<U>]> =
-                            factors.iter().filter_map(|&f| self.sources[f].ext()).map(|rows| cast_packs(&rows[from..])).collect();
-                        add_products(&mut parts, w, &ext, rest.len());
-                    }
-                }
-                for (sum, part) in sums.iter_mut().zip(&parts) {
-                    for (&v, &e) in part.iter().zip(cast_packs(rest)) {
-                        *sum += v * e;
-                    }
-                }
-                [sums[0].pointwise_sum(), sums[1].pointwise_sum(), sums[2].pointwise_sum(), sums[3].pointwise_sum()]
-            })
+            let from = 2 * chunk * PACKS_PER_TASK;
+            if ext.is_empty() {
+                vectorised!(registers, U => {
+                    let sources: Vec<_> = base.iter().map(|rows| cast_packs::<_, U>(&rows[from..])).collect();
+                    chunk_sums::<U, PackedM31<U>>(&self.terms, &sources, cast_packs(rest))
+                })
+            } else {
+                vectorised!(registers, U => {
+                    let sources: Vec<_> = ext.iter().map(|rows| cast_packs::<_, U>(&rows[from..])).collect();
+                    chunk_sums::<U, PackedQM31<U>>(&self.terms, &sources, cast_packs(rest))
+                })
+            }
         });
-        sum_tasks(tasks)
-    }
-
-    fn to_host(&self) -> Vec<Vec<QM31>> {
-        let rows = |s: &Rows| match s {
-            Rows::Base(b) => b
-                .iter()
-                .flat_map(|p| p.to_array())
-                .map(QM31::from)
-                .take(1 << self.unbound_vars)
-                .collect::<Vec<_>>(),
-            Rows::Ext(e) => e.to_host(),
-        };
-        self.sources.iter().map(rows).collect()
-    }
-
-    /// Like [`Self::round`], on the scalar path, for fewer than two packs of rows.
-    fn round_small(&self, rest: &[QM31]) -> Evals {
-        let sources = self.to_host();
-        let line_at = |s: usize, i: usize, x: u32| {
-            let a = sources[s][2 * i];
-            let b = sources[s][2 * i + 1];
-            (0..x).fold(a, |v, _| v + (b - a))
-        };
-        [0, 1, 2, 3].map(|x| {
-            rest.iter().enumerate().fold(ZERO, |acc, (i, &e)| {
-                let sum = self.terms.iter().fold(ZERO, |a, (w, f)| {
-                    a + f.iter().fold(*w, |p, &s| p * line_at(s, i, x))
-                });
-                acc + e * sum
-            })
-        })
+        let [at_0, at_1, leading, general @ ..] = sum_tasks(tasks);
+        let at_2 = signed_ext(2) * (at_1 + leading) - at_0;
+        let quadratic = [at_0, at_1, at_2, at_0 + signed_ext(3) * (at_2 - at_1)];
+        std::array::from_fn(|x| quadratic[x] + general[x])
     }
 
     /// Binds the lowest variable to `r`.
     pub(super) fn bind(&mut self, registers: Registers, r: QM31) {
-        let is_small = 1usize << self.unbound_vars < 2 * N_LANES;
-        let log = self.unbound_vars;
-        self.sources.par_iter_mut().for_each(|s| {
-            let bound = match s {
-                Rows::Base(b) if is_small => {
-                    let host: Vec<QM31> = b
-                        .iter()
-                        .flat_map(|p| p.to_array())
-                        .map(QM31::from)
-                        .take(1 << log)
-                        .collect();
-                    SimdExt::from_host(&obelysk_protocol::field::fold(&host, r))
-                }
-                Rows::Base(b) => bind_base(registers, b, r),
-                Rows::Ext(e) if is_small => {
-                    SimdExt::from_host(&obelysk_protocol::field::fold(&e.to_host(), r))
-                }
-                Rows::Ext(e) => bind(registers, e, r),
-            };
-            *s = Rows::Ext(bound);
-        });
         self.unbound_vars -= 1;
+        let len = 1 << self.unbound_vars;
+        self.sources.par_iter_mut().for_each(|s| {
+            *s = Rows::Ext(match s {
+                Rows::Base(rows) => bind_base(registers, rows, len, r),
+                Rows::Ext(rows) => bind(registers, rows, r),
+            });
+        });
     }
 
     /// Returns the sum of the monomials once every variable is bound.
     pub(super) fn value(&self) -> QM31 {
-        let sources = self.to_host();
+        let values: Vec<QM31> = self.sources.iter().map(Rows::first).collect();
         self.terms.iter().fold(ZERO, |a, (w, f)| {
-            a + f.iter().fold(*w, |p, &s| p * sources[s][0])
+            a + f.iter().fold(*w, |p, &s| p * values[s])
         })
     }
 }
 
-/// Binds the lowest variable of base-field rows to `r`, which gives extension-field rows.
-fn bind_base(registers: Registers, v: &[PackedM31], r: QM31) -> SimdExt {
-    let mut out = SimdExt::zeros(v.len() / 2 * N_LANES);
+/// Binds the lowest variable of base-field rows to `r`, which gives `len` extension-field rows.
+fn bind_base(registers: Registers, v: &[PackedM31], len: usize, r: QM31) -> SimdExt {
+    let mut out = SimdExt::zeros(len);
+    let v = in_pairs(v);
     vectorised!(registers, U => {
         let r = PackedQM31::<U>::broadcast(r);
-        for (o, p) in cast_packs_mut(&mut out.packs).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {
+        for (o, p) in cast_packs_mut(&mut out.packs).iter_mut().zip(cast_packs::<_, U>(&v).chunks_exact(2)) {
             let (even, odd) = p[0].deinterleave(p[1]);
             *o = r * (odd - even) + even;
         }
@@ -211,42 +167,73 @@ fn bind_base(registers: Registers, v: &[PackedM31], r: QM31) -> SimdExt {
     out
 }
 
-/// Adds a monomial's values at X = 0..=3 to `sums`, for `count` packs. Each value is the product of
-/// the factors' lines.
+/// Returns the weighted sums of the monomials over one task's packs. The monomials with two factors
+/// give the first three sums: at X = 0, at X = 1 and of the leading coefficient. All others give
+/// the last four, at X = 0..=3.
 #[inline(always)]
-fn add_products<U: Unit, V: Packed<U>>(
-    sums: &mut [[PackedQM31<U>; PACKS_PER_TASK]; 4],
-    w: PackedQM31<U>,
-    factors: &[&[V]],
-    count: usize,
-) {
-    let Some((first, other_factors)) = factors.split_first() else {
-        return;
-    };
-    let [s0, s1, s2, s3] = sums;
-    let sums = s0.iter_mut().zip(s1).zip(s2).zip(s3).take(count);
-    for (i, (((s0, s1), s2), s3)) in sums.enumerate() {
-        let mut product = line(first, i);
-        for factor in other_factors {
-            let v = line(factor, i);
-            product = [
-                product[0] * v[0],
-                product[1] * v[1],
-                product[2] * v[2],
-                product[3] * v[3],
-            ];
+fn chunk_sums<U: Unit, V: Packed<U>>(
+    terms: &[(QM31, Vec<usize>)],
+    sources: &[&[V]],
+    weights: &[PackedQM31<U>],
+) -> [QM31; 7] {
+    let has_general = terms.iter().any(|(_, factors)| factors.len() != 2);
+    let mut quadratic: Vec<[PackedQM31<U>; 3]> = crate::zeroed::vec(weights.len());
+    let mut general: Vec<[PackedQM31<U>; 4]> =
+        crate::zeroed::vec(usize::from(has_general) * weights.len());
+    for (w, factors) in terms {
+        let w = PackedQM31::<U>::broadcast(*w);
+        match *factors.as_slice() {
+            [] => {}
+            [a, b] => {
+                for (i, sums) in quadratic.iter_mut().enumerate() {
+                    let (a0, a1) = ends(sources[a], i);
+                    let (b0, b1) = ends(sources[b], i);
+                    let products = V::weighted_line_product([a0, a1], [b0, b1], w);
+                    for (sum, &product) in sums.iter_mut().zip(&products) {
+                        *sum += product;
+                    }
+                }
+            }
+            [first, ref others @ ..] => {
+                for (i, sums) in general.iter_mut().enumerate() {
+                    let mut products = line(sources[first], i);
+                    for &factor in others {
+                        for (product, &v) in products.iter_mut().zip(&line(sources[factor], i)) {
+                            *product = *product * v;
+                        }
+                    }
+                    for (sum, product) in sums.iter_mut().zip(&products) {
+                        *sum += product.times(w);
+                    }
+                }
+            }
         }
-        *s0 += product[0].times(w);
-        *s1 += product[1].times(w);
-        *s2 += product[2].times(w);
-        *s3 += product[3].times(w);
     }
+    let mut out = [ZERO; 7];
+    for (k, out) in out.iter_mut().enumerate() {
+        let (values, stride, offset) = match k.checked_sub(3) {
+            None => (quadratic.as_flattened(), 3, k),
+            Some(x) => (general.as_flattened(), 4, x),
+        };
+        let mut sum = WideSum::zero();
+        for (values, &weight) in values.chunks_exact(stride).zip(weights) {
+            sum.add_product(values[offset], weight);
+        }
+        *out = sum.total();
+    }
+    out
 }
 
-/// Evaluates, at X = 0..=3, the lines through adjacent elements in pair `i` of packs.
+/// Returns the values at X = 0 and 1 of the lines through adjacent elements in pair `i` of packs.
+#[inline(always)]
+fn ends<U: Unit, V: Packed<U>>(rows: &[V], i: usize) -> (V, V) {
+    rows[2 * i].split(rows[2 * i + 1])
+}
+
+/// Like [`ends`], at X = 0..=3.
 #[inline(always)]
 fn line<U: Unit, V: Packed<U>>(rows: &[V], i: usize) -> [V; 4] {
-    let (a, b) = rows[2 * i].split(rows[2 * i + 1]);
+    let (a, b) = ends(rows, i);
     let d = b - a;
     let c = b + d;
     [a, b, c, c + d]

@@ -2,62 +2,116 @@
 //! consecutive parts of a row).
 
 use super::SimdExt;
+use super::ext::eq;
+use crate::packed::wide::{self, Term, WideSum};
 use crate::packed::{
-    N_LANES, PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised,
+    Multiplier, N_LANES, PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised,
 };
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector};
+use obelysk_protocol::field::{M31, QM31};
 
-/// Number of columns per parallel task, chosen so that their sums stay in the L1 cache.
-const COLUMNS_PER_TASK: usize = 512;
+/// Number of output packs per parallel task, chosen so that their sums stay in the L1 cache.
+const PACKS_PER_TASK: usize = 64;
+
+/// Adds a linear combination of base-field vectors to `out`.
+pub(super) fn add_combination(registers: Registers, out: &mut [PackedQM31], terms: &[Term<'_>]) {
+    vectorised!(registers, U => wide::add_combination::<U>(cast_packs_mut(out), terms));
+}
+
+/// Sets `out` to a constant plus a linear combination of base-field vectors.
+pub(super) fn set_combination(
+    registers: Registers,
+    out: &mut [PackedQM31],
+    constant: QM31,
+    terms: &[Term<'_>],
+) {
+    vectorised!(registers, U => {
+        let constant = PackedQM31::<U>::broadcast(constant);
+        for out in cast_packs_mut::<_, U>(out) {
+            *out = constant;
+        }
+    });
+    add_combination(registers, out, terms);
+}
+
+/// Computes `out += w v` for an extension-field vector `v`.
+pub(super) fn add_scaled(registers: Registers, out: &mut [PackedQM31], v: &[PackedQM31], w: QM31) {
+    vectorised!(registers, U => {
+        let w = Multiplier::<U>::new(w);
+        for (o, &v) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v)) {
+            *o += v * w;
+        }
+    });
+}
+
+/// Returns the inner product of a column and a vector with the same number of packs.
+pub(super) fn inner_product(
+    registers: Registers,
+    column: &[PackedM31],
+    vector: &[PackedQM31],
+) -> QM31 {
+    vectorised!(registers, U => {
+        let mut sum = WideSum::<U>::zero();
+        sum.add_inner_product(cast_packs(vector), cast_packs(column));
+        sum.total()
+    })
+}
+
+/// Returns the weighted sum of base-field vectors of length `len`.
+pub(super) fn combination(
+    registers: Registers,
+    len: usize,
+    terms: &[(&[PackedM31], QM31)],
+) -> SimdExt {
+    let mut out = SimdExt::zeros(len);
+    let tasks = out.packs.par_chunks_mut(PACKS_PER_TASK).enumerate();
+    tasks.for_each(|(task, out)| {
+        let terms = terms
+            .iter()
+            .map(|&(values, weight)| Term::new(weight, &values[task * PACKS_PER_TASK..]));
+        add_combination(registers, out, &terms.collect::<Vec<_>>());
+    });
+    out
+}
 
 /// Returns `sum_row coefficients[row]·rows[row]`. The row length `2^h` must be a multiple of 16.
 pub(super) fn combine_base_rows(
     registers: Registers,
-    rows: &[M31],
+    rows: &[PackedM31],
     h: u32,
     coefficients: &[QM31],
 ) -> SimdExt {
-    let n = 1usize << h;
-    let width = COLUMNS_PER_TASK.min(n);
-    let mut out = SimdExt::zeros(n);
-    out.packs
-        .par_chunks_mut(width / N_LANES)
-        .enumerate()
-        .for_each(|(chunk, acc)| {
-            vectorised!(registers, U => {
-                let acc = cast_packs_mut(acc);
-                for (row, &c) in rows.chunks_exact(n).zip(coefficients) {
-                    let c = PackedQM31::<U>::broadcast(c);
-                    let columns = &row[chunk * width..(chunk + 1) * width];
-                    for (a, v) in acc.iter_mut().zip(columns.chunks_exact(N_LANES)) {
-                        *a += c * PackedM31::load(v);
-                    }
-                }
-            });
-        });
-    out
+    let rows = rows.chunks_exact((1 << h) / N_LANES);
+    let terms: Vec<_> = rows.zip(coefficients.iter().copied()).collect();
+    combination(registers, 1 << h, &terms)
 }
 
 /// Returns `<slot, eq(point)>` for every slot of the rows. The slot length must be a multiple
 /// of 16.
-pub(super) fn evaluate_slots(registers: Registers, rows: &[M31], point: &[QM31]) -> Vec<QM31> {
-    let e = SimdExt::from_host(&eq_vector(point));
-    let slot = |values: &[M31]| {
-        vectorised!(registers, U => {
-            let mut sum = PackedQM31::<U>::broadcast(ZERO);
-            for (v, &e) in values.chunks_exact(N_LANES).zip(cast_packs(&e.packs)) {
-                sum += e * PackedM31::load(v);
-            }
-            sum.pointwise_sum()
-        })
-    };
-    rows.par_chunks_exact(1 << point.len()).map(slot).collect()
+pub(super) fn evaluate_slots(
+    registers: Registers,
+    rows: &[PackedM31],
+    point: &[QM31],
+) -> Vec<QM31> {
+    let weights = eq(registers, point).packs;
+    rows.par_chunks_exact(weights.len())
+        .map(|slot| inner_product(registers, slot, &weights))
+        .collect()
 }
 
 /// Computes `out += coefficient · product of factors`, row by row. All slices must have the same
 /// length.
 pub(crate) fn add_products(out: &mut [M31], coefficient: M31, factors: &[&[M31]]) {
+    add_products_with(Registers::best(), out, coefficient, factors);
+}
+
+/// Like [`add_products`], with the given instruction set.
+pub(super) fn add_products_with(
+    registers: Registers,
+    out: &mut [M31],
+    coefficient: M31,
+    factors: &[&[M31]],
+) {
     if !out.len().is_multiple_of(N_LANES) {
         for (i, out) in out.iter_mut().enumerate() {
             *out += factors
@@ -66,14 +120,24 @@ pub(crate) fn add_products(out: &mut [M31], coefficient: M31, factors: &[&[M31]]
         }
         return;
     }
-    vectorised!(Registers::best(), U => {
-        let k = PackedM31::<U>::broadcast(coefficient);
-        for offset in (0..out.len()).step_by(N_LANES) {
-            let mut product = k;
-            for factor in factors {
-                product = product * PackedM31::load(&factor[offset..]);
+    vectorised!(registers, U => {
+        let scale = PackedM31::<U>::broadcast(coefficient);
+        let out = out.chunks_exact_mut(N_LANES);
+        let Some((first, others)) = factors.split_first() else {
+            for out in out {
+                (PackedM31::load(out) + scale).canonical().store(out);
             }
-            (PackedM31::load(&out[offset..]) + product).canonical().store(&mut out[offset..]);
+            return;
+        };
+        for (i, (out, first)) in out.zip(first.chunks_exact(N_LANES)).enumerate() {
+            let mut product = PackedM31::<U>::load(first);
+            if coefficient.0 != 1 {
+                product = product * scale;
+            }
+            for factor in others {
+                product = product * PackedM31::load(&factor[i * N_LANES..]);
+            }
+            (PackedM31::load(out) + product).canonical().store(out);
         }
     });
 }

@@ -237,6 +237,10 @@ impl CommitKernels for Simd {
         self.tree_of_rows(Hasher::of::<S>(), rows, shape, None)
     }
 
+    fn pruned_tree<S: HashSuite>(&self, rows: &StackedRows, shape: CodeShape) -> Option<HostTree> {
+        self.pruned_tree_of_rows(Hasher::of::<S>(), rows, shape)
+    }
+
     fn masked_tree<S: HashSuite>(
         &self,
         rows: &StackedRows,
@@ -343,7 +347,7 @@ impl CommitKernels for Simd {
         if 1 << h < N_LANES {
             return SimdExt::from_host(&Reference.combine_base(&rows.to_vec(), h, coefficients));
         }
-        combine::combine_base_rows(self.registers, rows, h, coefficients)
+        combine::combine_base_rows(self.registers, rows.packs(), h, coefficients)
     }
 
     fn combine_int8(&self, rows: &Vec<i8>, h: u32, coefficients: &[QM31]) -> SimdExt {
@@ -354,7 +358,7 @@ impl CommitKernels for Simd {
         if 1 << point.len() < N_LANES {
             return Reference.partials_base(&rows.to_vec(), point);
         }
-        combine::evaluate_slots(self.registers, rows, point)
+        combine::evaluate_slots(self.registers, rows.packs(), point)
     }
 
     fn partials_int8(&self, rows: &Vec<i8>, point: &[QM31]) -> Vec<QM31> {
@@ -373,23 +377,14 @@ impl CommitKernels for Simd {
     }
 
     fn product_round(&self, f: &SimdExt, k: &SimdExt) -> [QM31; 2] {
-        if f.is_small() {
-            return Reference.product_round(&f.to_host(), &k.to_host());
-        }
         ext::product_round(self.registers, f, k)
     }
 
     fn product_round_full(&self, f: &SimdExt, k: &SimdExt) -> [QM31; 3] {
-        if f.is_small() {
-            return Reference.product_round_full(&f.to_host(), &k.to_host());
-        }
         ext::product_round_full(self.registers, f, k)
     }
 
     fn bind(&self, v: &SimdExt, r: QM31) -> SimdExt {
-        if v.is_small() {
-            return SimdExt::from_host(&Reference.bind(&v.to_host(), r));
-        }
         ext::bind(self.registers, v, r)
     }
 

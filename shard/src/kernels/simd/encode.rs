@@ -116,7 +116,7 @@ fn positions_in_part(positions: Option<&[usize]>, h: usize, part: usize) -> Opti
 }
 
 /// Computes part `part` of a codeword, which has `2^h` symbols.
-fn encode_part(
+pub(super) fn encode_part(
     registers: Registers,
     tables: &TwiddleTables,
     h: usize,

@@ -3,12 +3,14 @@
 
 use super::encode::{self, TwiddleTables};
 use crate::kernels::CodeShape;
+use crate::packed::wide::WideSum;
 use crate::packed::{
-    N_LANES, PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised,
+    Multiplier, N_LANES, PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised,
 };
 use obelysk_parallel::prelude::*;
 use obelysk_parallel::{Indexed, Tasks};
-use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
+use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
+use std::borrow::Cow;
 
 /// Number of packs per parallel task.
 const PACKS_PER_TASK: usize = 256;
@@ -46,14 +48,12 @@ impl SimdExt {
     /// Returns the elements in canonical form.
     #[must_use]
     pub fn to_host(&self) -> Vec<QM31> {
-        let mut out: Vec<QM31> = self
-            .packs
-            .iter()
-            .copied()
-            .flat_map(PackedQM31::to_array)
-            .collect();
-        out.truncate(self.len);
-        out
+        Self::elements(&self.packs).take(self.len).collect()
+    }
+
+    /// Iterates over the elements of packs, in canonical form.
+    pub(super) fn elements(packs: &[PackedQM31]) -> impl Iterator<Item = QM31> {
+        packs.iter().copied().flat_map(PackedQM31::to_array)
     }
 
     /// Returns whether the vector is shorter than two packs, the minimum needed to deinterleave
@@ -64,7 +64,8 @@ impl SimdExt {
 
     /// Returns element `i` in canonical form.
     pub(super) fn at(&self, i: usize) -> QM31 {
-        self.packs[i / N_LANES].to_array()[i % N_LANES]
+        let coordinates = self.packs[i / N_LANES].into_packed_m31s();
+        QM31::from_m31_array(coordinates.map(|pack| pack.to_array()[i % N_LANES]))
     }
 
     /// Builds a vector of half the length in parallel. `reduce_chunk` computes each output chunk
@@ -73,13 +74,44 @@ impl SimdExt {
         &self,
         reduce_chunk: impl Fn(&mut [PackedQM31], &[PackedQM31]) + Sync,
     ) -> Self {
-        let mut out = Self::zeros(self.len / 2);
+        let mut out = Self::zeros(self.len.div_ceil(2));
         out.packs
             .par_chunks_mut(PACKS_PER_TASK)
-            .zip(self.packs.par_chunks(2 * PACKS_PER_TASK))
+            .zip(in_pairs(&self.packs).par_chunks(2 * PACKS_PER_TASK))
             .for_each(|(out, v)| reduce_chunk(out, v));
         out
     }
+}
+
+/// Pads a vector of one pack with zeros, so that it can be read in pairs of packs like the longer
+/// ones.
+pub(super) fn in_pairs<P: bytemuck::Pod>(packs: &[P]) -> Cow<'_, [P]> {
+    match packs {
+        [pack] => Cow::Owned(vec![*pack, P::zeroed()]),
+        _ => Cow::Borrowed(packs),
+    }
+}
+
+/// Returns `eq(point, i)` for all i.
+pub(super) fn eq(registers: Registers, point: &[QM31]) -> SimdExt {
+    let (low, high) = point.split_at((point.len() / 2).clamp(4, 8).min(point.len()));
+    if low.len() < 4 {
+        SimdExt::from_host(&eq_vector(point))
+    } else {
+        outer(registers, &eq_vector(low), &eq_vector(high))
+    }
+}
+
+/// Drops the lowest variable of an eq vector: `out[i] = v[2i] + v[2i+1]`.
+pub(super) fn drop_low(registers: Registers, v: &SimdExt) -> SimdExt {
+    v.map_pairs(|out, v| {
+        vectorised!(registers, U => {
+            for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {
+                let (even, odd) = p[0].deinterleave(p[1]);
+                *o = even + odd;
+            }
+        });
+    })
 }
 
 /// Sums the results of parallel tasks element-wise.
@@ -98,8 +130,8 @@ pub(super) fn outer(registers: Registers, low: &[QM31], high: &[QM31]) -> SimdEx
         .with_min_len(PACKS_PER_TASK.div_ceil(low.packs.len()));
     rows.for_each(|(out, &h)| {
         vectorised!(registers, U => {
-            let h = PackedQM31::<U>::broadcast(h);
-            for (o, &l) in cast_packs_mut(out).iter_mut().zip(cast_packs(&low.packs)) {
+            let h = Multiplier::<U>::new(h);
+            for (o, &l) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(&low.packs)) {
                 *o = l * h;
             }
         });
@@ -113,8 +145,8 @@ pub(super) fn weighted_sum(registers: Registers, terms: &[(&SimdExt, QM31)]) -> 
     out.packs.par_chunks_mut(PACKS_PER_TASK).enumerate().for_each(|(chunk, out)| {
         for (v, w) in terms {
             vectorised!(registers, U => {
-                let w = PackedQM31::<U>::broadcast(*w);
-                for (o, &x) in cast_packs_mut(out).iter_mut().zip(cast_packs(&v.packs[chunk * PACKS_PER_TASK..])) {
+                let w = Multiplier::<U>::new(*w);
+                for (o, &x) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(&v.packs[chunk * PACKS_PER_TASK..])) {
                     *o += x * w;
                 }
             });
@@ -124,57 +156,57 @@ pub(super) fn weighted_sum(registers: Registers, terms: &[(&SimdExt, QM31)]) -> 
 }
 
 /// Returns `[s(0), s(2)]` of the round polynomial `s(X) = sum_i f(X, i) · k(X, i)`, where `X` is
-/// the lowest variable. Both vectors must have at least two packs.
+/// the lowest variable.
 pub(super) fn product_round(registers: Registers, f: &SimdExt, k: &SimdExt) -> [QM31; 2] {
     let task = |(f, k): (&[PackedQM31], &[PackedQM31])| {
         vectorised!(registers, U => {
-            let mut sums = [PackedQM31::<U>::broadcast(ZERO); 2];
+            let mut sums = [WideSum::<U>::zero(); 2];
             for (f, k) in cast_packs::<_, U>(f).chunks_exact(2).zip(cast_packs::<_, U>(k).chunks_exact(2)) {
                 let (f0, f1) = f[0].deinterleave(f[1]);
                 let (k0, k1) = k[0].deinterleave(k[1]);
-                sums[0] += f0 * k0;
-                sums[1] += (f1 + f1 - f0) * (k1 + k1 - k0);
+                sums[0].add_product(f0, k0);
+                sums[1].add_product(f1 + f1 - f0, k1 + k1 - k0);
             }
-            [sums[0].pointwise_sum(), sums[1].pointwise_sum()]
+            [sums[0].total(), sums[1].total()]
         })
     };
     sum_tasks(
-        f.packs
+        in_pairs(&f.packs)
             .par_chunks(PACKS_PER_TASK)
-            .zip(k.packs.par_chunks(PACKS_PER_TASK))
+            .zip(in_pairs(&k.packs).par_chunks(PACKS_PER_TASK))
             .map(task),
     )
 }
 
-/// Returns `[s(0), s(1), s(2)]` of the round polynomial. Both vectors must have at least two packs.
+/// Returns `[s(0), s(1), s(2)]` of the round polynomial.
 pub(super) fn product_round_full(registers: Registers, f: &SimdExt, k: &SimdExt) -> [QM31; 3] {
     let task = |(f, k): (&[PackedQM31], &[PackedQM31])| {
         vectorised!(registers, U => {
-            let mut sums = [PackedQM31::<U>::broadcast(ZERO); 3];
+            let mut sums = [WideSum::<U>::zero(); 3];
             for (f, k) in cast_packs::<_, U>(f).chunks_exact(2).zip(cast_packs::<_, U>(k).chunks_exact(2)) {
                 let (f0, f1) = f[0].deinterleave(f[1]);
                 let (k0, k1) = k[0].deinterleave(k[1]);
-                sums[0] += f0 * k0;
-                sums[1] += f1 * k1;
-                sums[2] += (f1 + f1 - f0) * (k1 + k1 - k0);
+                sums[0].add_product(f0, k0);
+                sums[1].add_product(f1, k1);
+                sums[2].add_product(f1 + f1 - f0, k1 + k1 - k0);
             }
-            [sums[0].pointwise_sum(), sums[1].pointwise_sum(), sums[2].pointwise_sum()]
+            [sums[0].total(), sums[1].total(), sums[2].total()]
         })
     };
     sum_tasks(
-        f.packs
+        in_pairs(&f.packs)
             .par_chunks(PACKS_PER_TASK)
-            .zip(k.packs.par_chunks(PACKS_PER_TASK))
+            .zip(in_pairs(&k.packs).par_chunks(PACKS_PER_TASK))
             .map(task),
     )
 }
 
-/// Computes `out[i] = (1 - r)·v[2i] + r·v[2i+1]`. `v` must have at least two packs.
+/// Computes `out[i] = (1 - r)·v[2i] + r·v[2i+1]`.
 pub(super) fn bind(registers: Registers, v: &SimdExt, r: QM31) -> SimdExt {
     v.map_pairs(|out, v| {
         vectorised!(registers, U => {
-            let r = PackedQM31::<U>::broadcast(r);
-            for (o, p) in cast_packs_mut(out).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {
+            let r = Multiplier::<U>::new(r);
+            for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {
                 let (even, odd) = p[0].deinterleave(p[1]);
                 *o = even + (odd - even) * r;
             }
@@ -237,9 +269,9 @@ pub(super) fn fold_word(
         .zip(inverse.par_chunks(PACKS_PER_TASK * N_LANES));
     tasks.for_each(|((out, codeword), inverse)| {
         vectorised!(registers, U => {
-            let (even, odd) = (PackedQM31::<U>::broadcast(weights[0]), PackedQM31::broadcast(weights[1]));
+            let (even, odd) = (Multiplier::<U>::new(weights[0]), Multiplier::<U>::new(weights[1]));
             let pairs = cast_packs::<_, U>(codeword).chunks_exact(2).zip(inverse.chunks_exact(N_LANES));
-            for (o, (p, t)) in cast_packs_mut(out).iter_mut().zip(pairs) {
+            for (o, (p, t)) in cast_packs_mut::<_, U>(out).iter_mut().zip(pairs) {
                 let (p, n) = p[0].deinterleave(p[1]);
                 *o = (p + n) * even + (p - n) * PackedM31::load(t) * odd;
             }

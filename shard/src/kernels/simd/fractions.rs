@@ -1,252 +1,210 @@
-//! Stores and computes the layers of the LogUp tree, one pack of 16 fractions at a time.
+//! Stores and computes the layers of the LogUp tree, in chunks that fit in the cache.
 //!
-//! The constant 0/1 leaves after the last table are never stored. Layers above a size limit are not
-//! stored either: each read recomputes them from the columns in cache-sized tiles, so the tree's
-//! memory use does not limit the input length.
+//! The constant 0/1 chunks after the last table are never stored. Layers above a size limit are not
+//! stored either: each read recomputes them from the columns, so the tree's memory use does not
+//! limit the input length. All chunks have the same size, so the allocator reuses the memory of one
+//! layer for the next.
 
-use super::SimdExt;
 use super::leaves::Leaves;
-use crate::packed::{
-    N_LANES, Packed, PackedM31, PackedQM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised,
-};
+use super::siblings::{CHUNK_LOG, CHUNK_PACKS, Run, Siblings};
+use crate::packed::{N_LANES, PackedQM31, Registers};
 use obelysk_model::validate::LOGUP_BYTES;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
-use std::ops::Range;
+use obelysk_protocol::field::{ONE, QM31};
 use std::sync::Arc;
 
-/// Number of packs that one parallel task computes.
-const PACKS_PER_TASK: usize = 256;
-/// Maximum size of a stored layer, in packs of numerators and denominators. The layers above it, or
-/// its sumcheck, need the same amount of memory again.
-pub(super) const MAX_STORED_PACKS: usize = LOGUP_BYTES / 2 / (2 * size_of::<PackedQM31>());
+/// Minimum number of chunks per parallel task.
+pub(super) const CHUNKS_PER_TASK: usize = 4;
+/// log2 of the length of the shortest layer that is held in packs. After one binding, each factor
+/// of its sumcheck still fills the two packs of a line.
+const MIN_PACKED_LOG: usize = 7;
+/// Size in bytes of a pack of numerators and a pack of denominators.
+const PACK_BYTES: usize = 2 * size_of::<PackedQM31>();
+/// Maximum size of a stored layer, in packs. The layers above it need the same amount of memory
+/// again, and so may a sumcheck once they are freed.
+const MAX_STORED_PACKS: usize = LOGUP_BYTES / 2 / PACK_BYTES;
+/// Size in packs up to which a layer is always stored (4 MiB), because it stays in the cache.
+const ALWAYS_STORED_PACKS: usize = (4 << 20) / PACK_BYTES;
 
-/// Numerators and denominators of a layer.
+/// Returns the size in packs of the largest layer to store. The leaves' parents would take half of
+/// a tree's memory and are the cheapest nodes to recompute, so large trees leave them out.
+fn storage_limit(leaf_packs: usize) -> usize {
+    let second_layer = leaf_packs.div_ceil(4).next_multiple_of(CHUNK_PACKS);
+    second_layer.clamp(ALWAYS_STORED_PACKS, MAX_STORED_PACKS)
+}
+
+/// The fractions of a layer.
 pub(super) enum Nodes {
-    /// Stored leaves, whose numerators are base elements.
-    Leaves(Vec<PackedM31>, Vec<PackedQM31>),
-    /// Leaves that are recomputed on every read.
-    LazyLeaves(Arc<Leaves>),
-    /// Stored inner nodes.
-    Inner(Vec<PackedQM31>, Vec<PackedQM31>),
-    /// Inner nodes that are recomputed from the layer below on every read.
-    LazyInner(Box<Fractions>),
+    /// The numerators and the denominators of a layer that is too short for packs.
+    Host([Vec<QM31>; 2]),
+    Stored(Vec<Siblings>),
+    Lazy(LazyLayer),
 }
 
-/// The numerators and denominators of a contiguous range of a layer.
-pub(super) enum Tile<'a> {
-    Leaves(&'a [PackedM31], &'a [PackedQM31]),
-    Inner(&'a [PackedQM31], &'a [PackedQM31]),
+/// A layer that is recomputed from the leaves on every read.
+#[derive(Clone)]
+pub(super) struct LazyLayer {
+    pub leaves: Arc<Leaves>,
+    /// Number of layers below this one.
+    pub level: usize,
 }
 
-impl Tile<'_> {
-    pub(super) fn packs(&self) -> usize {
-        let (Self::Leaves(_, den) | Self::Inner(_, den)) = self;
-        den.len()
+impl LazyLayer {
+    /// Returns the number of chunks before the constant padding.
+    pub(super) fn chunk_count(&self) -> usize {
+        self.leaves.chunk_count().div_ceil(1 << self.level)
+    }
+
+    /// Computes a chunk.
+    pub(super) fn chunk(&self, registers: Registers, index: usize) -> Siblings {
+        self.chunk_at(registers, self.level, index)
+    }
+
+    fn chunk_at(&self, registers: Registers, level: usize, index: usize) -> Siblings {
+        let Some(below) = level.checked_sub(1) else {
+            return self.leaves.chunk(index).siblings();
+        };
+        parent_chunk(registers, self.leaves.log_len() - below, index, |i| {
+            self.sums_at(registers, below, i)
+        })
+    }
+
+    /// Returns the parents of a chunk, or `None` if the chunk is padding.
+    fn sums_at(&self, registers: Registers, level: usize, index: usize) -> Option<Run> {
+        (index << level < self.leaves.chunk_count()).then(|| match level {
+            0 => self.leaves.chunk(index).sums(),
+            _ => self.chunk_at(registers, level, index).sums(registers),
+        })
     }
 }
 
-/// One layer of the LogUp tree. The number of stored packs is even, and every fraction after them
-/// is 0/1.
+/// Returns the indices of the chunks that chunk `index` of a vector of half the length comes from.
+/// A vector of `2^log_len` fractions that fits in one chunk has only that one.
+pub(super) fn child_chunks(log_len: usize, index: usize) -> std::ops::Range<usize> {
+    2 * index..2 * index + if log_len > CHUNK_LOG { 2 } else { 1 }
+}
+
+/// Builds chunk `index` of the layer above `2^log_len` fractions, from the parents of its chunks.
+fn parent_chunk(
+    registers: Registers,
+    log_len: usize,
+    index: usize,
+    sums: impl Fn(usize) -> Option<Run>,
+) -> Siblings {
+    let runs: Vec<Run> = child_chunks(log_len, index)
+        .map(|i| sums(i).unwrap_or_else(|| Run::padding(CHUNK_PACKS / 2)))
+        .collect();
+    Siblings::from_runs(registers, &runs)
+}
+
+/// One layer of the LogUp tree. Every fraction after its last chunk is 0/1.
 pub struct Fractions {
     pub(super) nodes: Nodes,
     /// log2 of the layer's length.
-    pub(super) log_len: usize,
-    /// Maximum size, in packs, of a stored layer of this tree.
-    pub(super) max_stored_packs: usize,
-}
-
-/// Returns element `i` of `packs`, or `fill` if `i` is past the end.
-pub(super) fn element(packs: &[PackedQM31], i: usize, fill: QM31) -> QM31 {
-    packs
-        .get(i / N_LANES)
-        .map_or(fill, |p| p.to_array()[i % N_LANES])
+    log_len: usize,
+    /// Maximum number of chunks in a stored layer of this tree. It is at least 1.
+    pub(super) max_stored_chunks: usize,
 }
 
 impl Fractions {
+    /// Creates the lowest layer. `max_stored_packs` overrides the size limit of stored layers.
+    pub(super) fn from_leaves(leaves: Leaves, max_stored_packs: Option<usize>) -> Self {
+        let log_len = leaves.log_len();
+        let max_stored_packs =
+            max_stored_packs.unwrap_or_else(|| storage_limit(leaves.chunk_count() * CHUNK_PACKS));
+        let nodes = if log_len < MIN_PACKED_LOG {
+            host_nodes(&leaves.chunk(0).siblings(), log_len)
+        } else {
+            Nodes::Lazy(LazyLayer {
+                leaves: leaves.into(),
+                level: 0,
+            })
+        };
+        Self {
+            nodes,
+            log_len,
+            max_stored_chunks: (max_stored_packs / CHUNK_PACKS).max(1),
+        }
+    }
+
     /// Creates leaves whose numerators are all 1. The number of packs must be a power of two and at
-    /// least 2.
+    /// least 8.
     pub(crate) fn from_denominators(den: Vec<PackedQM31>) -> Self {
-        let log = (den.len() * N_LANES).trailing_zeros() as usize;
-        let num = vec![PackedM31::broadcast(M31::from_u32_unchecked(1)); den.len()];
-        Self {
-            nodes: Nodes::Leaves(num, den),
-            log_len: log,
-            max_stored_packs: MAX_STORED_PACKS,
-        }
-    }
-
-    /// Returns the number of packs before the constant 0/1 padding.
-    pub(super) fn packs(&self) -> usize {
-        match &self.nodes {
-            Nodes::Leaves(_, den) | Nodes::Inner(_, den) => den.len(),
-            Nodes::LazyLeaves(leaves) => leaves.packs(),
-            Nodes::LazyInner(below) => half_pack_count(below.packs()),
-        }
-    }
-
-    /// Returns a copy of this layer if it is computed lazily, or `None` if it is stored.
-    pub(super) fn clone_if_lazy(&self) -> Option<Self> {
-        let nodes = match &self.nodes {
-            Nodes::LazyLeaves(leaves) => Nodes::LazyLeaves(Arc::clone(leaves)),
-            Nodes::LazyInner(below) => Nodes::LazyInner(Box::new(below.clone_if_lazy()?)),
-            Nodes::Leaves(..) | Nodes::Inner(..) => return None,
+        let chunk = |den: &[PackedQM31]| {
+            let run = Run {
+                num: vec![PackedQM31::broadcast(ONE); den.len()],
+                den: den.to_vec(),
+            };
+            Siblings::from_runs(Registers::best(), &[run])
         };
-        Some(Self { nodes, ..*self })
-    }
-
-    /// Passes the packs in `range` to `visit`, together with their offset in the range. Stored
-    /// packs arrive in one call, and lazily computed packs arrive tile by tile. The range is
-    /// clipped to the non-constant packs and must start at a multiple of 64.
-    pub(super) fn read(
-        &self,
-        registers: Registers,
-        range: Range<usize>,
-        visit: &mut dyn FnMut(usize, Tile<'_>),
-    ) {
-        let range = range.start..range.end.min(self.packs());
-        match &self.nodes {
-            _ if range.is_empty() => {}
-            Nodes::Leaves(num, den) => visit(0, Tile::Leaves(&num[range.clone()], &den[range])),
-            Nodes::Inner(num, den) => visit(0, Tile::Inner(&num[range.clone()], &den[range])),
-            Nodes::LazyLeaves(leaves) => leaves.read(range, |offset, num, den| {
-                visit(offset, Tile::Leaves(num, den))
-            }),
-            Nodes::LazyInner(below) => {
-                let [mut num, mut den] =
-                    [(); 2].map(|()| crate::zeroed::vec(PACKS_PER_TASK.min(range.len())));
-                for offset in range.clone().step_by(PACKS_PER_TASK) {
-                    let len = PACKS_PER_TASK.min(range.end - offset);
-                    below.write_parents(registers, offset, &mut num[..len], &mut den[..len]);
-                    visit(offset - range.start, Tile::Inner(&num[..len], &den[..len]));
-                }
-            }
-        }
-    }
-
-    /// Returns all numerators and denominators as scalar vectors, including the constant padding.
-    pub(super) fn to_host(&self) -> (Vec<QM31>, Vec<QM31>) {
-        let mut num = Vec::new();
-        let mut den = Vec::new();
-        self.read(Registers::best(), 0..self.packs(), &mut |_, tile| {
-            match tile {
-                Tile::Leaves(n, _) => {
-                    num.extend(n.iter().flat_map(|p| p.to_array()).map(QM31::from))
-                }
-                Tile::Inner(n, _) => num.extend(n.iter().flat_map(|p| p.to_array())),
-            }
-            let (Tile::Leaves(_, d) | Tile::Inner(_, d)) = tile;
-            den.extend(d.iter().flat_map(|p| p.to_array()));
-        });
-        num.resize(1 << self.log_len, ZERO);
-        den.resize(1 << self.log_len, ONE);
-        (num, den)
-    }
-
-    /// Creates a small layer from scalar vectors.
-    fn from_host(num: &[QM31], den: &[QM31]) -> Self {
-        let pack = |v: &[QM31], fill: QM31| {
-            let mut all = v.to_vec();
-            all.resize(v.len().next_multiple_of(2 * N_LANES), fill);
-            SimdExt::from_host(&all).packs
-        };
-        let log = num.len().trailing_zeros() as usize;
         Self {
-            nodes: Nodes::Inner(pack(num, ZERO), pack(den, ONE)),
-            log_len: log,
-            max_stored_packs: MAX_STORED_PACKS,
+            nodes: Nodes::Stored(den.chunks(CHUNK_PACKS).map(chunk).collect()),
+            log_len: (den.len() * N_LANES).ilog2() as usize,
+            max_stored_chunks: MAX_STORED_PACKS / CHUNK_PACKS,
         }
+    }
+
+    /// Returns whether these are leaves that are too many to store.
+    pub(super) fn are_lazy_leaves(&self) -> bool {
+        matches!(&self.nodes, Nodes::Lazy(layer) if layer.level == 0 && layer.chunk_count() > self.max_stored_chunks)
     }
 
     /// Returns the root's two children as `[n0, n1, d0, d1]`: the numerators, then the
     /// denominators.
-    pub(super) fn children(&self) -> [QM31; 4] {
-        let (n, d) = self.to_host();
-        [n[0], n[1], d[0], d[1]]
+    pub(super) fn children(&self, registers: Registers) -> [QM31; 4] {
+        let first_two = |[n, d]: &[Vec<QM31>; 2]| [n[0], n[1], d[0], d[1]];
+        match &self.nodes {
+            Nodes::Host(fractions) => first_two(fractions),
+            Nodes::Stored(chunks) => first_two(&chunks[0].to_host()),
+            Nodes::Lazy(layer) => first_two(&layer.chunk(registers, 0).to_host()),
+        }
     }
 
     /// Computes the parent layer.
     pub(super) fn parents(&self, registers: Registers) -> Self {
-        if 1usize << self.log_len < 4 * N_LANES {
-            let (n, d) = self.to_host();
-            let add = |i: usize| {
-                (
-                    n[2 * i] * d[2 * i + 1] + n[2 * i + 1] * d[2 * i],
-                    d[2 * i] * d[2 * i + 1],
-                )
-            };
-            let (num, den): (Vec<_>, Vec<_>) = (0..n.len() / 2).map(add).unzip();
-            return Self::from_host(&num, &den);
-        }
-        let packs = half_pack_count(self.packs());
-        let log = self.log_len - 1;
-        if let Some(below) = self
-            .clone_if_lazy()
-            .filter(|_| packs > self.max_stored_packs)
-        {
-            return Self {
-                nodes: Nodes::LazyInner(Box::new(below)),
-                log_len: log,
-                max_stored_packs: self.max_stored_packs,
-            };
-        }
-        let mut num: Vec<PackedQM31> = crate::zeroed::vec(packs);
-        let mut den: Vec<PackedQM31> = crate::zeroed::vec(packs);
-        let tasks = num
-            .par_chunks_mut(PACKS_PER_TASK)
-            .zip(den.par_chunks_mut(PACKS_PER_TASK))
-            .enumerate();
-        tasks.for_each(|(task, (num, den))| {
-            self.write_parents(registers, PACKS_PER_TASK * task, num, den)
-        });
+        let log_len = self.log_len - 1;
+        let store = |count: usize, chunk: &(dyn Fn(usize) -> Siblings + Sync)| {
+            if log_len < MIN_PACKED_LOG {
+                return host_nodes(&chunk(0), log_len);
+            }
+            let indices = (0..count).into_par_iter().with_min_len(CHUNKS_PER_TASK);
+            Nodes::Stored(indices.map(chunk).into_vec())
+        };
+        let nodes = match &self.nodes {
+            Nodes::Host([n, d]) => {
+                let add = |(n, d): (&[QM31], &[QM31])| (n[0] * d[1] + n[1] * d[0], d[0] * d[1]);
+                let (num, den) = n.chunks_exact(2).zip(d.chunks_exact(2)).map(add).unzip();
+                Nodes::Host([num, den])
+            }
+            Nodes::Stored(chunks) => store(chunks.len().div_ceil(2), &|index| {
+                parent_chunk(registers, self.log_len, index, |i| {
+                    chunks.get(i).map(|chunk| chunk.sums(registers))
+                })
+            }),
+            Nodes::Lazy(below) => {
+                let layer = LazyLayer {
+                    level: below.level + 1,
+                    ..below.clone()
+                };
+                if layer.chunk_count() > self.max_stored_chunks {
+                    Nodes::Lazy(layer)
+                } else {
+                    store(layer.chunk_count(), &|index| layer.chunk(registers, index))
+                }
+            }
+        };
         Self {
-            nodes: Nodes::Inner(num, den),
-            log_len: log,
-            max_stored_packs: self.max_stored_packs,
+            nodes,
+            log_len,
+            max_stored_chunks: self.max_stored_chunks,
         }
     }
-
-    /// Writes the packs of the parent layer, starting at pack `offset`.
-    fn write_parents(
-        &self,
-        registers: Registers,
-        offset: usize,
-        num: &mut [PackedQM31],
-        den: &mut [PackedQM31],
-    ) {
-        let mut end = 0;
-        self.read(registers, 2 * offset..2 * (offset + num.len()), &mut |from, tile| {
-            let num = &mut num[from / 2..];
-            let den = &mut den[from / 2..];
-            end = (from + tile.packs()) / 2;
-            vectorised!(registers, U => match tile {
-                Tile::Leaves(n, d) => add_pairs::<U, PackedM31<U>>(cast_packs(n), cast_packs(d), cast_packs_mut(num), cast_packs_mut(den)),
-                Tile::Inner(n, d) => add_pairs::<U, PackedQM31<U>>(cast_packs(n), cast_packs(d), cast_packs_mut(num), cast_packs_mut(den)),
-            });
-        });
-        num[end..].fill(PackedQM31::broadcast(ZERO));
-        den[end..].fill(PackedQM31::broadcast(ONE));
-    }
 }
 
-/// Returns the number of packs for half as many elements, rounded up to an even number.
-pub(super) fn half_pack_count(packs: usize) -> usize {
-    packs.div_ceil(2).next_multiple_of(2)
-}
-
-/// Adds each pair of adjacent fractions.
-#[inline(always)]
-fn add_pairs<U: Unit, N: Packed<U>>(
-    num: &[N],
-    den: &[PackedQM31<U>],
-    parent_num: &mut [PackedQM31<U>],
-    parent_den: &mut [PackedQM31<U>],
-) {
-    let pairs = num.chunks_exact(2).zip(den.chunks_exact(2));
-    for ((sum, product), (n, d)) in parent_num.iter_mut().zip(parent_den).zip(pairs) {
-        let (n0, n1) = n[0].split(n[1]);
-        let (d0, d1) = d[0].deinterleave(d[1]);
-        *sum = n0.times(d1) + n1.times(d0);
-        *product = d0 * d1;
-    }
+/// Converts the only chunk of a short layer to scalars.
+fn host_nodes(chunk: &Siblings, log_len: usize) -> Nodes {
+    Nodes::Host(chunk.to_host().map(|mut values| {
+        values.truncate(1 << log_len);
+        values
+    }))
 }

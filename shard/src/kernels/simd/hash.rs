@@ -130,6 +130,32 @@ pub(super) fn level(registers: Registers, below: &[Digest]) -> Vec<Digest> {
     out
 }
 
+/// Hashes the finished states of consecutive leaves up the tree, until one state is left, and
+/// returns its 16 digests. The digests stay in their lanes, so no level needs a transposition. The
+/// number of states must be a power of two; they are overwritten.
+pub(super) fn subtree_roots(registers: Registers, states: &mut [State]) -> [Digest; 16] {
+    let start = initial_state(NODE_PERSONAL);
+    vectorised!(registers, U => {
+        let mut len = states.len();
+        while len > 1 {
+            len /= 2;
+            for i in 0..len {
+                let low = as_packs::<U, 8>(&states[2 * i]);
+                let high = as_packs::<U, 8>(&states[2 * i + 1]);
+                let mut block = [ZERO; BLOCK];
+                for (k, (&low, &high)) in low.iter().zip(&high).enumerate() {
+                    let (left, right) = low.deinterleave(high);
+                    block[k] = bytemuck::cast(left);
+                    block[8 + k] = bytemuck::cast(right);
+                }
+                states[i] = start;
+                compress::<U>(&mut states[i], &block, 64, true);
+            }
+        }
+        digests::<U>(&states[0])
+    })
+}
+
 /// Generates the symbols of a pseudorandom stream, starting at block `first`, 16 blocks at a time.
 /// Here a block is the `masks::BLOCK` symbols of one digest, unlike the Blake2s input block that
 /// `BLOCK` measures. The result equals that of [`Key::symbols`].
@@ -182,32 +208,34 @@ pub(super) fn symbols(
 /// time.
 pub(super) fn grind(registers: Registers, prefix: &Digest, bits: u32) -> u64 {
     let start = initial_state(POW_PERSONAL);
-    let mut block = [ZERO; BLOCK];
-    for (lane, b) in block.iter_mut().zip(prefix.as_chunks().0) {
+    let mut prefix_words = [ZERO; 8];
+    for (lane, b) in prefix_words.iter_mut().zip(prefix.as_chunks().0) {
         *lane = [u32::from_le_bytes(*b); 16];
     }
-    // The 40-byte message is the prefix (words 0 to 7), then the nonce (words 8 and 9).
+    let first_word_mask = u32::MAX.checked_shl(bits).map_or(u32::MAX, |high| !high);
+    // The 40-byte message is the prefix (words 0 to 7), then the nonce (words 8 and 9). `from` is a
+    // multiple of 16, so all lanes have the same high word.
     let search = |from: u64, to: u64| {
         vectorised!(registers, U => {
-            let mut block = block;
-            let mut found = None;
-            let mut nonce = from;
-            while found.is_none() && nonce < to {
-                let [.., low, high, _, _, _, _, _, _] = &mut block;
-                for (candidate, (low, high)) in (nonce..).zip(low.iter_mut().zip(high)) {
-                    (*low, *high) = (candidate as u32, (candidate >> 32) as u32);
+            for nonce in (from..to).step_by(16) {
+                // The block is built here, so that the compiler drops the additions of its zeros.
+                let mut block = [ZERO; BLOCK];
+                block[..8].copy_from_slice(&prefix_words);
+                for (lane, low) in (0..).zip(&mut block[8]) {
+                    *low = nonce as u32 | lane;
                 }
+                block[9] = [(nonce >> 32) as u32; 16];
                 let mut state = start;
                 compress::<U>(&mut state, &block, 40, true);
-                for i in (0..16).rev() {
-                    let low = u64::from(state[0][i]) | u64::from(state[1][i]) << 32;
-                    if low.trailing_zeros() >= bits {
-                        found = Some(nonce + i as u64);
-                    }
+                if state[0].iter().fold(true, |all, word| all & (word & first_word_mask != 0)) {
+                    continue;
                 }
-                nonce += 16;
+                let hash = |i: usize| u64::from(state[0][i]) | u64::from(state[1][i]) << 32;
+                if let Some(i) = (0..16).find(|&i| hash(i).trailing_zeros() >= bits) {
+                    return Some(nonce + i as u64);
+                }
             }
-            found
+            None
         })
     };
     // Start on this thread, because a short search ends before a second thread could start.

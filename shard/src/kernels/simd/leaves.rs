@@ -1,79 +1,39 @@
-//! Computes the leaves of the LogUp tree, with tuples in the base field and denominators in the
-//! extension field.
+//! Reads the leaves of the LogUp tree from a segment's columns, one chunk at a time.
 //!
-//! Leaves are computed from the columns in cache-sized chunks of packs (vectors of 16 SIMD lanes).
-//! A large tree does not store its leaves, but recomputes them on every read. This costs little
-//! compared with the work done on them, and it cuts memory use by more than half.
+//! A leaf's denominator is `beta - tag - sum_j alpha^(j + 1) entry_j`, where `alpha` and `beta` are
+//! challenges, the tag identifies the table, and `entry_j` is entry `j` of the looked-up tuple.
+//! Leaves are never stored. A chunk holds their tuples, and borrows those that are plain columns.
 
 use super::chip::repeat_column;
-use super::fractions::{Fractions, Nodes};
+use super::combine::{add_products, add_products_with};
+use super::leaf_chunk::{self, LeafChunk};
 use super::proof::Column;
-use super::shared::SharedPacks;
-use crate::kernels::rows::derived_rows;
-use crate::packed::{
-    N_LANES, PackedM31, PackedQM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised,
-};
+use super::shared::{SharedPacks, StackedRows};
+use super::siblings::{CHUNK_LOG, CHUNK_PACKS};
+use crate::kernels::rows::{derived_rows, table_column};
+use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers};
+use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::{Expr, Source, Term};
 use obelysk_protocol::circuit::segment::{Circuit, Leaf, LeafKind, Lookup};
 use obelysk_protocol::field::{M31, ONE, QM31, signed, signed_ext};
 use obelysk_protocol::verifier::product::powers;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
-
-/// log2 of the number of packs in a chunk, the unit in which leaves are computed.
-const CHUNK_LOG: usize = 6;
-/// Number of packs in a chunk: 20 KiB of numerators and denominators.
-const CHUNK_PACKS: usize = 1 << CHUNK_LOG;
-/// Number of packs per parallel task when all leaves are stored.
-const PACKS_PER_TASK: usize = 4 * CHUNK_PACKS;
-/// Maximum number of leaf packs that are stored (20 MiB). Larger trees recompute their leaves.
-pub(super) const MAX_LEAF_PACKS: usize = 1 << 16;
-
-/// The largest layers of a LogUp tree that are stored, in packs. Larger layers are recomputed on
-/// every read.
-#[derive(Clone, Copy)]
-pub(super) struct StorageLimits {
-    pub max_leaf_packs: usize,
-    /// The limit for inner layers.
-    pub max_stored_packs: usize,
-}
-
-/// Builds the leaf layer of a circuit's LogUp tree. A leaf's denominator is
-/// `beta - tag - sum_j alpha^(j + 1) entry_j`, where `alpha` and `beta` are challenges, the tag
-/// identifies the table, and `entry_j` is entry `j` of the looked-up tuple.
-pub(super) fn build(
-    registers: Registers,
-    circuit: &Circuit,
-    columns: &[Column],
-    alpha: QM31,
-    beta: QM31,
-    limits: StorageLimits,
-) -> Fractions {
-    let leaves = Leaves::new(registers, circuit, columns, alpha, beta);
-    let nodes = if leaves.pack_count <= limits.max_leaf_packs {
-        leaves.materialise()
-    } else {
-        Nodes::LazyLeaves(leaves.into())
-    };
-    Fractions {
-        nodes,
-        log_len: circuit.tree_log(),
-        max_stored_packs: limits.max_stored_packs,
-    }
-}
 
 /// Leaves that are computed on demand. Their blocks are contiguous and sorted largest first, so
 /// each block starts at a multiple of its size.
-pub struct Leaves {
+pub(super) struct Leaves {
     registers: Registers,
     /// The blocks that fill whole packs.
     blocks: Vec<Block>,
     /// The numerators and denominators of all blocks shorter than a pack, followed by 0/1 leaves up
-    /// to `packs`.
+    /// to a whole pack.
     small_blocks: (Vec<PackedM31>, Vec<PackedQM31>),
-    /// Number of packs before the implicit 0/1 padding. Always even.
+    /// Number of packs before the implicit 0/1 padding.
     pack_count: usize,
+    /// log2 of the number of leaves, including the padding.
+    log_len: usize,
 }
 
 /// The leaves of a lookup or a table.
@@ -82,18 +42,12 @@ struct Block {
     end: usize,
     /// Number of packs in the block.
     pack_count: usize,
-    numerators: Numerators,
+    /// The mask of a masked lookup, or a table's negated multiplicities. Otherwise the numerators
+    /// are all 1.
+    numerators: Option<Rows>,
     /// The constant term of the denominators. `tuple` holds each tuple entry with its coefficient.
     constant: QM31,
     tuple: Vec<(QM31, Entry)>,
-}
-
-/// The numerators of a block: ones for a lookup, the mask's rows for a masked lookup, and the
-/// negated multiplicities for a table.
-enum Numerators {
-    Ones,
-    Rows(Rows),
-    Negative(Rows),
 }
 
 /// One entry of a lookup tuple, for every row.
@@ -160,7 +114,7 @@ impl<'a> Sources<'a> {
             return self.derived[&(source, log_size)].clone();
         };
         let column = &self.columns[index];
-        let chunk_log = log_size.min(CHUNK_LOG + N_LANES.ilog2() as usize);
+        let chunk_log = log_size.min(CHUNK_LOG);
         if column.len >= 1 << chunk_log {
             Rows(column.packs.clone())
         } else {
@@ -168,63 +122,65 @@ impl<'a> Sources<'a> {
         }
     }
 
-    fn entry(&self, expr: &Expr, log_size: usize) -> Entry {
-        let term = |t: Term<'_>| {
-            (
-                t.coef,
-                t.factors.iter().map(|&s| self.rows(s, log_size)).collect(),
-            )
-        };
-        let terms: Vec<(i64, Vec<Rows>)> = expr.terms().map(term).collect();
-        match terms.as_slice() {
-            [(1, factors)] if factors.len() == 1 => Entry::Rows(factors[0].clone()),
-            _ => Entry::Sum(
-                terms
-                    .into_iter()
-                    .map(|(coef, factors)| (signed(coef), factors))
-                    .collect(),
-            ),
+    /// Adds `weight · expr` to a block's denominators. The expression's constant term, and its
+    /// coefficient if it is a single source, go into the block's own constant and weights.
+    fn add_entry(&self, block: &mut Block, weight: QM31, expr: &Expr, log_size: usize) {
+        let (constants, terms): (Vec<Term<'_>>, Vec<Term<'_>>) =
+            expr.terms().partition(|term| term.factors.is_empty());
+        for term in constants {
+            block.constant += weight * signed(term.coef);
         }
+        let factors = |term: &Term<'_>| {
+            let rows = term.factors.iter().map(|&s| self.rows(s, log_size));
+            (signed(term.coef), rows.collect())
+        };
+        block.tuple.extend(match terms.as_slice() {
+            [] => None,
+            [term] if term.factors.len() == 1 => {
+                let rows = self.rows(term.factors[0], log_size);
+                Some((weight * signed(term.coef), Entry::Rows(rows)))
+            }
+            _ => Some((weight, Entry::Sum(terms.iter().map(factors).collect()))),
+        });
     }
 
     fn block(&self, leaf: &Leaf, alphas: &[QM31], beta: QM31) -> Block {
         let circuit = self.circuit;
         let log_size = leaf.log_size;
-        let (tag, numerators, tuple): (u32, _, Vec<Entry>) = match leaf.kind {
-            LeafKind::Lookup(i) => {
-                let lookup = &circuit.lookups[i];
-                let numerators = lookup.masked.map_or(Numerators::Ones, |mask| {
-                    Numerators::Rows(self.rows(mask, log_size))
-                });
-                (
-                    circuit.tables[lookup.table].tag,
-                    numerators,
-                    lookup
-                        .inputs
-                        .iter()
-                        .map(|e| self.entry(e, log_size))
-                        .collect(),
-                )
-            }
-            LeafKind::Table(i) => {
-                let table = &circuit.tables[i];
-                let column = |v: &Vec<M31>| Entry::Rows(Rows(Column::new(v).packs));
-                let multiplicities = Rows(self.columns[table.multiplicity as usize].packs.clone());
-                (
-                    table.tag,
-                    Numerators::Negative(multiplicities),
-                    table.materialise().iter().map(column).collect(),
-                )
-            }
-        };
-        let tuple = alphas[1..].iter().map(|&a| -a).zip(tuple).collect();
-        let end = leaf.offset as usize / N_LANES + block_packs(leaf);
-        Block {
-            end,
+        let weights = alphas[1..].iter().map(|&alpha| -alpha);
+        let empty = |tag: u32, numerators| Block {
+            end: leaf.offset as usize / N_LANES + block_packs(leaf),
             pack_count: block_packs(leaf),
             numerators,
             constant: beta - signed_ext(i64::from(tag)),
-            tuple,
+            tuple: Vec::new(),
+        };
+        match leaf.kind {
+            LeafKind::Lookup(i) => {
+                let lookup = &circuit.lookups[i];
+                let numerators = lookup.masked.map(|mask| self.rows(mask, log_size));
+                let mut block = empty(circuit.tables[lookup.table].tag, numerators);
+                for (weight, expr) in weights.zip(&lookup.inputs) {
+                    self.add_entry(&mut block, weight, expr, log_size);
+                }
+                block
+            }
+            LeafKind::Table(i) => {
+                let table = &circuit.tables[i];
+                let multiplicities = self.columns[table.multiplicity as usize].values();
+                let negated = StackedRows::from_writer(multiplicities.len(), |out| {
+                    add_products(out, signed(-1), &[multiplicities]);
+                });
+                let entries = table.columns.iter().map(|column| {
+                    Entry::Rows(Rows(
+                        Column::new(&table_column(column, table.log_size)).packs,
+                    ))
+                });
+                Block {
+                    tuple: weights.zip(entries).collect(),
+                    ..empty(table.tag, Some(Rows(negated.view_all())))
+                }
+            }
         }
     }
 }
@@ -235,7 +191,7 @@ fn block_packs(leaf: &Leaf) -> usize {
 }
 
 impl Leaves {
-    fn new(
+    pub(super) fn new(
         registers: Registers,
         circuit: &Circuit,
         columns: &[Column],
@@ -253,181 +209,130 @@ impl Leaves {
             .map(|leaf| sources.block(leaf, &alphas, beta))
             .collect();
         let end = blocks.last().map_or(0, |block| block.end);
-        let small_cells: usize = small.iter().map(|l| 1usize << l.log_size).sum();
-        // Layers are stored in pairs of packs.
-        let packs = (end + small_cells.div_ceil(N_LANES)).next_multiple_of(2);
         let mut nums = Vec::new();
         let mut dens = Vec::new();
         for leaf in &small {
-            let mut n = [PackedM31::broadcast(signed(0))];
-            let mut d = [PackedQM31::broadcast(ONE)];
-            sources
-                .block(leaf, &alphas, beta)
-                .fill(registers, 0, &mut n, &mut d);
-            nums.extend(n[0].to_array().into_iter().take(1 << leaf.log_size));
-            dens.extend(d[0].to_array().into_iter().take(1 << leaf.log_size));
+            let block = sources.block(leaf, &alphas, beta);
+            let leaves = block.read(registers, 0, 1);
+            let mut den = [PackedQM31::broadcast(ONE)];
+            leaves.write_denominators(&mut den);
+            nums.extend(&leaves.explicit_numerators()[0].to_array()[..1 << leaf.log_size]);
+            dens.extend(&den[0].to_array()[..1 << leaf.log_size]);
         }
-        nums.resize((packs - end) * N_LANES, signed(0));
-        dens.resize((packs - end) * N_LANES, ONE);
-        let small = (
-            Column::new(&nums).packs.to_vec(),
-            super::SimdExt::from_host(&dens).packs,
-        );
+        dens.resize(dens.len().next_multiple_of(N_LANES), ONE);
         Self {
             registers,
             blocks,
-            small_blocks: small,
-            pack_count: packs,
+            small_blocks: (
+                Column::new(&nums).packs.to_vec(),
+                super::SimdExt::from_host(&dens).packs,
+            ),
+            pack_count: end + dens.len() / N_LANES,
+            log_len: circuit.tree_log(),
         }
     }
 
-    /// Returns the number of packs before the implicit 0/1 padding.
-    pub(super) fn packs(&self) -> usize {
-        self.pack_count
+    /// Returns log2 of the number of leaves, including the padding.
+    pub(super) fn log_len(&self) -> usize {
+        self.log_len
     }
 
-    /// Computes and stores all leaves.
-    fn materialise(&self) -> Nodes {
-        // The OS maps each zeroed page on its first write, so that cost is spread over the worker
-        // threads.
-        let mut num: Vec<PackedM31> = crate::zeroed::vec(self.pack_count);
-        let mut den: Vec<PackedQM31> = crate::zeroed::vec(self.pack_count);
-        let tasks = num
-            .par_chunks_mut(PACKS_PER_TASK)
-            .zip(den.par_chunks_mut(PACKS_PER_TASK))
-            .enumerate();
-        tasks.for_each(|(task, (num, den))| {
-            for (chunk, (num, den)) in num
-                .chunks_mut(CHUNK_PACKS)
-                .zip(den.chunks_mut(CHUNK_PACKS))
-                .enumerate()
-            {
-                self.fill(task * PACKS_PER_TASK + chunk * CHUNK_PACKS, num, den);
+    /// Returns the number of chunks before the implicit 0/1 padding.
+    pub(super) fn chunk_count(&self) -> usize {
+        self.pack_count.div_ceil(CHUNK_PACKS)
+    }
+
+    /// Returns a chunk, which may be padding. The only chunk of a small tree is shorter than usual,
+    /// but has at least two packs.
+    pub(super) fn chunk(&self, index: usize) -> LeafChunk<'_> {
+        let packs = ((1 << self.log_len) / N_LANES).clamp(2, CHUNK_PACKS);
+        let offset = index * CHUNK_PACKS;
+        let blocks = &self.blocks[self.blocks.partition_point(|block| block.end <= offset)..];
+        match blocks.first() {
+            Some(block) if block.pack_count >= packs => {
+                block.read(self.registers, offset + block.pack_count - block.end, packs)
             }
-        });
-        Nodes::Leaves(num, den)
-    }
-
-    /// Computes the packs in `range` one chunk at a time and passes each chunk to `visit` with its
-    /// offset in the range. The range must start at a multiple of the chunk size.
-    pub(super) fn read(
-        &self,
-        range: Range<usize>,
-        mut visit: impl FnMut(usize, &[PackedM31], &[PackedQM31]),
-    ) {
-        let mut num = [PackedM31::broadcast(signed(0)); CHUNK_PACKS];
-        let mut den = [PackedQM31::broadcast(ONE); CHUNK_PACKS];
-        for offset in range.clone().step_by(CHUNK_PACKS) {
-            let len = CHUNK_PACKS.min(range.end - offset);
-            self.fill(offset, &mut num[..len], &mut den[..len]);
-            visit(offset - range.start, &num[..len], &den[..len]);
+            _ => self.mixed_chunk(blocks, offset, packs),
         }
     }
 
-    /// Writes at most one chunk of packs, starting at pack `offset`.
-    fn fill(&self, mut offset: usize, mut num: &mut [PackedM31], mut den: &mut [PackedQM31]) {
-        let first = self.blocks.partition_point(|block| block.end <= offset);
-        for block in &self.blocks[first..] {
-            // This is `offset` relative to the block's first pack, `end - pack_count`.
-            let begin = offset + block.pack_count - block.end;
-            let len = num.len().min(block.end - offset);
-            let n = num.split_off_mut(..len);
-            let d = den.split_off_mut(..len);
-            let Some((n, d)) = n.zip(d) else { return };
-            block.fill(self.registers, begin, n, d);
-            offset += len;
-            if num.is_empty() {
-                return;
-            }
+    /// Returns a chunk that consists of several whole blocks or of padding. Their tuples differ, so
+    /// the four coordinates of the denominators serve as the entries.
+    fn mixed_chunk(&self, blocks: &[Block], offset: usize, packs: usize) -> LeafChunk<'_> {
+        let mut num = Vec::with_capacity(packs);
+        let mut den: Vec<PackedQM31> = crate::zeroed::vec(packs);
+        for block in blocks
+            .iter()
+            .take_while(|block| block.end <= offset + packs)
+        {
+            let leaves = block.read(self.registers, 0, block.pack_count);
+            leaves.write_denominators(&mut den[num.len()..]);
+            num.extend_from_slice(&leaves.explicit_numerators());
         }
-        let from = offset - self.blocks.last().map_or(0, |block| block.end);
-        num.copy_from_slice(&self.small_blocks.0[from..][..num.len()]);
-        den.copy_from_slice(&self.small_blocks.1[from..][..den.len()]);
+        if num.len() < packs {
+            let from = offset + num.len() - self.blocks.last().map_or(0, |block| block.end);
+            let missing = packs - num.len();
+            den.truncate(num.len());
+            num.extend(self.small_blocks.0.iter().skip(from).take(missing));
+            den.extend(self.small_blocks.1.iter().skip(from).take(missing));
+            num.resize(packs, PackedM31::broadcast(signed(0)));
+            den.resize(packs, PackedQM31::broadcast(ONE));
+        }
+        let coordinate = |k: usize| leaf_chunk::Entry {
+            weight: QM31::from_m31_array(std::array::from_fn(|i| signed((i == k).into()))),
+            values: den.iter().map(|d| d.into_packed_m31s()[k]).collect(),
+        };
+        let are_ones = cast_slice::<_, u32>(&num).iter().all(|&n| n == 1);
+        LeafChunk {
+            registers: self.registers,
+            packs,
+            numerators: (!are_ones).then_some(Cow::Owned(num)),
+            constant: signed_ext(0),
+            entries: (0..4).map(coordinate).collect(),
+        }
     }
 }
 
 impl Block {
-    /// Writes at most one chunk of the block's numerators and denominators, starting at pack
-    /// `offset` of the block.
-    fn fill(
-        &self,
-        registers: Registers,
-        offset: usize,
-        num: &mut [PackedM31],
-        den: &mut [PackedQM31],
-    ) {
-        let len = num.len();
-        match &self.numerators {
-            Numerators::Ones => num.fill(PackedM31::broadcast(signed(1))),
-            Numerators::Rows(rows) => num.copy_from_slice(rows.slice(offset, len)),
-            Numerators::Negative(rows) => num
-                .iter_mut()
-                .zip(rows.slice(offset, len))
-                .for_each(|(out, &m)| *out = -m),
-        }
-        vectorised!(registers, U => {
-            let mut sum = [PackedM31::<U>::broadcast(signed(0)); CHUNK_PACKS];
-            let den: &mut [PackedQM31<U>] = cast_packs_mut(den);
-            den.fill(PackedQM31::broadcast(self.constant));
-            for (alpha, entry) in &self.tuple {
-                let alpha = PackedQM31::<U>::broadcast(*alpha);
-                let rows: &[PackedM31<U>] = match entry {
-                    Entry::Rows(rows) => cast_packs(rows.slice(offset, len)),
-                    Entry::Sum(terms) => {
-                        sum_products(terms, offset, &mut sum[..len]);
-                        &sum[..len]
-                    }
-                };
-                for (d, &v) in den.iter_mut().zip(rows) {
-                    *d += alpha * v;
-                }
+    /// Returns at most one chunk of the block's leaves, starting at pack `offset` of the block.
+    fn read(&self, registers: Registers, offset: usize, packs: usize) -> LeafChunk<'_> {
+        let sum = |terms: &[(M31, Vec<Rows>)]| {
+            let mut out: Vec<PackedM31> = crate::zeroed::vec(packs);
+            let mut slices: Vec<&[M31]> = Vec::new();
+            for (coefficient, factors) in terms {
+                slices.clear();
+                slices.extend(
+                    factors
+                        .iter()
+                        .map(|rows| cast_slice::<_, M31>(rows.slice(offset, packs))),
+                );
+                add_products_with(registers, cast_slice_mut(&mut out), *coefficient, &slices);
             }
+            Cow::Owned(out)
+        };
+        let entries = self.tuple.iter().map(|(weight, entry)| leaf_chunk::Entry {
+            weight: *weight,
+            values: match entry {
+                Entry::Rows(rows) => Cow::Borrowed(rows.slice(offset, packs)),
+                Entry::Sum(terms) => sum(terms),
+            },
         });
-    }
-}
-
-/// Evaluates a sum of products into `out`, starting at pack `offset`.
-#[inline(always)]
-fn sum_products<U: Unit>(terms: &[(M31, Vec<Rows>)], offset: usize, out: &mut [PackedM31<U>]) {
-    let len = out.len();
-    out.fill(PackedM31::broadcast(signed(0)));
-    for (coef, factors) in terms {
-        let coefficient = PackedM31::<U>::broadcast(*coef);
-        match factors.as_slice() {
-            [] => {
-                for o in &mut *out {
-                    *o += coefficient;
-                }
-            }
-            [a] => {
-                for (o, &a) in out.iter_mut().zip(cast_packs::<_, U>(a.slice(offset, len))) {
-                    *o += a * coefficient;
-                }
-            }
-            [a, b] => {
-                for ((o, &a), &b) in out
-                    .iter_mut()
-                    .zip(cast_packs::<_, U>(a.slice(offset, len)))
-                    .zip(cast_packs::<_, U>(b.slice(offset, len)))
-                {
-                    *o += a * b * coefficient;
-                }
-            }
-            more => {
-                for (i, o) in out.iter_mut().enumerate() {
-                    let mut product = coefficient;
-                    for factor in more {
-                        product = product * cast_packs::<_, U>(factor.slice(offset, len))[i];
-                    }
-                    *o += product;
-                }
-            }
+        let numerators = self
+            .numerators
+            .as_ref()
+            .map(|rows| Cow::Borrowed(rows.slice(offset, packs)));
+        LeafChunk {
+            registers,
+            packs,
+            numerators,
+            constant: self.constant,
+            entries: entries.collect(),
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::kernels::proof::ProofKernels as _;
     use crate::kernels::reference::Reference;
@@ -441,7 +346,7 @@ mod tests {
 
     /// Builds a circuit with lookups that are longer and shorter than a chunk and a pack, and that
     /// read every kind of source.
-    fn test_circuit(rng: &mut Rng) -> (Circuit, Vec<Vec<M31>>) {
+    pub(in super::super) fn test_circuit(rng: &mut Rng) -> (Circuit, Vec<Vec<M31>>) {
         let logs = [13, 13, 11, 9, 5, 3, 2, 10, 3];
         let columns: Vec<Vec<M31>> = logs.iter().map(|&log| rng.rows(1, log)).collect();
         let column = |log: u32| obelysk_protocol::circuit::segment::Column {

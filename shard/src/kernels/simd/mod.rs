@@ -15,9 +15,15 @@ mod fractions;
 mod gkr;
 mod hash;
 pub(crate) mod int8;
+mod leaf_chunk;
 mod leaves;
+mod lines;
+mod products;
 mod proof;
 mod shared;
+mod siblings;
+#[cfg(test)]
+mod tests;
 mod trees;
 
 pub use chip::Chip;

@@ -1,27 +1,28 @@
 //! Implements [`ProofKernels`], the vector operations of the sumchecks and of GKR, for the SIMD
-//! backend. Vectors shorter than two packs (a pack has 16 SIMD lanes) use the scalar reference
-//! path.
+//! backend. Vectors shorter than two packs (a pack has 16 SIMD lanes) are padded with zeros.
 
 use super::chip::Chip;
-use super::ext::sum_tasks;
-use super::fractions::{Fractions, MAX_STORED_PACKS, Nodes};
-use super::gkr::{Layer, drop_low, eq};
-use super::leaves;
-use super::shared::SharedPacks;
+use super::combine::{add_combination, add_scaled, combination, inner_product};
+use super::ext::{drop_low, eq, in_pairs, sum_tasks};
+use super::fractions::Fractions;
+use super::gkr::Layer;
+use super::leaves::Leaves;
+use super::products::product_evals;
+use super::shared::{SharedPacks, StackedRows};
 use super::{Simd, SimdExt, ext, int8};
-use crate::kernels::proof::{Evals, MatrixLocation, ProofKernels};
+use crate::kernels::proof::{Evals, MatrixLocation, ProofKernels, Sum};
 use crate::kernels::reference::Reference;
 use crate::kernels::rows::split_index_bits;
-use crate::packed::{
-    N_LANES, PackedM31, PackedQM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised,
-};
+use crate::packed::wide::{Term, WideSum};
+use crate::packed::{N_LANES, PackedQM31, Registers, cast_packs, vectorised};
 use bytemuck::cast_slice;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Eval, MatrixShape};
-use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, fold, signed, signed_ext};
+use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
+use std::borrow::Cow;
 
 /// Number of packs per parallel task.
 const PACKS_PER_TASK: usize = 256;
@@ -35,13 +36,8 @@ pub struct Column {
 
 impl Column {
     pub(super) fn new(values: &[M31]) -> Self {
-        let pack = |chunk: &[M31]| {
-            let mut lanes = [signed(0); N_LANES];
-            lanes[..chunk.len()].copy_from_slice(chunk);
-            PackedM31::from_array(lanes)
-        };
         Self {
-            packs: values.chunks(N_LANES).map(pack).collect::<Vec<_>>().into(),
+            packs: StackedRows::new(values).view_all(),
             len: values.len(),
         }
     }
@@ -50,46 +46,6 @@ impl Column {
     pub(super) fn values(&self) -> &[M31] {
         &cast_slice(&self.packs)[..self.len]
     }
-}
-
-/// Returns the inner product of a column and a vector with the same number of packs.
-fn inner_product(registers: Registers, column: &[PackedM31], vector: &[PackedQM31]) -> QM31 {
-    vectorised!(registers, U => {
-        let mut sum = PackedQM31::<U>::broadcast(ZERO);
-        for (&c, &e) in cast_packs::<_, U>(column).iter().zip(cast_packs(vector)) {
-            sum += e * c;
-        }
-        sum.pointwise_sum()
-    })
-}
-
-/// Computes `out += w v` for a base-field vector `v`.
-fn add_column(registers: Registers, out: &mut [PackedQM31], v: &[PackedM31], w: QM31) {
-    vectorised!(registers, U => {
-        let w = PackedQM31::<U>::broadcast(w);
-        for (o, &v) in cast_packs_mut(out).iter_mut().zip(cast_packs::<_, U>(v)) {
-            *o += w * v;
-        }
-    });
-}
-
-/// Computes `out += w v` for an extension-field vector `v`.
-fn add_scaled(registers: Registers, out: &mut [PackedQM31], v: &[PackedQM31], w: QM31) {
-    vectorised!(registers, U => {
-        let w = PackedQM31::<U>::broadcast(w);
-        for (o, &v) in cast_packs_mut(out).iter_mut().zip(cast_packs(v)) {
-            *o += v * w;
-        }
-    });
-}
-
-/// Evaluates, at X = 0..=3, the lines through adjacent elements in a pair of packs.
-#[inline(always)]
-fn line_values<U: Unit>(pair: &[PackedQM31<U>]) -> [PackedQM31<U>; 4] {
-    let (a, b) = pair[0].deinterleave(pair[1]);
-    let d = b - a;
-    let c = b + d;
-    [a, b, c, c + d]
 }
 
 impl ProofKernels for Simd {
@@ -128,12 +84,20 @@ impl ProofKernels for Simd {
         drop_low(self.registers, v)
     }
 
+    fn drop_low_all(&self, vectors: &mut [&mut SimdExt]) {
+        vectors.par_iter_mut().for_each(|v| **v = self.drop_low(v));
+    }
+
     fn fold(&self, v: &SimdExt, r: QM31) -> SimdExt {
-        if v.is_small() {
-            SimdExt::from_host(&fold(&v.to_host(), r))
-        } else {
-            ext::bind(self.registers, v, r)
-        }
+        ext::bind(self.registers, v, r)
+    }
+
+    fn fold_all(&self, vectors: &mut [&mut SimdExt], r: QM31) {
+        vectors.par_iter_mut().for_each(|v| **v = self.fold(v, r));
+    }
+
+    fn round_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
+        sums.par_iter().map(|sum| sum.evaluate(self)).into_vec()
     }
 
     fn join_digits(&self, low: &SimdExt, high: &SimdExt) -> SimdExt {
@@ -151,144 +115,46 @@ impl ProofKernels for Simd {
     }
 
     fn combine(&self, n: usize, terms: &[(&Column, QM31)]) -> SimdExt {
-        let mut out = SimdExt::zeros(1 << n);
-        // Columns are added chunk by chunk so that the chunk stays in cache.
-        out.packs.par_chunks_mut(PACKS_PER_TASK / 4).enumerate().for_each(|(chunk, out)| {
-            vectorised!(self.registers, U => {
-                let out = cast_packs_mut(out);
-                for (col, w) in terms {
-                    let w = PackedQM31::<U>::broadcast(*w);
-                    for (o, &v) in out.iter_mut().zip(cast_packs::<_, U>(&col.packs[chunk * PACKS_PER_TASK / 4..])) {
-                        *o += w * v;
-                    }
-                }
-            });
-        });
-        out
+        let terms: Vec<_> = terms.iter().map(|&(col, w)| (&*col.packs, w)).collect();
+        combination(self.registers, 1 << n, &terms)
     }
 
     fn linear_round(&self, eq_rest: &SimdExt, linear: &SimdExt) -> [QM31; 2] {
-        if linear.is_small() {
-            let linear = linear.to_host();
-            let eq_rest = eq_rest.to_host();
-            return [0, 1].map(|x| {
-                linear
-                    .chunks(2)
-                    .zip(&eq_rest)
-                    .fold(ZERO, |acc, (p, &e)| acc + e * p[x])
-            });
-        }
         let task = |(e, l): (&[PackedQM31], &[PackedQM31])| {
             vectorised!(self.registers, U => {
-                let mut sums = [PackedQM31::<U>::broadcast(ZERO); 2];
+                let mut sums = [WideSum::<U>::zero(); 2];
                 for (&e, l) in cast_packs(e).iter().zip(cast_packs::<_, U>(l).chunks_exact(2)) {
                     let (even, odd) = l[0].deinterleave(l[1]);
-                    sums[0] += e * even;
-                    sums[1] += e * odd;
+                    sums[0].add_product(even, e);
+                    sums[1].add_product(odd, e);
                 }
-                [sums[0].pointwise_sum(), sums[1].pointwise_sum()]
+                [sums[0].total(), sums[1].total()]
             })
         };
         sum_tasks(
             eq_rest
                 .packs
                 .par_chunks(PACKS_PER_TASK)
-                .zip(linear.packs.par_chunks(2 * PACKS_PER_TASK))
+                .zip(in_pairs(&linear.packs).par_chunks(2 * PACKS_PER_TASK))
                 .map(task),
         )
     }
 
     fn product_round(&self, factors: &[&SimdExt]) -> Evals {
-        let Some(first) = factors.first() else {
-            return [ZERO; 4];
-        };
-        if first.is_small() {
-            let host: Vec<Vec<QM31>> = factors.iter().map(|f| f.to_host()).collect();
-            let value = |f: &[QM31], i: usize, x: u32| {
-                (0..x).fold(f[2 * i], |v, _| v + (f[2 * i + 1] - f[2 * i]))
-            };
-            return [0, 1, 2, 3].map(|x| {
-                (0..first.len / 2).fold(ZERO, |acc, i| {
-                    acc + host.iter().fold(ONE, |p, f| p * value(f, i, x))
-                })
-            });
-        }
-        let tasks = first.packs.par_chunks(2 * PACKS_PER_TASK).enumerate().map(|(task, first)| {
-            vectorised!(self.registers, U => {
-                let mut sums = [PackedQM31::<U>::broadcast(ZERO); 4];
-                for (i, pair) in cast_packs::<_, U>(first).chunks_exact(2).enumerate() {
-                    let offset = 2 * (task * PACKS_PER_TASK + i);
-                    let mut product = line_values(pair);
-                    for factor in &factors[1..] {
-                        let v = line_values::<U>(cast_packs(&factor.packs[offset..offset + 2]));
-                        for (p, &v) in product.iter_mut().zip(&v) {
-                            *p *= v;
-                        }
-                    }
-                    for (sum, &p) in sums.iter_mut().zip(&product) {
-                        *sum += p;
-                    }
-                }
-                [sums[0].pointwise_sum(), sums[1].pointwise_sum(), sums[2].pointwise_sum(), sums[3].pointwise_sum()]
-            })
-        });
-        sum_tasks(tasks)
+        product_evals(self.registers, factors, None)
     }
 
     fn product_round_of(&self, factors: &[&SimdExt], claim: QM31) -> Evals {
-        let Some(first) = factors.first().filter(|first| !first.is_small()) else {
-            return self.product_round(factors);
-        };
-        // The product of two factors has degree 2, so its value at 3 follows from the other three
-        // values.
-        let is_cubic = factors.len() > 2;
-        let tasks = first.packs.par_chunks(2 * PACKS_PER_TASK).enumerate().map(|(task, first)| {
-            vectorised!(self.registers, U => {
-                let mut sums = [PackedQM31::<U>::broadcast(ZERO); 3];
-                for (i, pair) in cast_packs::<_, U>(first).chunks_exact(2).enumerate() {
-                    let offset = 2 * (task * PACKS_PER_TASK + i);
-                    let [mut at_0, _, mut at_2, mut at_3] = line_values(pair);
-                    for factor in &factors[1..] {
-                        let [v0, _, v2, v3] = line_values::<U>(cast_packs(&factor.packs[offset..offset + 2]));
-                        at_0 *= v0;
-                        at_2 *= v2;
-                        if is_cubic {
-                            at_3 *= v3;
-                        }
-                    }
-                    sums[0] += at_0;
-                    sums[1] += at_2;
-                    if is_cubic {
-                        sums[2] += at_3;
-                    }
-                }
-                [sums[0].pointwise_sum(), sums[1].pointwise_sum(), sums[2].pointwise_sum()]
-            })
-        });
-        let [at_0, at_2, at_3] = sum_tasks(tasks);
-        let at_1 = claim - at_0;
-        [
-            at_0,
-            at_1,
-            at_2,
-            if is_cubic {
-                at_3
-            } else {
-                at_0 + signed_ext(3) * (at_2 - at_1)
-            },
-        ]
+        product_evals(self.registers, factors, Some(claim))
     }
 
     fn leaves(&self, circuit: &Circuit, columns: &[Column], alpha: QM31, beta: QM31) -> Fractions {
-        let limits = leaves::StorageLimits {
-            max_leaf_packs: self.max_stored_packs.unwrap_or(leaves::MAX_LEAF_PACKS),
-            max_stored_packs: self.max_stored_packs.unwrap_or(MAX_STORED_PACKS),
-        };
-        leaves::build(self.registers, circuit, columns, alpha, beta, limits)
+        let leaves = Leaves::new(self.registers, circuit, columns, alpha, beta);
+        Fractions::from_leaves(leaves, self.max_stored_packs)
     }
 
     fn computes(&self, fractions: &Fractions) -> bool {
-        matches!(fractions.nodes, Nodes::LazyLeaves(_))
+        fractions.are_lazy_leaves()
     }
 
     fn next_layer(&self, fractions: &Fractions) -> Fractions {
@@ -296,11 +162,21 @@ impl ProofKernels for Simd {
     }
 
     fn children(&self, fractions: &Fractions) -> [QM31; 4] {
-        fractions.children()
+        fractions.children(self.registers)
     }
 
     fn gkr_start(&self, fractions: Fractions, point: &[QM31], mu: QM31) -> Layer {
-        Layer::start(fractions, point, mu)
+        Layer::start(fractions, point, mu, None)
+    }
+
+    fn gkr_start_from(
+        &self,
+        fractions: Fractions,
+        point: &[QM31],
+        mu: QM31,
+        first_values: [QM31; 2],
+    ) -> Layer {
+        Layer::start(fractions, point, mu, Some(first_values))
     }
 
     fn gkr_round(&self, layer: &mut Layer, bind: Option<QM31>) -> [QM31; 2] {
@@ -308,7 +184,7 @@ impl ProofKernels for Simd {
     }
 
     fn gkr_end(&self, layer: Layer, bind: QM31) -> [QM31; 4] {
-        layer.end(bind)
+        layer.end(self.registers, bind)
     }
 
     fn claim_vector(
@@ -354,24 +230,29 @@ impl ProofKernels for Simd {
             } else {
                 (0, points.block_weight(eval, block)?)
             };
-            let weights: Vec<QM31> = weights.iter().map(|&w| w * scale).collect();
+            let weights: Cow<'_, [QM31]> = if scale == ONE {
+                Cow::Borrowed(&weights)
+            } else {
+                weights.iter().map(|&w| w * scale).collect()
+            };
             let column = &columns[col as usize];
             if low_vars_are_fixed && weights.len() >= N_LANES {
                 contract_low(self.registers, column, &weights, &eval.lo, base, &mut out);
             } else if packed_out.len > 0 {
-                for (i, packs) in column
-                    .packs
-                    .chunks((1 << contiguous_vars) / N_LANES)
-                    .enumerate()
-                {
+                let run_packs = (1 << contiguous_vars) / N_LANES;
+                let term = |(i, packs)| {
                     let (free_index, fixed_index) =
                         split_index_bits(i << contiguous_vars, &eval.lo);
-                    add_column(
-                        self.registers,
-                        &mut packed_out.packs[(base | free_index) / N_LANES..],
-                        packs,
-                        weights[fixed_index],
-                    );
+                    (base | free_index, Term::new(weights[fixed_index], packs))
+                };
+                let runs = column.packs.chunks_exact(run_packs).enumerate();
+                let mut runs: Vec<(usize, Term<'_>)> = runs.map(term).collect();
+                // Runs with the same place in the output share their reductions.
+                runs.sort_by_key(|&(offset, _)| offset);
+                for runs in runs.chunk_by(|a, b| a.0 == b.0) {
+                    let terms: Vec<Term<'_>> = runs.iter().map(|&(_, term)| term).collect();
+                    let out = &mut packed_out.packs[runs[0].0 / N_LANES..][..run_packs];
+                    add_combination(self.registers, out, &terms);
                 }
             } else {
                 let values = column
@@ -390,6 +271,18 @@ impl ProofKernels for Simd {
         } else {
             SimdExt::from_host(&out)
         })
+    }
+
+    fn claim_vectors(
+        &self,
+        claims: &[(&Eval, usize)],
+        columns: &[Column],
+        points: &Points,
+    ) -> Result<Vec<SimdExt>, VerifyError> {
+        claims
+            .par_iter()
+            .map(|&(eval, vars)| self.claim_vector(eval, columns, points, vars))
+            .collect()
     }
 
     fn fold_matrix(
@@ -474,11 +367,11 @@ impl ProofKernels for Simd {
         let e = eq(self.registers, low);
         let value = |tile: &[PackedQM31]| {
             vectorised!(self.registers, U => {
-                let mut sum = PackedQM31::<U>::broadcast(ZERO);
+                let mut sum = WideSum::<U>::zero();
                 for (&v, &e) in cast_packs::<_, U>(tile).iter().zip(cast_packs(&e.packs)) {
-                    sum += v * e;
+                    sum.add_product(v, e);
                 }
-                sum.pointwise_sum()
+                sum.total()
             })
         };
         tiles

@@ -102,6 +102,11 @@ impl StackedRows {
         }
     }
 
+    /// Returns all packs. Lanes past the last element are zero.
+    pub(super) fn packs(&self) -> &[PackedM31] {
+        &self.packs
+    }
+
     /// Returns a shared view of all packs.
     pub(super) fn view_all(&self) -> SharedPacks {
         SharedPacks {

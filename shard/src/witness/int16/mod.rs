@@ -10,7 +10,7 @@ mod head;
 mod hidden_text;
 mod norm;
 
-use super::{ColumnBuilder, WitnessError, add_multiplicities, column};
+use super::{ColumnBuilder, WitnessError, add_multiplicities, write_cells, write_in_parallel};
 use obelysk_model::infer::int16::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, ProjectionTrace, ResidualAddTrace,
 };
@@ -193,6 +193,7 @@ impl ColumnBuilder<'_> {
             block,
             channels,
         } = row_block;
+        let row_count = rows.rows();
         let mut next = first;
         let mut channel = 0;
         while channel < channels {
@@ -212,11 +213,14 @@ impl ColumnBuilder<'_> {
                     .get_or_insert_with(|| format!("{prefix}.{next}{suffix}"));
                 break;
             };
-            let cell = |k: usize| {
-                let row = (block << rows.log) + (k & ((1 << rows.log) - 1));
-                value((channel + (k >> rows.log)) * rows.rows() + row)
-            };
-            self.columns[i] = column(1 << log, cell);
+            // A column has one run of cells per channel, and the run is contiguous in the array.
+            self.columns[i] = write_in_parallel(1 << log, &|first, cells| {
+                for (run, cells) in cells.chunks_mut(1 << rows.log).enumerate() {
+                    let k = first + (run << rows.log);
+                    let row = (block << rows.log) + (k & ((1 << rows.log) - 1));
+                    write_cells(cells, (channel + (k >> rows.log)) * row_count + row, &value);
+                }
+            });
             channel += size;
             next += 1;
         }
@@ -280,8 +284,9 @@ fn fill_residual_add(
         |k: usize| (i64::from(trace.low[k]) + (1 << (projection.low - 1))) >> projection.low;
     // `wrap` is the part of the total that does not reach the stream: the bits that the shift
     // drops, plus any wrap-around of the stream.
+    let row_count = rows.rows();
     let wrap = |k: usize| {
-        let bias = projection.bias.get(k / rows.rows()).copied().unwrap_or(0);
+        let bias = projection.bias.get(k / row_count).copied().unwrap_or(0);
         let high =
             i64::from(trace.high[k]) + carry(k) + i64::from(bias) + ((1 << projection.shift) >> 1);
         high - ((i64::from(trace.x[k]) - i64::from(x[k])) << projection.shift)

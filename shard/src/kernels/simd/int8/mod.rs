@@ -20,7 +20,7 @@ mod tests;
 mod vnni;
 
 use super::SimdExt;
-use super::gkr::eq;
+use super::ext::eq;
 use crate::packed::{N_LANES, Registers};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_parallel::prelude::*;

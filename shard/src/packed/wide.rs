@@ -1,0 +1,212 @@
+//! Computes sums of many products in 64-bit lanes, so that one modular reduction serves them all.
+//!
+//! A lane is at most `p < 2^31`, so four products fit in 64 bits. Each function here states how it
+//! makes room for the next four.
+
+use super::extension::{Coordinates, reduce_wide, wide_product};
+use super::{N_LANES, PackedM31, PackedQM31, Unit, cast_packs, reduced, shared};
+use obelysk_protocol::field::{M31, P, QM31};
+
+/// Number of products that fit in a 64-bit lane.
+const PRODUCTS_PER_LANE: usize = 4;
+/// Number of vectors that a combination reads at the same time. Hardware prefetchers follow about
+/// this many streams.
+const TERMS_PER_PASS: usize = 16;
+
+/// A base-field vector with its weight in a linear combination.
+#[derive(Clone, Copy)]
+pub struct Term<'a> {
+    /// The weight's coordinates, each below p.
+    weight: [u32; 4],
+    values: &'a [PackedM31],
+}
+
+impl<'a> Term<'a> {
+    pub fn new(weight: QM31, values: &'a [PackedM31]) -> Self {
+        Self {
+            weight: weight.to_m31_array().map(|v| v.0 % P),
+            values,
+        }
+    }
+}
+
+/// Adds the terms to `out`.
+///
+/// # Panics
+/// Panics if a term is shorter than `out`.
+#[inline(always)]
+pub fn add_combination<U: Unit>(out: &mut [PackedQM31<U>], terms: &[Term<'_>]) {
+    let len = out.len();
+    for terms in terms.chunks(TERMS_PER_PASS) {
+        match terms {
+            [a] => {
+                let weight = a.weight.map(M31::from_u32_unchecked);
+                let weight = PackedQM31::<U>::broadcast(QM31::from_m31_array(weight));
+                for (out, &v) in out.iter_mut().zip(cast_packs::<_, U>(&a.values[..len])) {
+                    *out += weight * v;
+                }
+            }
+            [a, b] => {
+                let weights = [a.weight, b.weight];
+                let a = cast_packs::<_, U>(&a.values[..len]);
+                let b = cast_packs::<_, U>(&b.values[..len]);
+                for ((out, a), b) in out.iter_mut().zip(a).zip(b) {
+                    *out += PackedQM31::from_registers(
+                        #[inline(always)]
+                        |k| combine_two(weights, a.at(k), b.at(k)),
+                    );
+                }
+            }
+            _ => {
+                for (i, out) in out.iter_mut().enumerate() {
+                    *out += PackedQM31::from_registers(
+                        #[inline(always)]
+                        |k| combine_many(terms, i, k),
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// Combines two registers. Two products leave room to double the weights, which puts the bits above
+/// the lowest 31 into the high word and so shortens the reduction.
+#[inline(always)]
+fn combine_two<U: Unit>(weights: [[u32; 4]; 2], a: U, b: U) -> Coordinates<U> {
+    let mut out = [a; 4];
+    for (c, out) in out.iter_mut().enumerate() {
+        let x = U::splat(2 * weights[0][c]);
+        let y = U::splat(2 * weights[1][c]);
+        let even = a.products(x).add_wide(b.products(y));
+        let odd = a.odd().products(x).add_wide(b.odd().products(y));
+        let (high, low) = even.split(odd);
+        *out = reduced(reduced(high).add(low.halved()));
+    }
+    out
+}
+
+/// Combines register `k` of pack `i` of every term.
+///
+/// A shrunk sum is below `3 · 2^32`. Four more products add at most `4 p (p - 1)`, so the high word
+/// stays below `2 p`, as [`reduce_wide`] requires.
+#[inline(always)]
+fn combine_many<U: Unit>(terms: &[Term<'_>], i: usize, k: usize) -> Coordinates<U> {
+    let mut even = [U::splat(0); 4];
+    let mut odd = even;
+    for (group, terms) in terms.chunks(PRODUCTS_PER_LANE).enumerate() {
+        if group > 0 {
+            for (even, odd) in even.iter_mut().zip(&mut odd) {
+                *even = shrunk(*even);
+                *odd = shrunk(*odd);
+            }
+        }
+        for term in terms {
+            let v = cast_packs::<_, U>(term.values)[i].at(k);
+            for ((even, odd), &weight) in even.iter_mut().zip(&mut odd).zip(&term.weight) {
+                *even = even.add_wide(v.products(U::splat(weight)));
+                *odd = odd.add_wide(v.odd().products(U::splat(weight)));
+            }
+        }
+    }
+    for (even, &odd) in even.iter_mut().zip(&odd) {
+        *even = reduce_wide(*even, odd);
+    }
+    even
+}
+
+/// Returns 64-bit lanes below `3 · 2^32` with the same values mod p. It uses `2^32 = 2` mod p.
+#[inline(always)]
+fn shrunk<U: Unit>(v: U) -> U {
+    let high = v.high_words();
+    v.low_words().add_wide(high).add_wide(high)
+}
+
+/// A sum of products over all lanes, which is reduced only by [`Self::total`].
+///
+/// The 64-bit sums wrap. The sums of their high words are exact, and the two together determine the
+/// sums of the low words. That holds for up to `2^24` packs.
+#[derive(Clone, Copy)]
+pub struct WideSum<U: Unit> {
+    wrapped: Coordinates<U>,
+    high_words: Coordinates<U>,
+}
+
+impl<U: Unit> WideSum<U> {
+    #[inline(always)]
+    pub fn zero() -> Self {
+        Self {
+            wrapped: [U::splat(0); 4],
+            high_words: [U::splat(0); 4],
+        }
+    }
+
+    #[inline(always)]
+    fn add(&mut self, coordinate: usize, v: U) {
+        self.wrapped[coordinate] = self.wrapped[coordinate].add_wide(v);
+        self.high_words[coordinate] = self.high_words[coordinate].add_wide(v.high_words());
+    }
+
+    /// Adds the products of all lanes of `a` and `b`.
+    #[inline(always)]
+    pub fn add_product(&mut self, a: PackedQM31<U>, b: PackedQM31<U>) {
+        shared!(U => for k in 0..PackedM31::<U>::UNITS {
+            for half in wide_product(a.at(k), b.at(k)) {
+                for (c, &v) in half.iter().enumerate() {
+                    self.add(c, v);
+                }
+            }
+        });
+    }
+
+    /// Adds the inner product of an extension-field vector and a base-field vector, over the length
+    /// of the shorter one.
+    #[inline(always)]
+    pub fn add_inner_product(&mut self, a: &[PackedQM31<U>], b: &[PackedM31<U>]) {
+        let len = a.len().min(b.len());
+        let (a_pairs, a_rest) = a[..len].as_chunks::<2>();
+        let (b_pairs, b_rest) = b[..len].as_chunks::<2>();
+        for (a, b) in a_pairs.iter().zip(b_pairs) {
+            self.add_base_products(a, b);
+        }
+        self.add_base_products(a_rest, b_rest);
+    }
+
+    /// Adds the products of at most two packs. Even and odd lanes share a 64-bit lane, which makes
+    /// four products.
+    #[inline(always)]
+    fn add_base_products(&mut self, a: &[PackedQM31<U>], b: &[PackedM31<U>]) {
+        for k in 0..PackedM31::<U>::UNITS {
+            for c in 0..4 {
+                let mut sum = U::splat(0);
+                for (a, b) in a.iter().zip(b) {
+                    let x = a.at(k)[c];
+                    let y = b.at(k);
+                    sum = sum
+                        .add_wide(x.products(y))
+                        .add_wide(x.odd().products(y.odd()));
+                }
+                self.add(c, sum);
+            }
+        }
+    }
+
+    /// Returns the sum.
+    #[inline(always)]
+    pub fn total(self) -> QM31 {
+        let mut out = [M31::from_u32_unchecked(0); 4];
+        for (c, out) in out.iter_mut().enumerate() {
+            let high = lane_sum(self.high_words[c]);
+            let low = lane_sum(self.wrapped[c]).wrapping_sub(high << 32);
+            *out = M31::from_u32_unchecked(((low + 2 * high) % u64::from(P)) as u32);
+        }
+        QM31::from_m31_array(out)
+    }
+}
+
+/// Returns the wrapping sum of a register's 64-bit lanes.
+#[inline(always)]
+fn lane_sum<U: Unit>(v: U) -> u64 {
+    let mut lanes = [0u64; N_LANES / 2];
+    v.store(bytemuck::cast_slice_mut(&mut lanes));
+    lanes.into_iter().fold(0, u64::wrapping_add)
+}
