@@ -149,9 +149,9 @@ fn lower_products(rows: &[Vec<Vec<f32>>], inputs: &[usize]) -> Vec<f64> {
         .enumerate()
         .for_each(|(task, out)| {
             // Rows beyond the last input repeat it.
-            let tile = [0, 1, 2, 3].map(|r| inputs[(4 * task + r).min(count - 1)]);
-            for sequence in 0..rows[tile[0]].len() {
-                let tile = tile.map(|input| &rows[input][sequence][..]);
+            let tile = [0, 1, 2, 3].map(|r| &rows[inputs[(4 * task + r).min(count - 1)]]);
+            for sequence in 0..tile[0].len() {
+                let tile = tile.map(|input| &input[sequence][..]);
                 crate::wide!(
                     for (j, &other) in inputs.iter().enumerate().take(4 * task + 4) {
                         let dots = row_dots(tile, &rows[other][sequence]);
