@@ -102,6 +102,7 @@ READERS: list[tuple[str, Reader | str]] = [
     ("inference-proofs/pocket.jsonl", "check.py beside it, in the program's tests"),
     ("inference-proofs/template/*", "inference-proofs/rules.py"),
     ("inference-proofs/*.py", "ruff"),
+    ("vllm/*.py", "ruff, mypy and tests/upstream"),
     ("checks/*.py", "ruff and mypy"),
     ("package", "ruff and mypy"),
     ("ruff.toml", "ruff"),

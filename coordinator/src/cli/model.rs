@@ -109,6 +109,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             Ok(())
         }
         ModelCommand::Check(args) => super::model_check::run(out, home, &args),
+        ModelCommand::Calibrate(args) => super::endpoint::calibrate::run(out, home, &args),
         ModelCommand::Renew {
             model,
             out: link,

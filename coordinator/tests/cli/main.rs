@@ -21,6 +21,9 @@ mod doctor_full;
 mod embedding_settings;
 mod encrypted_log;
 mod endpoint;
+#[expect(dead_code, reason = "tests of the endpoint use the rest")]
+#[path = "../support/engine_server.rs"]
+mod engine_server;
 mod faults;
 mod gaps;
 mod generation;
@@ -53,7 +56,9 @@ mod secrets;
 mod security;
 mod seeds;
 mod stand_in;
+mod token_options;
 mod toy;
 mod transport;
+mod upstream;
 mod verdicts;
 mod warnings;

@@ -381,14 +381,14 @@ fn an_audit_passes_a_sampled_answer_only_if_its_seed_is_confirmed_or_allowed() {
     assert!(!has_nonce("seeds-3/log/bodies/000000.jsonl"));
 }
 
-fn golden_path(path: &str) -> PathBuf {
+pub fn golden_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../tests/golden")
         .join(path)
 }
 
 /// Copies a folder with the permissions that secret files need.
-fn copy_private_folder(from: &Path, to: &Path) {
+pub fn copy_private_folder(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     std::fs::set_permissions(to, std::fs::Permissions::from_mode(0o700)).unwrap();
     for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {

@@ -4,7 +4,8 @@
 use crate::engine::{Finish, Token};
 use crate::error::ApiError;
 use crate::id::{ProofId, random};
-use crate::log::{Answer, Log};
+use crate::log::{Answer, Decoding, Log};
+use crate::logprobs;
 use crate::model::Model;
 use crate::proofs::Proofs;
 use crate::request::Request;
@@ -25,6 +26,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Finish reason of an answer whose client has disconnected.
 pub const CANCELLED: &str = "cancelled";
 
+/// Finish reason of a streamed answer whose generation failed after the client had received text.
+pub const FAILED: &str = "error";
+
 /// One event in the stream of an answer.
 #[derive(Clone, Debug)]
 pub enum Chunk {
@@ -43,6 +47,8 @@ pub enum Chunk {
         ids: Vec<u32>,
         /// Total number of completion tokens.
         tokens: usize,
+        /// The log-probabilities of all tokens, or null if they were not requested.
+        logprobs: Value,
     },
     /// Generation or logging failed; no more chunks follow.
     Failed(ApiError),
@@ -64,6 +70,9 @@ struct Generation {
     answer: Answer,
     /// The evidence of how the sampling seed was derived from the client's nonce, if it was.
     seed_derivation: Option<Derivation>,
+    decoding: Decoding,
+    /// Reports the first token, or a failure before it.
+    started: Sender<Result<(), ApiError>>,
     max_tokens: usize,
     stop_matcher: StopMatcher,
     /// Whether the client receives chunks before the answer is complete.
@@ -76,6 +85,8 @@ pub struct AnswerStream {
     pub proofs: Vec<ProofId>,
     /// The chunks, each with the index of its answer.
     pub chunks: Receiver<(usize, Chunk)>,
+    /// Reports the first token of any answer, or a failure before it.
+    pub started: Receiver<Result<(), ApiError>>,
 }
 
 /// Starts generating one answer per prompt. `slot` is the request's share of the concurrency limit,
@@ -93,6 +104,7 @@ pub fn start_generation(
     slot: SlotGuard,
 ) -> Result<AnswerStream, ApiError> {
     let (sender, chunks) = channel(CHUNK_BUFFER);
+    let (start_sender, started) = channel(1);
     let slot = Arc::new(slot);
     let mut proofs = Vec::new();
     let first_id =
@@ -109,6 +121,8 @@ pub fn start_generation(
                 ..new_answer(request, id, key_id, prove, model, prompt, original_prompt)
             },
             seed_derivation: request.derivations.get(answer_index).cloned(),
+            decoding: request.decoding.clone(),
+            started: start_sender.clone(),
             model: model.clone(),
             recorder: recorder.clone(),
             // `longest` is the token limit for a prompt and its completion together.
@@ -126,7 +140,11 @@ pub fn start_generation(
             drop(slot);
         });
     }
-    Ok(AnswerStream { proofs, chunks })
+    Ok(AnswerStream {
+        proofs,
+        chunks,
+        started,
+    })
 }
 
 /// Builds the log entry for a prompt, with an empty completion.
@@ -163,23 +181,28 @@ impl AnswerRecorder {
     /// # Errors
     /// The log cannot be written. In that case no proof is made either.
     pub async fn record(&self, answer: Answer) -> Result<(), ApiError> {
-        self.record_with_derivation(answer, None).await
+        self.record_with(answer, None, Decoding::default()).await
     }
 
-    async fn record_with_derivation(
+    async fn record_with(
         &self,
         answer: Answer,
         derivation: Option<Derivation>,
+        decoding: Decoding,
     ) -> Result<(), ApiError> {
         let id = answer.id;
         let user = answer.user.clone();
         let ids = answer.ids.clone();
         let sequence = answer.sequence();
         let prove = answer.prove;
-        match self.log.append_with(answer, derivation).await {
+        match self
+            .log
+            .append_decoded(answer, derivation, decoding.clone())
+            .await
+        {
             Ok(entry) => {
                 self.proofs
-                    .mark_logged(id, entry, ids, sequence, prove, &user);
+                    .mark_logged_with(id, entry, ids, sequence, decoding, prove, &user);
                 Ok(())
             }
             Err(_) => {
@@ -192,34 +215,43 @@ impl AnswerRecorder {
 
 impl Generation {
     async fn run(mut self, answer_index: usize, sender: &Sender<(usize, Chunk)>) {
-        let id = self.answer.id;
-        let recorder = self.recorder.clone();
         let outcome = self.complete(answer_index, sender).await;
-        let completion_tokens = self.answer.ids.len() - self.answer.prompt_tokens;
-        let chunk = match outcome {
-            Err(error) => {
-                recorder.proofs.withdraw(id);
-                Chunk::Failed(error)
+        let finish = self.answer.finish;
+        let tokens = self.answer.ids.len() - self.answer.prompt_tokens;
+        let outcome = match outcome {
+            Ok(ids) if finish != CANCELLED => {
+                logprobs::of_answer(&self.model, &self.answer, &self.decoding)
+                    .await
+                    .map(|logprobs| (ids, logprobs))
             }
-            // The client has seen none of this answer, so it is not logged.
-            Ok(_)
-                if self.answer.finish == CANCELLED
-                    && (completion_tokens == 0 || !self.is_streamed) =>
-            {
-                return recorder.proofs.withdraw(id);
-            }
-            Ok(ids) => {
-                let finish = self.answer.finish;
-                let recorded = recorder
-                    .record_with_derivation(self.answer, self.seed_derivation)
-                    .await;
-                recorded.map_or_else(Chunk::Failed, |()| Chunk::End {
-                    finish,
-                    ids,
-                    tokens: completion_tokens,
-                })
-            }
+            outcome => outcome.map(|ids| (ids, Value::Null)),
         };
+        let is_complete = outcome.is_ok() && finish != CANCELLED;
+        // An answer is logged if the client receives any of it.
+        let recorded = if is_complete {
+            self.recorder
+                .record_with(self.answer, self.seed_derivation, self.decoding)
+                .await
+        } else if self.is_streamed && tokens > 0 {
+            let decoding = self.decoding.without_logprobs();
+            self.recorder
+                .record_with(self.answer, self.seed_derivation, decoding)
+                .await
+        } else {
+            self.recorder.proofs.withdraw(self.answer.id);
+            if outcome.is_ok() {
+                return;
+            }
+            Ok(())
+        };
+        let chunk = recorded
+            .and(outcome)
+            .map_or_else(Chunk::Failed, |(ids, logprobs)| Chunk::End {
+                finish,
+                ids,
+                tokens,
+                logprobs,
+            });
         // A failed send is harmless: the answer of a disconnected client is still in the log.
         let _ = tokio::time::timeout(STALL_TIMEOUT, sender.send((answer_index, chunk))).await;
     }
@@ -240,14 +272,27 @@ impl Generation {
             .as_ref()
             .ok_or_else(thread_stopped_error)?;
         let mut detokeniser = Detokeniser::new(self.model.about.tokenizer.clone(), &prompt);
-        let mut tokens = completer.stream(prompt, self.answer.sampling, self.max_tokens);
+        let mut tokens = completer.stream(
+            prompt,
+            self.answer.sampling,
+            self.decoding.truncation,
+            self.max_tokens,
+        );
         let mut ids = Vec::new();
         loop {
             let token = tokio::select! {
-                token = tokens.next() => token.ok_or_else(thread_stopped_error)?,
+                token = tokens.next() => token.unwrap_or_else(|| Err(thread_stopped_error())),
                 () = sender.closed() => return Ok(ids),
             };
-            let Token { id, end } = token?;
+            if self.answer.ids.len() == self.answer.prompt_tokens {
+                // Only the first report of a request is read, so a full channel is no loss.
+                let _ = self.started.try_send(token.clone().map(drop));
+            }
+            let Token { id, end } = token.inspect_err(|_| {
+                // The log and the proof must not have tokens that the client never receives.
+                self.answer.ids.truncate(self.answer.ids.len() - ids.len());
+                self.answer.finish = FAILED;
+            })?;
             self.answer.ids.push(id);
             ids.push(id);
             // The end-of-sequence token contributes no text.

@@ -6,6 +6,7 @@
 
 use crate::cluster::ClusterCompleter;
 use crate::error::ApiError;
+use crate::upstream::{Upstream, UpstreamError};
 use axum::http::StatusCode;
 use obelysk_model::infer::int16::accelerator::{GenerationError, Offload};
 use obelysk_model::infer::{self, BatchGenerator, InferError};
@@ -15,6 +16,7 @@ use obelysk_net::service::ServiceError;
 use obelysk_net::service::generate::Prompt;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::lists::Truncation;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
@@ -55,6 +57,7 @@ pub type Tokens = UnboundedReceiver<Result<Token, GenerationError>>;
 struct CompletionRequest {
     prompt: Vec<u32>,
     sampling: Option<Sampling>,
+    truncation: Option<Truncation>,
     max_tokens: usize,
     tokens: UnboundedSender<Result<Token, GenerationError>>,
 }
@@ -67,15 +70,25 @@ struct ActiveSequence {
 
 /// Generates completions with one model.
 pub struct Completer {
-    requests: Sender<CompletionRequest>,
-    /// Replaces the model's thread when a cluster generates the tokens.
-    cluster: Option<ClusterCompleter>,
+    location: Location,
 }
 
-/// Tokens from this process or from a cluster. Dropping it cancels the completion.
+/// The place where a model's tokens are generated.
+enum Location {
+    /// The model's own thread in this process.
+    Thread {
+        requests: Sender<CompletionRequest>,
+        is_on_cpu: bool,
+    },
+    Cluster(ClusterCompleter),
+    Upstream(Upstream),
+}
+
+/// Tokens from this process, a cluster or an upstream. Dropping it cancels the completion.
 pub(crate) enum TokenStream {
     Local(Tokens),
     Cluster(UnboundedReceiver<Result<Token, ServiceError>>),
+    Upstream(UnboundedReceiver<Result<Token, UpstreamError>>),
 }
 
 impl TokenStream {
@@ -91,6 +104,10 @@ impl TokenStream {
         match self {
             Self::Local(tokens) => Some(tokens.recv().await?.map_err(ApiError::internal)),
             Self::Cluster(tokens) => Some(tokens.recv().await?.map_err(unavailable)),
+            Self::Upstream(tokens) => Some(tokens.recv().await?.map_err(|error| {
+                tracing::warn!(%error, "an answer failed");
+                ApiError::from(&error)
+            })),
         }
     }
 }
@@ -111,6 +128,7 @@ impl Completer {
         max_running: usize,
     ) -> Self {
         let (requests, receiver) = channel();
+        let is_on_cpu = offload.is_none();
         std::thread::spawn(move || {
             run_batch_loop(
                 &weights,
@@ -121,38 +139,70 @@ impl Completer {
             )
         });
         Self {
-            requests,
-            cluster: None,
+            location: Location::Thread {
+                requests,
+                is_on_cpu,
+            },
         }
     }
 
     /// Creates a completer that generates on a cluster and has no local thread.
-    pub(crate) fn on_cluster(cluster: ClusterCompleter) -> Self {
+    pub(crate) const fn on_cluster(cluster: ClusterCompleter) -> Self {
         Self {
-            requests: channel().0,
-            cluster: Some(cluster),
+            location: Location::Cluster(cluster),
         }
     }
 
-    /// Like [`Self::complete`], but also supports generation on a cluster.
+    /// Creates a completer that an upstream generates for.
+    pub(crate) const fn on_upstream(upstream: Upstream) -> Self {
+        Self {
+            location: Location::Upstream(upstream),
+        }
+    }
+
+    /// Returns the upstream, if one generates the tokens.
+    pub(crate) const fn upstream(&self) -> Option<&Upstream> {
+        match &self.location {
+            Location::Upstream(upstream) => Some(upstream),
+            _ => None,
+        }
+    }
+
+    /// Whether the model's weights are on this machine.
+    pub(crate) const fn has_weights(&self) -> bool {
+        !matches!(self.location, Location::Cluster(_))
+    }
+
+    /// Whether top-k and top-p can be applied, which only the CPU's generator does.
+    pub(crate) const fn can_truncate(&self) -> bool {
+        matches!(self.location, Location::Thread { is_on_cpu: true, .. })
+    }
+
+    /// Generates up to `max_tokens` tokens after a prompt, greedily or by sampling. `truncation`
+    /// requires [`Self::can_truncate`]. The stream is empty if the model's thread has exited.
     pub(crate) fn stream(
         &self,
         prompt: Vec<u32>,
         sampling: Option<Sampling>,
+        truncation: Option<Truncation>,
         max_tokens: usize,
     ) -> TokenStream {
-        match &self.cluster {
-            Some(cluster) => TokenStream::Cluster(cluster.complete(Prompt::new(
-                prompt,
-                max_tokens.max(1),
-                sampling,
-            ))),
-            None => TokenStream::Local(self.complete(prompt, sampling, max_tokens)),
+        match &self.location {
+            Location::Thread { .. } => {
+                TokenStream::Local(self.send_to_thread(prompt, sampling, truncation, max_tokens))
+            }
+            Location::Cluster(cluster) => {
+                let prompt = Prompt::new(prompt, max_tokens.max(1), sampling);
+                TokenStream::Cluster(cluster.complete(prompt))
+            }
+            Location::Upstream(upstream) => {
+                TokenStream::Upstream(upstream.stream(prompt, sampling, max_tokens))
+            }
         }
     }
 
     /// Generates up to `max_tokens` tokens after a prompt, greedily or by sampling. The stream is
-    /// empty if the model's thread has exited.
+    /// empty if the model has no thread, or the thread has exited.
     #[must_use]
     pub fn complete(
         &self,
@@ -160,14 +210,27 @@ impl Completer {
         sampling: Option<Sampling>,
         max_tokens: usize,
     ) -> Tokens {
+        self.send_to_thread(prompt, sampling, None, max_tokens)
+    }
+
+    fn send_to_thread(
+        &self,
+        prompt: Vec<u32>,
+        sampling: Option<Sampling>,
+        truncation: Option<Truncation>,
+        max_tokens: usize,
+    ) -> Tokens {
         let (tokens, receiver) = unbounded_channel();
-        // If the send fails, the token sender is dropped and the caller sees a closed channel.
-        let _ = self.requests.send(CompletionRequest {
-            prompt,
-            sampling,
-            max_tokens,
-            tokens,
-        });
+        if let Location::Thread { requests, .. } = &self.location {
+            // If the send fails, the token sender is dropped and the caller sees a closed channel.
+            let _ = requests.send(CompletionRequest {
+                prompt,
+                sampling,
+                truncation,
+                max_tokens,
+                tokens,
+            });
+        }
         receiver
     }
 }
@@ -196,21 +259,24 @@ fn run_batch_loop(
             };
             match request {
                 Ok(request) if request.tokens.is_closed() => {}
-                Ok(CompletionRequest {
-                    prompt,
-                    sampling,
-                    max_tokens,
-                    tokens,
-                }) => match generator.join_sampled(&prompt, sampling) {
-                    Ok(sequence) => drop(active.insert(
-                        sequence,
-                        ActiveSequence {
-                            remaining_tokens: max_tokens.max(1),
-                            tokens,
-                        },
-                    )),
-                    Err(error) => drop(tokens.send(Err(error.into()))),
-                },
+                Ok(request) => {
+                    let joined = match request.sampling.zip(request.truncation) {
+                        Some((sampling, truncation)) => {
+                            generator.join_truncated(&request.prompt, sampling, truncation)
+                        }
+                        None => generator.join_sampled(&request.prompt, request.sampling),
+                    };
+                    match joined {
+                        Ok(sequence) => drop(active.insert(
+                            sequence,
+                            ActiveSequence {
+                                remaining_tokens: request.max_tokens.max(1),
+                                tokens: request.tokens,
+                            },
+                        )),
+                        Err(error) => drop(request.tokens.send(Err(error.into()))),
+                    }
+                }
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) if active.is_empty() => return,
                 Err(TryRecvError::Disconnected) => break,

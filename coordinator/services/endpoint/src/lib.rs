@@ -6,6 +6,7 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
+mod abilities;
 mod adapter;
 mod admission;
 mod answers;
@@ -23,6 +24,7 @@ mod fields;
 mod id;
 pub mod keys;
 pub mod log;
+mod logprobs;
 pub mod messages;
 mod model;
 mod page;
@@ -41,6 +43,7 @@ mod slots;
 mod text;
 mod tools;
 mod tree;
+pub mod upstream;
 #[doc(hidden)]
 pub mod web;
 

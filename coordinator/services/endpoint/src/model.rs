@@ -7,6 +7,7 @@ use crate::engine::{Completer, encode};
 use crate::error::ApiError;
 use crate::log::Kind;
 use crate::request::Prompt;
+use crate::upstream::Upstream;
 use obelysk_model::StoredModel;
 use obelysk_model::chat::ChatTemplate;
 use obelysk_model::embedding::embedding;
@@ -55,44 +56,52 @@ impl Model {
     /// tokens each.
     #[must_use]
     pub fn start(served: ServedModel, max_running: usize, max_tokens: usize) -> Self {
-        Self::start_with(served, max_running, max_tokens, None, None)
+        Self::start_with(served, max_running, max_tokens, None, None, None)
     }
 
-    /// Like [`Self::start`], but generates on `cluster` if that serves this model, and otherwise on
-    /// the accelerator of `offload` if there is one.
+    /// Like [`Self::start`], but generates on the first of these that there is: `upstream`,
+    /// `cluster` if that serves this model, and the accelerator of `offload`.
     pub(crate) fn start_with(
         served: ServedModel,
         max_running: usize,
         max_tokens: usize,
+        upstream: Option<Upstream>,
         cluster: Option<&ClusterGeneration>,
         offload: Option<Offload<'static>>,
     ) -> Self {
         let descriptor = &served.registered.descriptor;
-        // The limit is the smallest of the server's, the descriptor's and the embedding settings'
-        // limits.
+        // The limit is the smallest of the server's, the descriptor's, the embedding settings' and the upstream's limits.
         let max_tokens = max_tokens
             .min(descriptor.max_tokens())
             .min(descriptor.positions() as usize)
-            .min(served.sentence.longest.unwrap_or(usize::MAX));
+            .min(served.sentence.longest.unwrap_or(usize::MAX))
+            .min(upstream.as_ref().map_or(usize::MAX, Upstream::max_tokens));
         let id = served.registered.id();
-        let completer =
-            match cluster.and_then(|cluster| cluster.completer(id, &served.ends, max_running)) {
-                Some(remote) => Some(Completer::on_cluster(remote)),
-                None => descriptor.generates().then(|| {
-                    Completer::start_with(
-                        served.weights.clone(),
-                        offload,
-                        served.ends.clone(),
-                        max_running,
-                    )
-                }),
-            };
+        let on_cluster = || cluster?.completer(id, &served.ends, max_running);
+        let start_thread = || {
+            let weights = served.weights.clone();
+            Completer::start_with(weights, offload, served.ends.clone(), max_running)
+        };
+        let completer = upstream
+            .map(Completer::on_upstream)
+            .or_else(|| on_cluster().map(Completer::on_cluster))
+            .or_else(|| descriptor.generates().then(start_thread));
         Self {
             id,
             completer,
             longest: max_tokens,
             about: served,
         }
+    }
+
+    /// Returns the upstream, if one generates this model's answers.
+    pub(crate) fn upstream(&self) -> Option<&Upstream> {
+        self.completer.as_ref()?.upstream()
+    }
+
+    /// Returns the name of the upstream's engine, if there is an upstream.
+    pub(crate) fn upstream_name(&self) -> Option<&'static str> {
+        self.upstream().map(|upstream| upstream.engine().name())
     }
 
     /// Returns the `system_fingerprint` of responses, a prefix of the model id. It changes whenever

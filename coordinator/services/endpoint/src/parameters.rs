@@ -111,10 +111,11 @@ const TEXT_ONLY: &str = "answers are text";
 const ONE_ANSWER: &str =
     "greedy decoding gives one answer per prompt: remove it, or set a `temperature` to sample";
 const NO_RANKING: &str = "answers are not ranked: use `n`, and choose one in the client";
-const NO_ECHO: &str = "the prompt is not repeated: prepend it in the client";
+const NO_ECHO: &str = "only /v1/completions repeats the prompt";
 const NO_PENALTIES: &str = "penalties are not applied: remove it";
 const NO_BIAS: &str = "logits cannot be biased: remove it";
-const NO_LOGPROBS: &str = "log probabilities are not returned: remove it";
+const NO_LOGPROBS: &str =
+    "log-probabilities need an int16 decoder whose weights are public and on this server";
 const NO_STRUCTURE: &str = "structured output is not available: describe the format in the prompt";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
 const NO_TOOLS: &str = "use /v1/chat/completions or /v1/responses";

@@ -1,9 +1,10 @@
 //! Parses request bodies, in the formats that OpenAI's clients send, into a [`Request`].
 
+use crate::abilities::Abilities;
 use crate::conversation;
 use crate::error::ApiError;
 use crate::fields::{Fields, TokenOptions};
-use crate::log::Kind;
+use crate::log::{Decoding, Kind};
 use crate::parameters::{MAX_CHOICES, UNSET};
 use crate::seed::{Derivation, SeedSource};
 use crate::tools::CallRules;
@@ -68,6 +69,8 @@ pub struct Request {
     pub sampling: Option<Sampling>,
     /// The requested `top_k`, `top_p`, `logprobs` and `echo`.
     pub token_options: TokenOptions,
+    /// The engine, and those of `token_options` that are obeyed and that the proofs then cover.
+    pub decoding: Decoding,
     /// The origin of the seed in `sampling`.
     pub seed_source: SeedSource,
     /// One derivation per answer, once the server has derived the seeds. They replace the seed in
@@ -128,25 +131,43 @@ impl Request {
     }
 }
 
-/// Parses a request body. `logit_fraction` returns the fraction bits of a model's logits, or `None`
-/// if the server does not sample from that model.
+/// Parses a request body for models that can at most sample.
 ///
 /// # Errors
-/// A field is invalid or unsupported; the error names it.
+/// As [`read_for`].
 pub fn read(
     kind: Kind,
     body: &[u8],
     strict: bool,
     logit_fraction: impl Fn(&str) -> Option<u8>,
 ) -> Result<Request, ApiError> {
+    read_for(kind, body, strict, |model| Abilities {
+        logit_fraction: logit_fraction(model),
+        ..Abilities::default()
+    })
+}
+
+/// Parses a request body. `abilities` says what the server can do with the model of a given name.
+///
+/// # Errors
+/// A field is invalid or unsupported; the error names it.
+pub fn read_for(
+    kind: Kind,
+    body: &[u8],
+    strict: bool,
+    abilities: impl Fn(&str) -> Abilities,
+) -> Result<Request, ApiError> {
     let mut fields = Fields::read(body)?;
     let model: String =
         fields.require("model", "the name of a model: GET /v1/models lists them")?;
     let token_options = fields.token_options(kind)?;
     let has_seed = fields.seed().is_some();
-    let sampling = logit_fraction(&model)
+    let abilities = abilities(&model);
+    let sampling = abilities
+        .logit_fraction
         .filter(|_| kind != Kind::Embedding)
         .and_then(|fraction| fields.take_sampling(fraction));
+    let decoding = abilities.take_decoding(&mut fields, kind, token_options, sampling.is_some())?;
     let seed_source = if sampling.is_some() {
         fields.take_seed_source(has_seed)?
     } else {
@@ -213,6 +234,7 @@ pub fn read(
         },
         sampling,
         token_options,
+        decoding,
         seed_source,
         derivations: Vec::new(),
         choices_per_prompt,

@@ -5,7 +5,7 @@ use crate::answers::Chunk;
 use crate::id::{CHAT_PREFIX, COMPLETION_PREFIX, ProofId};
 use crate::log::Kind;
 use crate::model::Model;
-use crate::request::Request;
+use crate::request::{Prompt, Request};
 use crate::sampling_json::SamplingJson;
 use obelysk_net::identity::unix_now;
 use serde_json::{Map, Value, json};
@@ -19,6 +19,8 @@ pub struct FinishedAnswer {
     pub ids: Vec<u32>,
     /// The finish reason.
     pub finish: &'static str,
+    /// The log-probabilities of its tokens, or null.
+    pub logprobs: Value,
 }
 
 /// Builds the JSON of one response, from the values that all of its chunks share.
@@ -34,6 +36,8 @@ pub struct ResponseBuilder {
     prompts: Vec<Vec<u32>>,
     /// Number of answers per prompt (`n`).
     choices_per_prompt: usize,
+    /// With `echo`, the prompt's text for each answer; otherwise empty.
+    echoes: Vec<String>,
     return_ids: bool,
     include_usage: bool,
 }
@@ -76,7 +80,23 @@ impl ResponseBuilder {
         ) {
             fields.extend(json!(sampling).as_object().cloned().unwrap_or_default());
         }
+        if let Some(engine) = &request.decoding.upstream {
+            proofs["upstream"] = json!(engine);
+        }
+        if let Some(truncation) = request.decoding.truncation {
+            proofs["top_k"] = json!(truncation.top_k());
+            proofs["top_p"] = json!(truncation.top_p());
+        }
+        let echo = |((prompt, _), ids): (&(Prompt, Value), &Vec<u32>)| match prompt {
+            Prompt::Text(text) => text.clone(),
+            _ => model.about.tokenizer.decode(ids, false).unwrap_or_default(),
+        };
+        let echoed = request
+            .answer_prompts()
+            .zip(&prompts)
+            .filter(|_| request.token_options.echo);
         Self {
+            echoes: echoed.map(echo).collect(),
             id: format!("{prefix}{}", digits.unwrap_or_default()),
             created: unix_now(),
             kind: request.kind,
@@ -88,6 +108,11 @@ impl ResponseBuilder {
             return_ids: request.return_ids,
             include_usage: request.include_usage,
         }
+    }
+
+    /// Returns the text that comes before an answer.
+    fn echo(&self, index: usize) -> &str {
+        self.echoes.get(index).map_or("", String::as_str)
     }
 
     /// Builds the top-level fields that full responses and stream chunks share.
@@ -136,14 +161,20 @@ impl ResponseBuilder {
     #[must_use]
     pub fn full_response(&self, answers: &[FinishedAnswer]) -> Value {
         let choice = |(index, answer): (usize, &FinishedAnswer)| {
-            let FinishedAnswer { text, ids, finish } = answer;
+            let FinishedAnswer {
+                text,
+                ids,
+                finish,
+                logprobs,
+            } = answer;
             let choice = match self.kind {
                 Kind::Chat => json!({
-                    "index": index, "message": { "role": "assistant", "content": text, "refusal": null }, "logprobs": null,
+                    "index": index, "message": { "role": "assistant", "content": text, "refusal": null }, "logprobs": logprobs,
                     "finish_reason": finish,
                 }),
                 _ => {
-                    json!({ "index": index, "text": text, "logprobs": null, "finish_reason": finish })
+                    let text = format!("{}{text}", self.echo(index));
+                    json!({ "index": index, "text": text, "logprobs": logprobs, "finish_reason": finish })
                 }
             };
             self.with_ids(index, choice, ids, true)
@@ -196,12 +227,12 @@ impl ResponseBuilder {
             let first_chunk = |index| {
                 self.with_ids(
                     index,
-                    json!({ "index": index, "text": "", "logprobs": null, "finish_reason": null }),
+                    json!({ "index": index, "text": self.echo(index), "logprobs": null, "finish_reason": null }),
                     &[],
                     true,
                 )
             };
-            let chunk_count = if self.return_ids {
+            let chunk_count = if self.return_ids || !self.echoes.is_empty() {
                 self.prompts.len()
             } else {
                 0
@@ -231,6 +262,10 @@ impl ResponseBuilder {
             Chunk::End { finish, ids, .. } => ("", ids, Some(finish)),
             Chunk::Failed(error) => return error.json(),
         };
+        let logprobs = match event {
+            Chunk::End { logprobs, .. } => logprobs,
+            _ => &Value::Null,
+        };
         let choice = match self.kind {
             Kind::Chat => {
                 let delta = if finish.is_none() {
@@ -238,9 +273,11 @@ impl ResponseBuilder {
                 } else {
                     json!({})
                 };
-                json!({ "index": index, "delta": delta, "logprobs": null, "finish_reason": finish })
+                json!({ "index": index, "delta": delta, "logprobs": logprobs, "finish_reason": finish })
             }
-            _ => json!({ "index": index, "text": text, "logprobs": null, "finish_reason": finish }),
+            _ => {
+                json!({ "index": index, "text": text, "logprobs": logprobs, "finish_reason": finish })
+            }
         };
         let mut chunk = self.chunk(vec![self.with_ids(index, choice, ids, false)]);
         if finish.is_some() {

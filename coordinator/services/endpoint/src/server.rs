@@ -61,6 +61,8 @@ pub struct EndpointOptions {
     pub accelerators: BTreeMap<String, Offload<'static>>,
     /// The key of a log that is encrypted at rest.
     pub data_key: Option<crate::log::DataKey>,
+    /// The engines that generate in place of Obelysk's own, by model name.
+    pub upstreams: BTreeMap<String, crate::upstream::Upstream>,
 }
 
 /// A running API server.
@@ -129,6 +131,7 @@ impl Endpoint {
             hidden_sampling,
             accelerators,
             data_key,
+            upstreams,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -157,10 +160,12 @@ impl Endpoint {
         )?;
         let start = |served: ServedModel| {
             let offload = accelerators.get(&served.name).cloned();
+            let upstream = upstreams.get(&served.name).cloned();
             Arc::new(Model::start_with(
                 served,
                 config.max_running,
                 config.max_tokens,
+                upstream,
                 cluster.as_ref(),
                 offload,
             ))

@@ -2,6 +2,7 @@
 //! response.
 
 use crate::adapter::Adapter;
+use crate::abilities::Abilities;
 use crate::admission::{Authenticator, Caller};
 use crate::answers::{AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation};
 use crate::config::{EndpointConfig, Prove, Sampling};
@@ -15,6 +16,7 @@ use crate::response::{FinishedAnswer, ResponseBuilder};
 use crate::responses::{self, ResponseStore, ResponseWriter};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
 use crate::slots::{SlotGuard, Slots};
+use crate::upstream::Upstream;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
@@ -37,6 +39,9 @@ const MAX_HEADER_PROOF_IDS: usize = 16;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between keep-alive lines on a stream, since proxies close idle connections.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Time for which a stream waits for an upstream's first token before it begins, so that a refusal
+/// reaches the client as an HTTP status, on which clients retry.
+const REFUSAL_WAIT: Duration = Duration::from_secs(2);
 /// Response header with the proof ids, which arrives before the first token.
 const PROOF_ID: HeaderName = HeaderName::from_static("x-obelysk-proof-id");
 /// Prefix with which a request names a model by its id.
@@ -114,6 +119,7 @@ impl Service {
             "id": model.about.name, "object": "model", "created": self.started_unix_s, "owned_by": "obelysk",
             "obelysk": {
                 "model_id": hex::encode(model.id), "kind": kind, "max_tokens": model.longest,
+                "upstream": model.upstream_name(),
                 "seed_key": supports_sampling.then(|| self.seed_signer.key()), "accepts_raw_seed": supports_sampling && self.accepts_raw_seed(model),
             },
         })
@@ -129,6 +135,7 @@ impl Service {
             .descriptor
             .logit_fraction()
             .filter(|_| self.config.sampling == Sampling::Drawn && !greedy_only)
+            .filter(|_| model.upstream().is_none_or(Upstream::can_sample))
     }
 
     /// Whether a client may choose the seed, and so the sampling noise on this model's logits. With
@@ -257,12 +264,18 @@ impl Service {
         body: &[u8],
         writer: Option<ResponseWriter>,
     ) -> Result<Response<Body>, ApiError> {
-        let logit_fraction = |name: &str| self.logit_fraction(self.model(name, caller).ok()?);
-        let mut request = request::read(
+        let abilities = |name: &str| {
+            let model = self.model(name, caller);
+            model.map_or_else(
+                |_| Abilities::default(),
+                |model| Abilities::of(model, self.logit_fraction(model)),
+            )
+        };
+        let mut request = request::read_for(
             kind,
             body,
             self.config.sampling == Sampling::Strict,
-            logit_fraction,
+            abilities,
         )?;
         let model = self.model(&request.model, caller)?.clone();
         match (kind == Kind::Embedding, model.completer.is_some()) {
@@ -326,7 +339,11 @@ impl Service {
         adapter: Adapter,
     ) -> Result<Response<Body>, ApiError> {
         let prove = self.should_prove(request);
-        let AnswerStream { proofs, chunks } = start_generation(
+        let AnswerStream {
+            proofs,
+            chunks,
+            mut started,
+        } = start_generation(
             model,
             &self.recorder,
             request,
@@ -335,6 +352,12 @@ impl Service {
             prove,
             slot,
         )?;
+        if request.stream
+            && model.upstream().is_some()
+            && let Ok(Some(Err(error))) = tokio::time::timeout(REFUSAL_WAIT, started.recv()).await
+        {
+            return Err(error);
+        }
         let builder = ResponseBuilder::new(request, model, prompts, &proofs, prove);
         let mut response = if request.stream {
             sse_response(ResponseStream::new(builder, adapter, chunks, proofs.len()))
@@ -466,7 +489,13 @@ async fn collect_response(
                 choices[i].text += &text;
                 choices[i].ids.extend(ids);
             }
-            Chunk::End { finish, ids, .. } => {
+            Chunk::End {
+                finish,
+                ids,
+                logprobs,
+                ..
+            } => {
+                choices[i].logprobs = logprobs;
                 choices[i].ids.extend(ids);
                 choices[i].finish = finish;
                 remaining -= 1;

@@ -8,10 +8,12 @@ use obelysk_endpoint::audit::AllowSeeds;
 use obelysk_endpoint::checkpoint::LogKey;
 use obelysk_endpoint::seed::{HiddenSampling, Nonce, SeedKey, SeedSignature};
 use obelysk_endpoint::{Prove, Sampling};
+use obelysk_protocol::verifier::Tolerance;
 use std::path::PathBuf;
 
 /// Arguments of `serve`.
 #[derive(Debug, Args)]
+#[command(mut_arg("upstream", |arg| arg.conflicts_with_all(["device", "generate_on"])))]
 pub struct EndpointArgs {
     /// Model to serve: a registered name or folder, or a preset (such as `smollm2`) or
     /// hf:OWNER/NAME, which is registered on first use. Can be repeated [default: `models` in the
@@ -46,6 +48,9 @@ pub struct EndpointArgs {
     /// The device that generates.
     #[command(flatten)]
     pub device: crate::cli::generation_device::GenerationDeviceArgs,
+    /// The engine that generates in place of Obelysk's own.
+    #[command(flatten)]
+    pub upstream: super::upstream::UpstreamArgs,
     /// Which answers to prove [default: all].
     #[arg(long, value_enum)]
     pub prove: Option<ProveArg>,
@@ -382,12 +387,15 @@ pub struct AuditArgs {
     /// the report. Can be repeated.
     #[arg(long, value_name = "CHECK")]
     pub check: Vec<String>,
-    /// Prove each answer in the sample that the re-run reproduces.
+    /// Prove each answer in the sample that the re-run reproduces, or that an upstream served.
     #[arg(long)]
     pub prove: bool,
     /// Existing proof to reuse; the answers that it covers are not proved again. Can be repeated.
     #[arg(long, value_name = "FILE", requires = "prove")]
     pub proof: Vec<PathBuf>,
+    /// The auditor's tolerance for answers that an upstream served, in nats. The report's proofs do not depend on it [default: only exact answers pass].
+    #[arg(long, value_name = "NATS", allow_negative_numbers = true)]
+    pub tolerance: Option<Tolerance>,
     /// Options that decide which sampled answers pass.
     #[command(flatten)]
     pub seeds: SeedPolicyArgs,
@@ -496,6 +504,9 @@ pub struct CheckArgs {
     /// Minimum number of answers that the sample must contain.
     #[arg(long, value_name = "ANSWERS", default_value_t = 459)]
     pub sample: u64,
+    /// Pass answers that an upstream served if no token is more than this many nats from the model's choice, and the mean gap is small: 0.25 suits F16 weights, 0.5 BF16, and 1 weights of 8 bits [default: only exact answers pass].
+    #[arg(long, value_name = "NATS", allow_negative_numbers = true)]
+    pub tolerance: Option<Tolerance>,
     /// Options that decide which sampled answers pass.
     #[command(flatten)]
     pub seeds: SeedPolicyArgs,

@@ -11,7 +11,7 @@ use crate::cli::home::{Home, read_bounded, write_atomic};
 use crate::cli::home_key;
 use crate::cli::output::{Out, hex};
 use obelysk_endpoint::audit::{
-    Challenge, Report, Scope, check, folder_reader, render, render_rejection,
+    Challenge, Report, Scope, check_within, folder_reader, render, render_rejection,
 };
 use obelysk_endpoint::checkpoint::Checkpoint;
 use serde_json::json;
@@ -76,13 +76,14 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
             .map(|bytes| bytes.to_vec())
             .map_err(|failure| failure.error.to_string())
     };
+    let tolerance = args.tolerance.unwrap_or_default();
     let result = expected_challenge(&report, args, checkpoint)
         .map_err(|error| error.to_string())
         .and_then(|challenge| report.check_challenge(&challenge))
-        .and_then(|()| check(&report, &read_file, &registered));
+        .and_then(|()| check_within(&report, &read_file, &registered, tolerance));
     match result {
-        Ok(findings) => {
-            let assessment = assessor.assess(&report, &findings);
+        Ok(checked) => {
+            let assessment = assessor.assess(&report, &checked);
             if let Some(page) = &args.page {
                 write_atomic(page, render(&report, &assessment).as_bytes())?;
             }

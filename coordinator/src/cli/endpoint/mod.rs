@@ -4,12 +4,14 @@
 pub mod args;
 pub mod audit;
 mod audit_check;
+pub mod calibrate;
 pub mod keys;
 pub mod log;
 pub mod log_append;
 mod log_key;
 mod prover;
 mod randomness;
+pub mod upstream;
 
 use super::cluster::runtime;
 use super::exit::{Code, Failure};
@@ -42,6 +44,7 @@ fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
 /// Serves until SIGINT or SIGTERM.
 pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let config = load_config(args)?;
+    let upstream_options = args.upstream.options()?;
     let state = state_folder(home, args.state.as_ref());
     let identity = args.identity.as_deref();
     if args.encrypt_log {
@@ -87,8 +90,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let mut options = EndpointOptions::default();
     for name in &config.models {
         let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
+        // An upstream's answers are measured here, which needs the weights.
         let weights = if remote
             .as_ref()
+            .filter(|_| upstream_options.is_none())
             .is_some_and(|remote| remote.generates_on_cluster(&model))
         {
             if has_gpu {
@@ -139,6 +144,12 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         error: error.into(),
     };
     runtime()?.block_on(async {
+        let mut engine = None;
+        if let Some(upstream_options) = &upstream_options {
+            let (name, upstream) = upstream::start(out, upstream_options, &models).await?;
+            engine = Some(upstream.engine().name());
+            options.upstreams.insert(name, upstream);
+        }
         let prover = Box::new(prover);
         let endpoint = Endpoint::start_with_options(config, models, options, &state, prover)
             .await
@@ -151,12 +162,15 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             .map(|(name, id)| json!({ "name": name, "model_id": id }))
             .collect();
         out.json(
-            &json!({ "address": address, "models": models, "state": state, "key_file": key_file }),
+            &json!({ "address": address, "models": models, "state": state, "key_file": key_file, "upstream": engine }),
         );
         out.field("API base URL", &address);
         out.field("web page", page);
         for (name, id) in &names_and_ids {
             out.field("model", format_args!("{name} {id}"));
+        }
+        if let Some(engine) = engine {
+            out.field("upstream", format_args!("{engine}; verify its answers with --tolerance"));
         }
         out.field("log and proofs", state.display());
         if let Some(key_file) = &key_file {

@@ -187,7 +187,8 @@ impl Prover for BatchProver {
             ids: batch.ids.clone(),
             sequences: batch.sequences.clone(),
             permit: None,
-        };
+        }
+        .with_lists(&batch.lists());
         match model.about.registered.epoch {
             Some(_) => self.prove_with_permit(
                 model,

@@ -77,6 +77,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "listen port tls-cert tls-key behind-proxy origin",
             ),
             ("Generation", "sampling hidden-sampling max-tokens"),
+            ("Upstream engine", "upstream upstream-engine upstream-model upstream-key-file"),
             DEVICE,
             ("Proving", "prove batch-wait nodes"),
             CLUSTER,
@@ -89,7 +90,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Sample selection",
                 "root randomness drand drand-signature checkpoint log-key sample size",
             ),
-            ("Checks", "evaluate check prove proof nodes"),
+            ("Checks", "evaluate check prove proof tolerance nodes"),
             SEED_POLICY,
             (
                 "Report",

@@ -32,13 +32,14 @@ const MAX_ENCRYPTED_BYTES: u64 = 2 << 20;
 
 /// Name prefixes of the environment variables that contain Obelysk's own keys, tokens and
 /// passwords.
-const SECRET_VARIABLE_PREFIXES: [&str; 11] = [
+const SECRET_VARIABLE_PREFIXES: [&str; 12] = [
     "OBELYSK_SECRETS_",
     "OBELYSK_STORE_TOKEN",
     "OBELYSK_ARWEAVE_KEY",
     super::stores::IRYS_KEY_VARIABLE,
     super::stores::MARKETPLACE_KEY_VARIABLE,
     "OBELYSK_TOKEN",
+    super::endpoint::upstream::KEY_VARIABLE,
     "OBELYSK_STARKNET_KEY",
     "OBELYSK_STARKNET_PASSWORD",
     "OBELYSK_WALLET_PASSWORD",

@@ -5,7 +5,7 @@
 use super::requests::{CheckedEntry, ClientRequests, Matcher};
 use super::seeds::{AllowSeeds, SeedStatus, logged_derivation};
 use super::texts::{AuditedModel, CompletionMatch, DecodedText, Ending, PromptMatch};
-use super::{Finding, Gap, Report, ReportEntry};
+use super::{CheckedReport, Finding, Gap, GapSummary, Report, ReportEntry};
 use crate::log::{Body, Kind, Line};
 use crate::seed::SeedKey;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +58,8 @@ pub struct AssessedAnswer {
     pub seed: Option<SeedStatus>,
     /// The reason why it fails the audit.
     pub failure: Option<String>,
+    /// Its gaps, if an upstream served it.
+    pub gaps: Option<GapSummary>,
     /// The text of its tokens, only if they are proved.
     pub(super) decoded: Option<DecodedText>,
     pub(super) prompt_match: PromptMatch,
@@ -78,6 +80,8 @@ pub struct Assessment {
     pub answers: Vec<AssessedAnswer>,
     /// The names of the audited models, by their ids in hexadecimal.
     pub model_names: BTreeMap<String, String>,
+    /// The gaps of all answers that an upstream served, if there are any.
+    pub gaps: Option<GapSummary>,
     /// Caveats that limit the verdict.
     pub warnings: Vec<String>,
 }
@@ -111,14 +115,41 @@ impl Assessment {
             scope: criteria.scope,
             answers,
             model_names,
+            gaps: None,
             warnings,
         }
     }
 
-    /// Whether every selected answer passed.
+    /// Adds the gaps of the answers that an upstream served, whose mean must then pass too.
+    #[must_use]
+    pub fn with_gaps(mut self, checked: &CheckedReport) -> Self {
+        for answer in &mut self.answers {
+            let score = checked.scores.get(&answer.number);
+            answer.gaps = GapSummary::new(score.into_iter(), checked.tolerance);
+        }
+        self.gaps = checked.gaps();
+        if self.passed() && self.relies_on_tolerance() {
+            self.warnings.push(format!(
+                "another engine served these answers, and the model nearly gave them: wherever \
+                 another token was within {} nats of its choice, the server could pick that \
+                 token, and so steer all later text",
+                checked.tolerance
+            ));
+        }
+        self
+    }
+
+    /// Whether some tokens are not the model's own choices.
+    #[must_use]
+    pub fn relies_on_tolerance(&self) -> bool {
+        self.gaps.is_some_and(|gaps| !gaps.is_exact())
+    }
+
+    /// Whether every selected answer passed, and so did their mean gap.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.answers.iter().all(|answer| answer.failure.is_none())
+            && self.gaps.is_none_or(|gaps| gaps.mean_passes())
     }
 }
 
@@ -242,6 +273,7 @@ fn assess_answer(
         seed: None,
         // `same` says whether the operator's rerun of the model gave the same tokens.
         failure: proof_failure(finding, entry.same, criteria.scope),
+        gaps: None,
         decoded: None,
         prompt_match: PromptMatch::Plain,
         completion_match: CompletionMatch::Same,
@@ -276,6 +308,7 @@ fn assess_answer(
         line: &line,
         body: &body,
         derivation: derivation.as_ref(),
+        truncation: entry.decoding().and_then(|decoding| decoding.truncation),
         model,
     });
     if let Some(refusal) = answer

@@ -5,6 +5,7 @@
 //! the server's key and a client's nonce.
 
 use super::requests::LOG_ENTRIES;
+use obelysk_protocol::verifier::Tolerance;
 
 /// The reason why an answer in a report fails verification.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,6 +50,29 @@ pub enum AnswerError {
     /// The proof is valid, but not for this answer.
     #[error("its proof is valid, but for a different answer")]
     OtherAnswer,
+    /// The entry names no upstream, but its tokens are not all the model's choices.
+    #[error("its proof is valid, but shows that the model would have chosen other tokens")]
+    NotExact,
+    /// An upstream served the answer, and its gaps exceed the tolerance.
+    #[error("{}", describe_gaps(*tolerance, *least))]
+    Gaps {
+        /// The auditor's tolerance.
+        tolerance: Tolerance,
+        /// The least tolerance that admits the answer, if any does.
+        least: Option<Tolerance>,
+    },
+}
+
+fn describe_gaps(tolerance: Tolerance, least: Option<Tolerance>) -> String {
+    match least {
+        None => "its tokens are so far from the model's choices that no tolerance admits them".to_owned(),
+        Some(least) if tolerance == Tolerance::EXACT => format!(
+            "another engine served it, and it differs from the model's own answer: it needs --tolerance {least} or more"
+        ),
+        Some(least) => format!(
+            "its tokens are too far from the model's choices: they need tolerance {least}, and {tolerance} is allowed"
+        ),
+    }
 }
 
 /// The reason why a file of the clients' requests cannot be used.

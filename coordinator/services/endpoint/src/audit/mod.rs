@@ -8,6 +8,7 @@
 mod assessment;
 pub mod drand;
 mod error;
+mod gaps;
 mod page;
 mod requests;
 mod sample;
@@ -15,13 +16,15 @@ mod seeds;
 mod texts;
 
 use crate::id::parse_hex;
-use crate::log::{self, Body, DataKey, Kind, Line, LogError};
+use crate::log::{self, Body, DataKey, Decoding, Kind, Line, LogError};
 use crate::tree::{LeafPosition, Tree, root_from_path};
 pub use assessment::{AssessedAnswer, Assessment, Criteria, Decode, Scope};
 pub use error::{AnswerError, InvalidRequest, RequestsError};
+pub use gaps::{CheckedReport, GapSummary};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::aggregate::{Accepted, verify_sampled};
+use obelysk_protocol::verifier::aggregate::Accepted;
+use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, verify};
 use obelysk_protocol::verifier::registered::Registered;
 pub use page::{page, render, render_rejection};
 pub use requests::ClientRequests;
@@ -82,7 +85,7 @@ pub struct ReportEntry {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub erased: bool,
     /// Whether the operator's rerun of the model gave the same tokens; `None` if there was no
-    /// rerun.
+    /// rerun. For an upstream's answer it is true if the gaps were within the operator's tolerance, and else `None`.
     pub same: Option<bool>,
     /// Name of the proof file, in the report's folder, and the answer's index within that proof.
     pub proof: Option<(String, usize)>,
@@ -110,6 +113,13 @@ impl ReportEntry {
             serde_json::from_str(&self.line).ok()?,
             serde_json::from_str(&self.body).ok()?,
         ))
+    }
+
+    /// Parses the way in which the answer was decoded.
+    #[must_use]
+    pub fn decoding(&self) -> Option<Decoding> {
+        let line: Line = serde_json::from_str(&self.line).ok()?;
+        Decoding::of_entry(line.v, &self.body).ok()
     }
 }
 
@@ -307,6 +317,20 @@ pub fn check(
     files: &dyn Fn(&str) -> Result<Vec<u8>, String>,
     models: &[&Registered],
 ) -> Result<Vec<(u64, Finding)>, String> {
+    check_within(report, files, models, Tolerance::EXACT).map(|checked| checked.findings)
+}
+
+/// As [`check`], but an answer that an upstream served counts as proved if its gaps are within
+/// `tolerance`. The mean gap of all answers is left to [`Assessment::with_gaps`].
+///
+/// # Errors
+/// As [`check`].
+pub fn check_within(
+    report: &Report,
+    files: &dyn Fn(&str) -> Result<Vec<u8>, String>,
+    models: &[&Registered],
+    tolerance: Tolerance,
+) -> Result<CheckedReport, String> {
     if report.is_sealed() {
         return Err("its texts are encrypted: decrypt them first".to_owned());
     }
@@ -337,6 +361,7 @@ pub fn check(
         .map(|(id, model)| (hex::encode(id), (id, *model)))
         .collect();
     let mut verified_proofs = BTreeMap::new();
+    let mut scores = BTreeMap::new();
     let mut check_entry = |number, entry: &ReportEntry| -> Result<Finding, AnswerError> {
         let position = LeafPosition {
             index: number,
@@ -350,6 +375,7 @@ pub fn check(
             return Ok(Finding::Logged(Gap::Model(line.model_id)));
         };
         seeds::check_derivation(entry, &line, &body, model_id)?;
+        let decoding = entry.decoding().ok_or(AnswerError::MalformedBody)?;
         let is_embedding = line.kind == Kind::Embedding;
         if is_embedding && body.sums.is_empty() {
             return Ok(Finding::Logged(Gap::Vector));
@@ -362,15 +388,18 @@ pub fn check(
             return Ok(Finding::Logged(Gap::Proof));
         };
         let cache_key = (file.clone(), line.model_id.clone());
-        let accepted = verified_proofs
+        let verdict = verified_proofs
             .entry(cache_key)
             .or_insert_with(|| verify_proof(&files(file).map_err(AnswerError::ProofFile)?, model));
-        check_proof_matches(
-            accepted.as_ref().map_err(Clone::clone)?,
-            *index,
-            &line,
-            &body,
-        )?;
+        let verdict = verdict.as_ref().map_err(Clone::clone)?;
+        check_proof_matches(verdict.accepted(), *index, &line, &body)?;
+        if !is_embedding {
+            let score = verdict.scores().get(*index).ok_or(AnswerError::OtherAnswer)?;
+            if decoding.upstream.is_some() {
+                scores.insert(number, score.clone());
+            }
+            gaps::check_score(score, &decoding, tolerance)?;
+        }
         Ok(Finding::Proved)
     };
     let findings = selected
@@ -381,7 +410,8 @@ pub fn check(
                 .unwrap_or_else(|error| Finding::Wrong(error.to_string()));
             (number, finding)
         });
-    Ok(findings.collect())
+    let findings = findings.collect();
+    Ok(CheckedReport { findings, tolerance, scores })
 }
 
 /// Verifies that the entry is at `position` in the log. Returns the line, and the body unless it
@@ -409,12 +439,12 @@ fn verify_inclusion(
     Ok((line, Some(body)))
 }
 
-fn verify_proof(bytes: &[u8], model: &Registered) -> Result<Accepted, AnswerError> {
-    // Sampled answers are accepted here; their sampling parameters are compared with the log below.
-    verify_sampled(model, bytes).map_err(|error| AnswerError::InvalidProof(error.to_string()))
+fn verify_proof(bytes: &[u8], model: &Registered) -> Result<Verdict, AnswerError> {
+    // Any sampling and any gaps are accepted here, because the caller judges each answer's own.
+    verify(model, bytes, &VerifyOptions::any_statement()).map_err(|error| AnswerError::InvalidProof(error.to_string()))
 }
 
-/// Checks that the proof's sequence at `index` is the logged answer.
+/// Checks that the proof's sequence at `index` is the logged answer. Its gaps are not judged.
 ///
 /// # Errors
 /// The proof covers a different answer.

@@ -74,12 +74,18 @@ pub fn render(report: &Report, assessment: &Assessment) -> String {
         Scope::AuditorWithoutChallenge => "Audit passed for the answers shown",
         Scope::Auditor => "Audit passed",
     };
+    let title = match assessment.gaps {
+        Some(gaps) if assessment.passed() && !gaps.is_exact() => {
+            format!("{title}, within tolerance {}", gaps.tolerance)
+        }
+        _ => title.to_owned(),
+    };
     let names: Vec<&str> = assessment
         .model_names
         .values()
         .map(String::as_str)
         .collect();
-    html_document(assessment.passed(), title, &names, &body)
+    html_document(assessment.passed(), &title, &names, &body)
 }
 
 /// Renders the page for a report that was rejected as a whole, for example because it belongs to
@@ -138,10 +144,14 @@ fn summary(report: &Report, assessment: &Assessment) -> String {
             links.join(", ")
         );
     }
-    let result = if assessment.scope == Scope::OperatorRerun {
-        "reproduced"
-    } else {
-        "proved"
+    if !assessment.passed() {
+        return "<strong>Each answer is within the tolerance, but their mean gap is not.</strong> The server probably ran a coarser copy of the model.".to_owned();
+    }
+    let result = match (assessment.scope, assessment.relies_on_tolerance()) {
+        (Scope::OperatorRerun, false) => "reproduced",
+        (Scope::OperatorRerun, true) => "reproduced within the tolerance",
+        (_, false) => "proved",
+        (_, true) => "proved within the tolerance",
     };
     match (assessment.scope, size) {
         (Scope::AuditorWithoutChallenge, _) => {
@@ -221,6 +231,7 @@ fn overview_table(report: &Report, assessment: &Assessment, lines: &[Line]) -> S
     ));
     rows.push(("Proved", count(|answer| answer.proved)));
     rows.push(("Failed", count(|answer| answer.failure.is_some())));
+    rows.extend(assessment.gaps.map(|gaps| ("Gaps, in nats", gaps.to_string())));
     // `t` is the Unix time of an answer in milliseconds.
     let times = || lines.iter().map(|line| line.t / 1000);
     if let Some((first, last)) = times().min().zip(times().max()) {
@@ -279,6 +290,9 @@ fn render_answer(
     let line: Option<Line> = serde_json::from_str(&entry.line).ok();
     let status = match (&answer.failure, answer.proved) {
         (Some(_), _) => "<span class=\"failed\">failed</span>",
+        (None, true) if answer.gaps.is_some_and(|gaps| !gaps.is_exact()) => {
+            "<span class=\"passed\">proved within the tolerance</span>"
+        }
         (None, true) => "<span class=\"passed\">proved</span>",
         (None, false) => "reproduced by the operator, not proved",
     };
@@ -289,6 +303,10 @@ fn render_answer(
             "<p><small>{}</small></p>",
             answer_metadata(answer, line, assessment)
         );
+    }
+    // Gaps are derived from the text, so an encrypted report leaves them out.
+    if let Some(gaps) = answer.gaps.filter(|_| !is_encrypted) {
+        html += &format!("<p><small>Served by another engine. Gaps: {gaps}</small></p>");
     }
     if let Some(reason) = &answer.failure {
         html += &format!("<p class=\"failed\">Reason: {}.</p>", escape_html(reason));

@@ -6,11 +6,13 @@ use super::error::{InvalidRequest, RequestsError};
 use super::seeds::SeedStatus;
 use super::texts::AuditedModel;
 use crate::fields::Fields;
+use crate::abilities::Abilities;
 use crate::log::{Body, Kind, Line};
 use crate::request::{self, Prompt, Request};
 use crate::responses;
 use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
 use crate::service::MODEL_ID_PREFIX;
+use obelysk_protocol::circuit::lists::Truncation;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +53,8 @@ pub(super) struct CheckedEntry<'a> {
     pub line: &'a Line,
     pub body: &'a Body,
     pub derivation: Option<&'a Derivation>,
+    /// The top-k and top-p with which the answer was sampled.
+    pub truncation: Option<Truncation>,
     pub model: &'a AuditedModel,
 }
 
@@ -206,7 +210,14 @@ impl ClientRequests {
             .model
             .strip_prefix(MODEL_ID_PREFIX)
             .is_none_or(|id| id == entry.line.model_id);
-        if !same_seed || !same_model || expected.temperature != logged.temperature {
+        // A server may ignore top-k and top-p, which `Matcher::warnings` reports, but not add them.
+        let same_truncation =
+            entry.truncation.is_none() || entry.truncation == request.decoding.truncation;
+        if !same_seed
+            || !same_model
+            || !same_truncation
+            || expected.temperature != logged.temperature
+        {
             return Comparison::Different;
         }
         match entry.model.encode(prompt) {
@@ -235,6 +246,8 @@ pub(super) struct Matcher<'a> {
     clients: &'a ClientRequests,
     /// The requested answers that have confirmed an entry.
     used_answers: BTreeSet<RequestedAnswer>,
+    /// Number of confirmed entries that lack the top-k or top-p of their request.
+    ignored_truncations: usize,
 }
 
 impl<'a> Matcher<'a> {
@@ -242,6 +255,7 @@ impl<'a> Matcher<'a> {
         Self {
             clients,
             used_answers: BTreeSet::new(),
+            ignored_truncations: 0,
         }
     }
 
@@ -259,7 +273,7 @@ impl<'a> Matcher<'a> {
             return Some(match clients.compare(requested, entry) {
                 Comparison::Same => {
                     self.used_answers.insert(requested);
-                    SeedStatus::Confirmed
+                    self.confirm(requested, entry)
                 }
                 Comparison::Unknown => unconfirmed,
                 Comparison::Different => SeedStatus::Contradicted,
@@ -274,7 +288,7 @@ impl<'a> Matcher<'a> {
             }
             match clients.compare(requested, entry) {
                 Comparison::Same if self.used_answers.insert(requested) => {
-                    return Some(SeedStatus::Confirmed);
+                    return Some(self.confirm(requested, entry));
                 }
                 Comparison::Same => is_repeated = true,
                 Comparison::Unknown => is_unknown = true,
@@ -291,6 +305,12 @@ impl<'a> Matcher<'a> {
             (true, true) => SeedStatus::Repeated,
             (true, false) => SeedStatus::Contradicted,
         })
+    }
+
+    fn confirm(&mut self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> SeedStatus {
+        let request = &self.clients.requests[requested.request_index].request;
+        self.ignored_truncations += usize::from(request.decoding.truncation != entry.truncation);
+        SeedStatus::Confirmed
     }
 
     /// Returns the request of each answer that has confirmed an entry.
@@ -311,6 +331,12 @@ impl<'a> Matcher<'a> {
     /// log with `size` entries.
     pub fn warnings(&self, selected: u64, size: u64) -> Vec<String> {
         let mut warnings = Vec::new();
+        if self.ignored_truncations > 0 {
+            warnings.push(format!(
+                "{} of the answers were sampled without the top_k or top_p of their requests",
+                self.ignored_truncations
+            ));
+        }
         let missing = if selected == size {
             self.clients
                 .requests
@@ -364,8 +390,11 @@ fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
         if body["messages"].is_null() && kind == Kind::Chat {
             responses::to_chat_request(&mut fields, &|_| None)?;
         }
-        request::read(kind, &fields.into_body(), false, |_| {
-            Some(PERMISSIVE_FRACTION_BITS)
+        request::read_for(kind, &fields.into_body(), false, |_| Abilities {
+        logit_fraction: Some(PERMISSIVE_FRACTION_BITS),
+        can_truncate: true,
+        can_score: true,
+        upstream: None,
         })
     });
     Ok(

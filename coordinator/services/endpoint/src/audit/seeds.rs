@@ -3,7 +3,7 @@
 //! `docs/seeds.md`, "Audits".
 
 use super::{AnswerError, ReportEntry};
-use crate::log::{Body, BodyExtension, Line, VERSION, VERSION_DERIVED_SEED};
+use crate::log::{Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
 use crate::request::MAX_ANSWERS;
 use crate::seed::Derivation;
 use obelysk_protocol::transcript::Digest;
@@ -64,6 +64,12 @@ impl AllowSeeds {
     }
 }
 
+/// The seed derivation of a body that may have none.
+#[derive(serde::Deserialize)]
+struct OptionalDerivation {
+    seed_derivation: Option<Derivation>,
+}
+
 /// Returns the unverified seed derivation in an entry's body, if the entry's version has one.
 pub(super) fn logged_derivation(
     entry: &ReportEntry,
@@ -73,6 +79,10 @@ pub(super) fn logged_derivation(
         VERSION => Ok(None),
         VERSION_DERIVED_SEED => match serde_json::from_str::<BodyExtension>(&entry.body) {
             Ok(extension) => Ok(Some(extension.seed_derivation)),
+            Err(_) => Err(AnswerError::MalformedDerivation),
+        },
+        VERSION_DECODING => match serde_json::from_str::<OptionalDerivation>(&entry.body) {
+            Ok(body) => Ok(body.seed_derivation),
             Err(_) => Err(AnswerError::MalformedDerivation),
         },
         other => Err(AnswerError::Version(other)),

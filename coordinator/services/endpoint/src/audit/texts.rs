@@ -1,7 +1,7 @@
 //! Compares the logged texts of an audited answer with its token ids. A proof covers only the ids,
 //! so the texts count only as far as they match them.
 
-use crate::answers::CANCELLED;
+use crate::answers::{CANCELLED, FAILED};
 use crate::conversation;
 use crate::engine::Finish;
 use crate::log::{Body, Kind, Line};
@@ -247,7 +247,7 @@ impl AuditedModel {
             && serde_json::from_value::<Vec<u32>>(body.asked.clone())
                 .is_ok_and(|ids| ids == prompt);
         let may_be_shorter =
-            has_no_text || line.finish == Finish::Stop.name() || line.finish == CANCELLED;
+            has_no_text || [Finish::Stop.name(), CANCELLED, FAILED].contains(&line.finish.as_str());
         if texts.contains(&body.text) {
             CompletionMatch::Same
         } else if may_be_shorter && texts.iter().any(|text| text.starts_with(&body.text)) {

@@ -12,6 +12,7 @@
 //! An answer is committed once its line is on disk, and the client does not see it finish before
 //! that. The chain alone cannot reveal entries removed from the end.
 
+mod decoding;
 mod encryption;
 mod erased;
 pub mod excerpt;
@@ -20,14 +21,15 @@ mod reader;
 mod signed;
 mod writer;
 
+pub use decoding::Decoding;
 pub(crate) use encryption::require_key;
 pub use encryption::{DataKey, create_encrypted, wrapped_key};
 use erased::erased_line;
 pub use erased::{erased, mark_for_erasure, overwrite};
 pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
-pub(crate) use line::{BodyExtension, VERSION, VERSION_DERIVED_SEED};
+pub(crate) use line::{BodyExtension, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
 pub use reader::{bodies, complete_lines, texts};
-pub(crate) use reader::{bodies_with_key, texts_with_key};
+pub(crate) use reader::{bodies_with_decodings, texts_with_key};
 pub use signed::{Inclusion, key, read as checkpoint, read_verified as signed};
 pub use writer::Entry;
 
@@ -242,7 +244,17 @@ impl Log {
         answer: Answer,
         derivation: Option<Derivation>,
     ) -> std::io::Result<Entry> {
-        let record = Record { answer, derivation };
+        self.append_decoded(answer, derivation, Decoding::default()).await
+    }
+
+    /// As [`Self::append_with`], with the way in which the answer was decoded.
+    pub(crate) async fn append_decoded(
+        &self,
+        answer: Answer,
+        derivation: Option<Derivation>,
+        decoding: Decoding,
+    ) -> std::io::Result<Entry> {
+        let record = Record { answer, derivation, decoding };
         let (reply, receiver) = oneshot::channel();
         let answers = self.answers.clone();
         let closed = || std::io::Error::other("the log has been closed");

@@ -5,8 +5,8 @@
 //! a body with its texts and token ids in a separate file.
 
 use super::encryption::{DataKey, body_context, require_key};
-use super::line::{Body, Line, VERSION, VERSION_DERIVED_SEED, body_hash, leaf};
-use super::{BODIES_PER_FILE, CHAIN_FILE, LogError, body_file};
+use super::line::{Body, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash, leaf};
+use super::{BODIES_PER_FILE, CHAIN_FILE, Decoding, LogError, body_file};
 use obelysk_protocol::transcript::Digest;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ pub fn read(folder: &Path, first_number: u64) -> Result<Chain, LogError> {
         };
         let line: Line =
             serde_json::from_str(&text).map_err(|_| damaged("it is not a valid log line"))?;
-        if ![VERSION, VERSION_DERIVED_SEED].contains(&line.v) {
+        if ![VERSION, VERSION_DERIVED_SEED, VERSION_DECODING].contains(&line.v) {
             return Err(damaged("a newer release wrote it"));
         }
         // In an excerpt, the predecessor of the first line is not available to compare.
@@ -161,10 +161,21 @@ pub fn bodies_with_key<'l>(
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
 ) -> Result<BTreeMap<u64, Body>, LogError> {
+    let bodies = bodies_with_decodings(folder, key, lines)?.into_iter();
+    Ok(bodies.map(|(number, (body, _))| (number, body)).collect())
+}
+
+/// As [`bodies_with_key`], with the decoding of each answer.
+pub fn bodies_with_decodings<'l>(
+    folder: &Path,
+    key: Option<&DataKey>,
+    lines: impl Iterator<Item = &'l Line>,
+) -> Result<BTreeMap<u64, (Body, Decoding)>, LogError> {
+    let parse = |line: &Line, text: &str| -> serde_json::Result<(Body, Decoding)> {
+        Ok((serde_json::from_str(text)?, Decoding::of_entry(line.v, text)?))
+    };
     let mut parsed = Vec::new();
-    for_each_body(folder, key, lines, |line, text| {
-        parsed.push((line.n, serde_json::from_str(text)))
-    })?;
+    for_each_body(folder, key, lines, |line, text| parsed.push((line.n, parse(line, text))))?;
     parsed
         .into_iter()
         .map(|(number, body)| Ok((number, body.map_err(|_| LogError::Body { number })?)))

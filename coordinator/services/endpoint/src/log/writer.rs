@@ -3,9 +3,9 @@
 
 use super::encryption::{DataKey, body_context};
 use super::line::{
-    Answer, Body, BodyExtension, Line, VERSION, VERSION_DERIVED_SEED, body_hash, leaf,
+    Answer, Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash, leaf,
 };
-use super::{BODIES_FOLDER, BODIES_PER_FILE, CHAIN_FILE, body_file};
+use super::{BODIES_FOLDER, BODIES_PER_FILE, CHAIN_FILE, Decoding, body_file};
 use crate::id::random;
 use crate::sampling_json::SamplingJson;
 use crate::seed::Derivation;
@@ -57,6 +57,7 @@ impl AppendFile {
 pub struct Record {
     pub answer: Answer,
     pub derivation: Option<Derivation>,
+    pub decoding: Decoding,
 }
 
 /// One line of a body file.
@@ -66,6 +67,8 @@ struct StoredBody {
     body: Body,
     #[serde(flatten)]
     extension: Option<BodyExtension>,
+    #[serde(skip_serializing_if = "Decoding::is_plain")]
+    decoding: Decoding,
 }
 
 /// The committed sizes of a log's files, in bytes.
@@ -157,11 +160,13 @@ impl Writer {
         let mut offset = self.bodies.length;
         let mut text = String::new();
         let mut entries = Vec::new();
-        for Record { answer, derivation } in answers {
+        for Record { answer, derivation, decoding } in answers {
             let extension = derivation
                 .clone()
                 .map(|seed_derivation| BodyExtension { seed_derivation });
-            let version = if extension.is_some() {
+            let version = if !decoding.is_plain() {
+ VERSION_DECODING
+ } else if extension.is_some() {
                 VERSION_DERIVED_SEED
             } else {
                 VERSION
@@ -169,6 +174,7 @@ impl Writer {
             let body = to_json(&StoredBody {
                 body: build_body(answer, number)?,
                 extension,
+                decoding: decoding.clone(),
             })?;
             let stored = match &self.key {
                 Some(key) => key.seal_line(&body_context(number), &body)? + "\n",

@@ -2,7 +2,10 @@
 //! batch has a single API key, user and model, because a proof reveals all of its token ids.
 
 use crate::id::ProofId;
+use crate::log::Decoding;
+use obelysk_model::infer::int16::score::{GivenCompletion, Measured};
 use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
 use obelysk_protocol::transcript::Digest;
 use std::time::{Duration, Instant};
@@ -25,6 +28,7 @@ pub struct QueuedAnswer {
     pub model: Digest,
     ids: Vec<u32>,
     sequence: Sequence,
+    decoding: Decoding,
     queued_at: Instant,
     /// Hash of the statement to prove and its owner; equal for duplicate answers.
     digest: Digest,
@@ -55,9 +59,25 @@ impl QueuedAnswer {
             model,
             ids,
             sequence,
+            decoding: Decoding::default(),
             queued_at: Instant::now(),
             digest,
             failed_attempts: 0,
+        }
+    }
+
+    /// Returns this answer with the way in which it was decoded, which its proof then states too.
+    pub fn with_decoding(self, decoding: Decoding) -> Self {
+        if decoding.is_plain() {
+            return self;
+        }
+        let mut hash = blake3::Hasher::new();
+        hash.update(&self.digest).update(format!("{decoding:?}").as_bytes());
+        Self {
+            digest: hash.finalize().into(),
+            sequence: decoding.proved_sequence(self.sequence),
+            decoding,
+            ..self
         }
     }
 
@@ -85,11 +105,12 @@ impl QueuedAnswer {
         self.ids.len() - usize::from(self.has_completion())
     }
 
-    /// Whether this answer may share a proof with `first`. Retries and embeddings never do.
+    /// Whether this answer may share a proof with `first`. Retries and embeddings never do. Nor do answers with different decodings, because the options that verify one would reject the other.
     fn can_join(&self, first: &Self) -> bool {
         self.failed_attempts == 0
             && first.failed_attempts == 0
             && self.has_completion()
+            && self.decoding == first.decoding
             && (&self.owner, &self.model) == (&first.owner, &first.model)
     }
 }
@@ -111,6 +132,34 @@ pub struct Batch {
     pub sequences: Vec<Sequence>,
     /// The answers, each with the index of its sequence. Identical answers share one sequence.
     pub(super) members: Vec<(QueuedAnswer, u32)>,
+    /// The decoding that all the answers have.
+    pub(super) decoding: Decoding,
+    /// The gaps and log-probabilities of each sequence, once the worker has measured them.
+    pub(super) measured: Vec<Measured>,
+}
+
+impl Batch {
+    /// Returns the token lists that the proof must state, one for each sequence. There are none
+    /// for plain answers of Obelysk's own engine.
+    #[must_use]
+    pub fn lists(&self) -> Vec<SequenceLists> {
+        self.measured.iter().map(|measured| measured.lists.clone()).collect()
+    }
+
+    /// Returns the completions that must be measured before proving.
+    pub(super) fn to_measure(&self) -> Vec<GivenCompletion> {
+        if self.decoding.is_plain() {
+            return Vec::new();
+        }
+        let mut rest = &self.ids[..];
+        let given = |&sequence: &Sequence| {
+            let length = (sequence.prompt + sequence.completion) as usize;
+            let (ids, later_ids) = rest.split_at(length.min(rest.len()));
+            rest = later_ids;
+            self.decoding.given_completion(ids, sequence)
+        };
+        self.sequences.iter().map(given).collect()
+    }
 }
 
 /// Removes the next batch from the queue. An answer whose proof failed before is proved alone, so
@@ -149,6 +198,8 @@ pub fn take_batch(
         ids: Vec::new(),
         sequences: Vec::new(),
         members: Vec::new(),
+        decoding: first.decoding.clone(),
+        measured: Vec::new(),
     };
     // Removing from the back keeps the remaining indices valid. The sequence indices are filled in
     // below.

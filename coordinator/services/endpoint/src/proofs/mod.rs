@@ -13,7 +13,7 @@ pub use forget::forget_texts;
 pub use worker::{ProveError, Prover, work};
 
 use crate::id::{ProofId, parse_hex};
-use crate::log::{DataKey, Entry, Line, LogError};
+use crate::log::{DataKey, Decoding, Entry, Line, LogError};
 use batch::QueuedAnswer;
 use obelysk_net::backoff::Backoff;
 use obelysk_protocol::circuit::Sequence;
@@ -238,7 +238,7 @@ impl Proofs {
                  are deferred"
             );
         }
-        let bodies = crate::log::bodies_with_key(log, data_key, pending.iter().copied())?;
+        let bodies = crate::log::bodies_with_decodings(log, data_key, pending.iter().copied())?;
         for line in deferred.into_iter().chain(pending) {
             states.insert(line.n, State::Queued);
         }
@@ -251,7 +251,7 @@ impl Proofs {
                 hash: *hash,
             };
             let state = states.remove(&line.n).unwrap_or(State::NotRequested);
-            if let Some(body) = bodies.get(&line.n) {
+            if let Some((body, decoding)) = bodies.get(&line.n) {
                 let owner = batch::batch_owner(&line.key, &body.user);
                 inner.waiting.push(QueuedAnswer::new(
                     id,
@@ -259,7 +259,7 @@ impl Proofs {
                     model,
                     body.ids.clone(),
                     line.sequence(),
-                ));
+                ).with_decoding(decoding.clone()));
             }
             let key = inner.intern_key(&line.key);
             inner.records.insert(
@@ -340,6 +340,20 @@ impl Proofs {
         prove: bool,
         user: &str,
     ) {
+        self.mark_logged_with(id, entry, ids, sequence, Decoding::default(), prove, user);
+    }
+
+    /// As [`Self::mark_logged`], with the way in which the answer was decoded.
+    pub(crate) fn mark_logged_with(
+        &self,
+        id: ProofId,
+        entry: Entry,
+        ids: Vec<u32>,
+        sequence: Sequence,
+        decoding: Decoding,
+        prove: bool,
+        user: &str,
+    ) {
         let mut inner = self.inner();
         inner.index_entry(id, entry.number);
         if let Some(record) = inner.records.get_mut(&id) {
@@ -350,7 +364,7 @@ impl Proofs {
                 State::NotRequested
             };
             let owner = batch::batch_owner(&record.key, user);
-            let queued = prove.then(|| QueuedAnswer::new(id, owner, record.model, ids, sequence));
+            let queued = prove.then(|| QueuedAnswer::new(id, owner, record.model, ids, sequence).with_decoding(decoding));
             inner.waiting.extend(queued);
         }
         drop(inner);

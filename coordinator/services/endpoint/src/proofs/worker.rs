@@ -6,10 +6,13 @@ use super::outcome::{Event, Outcome};
 use super::{HASH_CONTEXT, Inner, Pause, Progress, Proofs, Record, State, StoredProof, file_name};
 use crate::id::ProofId;
 use crate::model::Model;
+use crate::upstream::MAX_USUAL_TOLERANCE;
+use obelysk_model::WeightSource;
+use obelysk_model::infer::int16::score::measure;
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{unix_now, write_private};
 use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::aggregate::verify_sampled;
+use obelysk_protocol::verifier::{CompletionScore, VerifyOptions, verify};
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -76,7 +79,7 @@ pub fn work(
                 .for_each(|retention| proofs.delete_expired(retention));
             last_sweep = Some(Instant::now());
         }
-        let batch = match proofs.wait_for_next_action() {
+        let mut batch = match proofs.wait_for_next_action() {
             NextAction::Prove(batch) => batch,
             NextAction::Idle => continue,
             NextAction::Stop => return,
@@ -85,9 +88,10 @@ pub fn work(
         let Some(model) = models.iter().find(|model| model.id == batch.model) else {
             continue;
         };
+        let measured = measure_batch(model, &mut batch);
         let on_progress = |percent: u8| proofs.set_progress(&batch, percent);
-        let outcome = prover
-            .prove(model, &batch, &on_progress)
+        let outcome = measured
+            .and_then(|()| prover.prove(model, &batch, &on_progress))
             .and_then(|proof| verify_batch_proof(model, &batch, proof));
         let files_guard = proofs
             .files_lock
@@ -136,11 +140,41 @@ pub fn work(
     }
 }
 
+/// Runs the model over the answers whose proof states gaps or log-probabilities.
+fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
+    let descriptor = &model.about.registered.descriptor;
+    let weights: &dyn WeightSource = &*model.about.weights;
+    for given in batch.to_measure() {
+        let measured = measure(descriptor, weights, &given)
+            .map_err(|error| ProveError::Failed(error.to_string()))?;
+        let least = measured.score.least_tolerance();
+        let is_usual = least.is_some_and(|least| least.nats() <= MAX_USUAL_TOLERANCE);
+        if batch.decoding.upstream.is_some() && !batch.decoding.scores_prompt && !is_usual {
+            tracing::warn!(
+                largest_gap = measured.score.largest_gap(),
+                "an answer fails at tolerance {MAX_USUAL_TOLERANCE}: check the upstream's weights with `obelysk model calibrate`"
+            );
+        }
+        batch.measured.push(measured);
+    }
+    Ok(())
+}
+
 /// Verifies a proof from an untrusted prover, and checks that it covers exactly this batch.
 fn verify_batch_proof(model: &Model, batch: &Batch, proof: Vec<u8>) -> Result<Vec<u8>, ProveError> {
-    let accepted = verify_sampled(&model.about.registered, &proof)
+    let verdict = verify(&model.about.registered, &proof, &VerifyOptions::any_statement())
         .map_err(|error| ProveError::Failed(error.to_string()))?;
-    if (&accepted.ids, &accepted.sequences) == (&batch.ids, &batch.sequences) {
+    let accepted = verdict.accepted();
+    let is_plain = |score: &CompletionScore| {
+        score.is_exact() && score.truncation().is_none() && score.logprob().is_none()
+    };
+    let has_expected_scores = if batch.measured.is_empty() {
+        verdict.scores().iter().all(is_plain)
+    } else {
+        let expected = batch.measured.iter().map(|measured| &measured.score);
+        verdict.scores().iter().eq(expected)
+    };
+    if (&accepted.ids, &accepted.sequences) == (&batch.ids, &batch.sequences) && has_expected_scores {
         Ok(proof)
     } else {
         Err(ProveError::Failed(

@@ -9,7 +9,7 @@ use crate::cli::output::hex;
 use crate::cli::texts::{CompletionEnd, TextDecoder};
 use crate::cli::verify::model_warnings;
 use obelysk_endpoint::audit::{
-    Assessment, AuditedModel, Criteria, DecodedText, Finding, Report, Scope,
+    Assessment, AuditedModel, CheckedReport, Criteria, DecodedText, Report, Scope,
 };
 use obelysk_endpoint::log::{Body, Kind, Line};
 use obelysk_model::embedding::embedding;
@@ -111,10 +111,11 @@ impl<'a> Assessor<'a> {
     }
 
     /// Assesses a report that is not encrypted, given the findings on its proofs.
-    pub fn assess(&self, report: &Report, findings: &[(u64, Finding)]) -> Assessment {
-        Assessment::new(report, findings, &self.criteria, &|line, body| {
+    pub fn assess(&self, report: &Report, checked: &CheckedReport) -> Assessment {
+        Assessment::new(report, &checked.findings, &self.criteria, &|line, body| {
             self.decode(line, body)
         })
+        .with_gaps(checked)
     }
 
     /// Decodes a logged answer into its prompt and completion texts, with any end-of-sequence token

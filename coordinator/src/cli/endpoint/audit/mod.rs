@@ -20,7 +20,7 @@ use crate::cli::output::{Out, hex};
 use crate::cli::secrets::loaded;
 use crate::cli::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 pub use assess::Assessor;
-use obelysk_endpoint::audit::{Report, Scope, check, folder_reader, render, sample_log_with_key};
+use obelysk_endpoint::audit::{Report, Scope, check_within, folder_reader, render, sample_log_with_key};
 use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_node::ModelFolder;
 use private::ReportEncryption;
@@ -184,6 +184,9 @@ fn inputs_digest(
     if verdict::count_with_temperature(&report) > 0 {
         inputs.extend(assessor.seed_policy_digest.as_bytes());
     }
+    if let Some(tolerance) = args.tolerance {
+        inputs.extend(format!("tolerance {tolerance}").as_bytes());
+    }
     if let Some(encryption) = encryption {
         inputs.extend(encryption.fingerprint.as_bytes());
     }
@@ -251,9 +254,12 @@ fn build_report(
         .iter()
         .map(|model| ModelAnswers::from_sample(model, &report.entries))
         .collect();
-    answers
-        .iter()
-        .try_for_each(|model_answers| model_answers.evaluate(out, &mut report.entries))?;
+    let tolerance = args.tolerance.unwrap_or_default();
+    let mut rerun_scores = Vec::new();
+    for model_answers in &mut answers {
+        model_answers.evaluate(out, tolerance, &mut report.entries)?;
+        rerun_scores.extend(model_answers.upstream_scores());
+    }
     if args.prove {
         answers
             .iter_mut()
@@ -266,9 +272,11 @@ fn build_report(
         }
     }
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
-    let findings =
-        check(&report, &folder_reader(proof_dir), &registered).map_err(Failure::input)?;
-    let assessment = assessor.assess(&report, &findings);
+    let mut checked = check_within(&report, &folder_reader(proof_dir), &registered, tolerance).map_err(Failure::input)?;
+    for (number, score) in rerun_scores {
+        checked.add_rerun(number, score);
+    }
+    let assessment = assessor.assess(&report, &checked);
     let verdict =
         Verdict::new(&report, &assessment, &args.out.join(REPORT_FILE)).with_checks(&report);
     if !recipients.is_empty() {

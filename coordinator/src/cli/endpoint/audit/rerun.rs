@@ -9,15 +9,16 @@ use crate::cli::stores::{ReportSize, estimate_proof_bytes};
 use crate::cli::verify::MAX_PROOF_BYTES;
 use obelysk_endpoint::audit::{ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
-use obelysk_endpoint::log::{Body, Kind, Line};
-use obelysk_model::infer::sample_batch;
+use obelysk_endpoint::log::{Body, Decoding, Kind, Line};
+use obelysk_model::infer::int16::score::{Measured, ScoreError, measure};
+use obelysk_model::infer::{InferError, sample_batch};
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::circuit::Sampling;
-use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::verify_sampled;
+use obelysk_protocol::circuit::lists::{SequenceLists, check_model};
 use obelysk_protocol::verifier::mode::MODE_FORKED;
+use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOptions, verify};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -36,6 +37,11 @@ pub struct ModelAnswers<'a> {
     model: &'a ModelFolder,
     /// Answers that have no proof yet.
     pending: Vec<IndexedAnswer>,
+    /// The answers that an upstream served or that have a top-k or top-p, by their indices in the
+    /// report. Their proofs state token lists.
+    decodings: BTreeMap<usize, Decoding>,
+    /// The lists and gaps of those answers, once the model has run over them.
+    measured: BTreeMap<usize, Measured>,
 }
 
 impl<'a> ModelAnswers<'a> {
@@ -53,9 +59,17 @@ impl<'a> ModelAnswers<'a> {
                 .filter(is_checkable)
                 .map(|(line, body)| (entry_index, line, body))
         };
+        let pending: Vec<IndexedAnswer> =
+            entries.iter().enumerate().filter_map(parse_entry).collect();
+        let listed_decoding = |&(entry_index, ..): &IndexedAnswer| {
+            let decoding = entries[entry_index].decoding()?.without_logprobs();
+            (!decoding.is_plain()).then_some((entry_index, decoding))
+        };
         Self {
             model,
-            pending: entries.iter().enumerate().filter_map(parse_entry).collect(),
+            decodings: pending.iter().filter_map(listed_decoding).collect(),
+            pending,
+            measured: BTreeMap::new(),
         }
     }
 
@@ -77,11 +91,16 @@ impl<'a> ModelAnswers<'a> {
     }
 
     /// Re-runs the model on every input, and records in each entry's `same` field whether the
-    /// output matches.
+    /// output matches. The answers of an upstream are compared within `tolerance`.
     ///
     /// # Errors
     /// Fails if the weights cannot be loaded.
-    pub fn evaluate(&self, out: &Out, entries: &mut [ReportEntry]) -> Result<(), Failure> {
+    pub fn evaluate(
+        &mut self,
+        out: &Out,
+        tolerance: Tolerance,
+        entries: &mut [ReportEntry],
+    ) -> Result<(), Failure> {
         if self.pending.is_empty() {
             return Ok(());
         }
@@ -114,6 +133,20 @@ impl<'a> ModelAnswers<'a> {
             match answer.1.sequence().sampling {
                 _ if answer.1.kind == Kind::Embedding => entries[answer.0].same = Some(false),
                 Some(sampling) if !is_supported(sampling) => entries[answer.0].same = Some(false),
+                _ if self.decodings.contains_key(&answer.0) => {
+                    let (entry_index, line, body) = answer;
+                    let decoding = &self.decodings[entry_index];
+                    let measured = measure_answer(self.model, &weights, decoding, line, body)?;
+                    entries[*entry_index].same = match &measured {
+                        // Gaps beyond the tolerance are proved too, because the auditor's tolerance
+                        // decides.
+                        Some(measured) => tolerance.admits(&measured.score).then_some(true),
+                        None => Some(false),
+                    };
+                    self.measured
+                        .extend(measured.map(|measured| (*entry_index, measured)));
+                    bar.inc(1);
+                }
                 key => by_sampling.entry(key).or_default().push(answer),
             }
         }
@@ -157,6 +190,15 @@ impl<'a> ModelAnswers<'a> {
         Ok(())
     }
 
+    /// Returns the measured gaps of the answers that an upstream served, with their numbers in the
+    /// log.
+    pub fn upstream_scores(&self) -> impl Iterator<Item = (u64, CompletionScore)> {
+        self.pending.iter().filter_map(|(entry_index, line, _)| {
+            self.decodings.get(entry_index)?.upstream.as_ref()?;
+            Some((line.n, self.measured.get(entry_index)?.score.clone()))
+        })
+    }
+
     /// Drops answers that the re-run did not reproduce, because they cannot be proved.
     pub fn retain_reproduced(&mut self, entries: &[ReportEntry]) {
         self.pending
@@ -173,16 +215,18 @@ impl<'a> ModelAnswers<'a> {
         file: &Path,
         folder: &Path,
         entries: &mut [ReportEntry],
-    ) -> Result<Result<(), VerifyError>, Failure> {
+    ) -> Result<Result<(), Rejection>, Failure> {
         let bytes = read_bounded(file, MAX_PROOF_BYTES)?;
-        let accepted = match verify_sampled(&self.model.registered, &bytes) {
-            Ok(accepted) => accepted,
+        let options = VerifyOptions::any_statement();
+        let verdict = match verify(&self.model.registered, &bytes, &options) {
+            Ok(verdict) => verdict,
             Err(error) => return Ok(Err(error)),
         };
+        let accepted = verdict.accepted();
         let name = format!("{}.obk", blake3::hash(&bytes).to_hex());
         for sequence_index in 0..accepted.sequences.len().max(1) {
             for (entry_index, ..) in self.pending.extract_if(.., |(_, line, body)| {
-                check_proof_matches(&accepted, sequence_index, line, body).is_ok()
+                check_proof_matches(accepted, sequence_index, line, body).is_ok()
             }) {
                 entries[entry_index].proof = Some((name.clone(), sequence_index));
             }
@@ -239,13 +283,19 @@ impl<'a> ModelAnswers<'a> {
             } else {
                 MODE_JOINT_OPENING
             };
+            let lists_of = |(entry_index, ..): &IndexedAnswer| {
+                let measured = self.measured.get(entry_index);
+                measured.map_or_else(SequenceLists::default, |measured| measured.lists.clone())
+            };
+            let lists: Vec<SequenceLists> = group.iter().map(lists_of).collect();
             let mut spec = JobSpec {
                 model: self.model.id,
                 mode,
                 ids,
                 sequences,
                 permit: None,
-            };
+            }
+            .with_lists(&lists);
             let proved = permit(self.model, &mut spec).and_then(|()| cluster.prove(out, &spec));
             outcome = proved.and_then(|result| {
                 let file = format!("{}.obk", blake3::hash(&result.proof).to_hex());
@@ -258,5 +308,29 @@ impl<'a> ModelAnswers<'a> {
         }
         cluster.stop();
         outcome
+    }
+}
+
+/// Runs the model over a logged answer. Returns `None` if the model cannot have given it.
+fn measure_answer(
+    model: &ModelFolder,
+    weights: &StoredModel,
+    decoding: &Decoding,
+    line: &Line,
+    body: &Body,
+) -> Result<Option<Measured>, Failure> {
+    // The exact gaps of hidden weights must not reach a report.
+    if check_model(&model.registered).is_err() {
+        return Ok(None);
+    }
+    let given = decoding.given_completion(&body.ids, line.sequence());
+    match measure(
+        &model.registered.descriptor,
+        weights as &dyn WeightSource,
+        &given,
+    ) {
+        Ok(measured) => Ok(Some(measured)),
+        Err(error @ ScoreError::Infer(InferError::Weights(_))) => Err(error.into()),
+        Err(_) => Ok(None),
     }
 }

@@ -4,7 +4,7 @@
 use crate::cli::exit::{Code, Failure};
 use crate::cli::output::Out;
 use crate::cli::stores::Uploaded;
-use obelysk_endpoint::audit::{Assessment, Report, Scope, SeedStatus, detectable_fraction};
+use obelysk_endpoint::audit::{Assessment, GapSummary, Report, Scope, SeedStatus, detectable_fraction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -34,6 +34,9 @@ pub struct Verdict {
     /// Number of those answers whose seed is confirmed by a client's request.
     #[serde(default)]
     seeds_confirmed: usize,
+    /// The gaps of the answers that an upstream served, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    gaps: Option<GapSummary>,
     /// The answers that failed the audit.
     wrong: Vec<FailedAnswer>,
     #[serde(default)]
@@ -92,6 +95,7 @@ impl Verdict {
                 .iter()
                 .filter(|answer| answer.seed == Some(SeedStatus::Confirmed))
                 .count(),
+            gaps: assessment.gaps,
             wrong: failures.collect(),
             warnings: assessment.warnings.clone(),
             finds_share: (assessment.scope != Scope::AuditorWithoutChallenge)
@@ -135,7 +139,11 @@ impl Verdict {
         } else {
             ""
         };
-        out.line(format_args!("{}{scope}", status.bold()));
+        let tolerance = match self.gaps {
+            Some(gaps) if self.holds && !gaps.is_exact() => format!(" within tolerance {}", gaps.tolerance),
+            _ => String::new(),
+        };
+        out.line(format_args!("{}{tolerance}{scope}", status.bold()));
         self.models.iter().for_each(|model| {
             out.field("model", format_args!("{} {}", model.name, model.model_id))
         });
@@ -145,6 +153,9 @@ impl Verdict {
             format_args!("{} of {} answers", self.sampled, self.size),
         );
         out.field("proved", self.proved);
+        if let Some(gaps) = self.gaps {
+            out.field("gaps", gaps);
+        }
         if self.drawn > 0 {
             out.field(
                 "with a seed",
@@ -195,9 +206,13 @@ impl Verdict {
         if self.holds {
             return Ok(());
         }
+        let error = match self.wrong.len() {
+            0 => anyhow::anyhow!("each answer is within the tolerance, but their mean gap is not"),
+            failed => anyhow::anyhow!("{failed} of {} answers failed", self.sampled),
+        };
         Err(Failure {
             code: Code::Rejected,
-            error: anyhow::anyhow!("{} of {} answers failed", self.wrong.len(), self.sampled),
+            error,
         })
     }
 }

@@ -1,0 +1,84 @@
+//! Decides which of a request's `top_k`, `top_p`, `logprobs` and `echo` a model obeys. It obeys
+//! only those that its proofs can cover.
+
+use crate::error::ApiError;
+use crate::fields::{Fields, TokenOptions};
+use crate::log::{Decoding, Kind};
+use crate::model::Model;
+use obelysk_protocol::circuit::lists::{Truncation, check_logprobs, check_model};
+use serde_json::Value;
+
+/// What this server can do with one model.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Abilities {
+    /// The fraction bits of its logits, if the server samples from it.
+    pub logit_fraction: Option<u8>,
+    /// Whether sampling can be limited by top-k and top-p.
+    pub can_truncate: bool,
+    /// Whether log-probabilities can be returned.
+    pub can_score: bool,
+    /// The name of the engine that generates, unless it is Obelysk's own.
+    pub upstream: Option<&'static str>,
+}
+
+impl Abilities {
+    /// Returns the abilities of a running model, given those of sampling.
+    pub fn of(model: &Model, logit_fraction: Option<u8>) -> Self {
+        let registered = &model.about.registered;
+        let completer = model
+            .completer
+            .as_ref()
+            .filter(|completer| completer.has_weights() && check_model(registered).is_ok());
+        let int16_model = registered.descriptor.int16();
+        Self {
+            logit_fraction,
+            can_truncate: completer.is_some_and(|completer| completer.can_truncate()),
+            can_score: completer.is_some()
+                && int16_model.is_some_and(|model| check_logprobs(model).is_ok()),
+            upstream: model.upstream_name(),
+        }
+    }
+
+    /// Consumes the options that are obeyed, and returns the decoding that they ask for. The others
+    /// stay in `fields`, which reports or refuses them.
+    ///
+    /// # Errors
+    /// The request asks for the log-probabilities of its prompt together with sampling.
+    pub fn take_decoding(
+        self,
+        fields: &mut Fields,
+        kind: Kind,
+        options: TokenOptions,
+        is_sampled: bool,
+    ) -> Result<Decoding, ApiError> {
+        let mut obeyed = Vec::new();
+        let truncation = Truncation::new(options.top_k, options.top_p)
+            .unwrap_or_default()
+            .filter(|_| is_sampled && self.can_truncate);
+        if truncation.is_some() {
+            obeyed.extend(["top_k", "top_p"]);
+        }
+        let top_logprobs = options.logprobs.filter(|_| self.can_score);
+        if top_logprobs.is_some() {
+            obeyed.extend(["logprobs", "top_logprobs"]);
+        }
+        if kind == Kind::Completion {
+            obeyed.push("echo");
+        }
+        for name in obeyed {
+            fields.take::<Value>(name, "a JSON value")?;
+        }
+        let scores_prompt = options.echo && top_logprobs.is_some();
+        if scores_prompt && is_sampled && kind == Kind::Completion {
+            let text = "one proof cannot cover both the log-probabilities of a prompt and a \
+                        sampled answer: set `temperature` to 0, or remove `echo`";
+            return Err(ApiError::invalid_field("unsupported_value", "echo", text));
+        }
+        Ok(Decoding {
+            upstream: self.upstream.map(str::to_owned),
+            truncation,
+            top_logprobs,
+            scores_prompt,
+        })
+    }
+}

@@ -1,0 +1,271 @@
+//! Sends HTTP requests to one upstream and reads its JSON responses and server-sent events.
+//!
+//! The key goes to that address only: redirects are not followed, proxy settings in the
+//! environment are ignored, and the key is removed from every message that is quoted.
+
+use super::UpstreamError;
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use reqwest::{RequestBuilder, Response, StatusCode, Url};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio_rustls::rustls::crypto::ring::default_provider;
+
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for each read. It is long because a request may wait in the upstream's queue.
+const READ_TIMEOUT: Duration = Duration::from_secs(300);
+/// All three engines close idle connections after five seconds, so older ones are not reused.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for reading the end of a stream after its last token, which keeps the connection reusable.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum size of a response or an event. Some repeat the prompt, which has at most 1 MiB.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
+/// Number of characters of an upstream's message that are quoted.
+const MAX_QUOTED_CHARS: usize = 300;
+/// The longest `Retry-After` that is passed on.
+const MAX_RETRY_AFTER_S: u32 = 300;
+
+/// An HTTP client for one upstream.
+#[derive(Clone)]
+pub(super) struct Client {
+    http: reqwest::Client,
+    /// The address without a trailing slash or `/v1`.
+    base: String,
+    key: Option<String>,
+    /// Whether requests cross a network without encryption.
+    is_exposed: bool,
+}
+
+impl Client {
+    /// Checks the address and the key, without connecting.
+    pub(super) fn new(address: &str, key: Option<&str>) -> Result<Self, UpstreamError> {
+        let url = Url::parse(address.trim())
+            .ok()
+            .filter(|url| ["http", "https"].contains(&url.scheme()))
+            .ok_or(UpstreamError::Address("is not an http:// or https:// URL"))?;
+        if !url.username().is_empty() || url.password().is_some() {
+            return Err(UpstreamError::Address(
+                "contains credentials, which belong in --upstream-key-file",
+            ));
+        }
+        if url.query().is_some() || url.fragment().is_some() {
+            return Err(UpstreamError::Address("has a query or a fragment"));
+        }
+        if key.is_some_and(|key| key.is_empty() || !key.bytes().all(|b| b.is_ascii_graphic())) {
+            return Err(UpstreamError::MalformedKey);
+        }
+        // This fails only if a provider is installed already.
+        let _ = default_provider().install_default();
+        let mut builder = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(READ_TIMEOUT)
+            .pool_idle_timeout(IDLE_TIMEOUT);
+        let is_plain = url.scheme() == "http";
+        if is_plain {
+            // Loading the system's certificates fails in containers that have none.
+            builder = builder.tls_certs_only([]);
+        }
+        let path = url.as_str().trim_end_matches('/');
+        Ok(Self {
+            http: builder
+                .build()
+                .map_err(|error| UpstreamError::Unreachable(root_cause(&error)))?,
+            base: path.strip_suffix("/v1").unwrap_or(path).to_owned(),
+            key: key.map(str::to_owned),
+            is_exposed: is_plain && !is_loopback(&url),
+        })
+    }
+
+    /// Whether the key crosses a network without encryption.
+    pub(super) const fn exposes_key(&self) -> bool {
+        self.is_exposed && self.key.is_some()
+    }
+
+    /// Gets a JSON document.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, UpstreamError> {
+        let response = self.send(self.http.get(self.url(path))).await?;
+        self.parse(&read_body(response).await?)
+    }
+
+    /// Posts a JSON document and reads the one that comes back.
+    pub(super) async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &Value,
+    ) -> Result<T, UpstreamError> {
+        let response = self.send(self.post_request(path, body)).await?;
+        self.parse(&read_body(response).await?)
+    }
+
+    /// Posts a JSON document whose response is a stream of events.
+    pub(super) async fn stream(&self, path: &str, body: &Value) -> Result<Events, UpstreamError> {
+        Ok(Events {
+            response: self.send(self.post_request(path, body)).await?,
+            buffer: Vec::new(),
+            searched: 0,
+        })
+    }
+
+    /// Parses a response or an event. All three engines report a failure in the middle of a stream
+    /// as an object with the key `error`.
+    pub(super) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, UpstreamError> {
+        let malformed = |error: serde_json::Error| {
+            UpstreamError::Malformed(self.quote(&error.to_string()))
+        };
+        let value: Value = serde_json::from_slice(json).map_err(malformed)?;
+        let Some(error) = value.get("error").filter(|error| !error.is_null()) else {
+            return serde_json::from_value(value).map_err(malformed);
+        };
+        Err(match error["code"].as_u64() {
+            Some(status @ (429 | 503)) => UpstreamError::Busy {
+                status: status as u16,
+                retry_after_s: None,
+            },
+            _ => UpstreamError::Interrupted(self.quote_error(json)),
+        })
+    }
+
+    /// Makes an upstream's text fit for a message: short, on one line, and without the key.
+    pub(super) fn quote(&self, text: &str) -> String {
+        let text = match &self.key {
+            Some(key) => text.replace(key, "[key]"),
+            None => text.to_owned(),
+        };
+        text.chars()
+            .map(|c| if c.is_control() { ' ' } else { c })
+            .take(MAX_QUOTED_CHARS)
+            .collect()
+    }
+
+    /// Quotes the message of an error response.
+    fn quote_error(&self, body: &[u8]) -> String {
+        let value: Value = serde_json::from_slice(body).unwrap_or_default();
+        let message = ["/error/message", "/error", "/message", "/detail"]
+            .iter()
+            .find_map(|pointer| value.pointer(pointer)?.as_str());
+        self.quote(message.unwrap_or(&String::from_utf8_lossy(body)))
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("{}{path}", self.base)
+    }
+
+    fn post_request(&self, path: &str, body: &Value) -> RequestBuilder {
+        self.http
+            .post(self.url(path))
+            .header(CONTENT_TYPE, "application/json")
+            .body(body.to_string())
+    }
+
+    /// Sends a request with the key, and turns every status but success into an error.
+    async fn send(&self, mut request: RequestBuilder) -> Result<Response, UpstreamError> {
+        if let Some(key) = &self.key {
+            let mut value = HeaderValue::from_str(&format!("Bearer {key}"))
+                .map_err(|_| UpstreamError::MalformedKey)?;
+            value.set_sensitive(true);
+            request = request.header(AUTHORIZATION, value);
+        }
+        let response = request
+            .send()
+            .await
+            .map_err(|error| UpstreamError::Unreachable(root_cause(&error)))?;
+        let status = response.status().as_u16();
+        match response.status() {
+            code if code.is_success() => Ok(response),
+            code if code.is_redirection() => Err(UpstreamError::Redirect),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                Err(UpstreamError::Unauthorized(status))
+            }
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+                let retry_after_s = response
+                    .headers()
+                    .get(RETRY_AFTER)
+                    .and_then(|value| value.to_str().ok()?.parse::<u32>().ok())
+                    .map(|seconds| seconds.min(MAX_RETRY_AFTER_S));
+                Err(UpstreamError::Busy {
+                    status,
+                    retry_after_s,
+                })
+            }
+            _ => Err(UpstreamError::Refused {
+                status,
+                message: self.quote_error(&read_body(response).await.unwrap_or_default()),
+            }),
+        }
+    }
+}
+
+/// A stream of server-sent events, each of which has one line of data.
+pub(super) struct Events {
+    response: Response,
+    /// Bytes that have arrived but are not a whole line yet.
+    buffer: Vec<u8>,
+    /// Length of the start of `buffer` that is known to have no line break.
+    searched: usize,
+}
+
+impl Events {
+    /// Returns the data of the next event, or `None` at the end of the stream.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, UpstreamError> {
+        loop {
+            let Some(offset) = self.buffer[self.searched..].iter().position(|&b| b == b'\n') else {
+                self.searched = self.buffer.len();
+                if read_chunk(&mut self.response, &mut self.buffer).await? {
+                    continue;
+                }
+                return Ok(None);
+            };
+            let line: Vec<u8> = self.buffer.drain(..=self.searched + offset).collect();
+            self.searched = 0;
+            match line.strip_prefix(b"data:").map(<[u8]>::trim_ascii) {
+                Some(b"[DONE]") => return Ok(None),
+                Some(data) => return Ok(Some(data.to_vec())),
+                None => {}
+            }
+        }
+    }
+
+    /// Discards the rest of the stream.
+    pub(super) async fn drain(mut self) {
+        let rest = async { while let Ok(Some(_)) = self.response.chunk().await {} };
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, rest).await;
+    }
+}
+
+/// Appends the next bytes of a response to `buffer`, and returns whether there were any.
+async fn read_chunk(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, UpstreamError> {
+    let interrupted = |error| UpstreamError::Interrupted(root_cause(&error));
+    let Some(chunk) = response.chunk().await.map_err(interrupted)? else {
+        return Ok(false);
+    };
+    if buffer.len() + chunk.len() > MAX_MESSAGE_BYTES {
+        let reason = format!("it has more than {MAX_MESSAGE_BYTES} bytes");
+        return Err(UpstreamError::Malformed(reason));
+    }
+    buffer.extend_from_slice(&chunk);
+    Ok(true)
+}
+
+async fn read_body(mut response: Response) -> Result<Vec<u8>, UpstreamError> {
+    let mut body = Vec::new();
+    while read_chunk(&mut response, &mut body).await? {}
+    Ok(body)
+}
+
+/// Returns the innermost error, such as "Connection refused". The outer ones add nothing.
+fn root_cause(error: &reqwest::Error) -> String {
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
