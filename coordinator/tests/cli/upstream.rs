@@ -239,7 +239,7 @@ fn an_audit_fails_if_only_the_mean_gap_is_too_large() {
         "--tolerance",
     ];
     let failed_check = home.run(&[&check[..], &["0.4"]].concat()).expect(1);
-    assert!(failed_check.stderr.contains("their mean gap is not"));
+    assert!(failed_check.stdout.contains("their mean gap is too large"));
     home.run(&[&check[..], &["4"]].concat()).expect(0);
     audit(&home, "home/serve", &["--evaluate", "--tolerance", "0.4"]).expect(1);
     audit(&home, "home/serve", &["--evaluate", "--tolerance", "4"]).expect(0);

@@ -77,8 +77,15 @@ impl<'a> Writer<'a> {
     }
 
     fn text(&self, id: u32) -> String {
+        self.decode(id, true)
+    }
+
+    fn decode(&self, id: u32, names_special: bool) -> String {
         let ids = [&self.context[..], &[id]].concat();
-        let text = self.tokenizer.decode(&ids, true).unwrap_or_default();
+        let text = self
+            .tokenizer
+            .decode(&ids, names_special)
+            .unwrap_or_default();
         text.strip_prefix(&self.context_text)
             .unwrap_or(&text)
             .to_owned()
@@ -106,9 +113,11 @@ impl<'a> Writer<'a> {
         let ids = unscored
             .into_iter()
             .chain(tokens.iter().map(|token| token.id));
-        let texts: Vec<String> = ids.map(|id| self.text(id)).collect();
-        let advance = |offset: &mut usize, text: &String| {
-            Some(std::mem::replace(offset, *offset + text.chars().count()))
+        let texts: Vec<String> = ids.clone().map(|id| self.text(id)).collect();
+        // Special tokens are listed by name, but are not in the response's text.
+        let advance = |offset: &mut usize, id: u32| {
+            let length = self.decode(id, false).chars().count();
+            Some(std::mem::replace(offset, *offset + length))
         };
         let top = |token: &TokenScore| {
             let likeliest = token.top.iter().take(self.alternatives);
@@ -125,7 +134,7 @@ impl<'a> Writer<'a> {
             first.into_iter().chain(tokens.iter().map(value)).collect()
         };
         json!({
-            "text_offset": texts.iter().scan(0, advance).collect::<Vec<usize>>(),
+            "text_offset": ids.scan(0, advance).collect::<Vec<usize>>(),
             "tokens": texts,
             "token_logprobs": column(&|token| json!(token.logprob)),
             "top_logprobs": column(&top),

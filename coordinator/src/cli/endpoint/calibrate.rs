@@ -44,17 +44,21 @@ pub fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> 
     let options = args.upstream.options()?;
     let options = options.ok_or_else(|| Failure::input("give --upstream"))?;
     let folder = home.open(&args.model)?;
+    upstream::check_supported(&folder)?;
     let cpu = GenerationDevices::dedicated(Vec::new(), false);
     let LoadedWeights { weights, .. } = load_weights(out, &folder, generation_cache_bytes(), &cpu)?;
     let model = served_model(out, folder, weights)?;
     let runtime = runtime()?;
     let upstream = runtime.block_on(upstream::connect(out, &options, &model))?;
     let mut remaining = args.tokens as usize;
-    let answer_tokens = remaining.div_ceil(QUESTIONS.lines().count()).max(MIN_ANSWER_TOKENS);
+    let answer_tokens = remaining
+        .div_ceil(QUESTIONS.lines().count())
+        .max(MIN_ANSWER_TOKENS);
     let bar = out.bar(remaining, "measuring");
     let mut scores = Vec::new();
     for question in QUESTIONS.lines() {
-        let answer = upstream::score_answer(&upstream, &model, question, answer_tokens.min(remaining));
+        let answer =
+            upstream::score_answer(&upstream, &model, question, answer_tokens.min(remaining));
         let score = runtime.block_on(answer)?;
         bar.inc(score.tokens().len() as u64);
         remaining -= score.tokens().len();
@@ -82,15 +86,23 @@ pub fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> 
     out.field("upstream", engine);
     out.field(
         "exact tokens",
-        format_args!("{} of {}, in {} answers", gaps.exact_tokens, gaps.tokens, gaps.answers),
+        format_args!(
+            "{} of {}, in {} answers",
+            gaps.exact_tokens, gaps.tokens, gaps.answers
+        ),
     );
     out.field("largest gap", format_args!("{:.3}", gaps.largest));
     out.field("mean gap", format_args!("{:.5}", gaps.mean));
     let Some(tolerance) = suggestion else {
+        out.field(
+            "tolerance",
+            "none: the upstream runs another model, or too coarse a copy",
+        );
         return Err(Failure {
             code: Code::Rejected,
             error: anyhow::anyhow!(
-                "no tolerance up to {MAX_USEFUL_TOLERANCE} leaves a margin: the upstream runs another model than `{}`, or too coarse a copy. Serve weights of 8 bits or more",
+                "no tolerance up to {MAX_USEFUL_TOLERANCE} leaves a margin: the upstream runs \
+                 another model than `{}`, or too coarse a copy. Serve weights of 8 bits or more",
                 model.name
             ),
         });
@@ -98,7 +110,8 @@ pub fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> 
     out.field("tolerance", tolerance);
     if tolerance.nats() > MAX_USUAL_TOLERANCE {
         out.note(&format!(
-            "a tolerance above {MAX_USUAL_TOLERANCE} also admits cheaper copies of the model, and verifiers may refuse it: serve weights of 8 bits or more"
+            "a tolerance above {MAX_USUAL_TOLERANCE} also admits cheaper copies of the model, and \
+             verifiers may refuse it: serve weights of 8 bits or more"
         ));
     }
     Ok(())

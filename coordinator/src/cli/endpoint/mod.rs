@@ -90,6 +90,9 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let mut options = EndpointOptions::default();
     for name in &config.models {
         let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
+        if upstream_options.is_some() && model.registered.descriptor.generates() {
+            upstream::check_supported(&model)?;
+        }
         // An upstream's answers are measured here, which needs the weights.
         let weights = if remote
             .as_ref()

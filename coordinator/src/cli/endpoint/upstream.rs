@@ -2,7 +2,7 @@
 //! far its answers are from the registered model's.
 
 use crate::cli::exit::{Code, Failure};
-use crate::cli::home::read_bounded;
+use crate::cli::home::{name_of, read_bounded};
 use crate::cli::output::Out;
 use clap::{Args, ValueEnum};
 use obelysk_endpoint::ServedModel;
@@ -12,6 +12,7 @@ use obelysk_endpoint::upstream::{
 use obelysk_model::WeightSource;
 use obelysk_model::chat::Message;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
+use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::lists::check_model;
 use obelysk_protocol::verifier::CompletionScore;
 use std::path::PathBuf;
@@ -117,18 +118,26 @@ fn failure(error: UpstreamError) -> Failure {
     }
 }
 
-/// Connects to the upstream of a model.
+/// Checks that the gaps of a model's answers can be proved, without revealing hidden weights.
 ///
 /// # Errors
-/// Fails if the model's gaps cannot be proved, or the upstream cannot be used.
+/// Names the reason why they cannot.
+pub fn check_supported(model: &ModelFolder) -> Result<(), Failure> {
+    check_model(&model.registered).map_err(|error| {
+        let name = name_of(model);
+        Failure::input(format!("`{name}` cannot have an upstream: {error}"))
+    })
+}
+
+/// Connects to the upstream of a model that has passed [`check_supported`].
+///
+/// # Errors
+/// Fails if the upstream cannot be used.
 pub async fn connect(
     out: &Out,
     options: &UpstreamOptions,
     model: &ServedModel,
 ) -> Result<Upstream, Failure> {
-    check_model(&model.registered).map_err(|error| {
-        Failure::input(format!("`{}` cannot have an upstream: {error}", model.name))
-    })?;
     let descriptor = &model.registered.descriptor;
     let upstream = Upstream::connect(options, descriptor, &model.tokenizer, &model.ends)
         .await

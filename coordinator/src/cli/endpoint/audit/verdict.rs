@@ -4,7 +4,9 @@
 use crate::cli::exit::{Code, Failure};
 use crate::cli::output::Out;
 use crate::cli::stores::Uploaded;
-use obelysk_endpoint::audit::{Assessment, GapSummary, Report, Scope, SeedStatus, detectable_fraction};
+use obelysk_endpoint::audit::{
+    Assessment, GapSummary, Report, Scope, SeedStatus, detectable_fraction,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -140,7 +142,9 @@ impl Verdict {
             ""
         };
         let tolerance = match self.gaps {
-            Some(gaps) if self.holds && !gaps.is_exact() => format!(" within tolerance {}", gaps.tolerance),
+            Some(gaps) if self.holds && !gaps.is_exact() => {
+                format!(" within tolerance {}", gaps.tolerance)
+            }
             _ => String::new(),
         };
         out.line(format_args!("{}{tolerance}{scope}", status.bold()));
@@ -155,6 +159,9 @@ impl Verdict {
         out.field("proved", self.proved);
         if let Some(gaps) = self.gaps {
             out.field("gaps", gaps);
+            if !gaps.mean_passes() {
+                out.field("all answers", "their mean gap is too large");
+            }
         }
         if self.drawn > 0 {
             out.field(
