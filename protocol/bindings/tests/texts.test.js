@@ -74,6 +74,7 @@ test("the page accepts a true text, and rejects a changed one", async () => {
   ]) {
     assert.equal((await page.judgeTurn(verify, { ...turn, ...change }, 0, 0)).label, "✗ Rejected", JSON.stringify(change));
   }
+  assert.deepEqual((await page.judgeTurn(verify, { ...turn, text: "No" }, 0, 0)).facts, [{ name: "Proved text", value: turn.text }]);
   const stopped = { ...turn, text: turn.text.slice(0, 1), stopped: true };
   assert.equal(shownText(await page.judgeTurn(verify, stopped, 0, 0)), stopped.text);
   // The server names another sequence of the proof.

@@ -22,10 +22,15 @@ export async function judgeTurn(verify, turn, sequence, tolerance) {
   const { temperature, seed } = turn.sampling ?? {};
   // The server may have generated more tokens before it noticed a stop.
   const completion = turn.stopped ? {} : { completion: turn.text };
-  const result = await verify({ ...turn.input, ...completion, sequence, temperature, seed, tolerance });
-  if (!result.accepted) return refusal(result);
-  const { accepted } = result;
+  const options = { ...turn.input, sequence, temperature, seed, tolerance };
   const index = sequence ?? 0;
+  const result = await verify({ ...options, ...completion });
+  if (!result.accepted) {
+    // If only the text differs, show what the model said instead.
+    const otherText = result.judged && !result.inexact && !turn.stopped && (await verify(options)).accepted;
+    return otherText ? { ...refusal(result), facts: [{ name: "Proved text", value: otherText.texts[index].completion }] } : refusal(result);
+  }
+  const { accepted } = result;
   if (turn.stopped && !accepted.texts[index].completion.startsWith(turn.text)) {
     return refusal({ judged: true, reason: "the proof is valid, but its completion does not begin with the text shown" });
   }
