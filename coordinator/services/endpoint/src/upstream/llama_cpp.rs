@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 
 /// The route that takes and returns token ids.
 pub(super) const ROUTE: &str = "/completion";
+/// A parser that reads nothing. llama.cpp parses every output as a chat message, and its default
+/// parser fails the request if the output starts inside a character, as a continued one may.
+const EMPTY_PARSER: &str = r#"{"parsers":[{"type":"epsilon"}],"rules":{},"root":0}"#;
 
 /// An event of a stream, or a whole response.
 #[derive(Deserialize)]
@@ -46,6 +49,7 @@ pub(super) fn request(upstream: &Connection, ids: &[u32], max_tokens: usize) -> 
         "logit_bias": [],
         "ignore_eos": false,
         "grammar": "",
+        "chat_parser": EMPTY_PARSER,
         "n_probs": 0,
         "stream": false,
     })
