@@ -27,6 +27,8 @@ export interface Accepted extends Statement {
   warnings: string[];
   /** Decoders only: how each completion compares with the model's own choices. */
   scores: Score[];
+  /** The sequences, counted from 0, that were accepted although they are not the model's answers. */
+  scored: number[];
 }
 
 /** One token of a completion. Gaps and log-probabilities are in nats. */

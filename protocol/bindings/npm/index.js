@@ -44,8 +44,8 @@ export async function createVerifier(registration, module) {
     function verifyTexts(proof, options = {}) {
       const { expected, others } = splitOptions(options);
       const accepted = verify(proof, others);
-      const { ids, sequences, scores } = accepted;
-      const request = { manifest, files: listing, ids, sequences, expected, named_ids: namedIds(scores), time: Math.floor(Date.now() / 1000) };
+      const { ids, sequences, scored, scores } = accepted;
+      const request = { manifest, files: listing, ids, sequences, scored, expected, named_ids: namedIds(scores), time: Math.floor(Date.now() / 1000) };
       const checked = texts.invoke("obelysk_check_texts", new TextEncoder().encode(JSON.stringify(request)), contents);
       return { ...accepted, texts: checked.texts, tokenTexts: checked.token_texts, warnings: [...accepted.warnings, ...checked.warnings] };
     }

@@ -40,8 +40,7 @@ pub(crate) fn parse(text: &str) -> Result<VerifyOptions, OptionError> {
     let mut top_p = None;
     for option in text.split_ascii_whitespace() {
         match option.split_once('=') {
-            // `drawn` accepts completions that were sampled with any temperature, seed, top-k and
-            // top-p.
+            // `drawn` accepts completions that were sampled with any temperature and seed.
             None if option == "drawn" => accepts_sampled = true,
             None if option == "hidden" => options = options.hidden_text(true),
             None if option == "weights_checked" => options = options.weights_checked(true),

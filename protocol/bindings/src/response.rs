@@ -9,7 +9,7 @@ use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{
-    self, CompletionScore, Rejection, TokenLogprob, TokenScore, Tolerance, Verdict,
+    self, CompletionScore, Rejection, TokenLogprob, TokenScore, Tolerance, Verdict, Warning,
 };
 
 /// Verifies a proof. The response is the proved statement with its `warnings`, the `reason` for a
@@ -129,6 +129,14 @@ fn statement_json(verdict: &Verdict) -> String {
         "scores",
         json_array(verdict.scores().iter().map(score_json)),
     );
+    let scored = verdict
+        .warnings()
+        .iter()
+        .filter_map(|warning| match warning {
+            Warning::Scored(sequences) => Some(sequences),
+            _ => None,
+        });
+    add_field(&mut out, "scored", json_array(scored.flatten()));
     add_field(
         &mut out,
         "warnings",

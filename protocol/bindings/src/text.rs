@@ -21,6 +21,8 @@ struct Request {
     ids: Vec<i64>,
     /// The lengths of its prompts and completions.
     sequences: Vec<[usize; 2]>,
+    /// Its sequences that are not the model's answers.
+    scored: Vec<usize>,
     expected: Expected,
     /// Single tokens to decode, such as the model's own choices.
     #[serde(default)]
@@ -51,7 +53,7 @@ enum RequestError {
 /// Compares the token ids of an accepted proof with texts, and decodes them. The response has
 /// `texts`, `token_texts` and `warnings`, the `reason` for a rejection, or an `unusable` message.
 ///
-/// `request` is a JSON object with the keys `manifest` (from `obelysk_model`), `ids` and
+/// `request` is a JSON object with the keys `manifest` (from `obelysk_model`), `ids`, `scored` and
 /// `sequences` (from the accepted verdict under the same registration), `expected`, `named_ids`,
 /// `time` (Unix seconds) and `files`. The last lists the `name` and `bytes` of each file whose
 /// content is in `files`, one after the other. This function does not verify the proof.
@@ -96,8 +98,8 @@ fn check_texts(request: &[u8], mut contents: &[u8]) -> Result<Checked, RequestEr
         given.insert(file.name.as_str(), content);
     }
     let files = CoveredFiles::authenticate(manifest_digest, &given).map_err(CheckError::File)?;
-    let proved =
-        split_ids(&request.ids, &request.sequences).ok_or(RequestError::Lengths("sequences"))?;
+    let proved = split_ids(&request.ids, &request.sequences, &request.scored)
+        .ok_or(RequestError::Lengths("sequences"))?;
     Ok(check(
         &files,
         &proved,
@@ -108,7 +110,7 @@ fn check_texts(request: &[u8], mut contents: &[u8]) -> Result<Checked, RequestEr
 }
 
 /// Splits a verdict's ids into its sequences. Returns `None` if there are too few.
-fn split_ids(mut ids: &[i64], sequences: &[[usize; 2]]) -> Option<ProvedIds> {
+fn split_ids(mut ids: &[i64], sequences: &[[usize; 2]], scored: &[usize]) -> Option<ProvedIds> {
     let visible = |ids: &[i64]| {
         ids.iter()
             .map(|&id| u32::try_from(id).ok())
@@ -117,11 +119,15 @@ fn split_ids(mut ids: &[i64], sequences: &[[usize; 2]]) -> Option<ProvedIds> {
     if sequences.is_empty() {
         return visible(ids).map(ProvedIds::Encoder);
     }
-    let sequences = sequences.iter().map(|&[prompt, completion]| {
-        Some(ProvedSequence {
-            prompt: visible(ids.split_off(..prompt)?),
-            completion: visible(ids.split_off(..completion)?),
-        })
-    });
+    let sequences = sequences
+        .iter()
+        .enumerate()
+        .map(|(index, &[prompt, completion])| {
+            Some(ProvedSequence {
+                prompt: visible(ids.split_off(..prompt)?),
+                completion: visible(ids.split_off(..completion)?),
+                is_scored: scored.contains(&index),
+            })
+        });
     sequences.collect::<Option<_>>().map(ProvedIds::Decoder)
 }

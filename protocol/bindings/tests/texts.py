@@ -129,9 +129,10 @@ def scored_text_cases(program: Program) -> list[Case]:
     """Return cases for a text with log-probabilities, which has a stop sequence and ends with the end token."""
     text = "né, ok. No"
     proof = program.prove("scored", [{"messages": CHAT, "completion_ids": program.tokenize(text + END_TOKEN)}], "score")
-    true = {"messages": CHAT, "completion": text, "scored": True}
+    true = {"messages": CHAT, "completion": text, "scored": True, "ended": True}
     return [
-        Case("scored", proof, 0, true | {"ended": True}),
+        Case("scored", proof, 0, true),
+        Case("scored with an unexpected end token", proof, 1, {"messages": CHAT, "completion": text, "scored": True}),
         Case("scored, but expected as an answer", proof, 1),
         Case("with its end token", proof, 0, true | {"completion": text + END_TOKEN}),
         Case("cut at a stop sequence", proof, 0, true | {"completion": "né, ok. ", "stop": "No"}),

@@ -23,6 +23,8 @@ pub struct ProvedSequence {
     pub prompt: Option<Vec<u32>>,
     /// The completion's ids.
     pub completion: Option<Vec<u32>>,
+    /// Whether the completion is a text that the prover chose, instead of the model's answer.
+    pub is_scored: bool,
 }
 
 /// The token ids of an accepted proof.
@@ -209,6 +211,7 @@ impl Checker<'_> {
         let input = ProvedSequence {
             prompt: Some(ids.to_vec()),
             completion: None,
+            is_scored: false,
         };
         Ok(self.decode(&input))
     }
@@ -238,7 +241,10 @@ impl Checker<'_> {
                 .completion
                 .as_ref()
                 .ok_or(Mismatch::Hidden("completion"))?;
-            if !self.completion_matches(self.context(sequence), ids, text) {
+            let context = self.context(sequence);
+            if !self.completion_matches(context, ids, text)
+                || (sequence.is_scored && !self.has_usual_tokens(context, ids))
+            {
                 return Err(Mismatch::Completion.into());
             }
         }
@@ -270,6 +276,17 @@ impl Checker<'_> {
                 .detokenizer
                 .completion_matches(context, ids, &self.eos_ids, text),
         }
+    }
+
+    /// Returns whether a scored text has the tokens that it normally gets. Other tokens, or an end
+    /// token that the caller did not require, would make it look less likely.
+    fn has_usual_tokens(&self, context: &[u32], ids: &[u32]) -> bool {
+        let text_ids = self.detokenizer.without_eos(ids, &self.eos_ids);
+        (text_ids == ids || self.expected.ended)
+            && self
+                .detokenizer
+                .decode_continuation(context, text_ids)
+                .exact
     }
 
     fn expects_prompt(&self) -> bool {

@@ -140,6 +140,8 @@ class Accepted:
     """Ways in which the prover could have influenced the answer. Show them with the result."""
     scores: list[Score] = field(default_factory=list)
     """Decoders only: how each completion compares with the model's own choices."""
+    scored: list[int] = field(default_factory=list)
+    """The sequences, counted from 0, that were accepted although they are not the model's answers."""
     texts: list[Texts] = field(default_factory=list)
     """With `files`: the texts of each sequence."""
     token_texts: dict[int, str] = field(default_factory=dict)
@@ -267,6 +269,7 @@ def _check_texts(verdict: dict[str, Any], registration: bytes, files: Files, exp
         "files": [{"name": name, "bytes": len(content)} for name, content in contents.items()],
         "ids": verdict["ids"],
         "sequences": verdict["sequences"],
+        "scored": verdict["scored"],
         "expected": expected,
         "named_ids": sorted(choices | {likely for token in tokens for likely, _ in token["top"]}),
         "time": int(time.time()),
