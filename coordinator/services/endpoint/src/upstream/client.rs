@@ -4,7 +4,7 @@
 //! environment are ignored, and the key is removed from every message that is quoted.
 
 use super::UpstreamError;
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use reqwest::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -18,8 +18,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// All three engines close idle connections after five seconds, so older ones are not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for reading the end of a stream after its last token, which keeps the connection reusable.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a response or an event. Some repeat the prompt, which has at most 1 MiB.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// Number of characters of an upstream's message that are quoted.
@@ -103,8 +101,11 @@ impl Client {
 
     /// Posts a JSON document whose response is a stream of events.
     pub(super) async fn stream(&self, path: &str, body: &Value) -> Result<Events, UpstreamError> {
+        // llama.cpp closes the connection after a stream without saying so, which would fail the
+        // next request on it.
+        let request = self.post_request(path, body).header(CONNECTION, "close");
         Ok(Events {
-            response: self.send(self.post_request(path, body)).await?,
+            response: self.send(request).await?,
             buffer: Vec::new(),
             searched: 0,
         })
@@ -113,9 +114,8 @@ impl Client {
     /// Parses a response or an event. All three engines report a failure in the middle of a stream
     /// as an object with the key `error`.
     pub(super) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, UpstreamError> {
-        let malformed = |error: serde_json::Error| {
-            UpstreamError::Malformed(self.quote(&error.to_string()))
-        };
+        let malformed =
+            |error: serde_json::Error| UpstreamError::Malformed(self.quote(&error.to_string()));
         let value: Value = serde_json::from_slice(json).map_err(malformed)?;
         let Some(error) = value.get("error").filter(|error| !error.is_null()) else {
             return serde_json::from_value(value).map_err(malformed);
@@ -212,7 +212,10 @@ impl Events {
     /// Returns the data of the next event, or `None` at the end of the stream.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, UpstreamError> {
         loop {
-            let Some(offset) = self.buffer[self.searched..].iter().position(|&b| b == b'\n') else {
+            let Some(offset) = self.buffer[self.searched..]
+                .iter()
+                .position(|&b| b == b'\n')
+            else {
                 self.searched = self.buffer.len();
                 if read_chunk(&mut self.response, &mut self.buffer).await? {
                     continue;
@@ -227,12 +230,6 @@ impl Events {
                 None => {}
             }
         }
-    }
-
-    /// Discards the rest of the stream.
-    pub(super) async fn drain(mut self) {
-        let rest = async { while let Ok(Some(_)) = self.response.chunk().await {} };
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, rest).await;
     }
 }
 

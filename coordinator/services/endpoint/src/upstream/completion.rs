@@ -1,7 +1,6 @@
 //! Runs one completion on an upstream, and passes on a token only if the upstream's own counts
 //! show that it directly follows the ones before it.
 
-use super::client::Events;
 use super::{Connection, Engine, UpstreamError, llama_cpp, llama_cpp_sampling, sglang, vllm};
 use crate::engine::{Finish, Token};
 use obelysk_protocol::circuit::Sampling;
@@ -53,9 +52,8 @@ impl<'a> Completion<'a> {
     }
 
     /// Generates until an end token or the token limit. An upstream that stops earlier, for
-    /// example at a token that only it takes for an end, is asked to continue. Returns the rest of
-    /// the last stream, if there is one.
-    pub(super) async fn run(mut self) -> Result<Option<Events>, UpstreamError> {
+    /// example at a token that only it takes for an end, is asked to continue.
+    pub(super) async fn run(mut self) -> Result<(), UpstreamError> {
         let is_llama_cpp = self.upstream.engine == Engine::LlamaCpp;
         let mut stream_skips_ids = false;
         while self.remaining > 0 {
@@ -69,8 +67,7 @@ impl<'a> Completion<'a> {
                 self.accept(known_tokens, progress)?;
             } else {
                 match self.stream(noise).await {
-                    Ok(events) if self.remaining == 0 => return Ok(Some(events)),
-                    Ok(_) => {}
+                    Ok(()) => {}
                     // llama.cpp streams no event for a token that ends inside a character.
                     Err(UpstreamError::MissingIds { .. }) if is_llama_cpp => {
                         stream_skips_ids = true;
@@ -84,7 +81,7 @@ impl<'a> Completion<'a> {
                 return Err(UpstreamError::Interrupted(reason));
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Returns the noise on the next token's logits, or `None` for greedy decoding.
@@ -102,7 +99,7 @@ impl<'a> Completion<'a> {
     }
 
     /// Streams one request, until the upstream or the completion ends.
-    async fn stream(&mut self, noise: Option<Noise>) -> Result<Events, UpstreamError> {
+    async fn stream(&mut self, noise: Option<Noise>) -> Result<(), UpstreamError> {
         let upstream = self.upstream;
         let client = &upstream.client;
         let prompt_tokens = self.ids.len();
@@ -124,7 +121,7 @@ impl<'a> Completion<'a> {
             let is_final = progress.is_final;
             self.accept(prompt_tokens, progress)?;
             if is_final || self.remaining == 0 {
-                return Ok(events);
+                return Ok(());
             }
         }
     }

@@ -178,13 +178,8 @@ impl Upstream {
                 outcome = completion.run() => outcome,
                 () = tokens.closed() => return,
             };
-            match outcome {
-                Ok(None) => {}
-                Ok(Some(events)) => {
-                    drop(tokens);
-                    events.drain().await;
-                }
-                Err(error) => drop(tokens.send(Err(error))),
+            if let Err(error) = outcome {
+                let _ = tokens.send(Err(error));
             }
         });
         receiver
