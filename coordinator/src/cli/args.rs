@@ -359,7 +359,8 @@ pub enum ModelCommand {
     /// Check that a registration matches a published model: same weights, tokenizer and chat
     /// template.
     Check(super::model_check::CheckArgs),
-    /// Measure how far a llama.cpp, vLLM or SGLang server is from a registered model, and suggest a tolerance for its answers.
+    /// Measure how far a llama.cpp, vLLM or SGLang server is from a registered model, and suggest a
+    /// tolerance for its answers.
     Calibrate(super::endpoint::calibrate::CalibrateArgs),
     /// Re-register a model with hidden weights that has reached its limit of proofs; gives a new
     /// model id and a link file that proves the weights are unchanged.

@@ -175,7 +175,13 @@ impl Completer {
 
     /// Whether top-k and top-p can be applied, which only the CPU's generator does.
     pub(crate) const fn can_truncate(&self) -> bool {
-        matches!(self.location, Location::Thread { is_on_cpu: true, .. })
+        matches!(
+            self.location,
+            Location::Thread {
+                is_on_cpu: true,
+                ..
+            }
+        )
     }
 
     /// Generates up to `max_tokens` tokens after a prompt, greedily or by sampling. `truncation`

@@ -70,7 +70,8 @@ impl Model {
         offload: Option<Offload<'static>>,
     ) -> Self {
         let descriptor = &served.registered.descriptor;
-        // The limit is the smallest of the server's, the descriptor's, the embedding settings' and the upstream's limits.
+        // The limit is the smallest of the server's, the descriptor's, the embedding settings' and
+        // the upstream's limits.
         let max_tokens = max_tokens
             .min(descriptor.max_tokens())
             .min(descriptor.positions() as usize)

@@ -1,8 +1,8 @@
 //! Handles inference requests: finds the model, checks capacity, runs inference and builds the
 //! response.
 
-use crate::adapter::Adapter;
 use crate::abilities::Abilities;
+use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
 use crate::answers::{AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation};
 use crate::config::{EndpointConfig, Prove, Sampling};

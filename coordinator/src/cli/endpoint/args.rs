@@ -393,7 +393,8 @@ pub struct AuditArgs {
     /// Existing proof to reuse; the answers that it covers are not proved again. Can be repeated.
     #[arg(long, value_name = "FILE", requires = "prove")]
     pub proof: Vec<PathBuf>,
-    /// The auditor's tolerance for answers that an upstream served, in nats. The report's proofs do not depend on it [default: only exact answers pass].
+    /// The auditor's tolerance for answers that an upstream served, in nats. The report's proofs do
+    /// not depend on it [default: only exact answers pass].
     #[arg(long, value_name = "NATS", allow_negative_numbers = true)]
     pub tolerance: Option<Tolerance>,
     /// Options that decide which sampled answers pass.
@@ -504,7 +505,9 @@ pub struct CheckArgs {
     /// Minimum number of answers that the sample must contain.
     #[arg(long, value_name = "ANSWERS", default_value_t = 459)]
     pub sample: u64,
-    /// Pass answers that an upstream served if no token is more than this many nats from the model's choice, and the mean gap is small: 0.25 suits F16 weights, 0.5 BF16, and 1 weights of 8 bits [default: only exact answers pass].
+    /// Pass answers that an upstream served if no token is more than this many nats from the
+    /// model's choice, and the mean gap is small: 0.25 suits F16 weights, 0.5 BF16, and 1 weights
+    /// of 8 bits [default: only exact answers pass].
     #[arg(long, value_name = "NATS", allow_negative_numbers = true)]
     pub tolerance: Option<Tolerance>,
     /// Options that decide which sampled answers pass.

@@ -77,7 +77,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "listen port tls-cert tls-key behind-proxy origin",
             ),
             ("Generation", "sampling hidden-sampling max-tokens"),
-            ("Upstream engine", "upstream upstream-engine upstream-model upstream-key-file"),
+            (
+                "Upstream engine",
+                "upstream upstream-engine upstream-model upstream-key-file",
+            ),
             DEVICE,
             ("Proving", "prove batch-wait nodes"),
             CLUSTER,

@@ -65,12 +65,15 @@ pub enum AnswerError {
 
 fn describe_gaps(tolerance: Tolerance, least: Option<Tolerance>) -> String {
     match least {
-        None => "its tokens are so far from the model's choices that no tolerance admits them".to_owned(),
+        None => "its tokens are so far from the model's choices that no tolerance admits them"
+            .to_owned(),
         Some(least) if tolerance == Tolerance::EXACT => format!(
-            "another engine served it, and it differs from the model's own answer: it needs --tolerance {least} or more"
+            "another engine served it, and it differs from the model's own answer: it needs \
+             --tolerance {least} or more"
         ),
         Some(least) => format!(
-            "its tokens are too far from the model's choices: they need tolerance {least}, and {tolerance} is allowed"
+            "its tokens are too far from the model's choices: they need tolerance {least}, and \
+             {tolerance} is allowed"
         ),
     }
 }

@@ -24,8 +24,8 @@ pub use gaps::{CheckedReport, GapSummary};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
-use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, verify};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, verify};
 pub use page::{page, render, render_rejection};
 pub use requests::ClientRequests;
 pub use sample::{detectable_fraction, sample};
@@ -85,7 +85,8 @@ pub struct ReportEntry {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub erased: bool,
     /// Whether the operator's rerun of the model gave the same tokens; `None` if there was no
-    /// rerun. For an upstream's answer it is true if the gaps were within the operator's tolerance, and else `None`.
+    /// rerun. For an upstream's answer it is true if the gaps were within the operator's tolerance,
+    /// and else `None`.
     pub same: Option<bool>,
     /// Name of the proof file, in the report's folder, and the answer's index within that proof.
     pub proof: Option<(String, usize)>,
@@ -394,7 +395,10 @@ pub fn check_within(
         let verdict = verdict.as_ref().map_err(Clone::clone)?;
         check_proof_matches(verdict.accepted(), *index, &line, &body)?;
         if !is_embedding {
-            let score = verdict.scores().get(*index).ok_or(AnswerError::OtherAnswer)?;
+            let score = verdict
+                .scores()
+                .get(*index)
+                .ok_or(AnswerError::OtherAnswer)?;
             if decoding.upstream.is_some() {
                 scores.insert(number, score.clone());
             }
@@ -411,7 +415,11 @@ pub fn check_within(
             (number, finding)
         });
     let findings = findings.collect();
-    Ok(CheckedReport { findings, tolerance, scores })
+    Ok(CheckedReport {
+        findings,
+        tolerance,
+        scores,
+    })
 }
 
 /// Verifies that the entry is at `position` in the log. Returns the line, and the body unless it
@@ -441,7 +449,8 @@ fn verify_inclusion(
 
 fn verify_proof(bytes: &[u8], model: &Registered) -> Result<Verdict, AnswerError> {
     // Any sampling and any gaps are accepted here, because the caller judges each answer's own.
-    verify(model, bytes, &VerifyOptions::any_statement()).map_err(|error| AnswerError::InvalidProof(error.to_string()))
+    verify(model, bytes, &VerifyOptions::any_statement())
+        .map_err(|error| AnswerError::InvalidProof(error.to_string()))
 }
 
 /// Checks that the proof's sequence at `index` is the logged answer. Its gaps are not judged.

@@ -145,7 +145,9 @@ fn summary(report: &Report, assessment: &Assessment) -> String {
         );
     }
     if !assessment.passed() {
-        return "<strong>Each answer is within the tolerance, but their mean gap is not.</strong> The server probably ran a coarser copy of the model.".to_owned();
+        return "<strong>Each answer is within the tolerance, but their mean gap is not.</strong> \
+                The server probably ran a coarser copy of the model."
+            .to_owned();
     }
     let result = match (assessment.scope, assessment.relies_on_tolerance()) {
         (Scope::OperatorRerun, false) => "reproduced",
@@ -231,7 +233,11 @@ fn overview_table(report: &Report, assessment: &Assessment, lines: &[Line]) -> S
     ));
     rows.push(("Proved", count(|answer| answer.proved)));
     rows.push(("Failed", count(|answer| answer.failure.is_some())));
-    rows.extend(assessment.gaps.map(|gaps| ("Gaps, in nats", gaps.to_string())));
+    rows.extend(
+        assessment
+            .gaps
+            .map(|gaps| ("Gaps, in nats", gaps.to_string())),
+    );
     // `t` is the Unix time of an answer in milliseconds.
     let times = || lines.iter().map(|line| line.t / 1000);
     if let Some((first, last)) = times().min().zip(times().max()) {

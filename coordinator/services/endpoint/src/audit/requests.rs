@@ -5,8 +5,8 @@
 use super::error::{InvalidRequest, RequestsError};
 use super::seeds::SeedStatus;
 use super::texts::AuditedModel;
-use crate::fields::Fields;
 use crate::abilities::Abilities;
+use crate::fields::Fields;
 use crate::log::{Body, Kind, Line};
 use crate::request::{self, Prompt, Request};
 use crate::responses;
@@ -391,10 +391,10 @@ fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
             responses::to_chat_request(&mut fields, &|_| None)?;
         }
         request::read_for(kind, &fields.into_body(), false, |_| Abilities {
-        logit_fraction: Some(PERMISSIVE_FRACTION_BITS),
-        can_truncate: true,
-        can_score: true,
-        upstream: None,
+            logit_fraction: Some(PERMISSIVE_FRACTION_BITS),
+            can_truncate: true,
+            can_score: true,
+            upstream: None,
         })
     });
     Ok(

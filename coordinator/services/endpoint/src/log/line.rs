@@ -103,7 +103,8 @@ impl Answer {
 /// A line of `log.jsonl`. Digests are in hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// Version of the line and its body: 3 if the body has a [`super::Decoding`], else 2 if the answer's seed was derived, else 1.
+    /// Version of the line and its body: 3 if the body has a [`super::Decoding`], else 2 if the
+    /// answer's seed was derived, else 1.
     pub v: u8,
     /// Entry number, starting at 0.
     pub n: u64,

@@ -244,7 +244,8 @@ impl Log {
         answer: Answer,
         derivation: Option<Derivation>,
     ) -> std::io::Result<Entry> {
-        self.append_decoded(answer, derivation, Decoding::default()).await
+        self.append_decoded(answer, derivation, Decoding::default())
+            .await
     }
 
     /// As [`Self::append_with`], with the way in which the answer was decoded.
@@ -254,7 +255,11 @@ impl Log {
         derivation: Option<Derivation>,
         decoding: Decoding,
     ) -> std::io::Result<Entry> {
-        let record = Record { answer, derivation, decoding };
+        let record = Record {
+            answer,
+            derivation,
+            decoding,
+        };
         let (reply, receiver) = oneshot::channel();
         let answers = self.answers.clone();
         let closed = || std::io::Error::other("the log has been closed");

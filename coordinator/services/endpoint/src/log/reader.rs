@@ -172,10 +172,15 @@ pub fn bodies_with_decodings<'l>(
     lines: impl Iterator<Item = &'l Line>,
 ) -> Result<BTreeMap<u64, (Body, Decoding)>, LogError> {
     let parse = |line: &Line, text: &str| -> serde_json::Result<(Body, Decoding)> {
-        Ok((serde_json::from_str(text)?, Decoding::of_entry(line.v, text)?))
+        Ok((
+            serde_json::from_str(text)?,
+            Decoding::of_entry(line.v, text)?,
+        ))
     };
     let mut parsed = Vec::new();
-    for_each_body(folder, key, lines, |line, text| parsed.push((line.n, parse(line, text))))?;
+    for_each_body(folder, key, lines, |line, text| {
+        parsed.push((line.n, parse(line, text)))
+    })?;
     parsed
         .into_iter()
         .map(|(number, body)| Ok((number, body.map_err(|_| LogError::Body { number })?)))

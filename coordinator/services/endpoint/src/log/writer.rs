@@ -3,7 +3,8 @@
 
 use super::encryption::{DataKey, body_context};
 use super::line::{
-    Answer, Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash, leaf,
+    Answer, Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash,
+    leaf,
 };
 use super::{BODIES_FOLDER, BODIES_PER_FILE, CHAIN_FILE, Decoding, body_file};
 use crate::id::random;
@@ -160,13 +161,18 @@ impl Writer {
         let mut offset = self.bodies.length;
         let mut text = String::new();
         let mut entries = Vec::new();
-        for Record { answer, derivation, decoding } in answers {
+        for Record {
+            answer,
+            derivation,
+            decoding,
+        } in answers
+        {
             let extension = derivation
                 .clone()
                 .map(|seed_derivation| BodyExtension { seed_derivation });
             let version = if !decoding.is_plain() {
- VERSION_DECODING
- } else if extension.is_some() {
+                VERSION_DECODING
+            } else if extension.is_some() {
                 VERSION_DERIVED_SEED
             } else {
                 VERSION

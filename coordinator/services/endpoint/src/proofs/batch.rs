@@ -5,8 +5,8 @@ use crate::id::ProofId;
 use crate::log::Decoding;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured};
 use obelysk_protocol::circuit::Sequence;
-use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Digest;
 use std::time::{Duration, Instant};
 
@@ -72,7 +72,8 @@ impl QueuedAnswer {
             return self;
         }
         let mut hash = blake3::Hasher::new();
-        hash.update(&self.digest).update(format!("{decoding:?}").as_bytes());
+        hash.update(&self.digest)
+            .update(format!("{decoding:?}").as_bytes());
         Self {
             digest: hash.finalize().into(),
             sequence: decoding.proved_sequence(self.sequence),
@@ -105,7 +106,9 @@ impl QueuedAnswer {
         self.ids.len() - usize::from(self.has_completion())
     }
 
-    /// Whether this answer may share a proof with `first`. Retries and embeddings never do. Nor do answers with different decodings, because the options that verify one would reject the other.
+    /// Whether this answer may share a proof with `first`. Retries and embeddings never do. Nor do
+    /// answers with different decodings, because the options that verify one would reject the
+    /// other.
     fn can_join(&self, first: &Self) -> bool {
         self.failed_attempts == 0
             && first.failed_attempts == 0
@@ -143,7 +146,10 @@ impl Batch {
     /// for plain answers of Obelysk's own engine.
     #[must_use]
     pub fn lists(&self) -> Vec<SequenceLists> {
-        self.measured.iter().map(|measured| measured.lists.clone()).collect()
+        self.measured
+            .iter()
+            .map(|measured| measured.lists.clone())
+            .collect()
     }
 
     /// Returns the completions that must be measured before proving.

@@ -253,13 +253,10 @@ impl Proofs {
             let state = states.remove(&line.n).unwrap_or(State::NotRequested);
             if let Some((body, decoding)) = bodies.get(&line.n) {
                 let owner = batch::batch_owner(&line.key, &body.user);
-                inner.waiting.push(QueuedAnswer::new(
-                    id,
-                    owner,
-                    model,
-                    body.ids.clone(),
-                    line.sequence(),
-                ).with_decoding(decoding.clone()));
+                inner.waiting.push(
+                    QueuedAnswer::new(id, owner, model, body.ids.clone(), line.sequence())
+                        .with_decoding(decoding.clone()),
+                );
             }
             let key = inner.intern_key(&line.key);
             inner.records.insert(
@@ -364,7 +361,9 @@ impl Proofs {
                 State::NotRequested
             };
             let owner = batch::batch_owner(&record.key, user);
-            let queued = prove.then(|| QueuedAnswer::new(id, owner, record.model, ids, sequence).with_decoding(decoding));
+            let queued = prove.then(|| {
+                QueuedAnswer::new(id, owner, record.model, ids, sequence).with_decoding(decoding)
+            });
             inner.waiting.extend(queued);
         }
         drop(inner);

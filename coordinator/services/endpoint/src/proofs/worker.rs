@@ -152,7 +152,8 @@ fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
         if batch.decoding.upstream.is_some() && !batch.decoding.scores_prompt && !is_usual {
             tracing::warn!(
                 largest_gap = measured.score.largest_gap(),
-                "an answer fails at tolerance {MAX_USUAL_TOLERANCE}: check the upstream's weights with `obelysk model calibrate`"
+                "an answer fails at tolerance {MAX_USUAL_TOLERANCE}: check the upstream's weights \
+                 with `obelysk model calibrate`"
             );
         }
         batch.measured.push(measured);
@@ -162,8 +163,12 @@ fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
 
 /// Verifies a proof from an untrusted prover, and checks that it covers exactly this batch.
 fn verify_batch_proof(model: &Model, batch: &Batch, proof: Vec<u8>) -> Result<Vec<u8>, ProveError> {
-    let verdict = verify(&model.about.registered, &proof, &VerifyOptions::any_statement())
-        .map_err(|error| ProveError::Failed(error.to_string()))?;
+    let verdict = verify(
+        &model.about.registered,
+        &proof,
+        &VerifyOptions::any_statement(),
+    )
+    .map_err(|error| ProveError::Failed(error.to_string()))?;
     let accepted = verdict.accepted();
     let is_plain = |score: &CompletionScore| {
         score.is_exact() && score.truncation().is_none() && score.logprob().is_none()
@@ -174,7 +179,8 @@ fn verify_batch_proof(model: &Model, batch: &Batch, proof: Vec<u8>) -> Result<Ve
         let expected = batch.measured.iter().map(|measured| &measured.score);
         verdict.scores().iter().eq(expected)
     };
-    if (&accepted.ids, &accepted.sequences) == (&batch.ids, &batch.sequences) && has_expected_scores {
+    if (&accepted.ids, &accepted.sequences) == (&batch.ids, &batch.sequences) && has_expected_scores
+    {
         Ok(proof)
     } else {
         Err(ProveError::Failed(

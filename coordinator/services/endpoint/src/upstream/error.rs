@@ -52,7 +52,9 @@ pub enum UpstreamError {
     #[error("the upstream broke off its answer: {0}")]
     Interrupted(String),
     /// A response does not have the form that the engine uses.
-    #[error("the upstream's response is unusable: {0}; check --upstream-engine, or update the engine")]
+    #[error(
+        "the upstream's response is unusable: {0}; check --upstream-engine, or update the engine"
+    )]
     Malformed(String),
     /// The upstream does not name a known engine.
     #[error(

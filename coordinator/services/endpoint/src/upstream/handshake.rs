@@ -70,7 +70,9 @@ async fn identify(
         model_name: card.id,
         model,
         // llama.cpp and SGLang keep one position of their context free.
-        max_tokens: context.filter(|&tokens| tokens > 2).map(|tokens| tokens - 1),
+        max_tokens: context
+            .filter(|&tokens| tokens > 2)
+            .map(|tokens| tokens - 1),
         can_sample: false,
         plain_token: plain_token.unwrap_or_default(),
     };

@@ -73,7 +73,9 @@ pub(super) async fn sample(
     body["logit_bias"] = finalists.iter().map(bias).collect();
     match ask(upstream, ids, &body).await?.tokens[..] {
         [id] if finalists.contains(&id) => Ok(id),
-        _ => Err(UpstreamError::Malformed("it ignores `logit_bias`".to_owned())),
+        _ => Err(UpstreamError::Malformed(
+            "it ignores `logit_bias`".to_owned(),
+        )),
     }
 }
 

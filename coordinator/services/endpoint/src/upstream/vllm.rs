@@ -42,7 +42,9 @@ impl Chunk {
             None => (Vec::new(), None),
         };
         if matches!(finish_reason.as_deref(), Some("abort" | "error")) {
-            return Err(UpstreamError::Interrupted("it aborted the request".to_owned()));
+            return Err(UpstreamError::Interrupted(
+                "it aborted the request".to_owned(),
+            ));
         }
         Ok(Progress {
             ids,

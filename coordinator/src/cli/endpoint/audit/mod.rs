@@ -20,7 +20,9 @@ use crate::cli::output::{Out, hex};
 use crate::cli::secrets::loaded;
 use crate::cli::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 pub use assess::Assessor;
-use obelysk_endpoint::audit::{Report, Scope, check_within, folder_reader, render, sample_log_with_key};
+use obelysk_endpoint::audit::{
+    Report, Scope, check_within, folder_reader, render, sample_log_with_key,
+};
 use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_node::ModelFolder;
 use private::ReportEncryption;
@@ -272,7 +274,8 @@ fn build_report(
         }
     }
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
-    let mut checked = check_within(&report, &folder_reader(proof_dir), &registered, tolerance).map_err(Failure::input)?;
+    let mut checked = check_within(&report, &folder_reader(proof_dir), &registered, tolerance)
+        .map_err(Failure::input)?;
     for (number, score) in rerun_scores {
         checked.add_rerun(number, score);
     }
