@@ -48,10 +48,9 @@ impl AddAssign for Operations {
     }
 }
 
-/// Extension products per LogUp fraction. The lowest layer has one gate per two fractions, with
-/// numerators in the base field: 1 product to build a gate and 6 in its sumcheck. All other layers
-/// together have as many gates again, with 3 and 11 products.
-const PRODUCTS_PER_FRACTION: f64 = (1.0 + 6.0 + 3.0 + 11.0) / 2.0;
+/// Extension products per LogUp fraction of a one-entry lookup, at 16 integer products each: 37 of
+/// those build the tree, 76 are in the sumchecks of its inner layers, and 29 in that of its leaves.
+const PRODUCTS_PER_FRACTION: f64 = (37.0 + 76.0 + 29.0) / 16.0;
 /// Coordinates of an extension element, and so base products per product with a cell.
 const DEGREE: f64 = 4.0;
 /// Bytes of a committed cell.

@@ -254,6 +254,7 @@ fn spawn_node(
         .arg("--home")
         .arg(home.root())
         .args(["node", "join", "--tied"]);
+    command.env_remove(super::endpoint::upstream::KEY_VARIABLE);
     // Pass the token in the environment, because arguments are visible to all users.
     command.env(super::join_token::TOKEN_VARIABLE, token.to_line().as_str());
     command.args([

@@ -34,7 +34,7 @@ class TurnView {
   }
 
   #show(verdict) {
-    const note = this.turn.stopped ? "The answer was stopped." : verdict.note;
+    const note = this.turn.stopped ? (this.turn.brokenOff ? "The server broke off this answer." : "The answer was stopped.") : verdict.note;
     this.exchange.show(verdict.spans ?? [{ text: this.turn.text }], note);
     const save = () => download(`${this.turn.proofId}.obk`, this.#proof.bytes);
     this.#badge.show(verdict, ...(this.#proof ? [element("button", { className: "quiet", onclick: save }, "Download proof")] : []));
@@ -142,6 +142,7 @@ export async function ask(model, question, temperature, signal) {
     await receive(view, signal);
   } catch (error) {
     turn.stopped = true;
+    turn.brokenOff = !signal.aborted;
     if (!signal.aborted) showError(error);
   }
   exchange.text.ariaBusy = "false";

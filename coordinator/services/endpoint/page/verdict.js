@@ -41,6 +41,10 @@ export async function judgeTurn(verify, turn, sequence, tolerance) {
     : `Each token is the model's first choice for ${input}, or within your tolerance of it. The others are marked.`;
   const seedCheck = turn.sampling && seed === undefined ? [uncheckedSeed(turn, accepted.modelId, index)] : [];
   const facts = [...answer.facts, ...seedCheck, ...proofFacts(accepted)];
+  if (seedCheck.length) {
+    const doubt = "The server could have tried many seeds and chosen this answer.";
+    return { tone: "caution", label: "Valid proof, seed not checked", summary: doubt, facts, spans: answer.spans, note: answer.note };
+  }
   return { ...acceptance(accepted, answer.exact, tolerance), summary, facts, spans: answer.spans, note: turn.stopped ? undefined : answer.note };
 }
 
@@ -50,6 +54,7 @@ export async function judgeFile(verify, tolerance) {
   const result = await verify(options);
   // A text that is not the model's answer may still come with proved log-probabilities.
   const { accepted } = result.inexact ? await verify({ ...options, scored: true }) : result;
+  if (!accepted && result.reason.includes("another top-k or top-p")) return unverified(`${result.reason}: check it with obelysk verify`);
   if (!accepted) return refusal(result);
   if (accepted.sequences.length === 0) {
     const summary = "The proof states the model's embedding of the text below.";
@@ -128,7 +133,6 @@ function describeSequence({ texts, scores, sequences, sampling, tokenTexts }, in
       { name: "Not first choice", value: differences.join("\n") },
     );
   }
-  if (score.topK !== null) facts.push({ name: "Candidates", value: `top-k ${score.topK}, top-p ${score.topP}` });
   if (score.perplexity !== null) facts.push({ name: "Perplexity", value: score.perplexity.toFixed(3) });
   return { exact: score.exact, spans, facts, note: completion === null ? "The proof hides the answer." : END_NOTES[end] };
 }

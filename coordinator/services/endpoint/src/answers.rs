@@ -218,14 +218,7 @@ impl Generation {
         let outcome = self.complete(answer_index, sender).await;
         let finish = self.answer.finish;
         let tokens = self.answer.ids.len() - self.answer.prompt_tokens;
-        let outcome = match outcome {
-            Ok(ids) if finish != CANCELLED => {
-                logprobs::of_answer(&self.model, &self.answer, &self.decoding)
-                    .await
-                    .map(|logprobs| (ids, logprobs))
-            }
-            outcome => outcome.map(|ids| (ids, Value::Null)),
-        };
+        let (answer, decoding) = (self.answer.clone(), self.decoding.clone());
         let is_complete = outcome.is_ok() && finish != CANCELLED;
         // An answer is logged if the client receives any of it.
         let recorded = if is_complete {
@@ -244,14 +237,19 @@ impl Generation {
             }
             Ok(())
         };
-        let chunk = recorded
-            .and(outcome)
-            .map_or_else(Chunk::Failed, |(ids, logprobs)| Chunk::End {
-                finish,
-                ids,
-                tokens,
-                logprobs,
-            });
+        // A stream has delivered its text by now, so it is logged before this slow step.
+        let outcome = match recorded.and(outcome) {
+            Ok(ids) if is_complete => logprobs::of_answer(&self.model, &answer, &decoding)
+                .await
+                .map(|logprobs| (ids, logprobs)),
+            outcome => outcome.map(|ids| (ids, Value::Null)),
+        };
+        let chunk = outcome.map_or_else(Chunk::Failed, |(ids, logprobs)| Chunk::End {
+            finish,
+            ids,
+            tokens,
+            logprobs,
+        });
         // A failed send is harmless: the answer of a disconnected client is still in the log.
         let _ = tokio::time::timeout(STALL_TIMEOUT, sender.send((answer_index, chunk))).await;
     }
@@ -287,6 +285,16 @@ impl Generation {
             if self.answer.ids.len() == self.answer.prompt_tokens {
                 // Only the first report of a request is read, so a full channel is no loss.
                 let _ = self.started.try_send(token.clone().map(drop));
+            }
+            // Text that was held back as a possible stop sequence belongs to delivered tokens.
+            if token.is_err()
+                && let text = self.stop_matcher.flush()
+                && !text.is_empty()
+            {
+                self.answer.text += &text;
+                let ids = std::mem::take(&mut ids);
+                let held_back = sender.send((answer_index, Chunk::Text { text, ids }));
+                let _ = tokio::time::timeout(STALL_TIMEOUT, held_back).await;
             }
             let Token { id, end } = token.inspect_err(|_| {
                 // The log and the proof must not have tokens that the client never receives.

@@ -300,6 +300,13 @@ fn assess_answer(
         }
         answer.prompt_match = model.match_prompt(&line, &body, &decoded);
         answer.ending = (line.kind != Kind::Embedding).then_some(decoded.ending);
+        // Tokens after the end would dilute the mean gap.
+        let is_served = entry.decoding().is_some_and(|d| d.upstream.is_some());
+        if is_served && decoded.ending == Ending::ContinuesAfterEnd {
+            answer.failure.get_or_insert_with(|| {
+                "the tokens go on after an end-of-sequence token".to_owned()
+            });
+        }
         answer.decoded = proved.then_some(decoded);
     }
     let derivation = logged_derivation(entry, &line).ok().flatten();

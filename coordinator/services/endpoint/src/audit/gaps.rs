@@ -43,7 +43,33 @@ pub struct GapSummary {
 impl GapSummary {
     /// Sums up the gaps of answers, or returns `None` if they have no tokens. Together they have
     /// the allowance of one answer of their total length.
+    ///
+    /// The same holds for the shortest k answers, whatever k is, so that a long exact answer cannot
+    /// dilute the others. If such a group fails, the summary is that of the largest one.
     pub fn new<'s>(
+        scores: impl Iterator<Item = &'s CompletionScore> + Clone,
+        tolerance: Tolerance,
+    ) -> Option<Self> {
+        let mut by_length: Vec<_> = scores.collect();
+        by_length.sort_by_key(|score| score.tokens().len());
+        let (mut tokens, mut sum) = (0, 0.0);
+        let mut group = by_length.len();
+        for (score, count) in by_length.iter().zip(1..) {
+            tokens += score.tokens().len();
+            sum += score.gap_sum();
+            let length = score.tokens().len();
+            // Answers of equal length have no order, so a group has all of them or none.
+            let ends_group = by_length
+                .get(count)
+                .is_none_or(|next| next.tokens().len() > length);
+            if ends_group && sum > tolerance.allowed_sum(tokens) {
+                group = count;
+            }
+        }
+        Self::of_group(by_length[..group].iter().copied(), tolerance)
+    }
+
+    fn of_group<'s>(
         scores: impl Iterator<Item = &'s CompletionScore> + Clone,
         tolerance: Tolerance,
     ) -> Option<Self> {

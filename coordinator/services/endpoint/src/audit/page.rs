@@ -233,11 +233,8 @@ fn overview_table(report: &Report, assessment: &Assessment, lines: &[Line]) -> S
     ));
     rows.push(("Proved", count(|answer| answer.proved)));
     rows.push(("Failed", count(|answer| answer.failure.is_some())));
-    rows.extend(
-        assessment
-            .gaps
-            .map(|gaps| ("Gaps, in nats", gaps.to_string())),
-    );
+    let gaps = assessment.gaps.filter(|_| !report.is_sealed());
+    rows.extend(gaps.map(|gaps| ("Gaps, in nats", gaps.to_string())));
     // `t` is the Unix time of an answer in milliseconds.
     let times = || lines.iter().map(|line| line.t / 1000);
     if let Some((first, last)) = times().min().zip(times().max()) {
