@@ -127,6 +127,8 @@ fn suggest(scores: &[CompletionScore]) -> Option<Tolerance> {
                 MARGIN * gaps.largest <= gaps.tolerance && MARGIN * gaps.mean <= gaps.allowed_mean
             })
         };
-        scores.chunks(1).all(has_margin) && has_margin(scores)
+        scores.iter().all(|score| tolerance.admits(score))
+            && scores.chunks(1).all(has_margin)
+            && has_margin(scores)
     })
 }
