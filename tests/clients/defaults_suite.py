@@ -113,7 +113,9 @@ class OpenAI(unittest.TestCase):
             with self.subTest(name), self.assertRaises(openai.BadRequestError) as caught:
                 CLIENT.chat.completions.create(model="pocket", messages=MESSAGES, **more)
             self.assertEqual(caught.exception.param, name)
-        answer = CLIENT.chat.completions.create(model="pocket", messages=MESSAGES, tools=CHAT_TOOLS, tool_choice="none", max_tokens=1)
+        answer = CLIENT.chat.completions.create(
+            model="pocket", messages=MESSAGES, tools=CHAT_TOOLS, tool_choice="none", max_tokens=1
+        )
         self.assertEqual(answer.obelysk["ignored"], ["tools"])
 
 

@@ -1,7 +1,8 @@
 """Measures served answers of SmolLM2-135M-Instruct: python3 tests/served/measure.py OBELYSK.
 
-The files next to this one have greedy replies of llama.cpp with F16, Q8_0 and Q4_K_M weights. float32.json has the
-log-probabilities of the F16 replies' tokens under a float32 forward pass. The model must be registered as `smollm2`.
+The files next to this one have greedy replies of llama.cpp with F16, Q8_0 and Q4_K_M weights; those of q4-256.jsonl
+have 256 tokens. float32.json has the log-probabilities of the F16 replies' tokens under a float32 forward pass.
+The model must be registered as `smollm2`.
 """
 
 import argparse
@@ -61,7 +62,7 @@ def print_gaps(name: str, scores: list[Json]) -> None:
 
 
 def measure_gaps(cli: Cli) -> None:
-    scores = {engine: cli.on_batch("score", read_replies(engine))["scores"] for engine in ["f16", "q8", "q4"]}
+    scores = {engine: cli.on_batch("score", read_replies(engine))["scores"] for engine in ["f16", "q8", "q4", "q4-256"]}
     for engine, engine_scores in scores.items():
         print_gaps(engine, engine_scores)
     changed = read_replies("f16")[:4]

@@ -54,6 +54,16 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         ],
     ),
     (
+        &["score"],
+        &[
+            (
+                "Input",
+                "text text-file prompt continuation batch chat system",
+            ),
+            DEVICE,
+        ],
+    ),
+    (
         &["run"],
         &[
             ("Model", "model preset hf-model name"),
@@ -134,6 +144,13 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "give-up-after exit-when-idle preempt-hook preempt-grace",
             ),
         ],
+    ),
+    (
+        &["bench generate"],
+        &[(
+            "Comparison with llama.cpp",
+            "peer peer-model peer-build runs",
+        )],
     ),
     (&["node doctor"], &[("GPUs", "device full report")]),
     (
