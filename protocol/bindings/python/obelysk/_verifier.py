@@ -231,7 +231,9 @@ def verify(
     verdict = _call("obelysk_verify_with_options", registration, proof, options)
     if files is not None:
         verdict |= _check_texts(verdict, registration, files, expected)
-    return Accepted(**_statement(verdict) | {"scores": [_score(score) for score in verdict["scores"]]})
+    fields = _statement(verdict)
+    fields["scores"] = [_score(score) for score in verdict["scores"]]
+    return Accepted(**fields)
 
 
 def inspect(proof: Bytes) -> Header:
@@ -284,7 +286,8 @@ def _check_texts(verdict: dict[str, Any], registration: bytes, files: Files, exp
 
 def _score(score: dict[str, Any]) -> Score:
     tokens = [TokenScore(**token | {"top": [TokenLogprob(*likely) for likely in token["top"]]}) for token in score["tokens"]]
-    return Score(**score | {"tokens": tokens})
+    fields: dict[str, Any] = {**score, "tokens": tokens}
+    return Score(**fields)
 
 
 def _bytes(given: Bytes) -> bytes:
