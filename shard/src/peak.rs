@@ -1,8 +1,9 @@
-//! Bounds proving time from below, independently of the prover's kernels.
+//! Estimates the least time that the proving algorithms can take on this machine.
 //!
 //! [`count`] derives from a circuit how many primitive operations each phase needs, and [`measure`]
 //! finds the rate at which one core executes each primitive alone, on operands in its first-level
-//! cache. Counts leave out additions, copies and anything that a better kernel might avoid.
+//! cache. Counts leave out additions and copies. They follow the algorithms in use, so a better
+//! algorithm could need fewer.
 
 use crate::ceilings::{Clock, best_rate, measure_memory_read, measure_products, sample_m31};
 use crate::packed::blake2s::{Word, compress};

@@ -8,7 +8,7 @@ use crate::model::Model;
 use obelysk_protocol::circuit::lists::{Truncation, check_logprobs, check_model};
 use serde_json::Value;
 
-/// What this server can do with one model.
+/// The features that this server supports for one model.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Abilities {
     /// The fraction bits of its logits, if the server samples from it.

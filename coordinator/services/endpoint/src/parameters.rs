@@ -30,7 +30,7 @@ enum Schema {
     Word(&'static [&'static str]),
 }
 
-/// What happens to a parameter that the server has not obeyed.
+/// The handling of a parameter that the server does not support.
 #[derive(Clone, Copy)]
 pub enum Fallback {
     /// It cannot change the answer, so it is dropped.
@@ -50,7 +50,7 @@ pub struct Parameter {
     schema: Schema,
     /// The values, as JSON, with which the parameter has no effect.
     neutral_values: &'static [&'static str],
-    /// What happens to any other value, unless the server obeys it.
+    /// The handling of any other value, unless the server supports it.
     pub fallback: Fallback,
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::mpsc::UnboundedSender;
 /// requests, and more would make the text arrive in bursts.
 const PIECE_TOKENS: usize = 8;
 
-/// What one event of a stream, or one whole response, says about a request.
+/// The parsed content of one stream event, or of one whole response.
 pub(super) struct Progress {
     /// The ids that it adds.
     pub ids: Vec<u32>,

@@ -16,11 +16,11 @@ const PROBE_TEXT: &str = "The quick brown fox measured 1234 extraordinary neighb
 /// The response to `GET /v1/models`.
 #[derive(Deserialize)]
 struct ModelList {
-    data: Vec<ModelCard>,
+    data: Vec<ModelEntry>,
 }
 
 #[derive(Deserialize)]
-struct ModelCard {
+struct ModelEntry {
     id: String,
     owned_by: Option<String>,
     /// The context length of vLLM and SGLang.
@@ -54,20 +54,22 @@ async fn identify(
 ) -> Result<Connection, UpstreamError> {
     let client = Client::new(&options.url, options.key.as_deref())?;
     let list: ModelList = client.get("/v1/models").await?;
-    let card = choose_model(&client, list.data, options.model.as_deref())?;
-    let engine = match (options.engine, card.owned_by.as_deref()) {
+    let entry = choose_model(&client, list.data, options.model.as_deref())?;
+    let engine = match (options.engine, entry.owned_by.as_deref()) {
         (Some(engine), _) => engine,
         (None, Some("llamacpp")) => Engine::LlamaCpp,
         (None, Some("vllm")) => Engine::Vllm,
         (None, Some("sglang")) => Engine::Sglang,
         (None, _) => return Err(UpstreamError::UnknownEngine),
     };
-    let context = card.max_model_len.or(card.meta.and_then(|meta| meta.n_ctx));
+    let context = entry
+        .max_model_len
+        .or(entry.meta.and_then(|meta| meta.n_ctx));
     let plain_token = tokenizer.encode_plain("a").unwrap_or_default().pop();
     let mut connection = Connection {
         client,
         engine,
-        model_name: card.id,
+        model_name: entry.id,
         model,
         // llama.cpp and SGLang keep one position of their context free.
         max_tokens: context
@@ -89,20 +91,23 @@ async fn identify(
 /// Returns the model with this name, or the only one if no name is given.
 fn choose_model(
     client: &Client,
-    mut cards: Vec<ModelCard>,
+    mut entries: Vec<ModelEntry>,
     name: Option<&str>,
-) -> Result<ModelCard, UpstreamError> {
+) -> Result<ModelEntry, UpstreamError> {
     let index = match name {
-        Some(name) => cards.iter().position(|card| card.id == name),
-        None => (cards.len() == 1).then_some(0),
+        Some(name) => entries.iter().position(|entry| entry.id == name),
+        None => (entries.len() == 1).then_some(0),
     };
     if let Some(index) = index {
-        return Ok(cards.swap_remove(index));
+        return Ok(entries.swap_remove(index));
     }
-    if cards.is_empty() {
+    if entries.is_empty() {
         return Err(UpstreamError::Malformed("it lists no model".to_owned()));
     }
-    let names: Vec<String> = cards.iter().map(|card| format!("`{}`", card.id)).collect();
+    let names: Vec<String> = entries
+        .iter()
+        .map(|entry| format!("`{}`", entry.id))
+        .collect();
     Err(UpstreamError::ModelChoice(client.quote(&names.join(", "))))
 }
 
