@@ -14,6 +14,8 @@ pub struct Blake2s;
 pub const LEAF_PERSONAL: [u8; 8] = *b"obk:leaf";
 /// Personalisation of Merkle inner nodes.
 pub const NODE_PERSONAL: [u8; 8] = *b"obk:node";
+/// Personalisation of the leaves of joint trees, whose message is the concatenation of their parts.
+pub const JOINT_PERSONAL: [u8; 8] = *b"obk:join";
 
 impl Blake2s {
     /// Hashes `bytes` under a one-byte domain separator.
@@ -139,6 +141,18 @@ impl HashSuite for Blake2s {
             &LEAF_PERSONAL,
             &symbols.iter().map(bytes).collect::<Vec<_>>(),
         )
+    }
+
+    fn joint_leaf(parts: &[Digest]) -> Digest {
+        *blake2s_simd::Params::new()
+            .personal(&JOINT_PERSONAL)
+            .hash(parts.as_flattened())
+            .as_array()
+    }
+
+    fn joint_leaves(parts: &[&[Digest]]) -> Vec<Digest> {
+        let messages: Vec<&[u8]> = parts.iter().map(|parts| parts.as_flattened()).collect();
+        hash_many(&JOINT_PERSONAL, &messages)
     }
 
     fn nodes(children: &[[Digest; 2]]) -> Vec<Digest> {

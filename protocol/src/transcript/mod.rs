@@ -9,7 +9,7 @@ mod poseidon252;
 mod stitch;
 mod suite;
 
-pub use blake2s::{Blake2s, LEAF_PERSONAL, NODE_PERSONAL};
+pub use blake2s::{Blake2s, JOINT_PERSONAL, LEAF_PERSONAL, NODE_PERSONAL};
 pub use poseidon252::{Poseidon252, digest_of_large};
 pub use stitch::{ForkKind, Seed, fork};
 pub use suite::{Datum, Digest, ForkName, HashSuite};

@@ -173,6 +173,17 @@ impl HashSuite for Poseidon252 {
         hash(tag(domain::LEAF, "", symbols.len()), pack_symbols(symbols))
     }
 
+    fn packed_part(symbols: &[M31]) -> Digest {
+        debug_assert!(symbols.len() <= SYMBOLS_PER_FELT);
+        let packed = pack_symbols(symbols).next();
+        packed.unwrap_or(Felt::ZERO).to_bytes_be()
+    }
+
+    fn joint_leaf(parts: &[Digest]) -> Digest {
+        let felts = parts.iter().map(Felt::from_bytes_be);
+        hash(tag(domain::JOINT_LEAF, "", parts.len()), felts)
+    }
+
     /// Hashes with a single permutation whose capacity element is 2. The hash of a list ends in
     /// such a permutation only in case of a collision, so nodes need no tag.
     fn node(left: &Digest, right: &Digest) -> Digest {
@@ -301,6 +312,11 @@ mod tests {
             Felt::from(max_m31 - 8),
         ];
         assert_eq!(Poseidon252::leaf(&symbols), hash_felts(&expected));
+        let parts = [&symbols[..8], &symbols[8..]].map(Poseidon252::packed_part);
+        assert_eq!(
+            Poseidon252::joint_leaf(&parts),
+            hash_felts(&[tag(17, "", 2), expected[1], expected[2]])
+        );
     }
 
     #[test]

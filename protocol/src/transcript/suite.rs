@@ -31,6 +31,8 @@ pub(crate) mod domain {
     pub const LARGE: u8 = 12;
     /// Merkle leaves, in suites that have no personalisation field.
     pub const LEAF: u8 = 16;
+    /// Leaves of joint trees, in suites that have no personalisation field.
+    pub const JOINT_LEAF: u8 = 17;
 }
 
 /// The data that a transcript absorbs in one call.
@@ -116,6 +118,26 @@ pub trait HashSuite: Clone + Copy + Default + std::fmt::Debug + Send + Sync + 's
             .map(|[left, right]| Self::node(left, right))
             .collect()
     }
+    /// Packs at most 8 symbols into a part of a joint leaf, padded with zeros. The packing is
+    /// injective for a fixed number of symbols.
+    fn packed_part(symbols: &[M31]) -> Digest {
+        debug_assert!(symbols.len() <= 8);
+        let mut part = Digest::default();
+        for (bytes, symbol) in part.chunks_exact_mut(4).zip(symbols) {
+            bytes.copy_from_slice(&symbol.0.to_le_bytes());
+        }
+        part
+    }
+    /// Hashes a leaf of a joint tree, which holds one part per oracle. Its domain differs from
+    /// those of [`Self::leaf`] and [`Self::node`].
+    fn joint_leaf(parts: &[Digest]) -> Digest {
+        Self::absorb(&[0; 32], "joint leaf", Datum::Bytes(parts.as_flattened()))
+    }
+    /// Applies [`Self::joint_leaf`] to each leaf. A suite can override this to hash several
+    /// messages at once.
+    fn joint_leaves(parts: &[&[Digest]]) -> Vec<Digest> {
+        parts.iter().map(|p| Self::joint_leaf(p)).collect()
+    }
     /// Returns whether the bytes are the canonical encoding of a digest. Other encodings are
     /// rejected, so that a proof has a unique encoding.
     fn is_canonical(_digest: &Digest) -> bool {
@@ -148,6 +170,11 @@ mod tests {
             assert_eq!(
                 S::nodes(&pairs),
                 pairs.iter().map(|[a, b]| S::node(a, b)).collect::<Vec<_>>()
+            );
+            let parts: Vec<&[Digest]> = (0..n as usize).map(|i| &single_hashes[i..]).collect();
+            assert_eq!(
+                S::joint_leaves(&parts),
+                parts.iter().map(|p| S::joint_leaf(p)).collect::<Vec<_>>()
             );
         }
     }

@@ -8,17 +8,19 @@
 //!
 //! A *fork* is a segment's own Fiat–Shamir transcript, and its *closing digest* is its digest after
 //! the last step. A *boundary* is the hidden state between two segments. Modes 0 and 1 open the
-//! commitments per segment; mode 2 opens them all at once, in the *joint opening*.
+//! commitments per segment; mode 2 opens them all at once, in the *joint opening*. With joint trees
+//! ([`super::joint`]), every mode has the joint opening.
 
 use super::bytes::Reader;
 use super::error::VerifyError;
 use super::final_sumcheck::{RowShape, value_rows};
 use super::hiding;
 pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
+use super::joint::{self, read_compact_segment};
 use super::mode::Mode;
 use super::opening::{
     self, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim, ReducedOracle, absorb_all,
-    verify_combined,
+    verify_combined_in,
 };
 use super::proof::{Header, Proof, SegmentProof, read_segment};
 use super::registered::Registered;
@@ -134,8 +136,8 @@ fn input_transcript<S: HashSuite>(
     transcript
 }
 
-/// Absorbs every segment's value root, the Merkle root of its committed columns. The seed's
-/// grinding nonce comes next.
+/// Absorbs every segment's value root, the Merkle root of its committed columns, or the one root of
+/// their joint tree. The seed's grinding nonce comes next.
 pub fn absorb_roots<S: HashSuite>(transcript: &mut Transcript<S>, roots: &[Digest]) {
     for (segment_index, root) in roots.iter().enumerate() {
         transcript.absorb_u64("segment", segment_index as u64);
@@ -337,7 +339,8 @@ pub struct VerifiedFork {
 /// [`VerifyError`] if the segment's claims or their opening do not verify.
 ///
 /// # Soundness
-/// In mode 2, the segment is valid only if [`verify_joint`] accepts the returned claims.
+/// Unless [`Registered::opens_each`], the segment is valid only if [`verify_joint`] accepts the
+/// returned claims.
 pub fn verify_segment<S: HashSuite>(
     model: &Registered,
     statement: &impl StatementView,
@@ -391,6 +394,25 @@ pub fn verify_segment<S: HashSuite>(
     )
 }
 
+/// Like [`verify_segment`], for a segment without pads that [`read_compact_segment`] returned. It
+/// fills in the values that were left out.
+fn verify_compact_segment<S: HashSuite>(
+    model: &Registered,
+    statement: &impl StatementView,
+    seeds: ForkSeeds,
+    instance: SegmentInstance<'_>,
+    boundaries: SegmentBoundaries<'_>,
+    proof: &mut SegmentProof,
+) -> Result<VerifiedFork, VerifyError> {
+    let SegmentInstance { index, circuit, .. } = instance;
+    let mut transcript = segment_fork::<S>(&seeds.start, statement, index)
+        .with_stretching(model.security.is_stretched());
+    let input = input_for_segment::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
+    let claims = segment::verify_compact(&mut transcript, &input, &mut proof.claims)?;
+    let opening = &proof.opening;
+    verify_segment_opening(model, statement, transcript, instance, claims, opening)
+}
+
 /// Verifies a segment's opening, continuing from the transcript and the claims that
 /// [`verify_claims`] produced.
 ///
@@ -425,11 +447,9 @@ pub fn verify_segment_opening<S: HashSuite>(
     let params = model.opening();
     let opening_error = |e: OpeningError| VerifyError::Opening(e.to_string());
     let unknown_mode = || VerifyError::Input(format!("there is no mode {}", statement.mode()));
-    let opens_each = Mode::from_id(statement.mode())
-        .ok_or_else(unknown_mode)?
-        .opens_each();
+    let mode = Mode::from_id(statement.mode()).ok_or_else(unknown_mode)?;
     let mut reduced = Vec::new();
-    if opens_each {
+    if model.opens_each(mode) {
         opening::verify(&mut transcript, &params, &oracles, proof).map_err(opening_error)?;
     } else {
         reduced = opening::verify_rows(&mut transcript, &params, &oracles, proof, false)
@@ -455,8 +475,8 @@ pub(super) fn check_registered(
     ))
 }
 
-/// Verifies the joint opening of all segments' reduced claims (mode 2). The main transcript must
-/// have absorbed every closing digest.
+/// Verifies the joint opening of all segments' reduced claims. The main transcript must have
+/// absorbed every closing digest.
 ///
 /// # Errors
 /// [`VerifyError::Opening`] if the opening does not verify.
@@ -469,7 +489,7 @@ pub fn verify_joint<S: HashSuite>(
     stretching::check_transcript(model, transcript)?;
     let params = model.opening();
     absorb_all(transcript, &params, reduced.len());
-    verify_combined(transcript, &params, reduced, proof)
+    verify_combined_in(transcript, &params, model.tree_layout(), reduced, proof)
         .map_err(|e| VerifyError::Opening(e.to_string()))
 }
 
@@ -494,11 +514,6 @@ pub fn open_statement<S: HashSuite>(
             })
         }
     };
-    check_field(
-        "protocol version",
-        header.version.to_string(),
-        PROTOCOL_VERSION.to_string(),
-    )?;
     check_field("hash suite", header.suite.to_string(), S::ID.to_string())?;
     check_suite::<S>(model)?;
     let registration = model.write();
@@ -508,7 +523,11 @@ pub fn open_statement<S: HashSuite>(
         hex::encode(header.model_id),
         hex::encode(model_id),
     )?;
-    let segments = segment_count(&model.descriptor);
+    check_field(
+        "protocol version",
+        header.version.to_string(),
+        model.proof_version().to_string(),
+    )?;
     let check_count = |step: &'static str, found: usize, expected: usize| {
         if found == expected {
             Ok(())
@@ -531,7 +550,9 @@ pub fn open_statement<S: HashSuite>(
         check_input(&model.descriptor, &input)?;
     }
     // Hidden tokens add one root, the commitment to their text.
-    check_count("roots", header.roots.len(), segments + input.text_values())?;
+    let root_count = model.value_root_count() + input.text_values();
+    check_count("roots", header.roots.len(), root_count)?;
+    joint::check_roots(model, &header.roots)?;
     check_count(
         "boundaries",
         header.boundaries.len(),
@@ -591,8 +612,14 @@ trait ProofSource<'a> {
         circuit: &Circuit,
         mode: Mode,
     ) -> Result<Cow<'a, SegmentProof>, VerifyError>;
-    /// Returns the joint opening that follows the last segment in mode 2. `rows` is the row count
-    /// of each oracle.
+    /// Returns whether the segments lack their derivable values.
+    fn is_compact(&self) -> bool {
+        false
+    }
+    /// Receives each segment back once it is complete and verified.
+    fn retain(&mut self, _segment: Cow<'a, SegmentProof>) {}
+    /// Returns the joint opening that follows the last segment, if the proof has one. `rows` is the
+    /// row count of each oracle.
     fn joint(
         &mut self,
         rows: &[usize],
@@ -631,7 +658,9 @@ impl<'a> ProofSource<'a> for MemorySource<'a> {
 /// A source that parses canonical proof bytes on demand.
 struct ByteSource<'a, 'b> {
     reader: &'b mut Reader<'a>,
-    params: opening::OpeningParams,
+    model: &'b Registered,
+    /// Collects the parsed parts, if the caller wants them.
+    parsed: Option<&'b mut Proof>,
 }
 
 impl<'a> ProofSource<'a> for ByteSource<'_, '_> {
@@ -640,9 +669,23 @@ impl<'a> ProofSource<'a> for ByteSource<'_, '_> {
         circuit: &Circuit,
         mode: Mode,
     ) -> Result<Cow<'a, SegmentProof>, VerifyError> {
-        read_segment(self.reader, circuit, &self.params, mode)
-            .map(Cow::Owned)
-            .map_err(malformed)
+        let params = self.model.opening();
+        let segment = if self.model.is_joint() {
+            read_compact_segment(self.reader, circuit, &params)
+        } else {
+            read_segment(self.reader, circuit, &params, mode)
+        };
+        segment.map(Cow::Owned).map_err(malformed)
+    }
+
+    fn is_compact(&self) -> bool {
+        self.model.is_joint() && self.model.epoch.is_none()
+    }
+
+    fn retain(&mut self, segment: Cow<'a, SegmentProof>) {
+        if let Some(proof) = &mut self.parsed {
+            proof.segments.push(segment.into_owned());
+        }
     }
 
     fn joint(
@@ -650,9 +693,15 @@ impl<'a> ProofSource<'a> for ByteSource<'_, '_> {
         rows: &[usize],
         mode: Mode,
     ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError> {
-        let read =
-            (!mode.opens_each()).then(|| CombinedProof::read(self.reader, &self.params, rows));
-        Ok(read.transpose().map_err(malformed)?.map(Cow::Owned))
+        if self.model.opens_each(mode) {
+            return Ok(None);
+        }
+        let opening =
+            CombinedProof::read(self.reader, &self.model.opening(), rows).map_err(malformed)?;
+        if let Some(proof) = &mut self.parsed {
+            proof.opening = Some(opening.clone());
+        }
+        Ok(Some(Cow::Owned(opening)))
     }
 }
 
@@ -673,31 +722,32 @@ fn verify_parts<'a, S: HashSuite>(
     let mut start = seed;
     let mut reduced = Vec::new();
     let mut security_bits = f64::INFINITY;
-    for (index, root) in header
-        .roots
-        .iter()
-        .take(segment_count(&model.descriptor))
-        .enumerate()
-    {
+    for index in 0..segment_count(&model.descriptor) {
+        let root = header.value_root(index).ok_or(VerifyError::Count {
+            step: "roots",
+            found: header.roots.len(),
+            expected: model.value_root_count(),
+        })?;
         let circuit = statement.circuit(model, index)?;
-        let segment = parts.segment(&circuit, mode)?;
+        let mut segment = parts.segment(&circuit, mode)?;
         let boundaries = SegmentBoundaries::select(
             &header.boundaries,
             model.descriptor.boundary_columns(statement.input.tokens()),
             index,
         );
-        let verified = verify_segment::<S>(
-            model,
-            &statement,
-            ForkSeeds { seed, start },
-            SegmentInstance::new(index, &circuit, *root),
-            boundaries,
-            &segment,
-        )
-        .map_err(|e| VerifyError::Segment {
+        let seeds = ForkSeeds { seed, start };
+        let instance = SegmentInstance::new(index, &circuit, root);
+        let verified = if parts.is_compact() {
+            let segment = segment.to_mut();
+            verify_compact_segment::<S>(model, &statement, seeds, instance, boundaries, segment)
+        } else {
+            verify_segment::<S>(model, &statement, seeds, instance, boundaries, &segment)
+        };
+        let verified = verified.map_err(|e| VerifyError::Segment {
             index,
             source: Box::new(e),
         })?;
+        parts.retain(segment);
         absorb_closing(&mut transcript, &verified.digest);
         start = next_start(mode, start, verified.digest);
         reduced.extend(verified.reduced);
@@ -709,16 +759,16 @@ fn verify_parts<'a, S: HashSuite>(
         .map(|o| o.residual.coefficients.len())
         .collect();
     match parts.joint(&rows, mode)? {
-        Some(opening) if mode == Mode::Aggregated => {
+        Some(opening) if !model.opens_each(mode) => {
             verify_joint(&mut transcript, model, &reduced, &opening)?;
             security_bits = soundness::weaker(
                 security_bits,
                 soundness::minimum(&soundness::joint_budget(model)),
             );
         }
-        None if mode.opens_each() => {}
+        None if model.opens_each(mode) => {}
         found => {
-            let expected = usize::from(!mode.opens_each());
+            let expected = usize::from(!model.opens_each(mode));
             return Err(VerifyError::Count {
                 step: "openings of all segments",
                 found: usize::from(found.is_some()),
@@ -833,17 +883,43 @@ pub fn verify_reduced<S: HashSuite>(
     verify_statement::<S>(model, bytes).and_then(reject_lists)
 }
 
+/// Parses a proof of either format, with all values that its bytes leave out. Deriving them takes
+/// the proof's challenges, so this also checks its equations. It is not a verdict: it enforces no
+/// security level and no policy.
+///
+/// # Errors
+/// [`VerifyError::Malformed`] if the bytes are not a canonical proof; otherwise as for [`verify`].
+pub fn read_proof<S: HashSuite>(model: &Registered, bytes: &[u8]) -> Result<Proof, VerifyError> {
+    let mut proof = Proof {
+        header: Header::read(&mut Reader::new(bytes)).map_err(malformed)?,
+        segments: Vec::new(),
+        opening: None,
+    };
+    parse_and_verify::<S>(model, bytes, Some(&mut proof))?;
+    Ok(proof)
+}
+
 /// Parses a proof and checks its equations, whatever it states.
 fn verify_statement<S: HashSuite>(
     model: &Registered,
     bytes: &[u8],
+) -> Result<Accepted, VerifyError> {
+    parse_and_verify::<S>(model, bytes, None)
+}
+
+/// Verifies a proof while it parses it, and adds its segments and its opening to `parsed`.
+fn parse_and_verify<S: HashSuite>(
+    model: &Registered,
+    bytes: &[u8],
+    parsed: Option<&mut Proof>,
 ) -> Result<Accepted, VerifyError> {
     let mut reader = Reader::new(bytes);
     let header = Header::read(&mut reader).map_err(malformed)?;
     let (statement, transcript, seed) = open_statement::<S>(model, &header)?;
     let parts = ByteSource {
         reader: &mut reader,
-        params: model.opening(),
+        model,
+        parsed,
     };
     let accepted = verify_parts::<S>(model, &header, statement, transcript, seed, parts)?;
     match reader.remaining() {

@@ -11,9 +11,12 @@
 
 use super::error::VerifyError;
 use super::sumcheck;
-use super::value::{Checks, Sum, Value, interpolate};
-use crate::field::{ONE, QM31, RoundPoly, ZERO, eq_eval};
+use super::value::{Checks, Clear, Sum, Value, interpolate};
+use crate::field::{FieldExpOps as _, ONE, QM31, RoundPoly, ZERO, eq_eval, signed};
 use crate::transcript::{HashSuite, Transcript};
+
+/// The transcript label of a sumcheck round.
+const ROUND: &str = "logup.round";
 
 /// The proof for one layer of the tree: a degree-3 sumcheck over the layer's variables, and the
 /// four child values at its end point.
@@ -37,6 +40,17 @@ pub struct LeafClaim<F = QM31> {
     pub denominator: F,
 }
 
+impl<F: From<QM31>> LeafClaim<F> {
+    /// Returns the claim that the root is 0, with which the reduction starts.
+    fn root() -> Self {
+        Self {
+            point: Vec::new(),
+            numerator: F::from(ZERO),
+            denominator: F::from(ONE),
+        }
+    }
+}
+
 /// Checks that the root is 0 with a non-zero denominator, and reduces this layer by layer to a
 /// claim about the leaves.
 ///
@@ -53,42 +67,104 @@ pub fn verify<S: HashSuite, V: Value>(
     layers: &[GkrLayer<V>],
     checks: &mut impl Checks<V>,
 ) -> Result<LeafClaim<V::Form>, VerifyError> {
-    let mut claim = LeafClaim {
-        point: Vec::new(),
-        numerator: V::Form::from(ZERO),
-        denominator: V::Form::from(ONE),
-    };
-    for (depth, layer) in layers.iter().enumerate() {
-        let [n0, n1, d0, d1] = layer.mask;
-        if depth == 0 {
-            // The root needs no sumcheck: its numerator must be 0 and its denominator non-zero.
-            let mut root = V::Sum::default();
-            root.add(ONE, &[n0, d1]);
-            root.add(ONE, &[n1, d0]);
-            checks.equal(claim.numerator, root, VerifyError::Lookups)?;
-            checks.invertible([d0, d1], VerifyError::Lookups)?;
-        } else {
-            // A node is `(n0·d1 + n1·d0) / (d0·d1)`. The challenge `mu` batches the claims on its
-            // numerator and denominator into one sumcheck.
-            let mu = transcript.draw("logup.mu");
-            let mut batched = claim.numerator;
-            batched += claim.denominator * mu;
-            let (x, final_claim) =
-                sumcheck::verify(transcript, "logup.round", batched, &layer.rounds);
-            let eq = eq_eval(&claim.point, &x);
-            let mut children = V::Sum::default();
-            children.add(eq, &[n0, d1]);
-            children.add(eq, &[n1, d0]);
-            children.add(eq * mu, &[d0, d1]);
-            checks.equal(final_claim, children, VerifyError::Lookups)?;
-            claim.point = x;
-        }
-        let y = absorb_mask(transcript, &layer.mask);
-        claim.point.insert(0, y);
-        claim.numerator = interpolate(n0, n1, y);
-        claim.denominator = interpolate(d0, d1, y);
+    let mut claim = LeafClaim::root();
+    for layer in layers {
+        claim = verify_layer(
+            transcript,
+            claim,
+            layer.mask,
+            checks,
+            |transcript, _, sum| Ok(sumcheck::verify(transcript, ROUND, sum, &layer.rounds)),
+        )?;
     }
     Ok(claim)
+}
+
+/// Like [`verify`], for layers whose rounds lack their value at 3. It derives and stores each one
+/// before it absorbs the round, so the transcript is that of [`verify`].
+pub(super) fn verify_compact<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    layers: &mut [GkrLayer],
+) -> Result<LeafClaim, VerifyError> {
+    let mut claim = LeafClaim::root();
+    for GkrLayer { rounds, mask } in layers {
+        claim = verify_layer(
+            transcript,
+            claim,
+            *mask,
+            &mut Clear,
+            |transcript, point, mut sum| {
+                let mut x = Vec::with_capacity(rounds.len());
+                for (poly, &z) in rounds.iter_mut().zip(point) {
+                    poly.0[2] = value_at_three(poly, sum, z).ok_or(VerifyError::Lookups)?;
+                    let challenge = sumcheck::round(transcript, ROUND, poly);
+                    sum = poly.eval(sum, challenge);
+                    x.push(challenge);
+                }
+                Ok((x, sum))
+            },
+        )?;
+    }
+    Ok(claim)
+}
+
+/// Returns `s(3)` for a round polynomial `s(X) = eq(z, X) t(X)` with `s(0) + s(1) = sum`. Since `t`
+/// is quadratic, `t(3) = t(0) - 3 t(1) + 3 t(2)`. Returns `None` for the three challenges `z` at
+/// which one of these is not determined.
+fn value_at_three(poly: &RoundPoly<3>, sum: QM31, z: QM31) -> Option<QM31> {
+    let [s0, s2, _] = poly.0;
+    let s1 = sum - s0;
+    let slope = z + z - ONE;
+    let [eq0, eq1, eq2, eq3] = [ONE - z, z, z + slope, z + slope + slope];
+    let denominator = eq0 * eq1 * eq2;
+    let numerator = s0 * eq1 * eq2 + (s2 * eq1 - s1 * eq2) * eq0 * signed(3);
+    (denominator != ZERO).then(|| eq3 * numerator * denominator.inverse())
+}
+
+/// Reduces a claim on one layer to a claim on the layer below. `sumcheck` runs the layer's rounds,
+/// given the claim's point and the claimed sum.
+fn verify_layer<S: HashSuite, V: Value>(
+    transcript: &mut Transcript<S>,
+    claim: LeafClaim<V::Form>,
+    mask: [V; 4],
+    checks: &mut impl Checks<V>,
+    sumcheck: impl FnOnce(
+        &mut Transcript<S>,
+        &[QM31],
+        V::Form,
+    ) -> Result<(Vec<QM31>, V::Form), VerifyError>,
+) -> Result<LeafClaim<V::Form>, VerifyError> {
+    let [n0, n1, d0, d1] = mask;
+    let mut point = Vec::new();
+    if claim.point.is_empty() {
+        // The root needs no sumcheck: its numerator must be 0 and its denominator non-zero.
+        let mut root = V::Sum::default();
+        root.add(ONE, &[n0, d1]);
+        root.add(ONE, &[n1, d0]);
+        checks.equal(claim.numerator, root, VerifyError::Lookups)?;
+        checks.invertible([d0, d1], VerifyError::Lookups)?;
+    } else {
+        // A node is `(n0·d1 + n1·d0) / (d0·d1)`. The challenge `mu` batches the claims on its
+        // numerator and denominator into one sumcheck.
+        let mu = transcript.draw("logup.mu");
+        let mut batched = claim.numerator;
+        batched += claim.denominator * mu;
+        let (x, final_claim) = sumcheck(transcript, &claim.point, batched)?;
+        let eq = eq_eval(&claim.point, &x);
+        let mut children = V::Sum::default();
+        children.add(eq, &[n0, d1]);
+        children.add(eq, &[n1, d0]);
+        children.add(eq * mu, &[d0, d1]);
+        checks.equal(final_claim, children, VerifyError::Lookups)?;
+        point = x;
+    }
+    let y = absorb_mask(transcript, &mask);
+    point.insert(0, y);
+    Ok(LeafClaim {
+        point,
+        numerator: interpolate(n0, n1, y),
+        denominator: interpolate(d0, d1, y),
+    })
 }
 
 /// Absorbs the child values and draws the coordinate that merges them; shared with the prover.

@@ -16,6 +16,7 @@ pub mod error;
 pub mod final_sumcheck;
 pub mod hiding;
 mod instance;
+pub mod joint;
 pub mod line;
 pub mod link;
 pub mod logup;

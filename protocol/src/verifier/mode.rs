@@ -1,6 +1,8 @@
 //! Defines the weight-binding modes, which determine whether commitments to weights and values are
 //! opened per segment or once for all segments (`docs/soundness.md` §5, §6).
 //!
+//! A registration with joint trees has the one opening in every mode.
+//!
 //! Each segment has its own Fiat-Shamir transcript, called a fork. The mode is absorbed with the
 //! statement and hashed into every fork, so a proof for one mode is invalid in any other.
 
@@ -34,8 +36,8 @@ impl Mode {
             .find(|mode| *mode as u8 == id)
     }
 
-    /// Returns whether every segment has its own opening. Otherwise one joint opening follows the
-    /// last segment.
+    /// Returns whether every segment has its own opening, for a registration with separate trees.
+    /// [`super::registered::Registered::opens_each`] answers for any registration.
     #[must_use]
     pub fn opens_each(self) -> bool {
         self != Self::Aggregated

@@ -1,13 +1,14 @@
 //! Reads and writes `proof.obk`, the canonical, versioned and size-bounded encoding of a proof.
 //!
 //! A proof starts with a header that holds the statement. Each segment follows with its claims and
-//! its opening. In mode 2 a segment has only the row part of its opening, and one joint opening of
-//! all segments comes at the end. Lengths follow from the registered model and the header, so
-//! almost nothing is length-prefixed and every proof has exactly one encoding.
+//! its opening. In mode 2, and with joint trees, a segment has only the row part of its opening,
+//! and one joint opening of all segments comes at the end. Lengths follow from the registered model
+//! and the header, so almost nothing is length-prefixed and every proof has exactly one encoding.
 
 use super::bytes::{BytesError, Reader, put_felts};
 use super::final_sumcheck::{FinalProof, point_len, value_rows};
 use super::hiding::PadsProof;
+use super::joint::{JOINT_PROOF_VERSION, write_compact_segment};
 use super::logup::GkrLayer;
 use super::mode::Mode;
 pub use super::mode::{MODE_AGGREGATED, MODE_FORKED, MODE_SEQUENTIAL};
@@ -32,11 +33,13 @@ const MAX_IDS: usize = 2 * MAX_TOKENS;
 const MAX_LIMBS: usize = 16;
 /// Maximum number of segments in a model.
 const MAX_SEGMENTS: usize = 1 << 12;
+/// The degree of a LogUp round, which is also the number of its values.
+const LOGUP_DEGREE: usize = 3;
 
 /// The statement of a proof, and the commitments from which its Fiat-Shamir seed is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Protocol version.
+    /// The format number: the protocol version, or [`JOINT_PROOF_VERSION`].
     pub version: u32,
     /// Hash suite id.
     pub suite: u8,
@@ -50,8 +53,8 @@ pub struct Header {
     pub sequences: Vec<Sequence>,
     /// An encoder's claimed pooled sums, or a decoder's [token lists](crate::circuit::lists).
     pub output: Vec<i64>,
-    /// Root of each segment's value oracle, followed by the commitment to the hidden tokens if
-    /// there are any.
+    /// Root of each segment's value oracle, or the one root of their joint tree. The commitment to
+    /// the hidden tokens follows if there are any.
     pub roots: Vec<Digest>,
     /// Grinding nonce that precedes the seed.
     pub seed_nonce: u64,
@@ -79,11 +82,25 @@ pub struct Proof {
     pub header: Header,
     /// Segments in order.
     pub segments: Vec<SegmentProof>,
-    /// Mode 2 only: the joint opening of all segments' rows, with the oracles in segment order.
+    /// In mode 2 or with joint trees: the joint opening of all segments' rows, with the oracles in
+    /// segment order. The first oracle of a joint tree carries that tree's multiproof.
     pub opening: Option<CombinedProof>,
 }
 
 impl Header {
+    /// Returns whether the proof has the format of a registration with joint trees.
+    #[must_use]
+    pub const fn is_joint(&self) -> bool {
+        self.version == JOINT_PROOF_VERSION
+    }
+
+    /// Returns the root that commits to the values of segment `index`.
+    #[must_use]
+    pub fn value_root(&self, index: usize) -> Option<Digest> {
+        let index = if self.is_joint() { 0 } else { index };
+        self.roots.get(index).copied()
+    }
+
     /// Appends the canonical bytes.
     pub fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&MAGIC);
@@ -122,7 +139,7 @@ impl Header {
             return Err(HeaderError::Magic);
         }
         let version = reader.u32()?;
-        if version != PROTOCOL_VERSION {
+        if ![PROTOCOL_VERSION, JOINT_PROOF_VERSION].contains(&version) {
             return Err(HeaderError::Version(version));
         }
         let suite = reader.u8()?;
@@ -166,8 +183,8 @@ pub enum HeaderError {
     Magic,
     /// The proof has a different protocol version.
     #[error(
-        "the proof has protocol version {0}, but this verifier supports version \
-         {PROTOCOL_VERSION}: use the matching release"
+        "the proof has protocol version {0}, but this verifier supports versions \
+         {PROTOCOL_VERSION} and {JOINT_PROOF_VERSION}: use the matching release"
     )]
     Version(u32),
     /// Truncated or not canonical.
@@ -204,11 +221,16 @@ pub fn opening_shape(circuit: &Circuit, params: &OpeningParams) -> OpeningShape 
 
 /// Appends a segment's claims.
 pub fn write_claims(proof: &ClaimsProof, out: &mut Vec<u8>) {
+    write_claims_with(proof, LOGUP_DEGREE, out);
+}
+
+/// Like [`write_claims`], with only the first `round_values` values of each LogUp round.
+pub(super) fn write_claims_with(proof: &ClaimsProof, round_values: usize, out: &mut Vec<u8>) {
     for layer in &proof.logup {
         layer
             .rounds
             .iter()
-            .for_each(|round| put_felts(out, &round.0));
+            .for_each(|round| put_felts(out, round.0.iter().take(round_values)));
         put_felts(out, &layer.mask);
     }
     put_felts(out, &proof.tables);
@@ -242,9 +264,19 @@ pub fn read_claims(
     circuit: &Circuit,
     row_log: usize,
 ) -> Result<ClaimsProof, BytesError> {
+    read_claims_with(reader, circuit, row_log, LOGUP_DEGREE)
+}
+
+/// Reads what [`write_claims_with`] wrote, and leaves the other values of each LogUp round at 0.
+pub(super) fn read_claims_with(
+    reader: &mut Reader<'_>,
+    circuit: &Circuit,
+    row_log: usize,
+    round_values: usize,
+) -> Result<ClaimsProof, BytesError> {
     let mut logup = Vec::new();
     for depth in 0..circuit.tree_log() {
-        let rounds = reader.many(depth, read_round_poly::<3>)?;
+        let rounds = reader.many(depth, |reader| read_round_values(reader, round_values))?;
         let mask = [
             reader.felt()?,
             reader.felt()?,
@@ -277,8 +309,15 @@ pub fn read_claims(
 }
 
 fn read_round_poly<const D: usize>(reader: &mut Reader<'_>) -> Result<RoundPoly<D>, BytesError> {
+    read_round_values(reader, D)
+}
+
+fn read_round_values<const D: usize>(
+    reader: &mut Reader<'_>,
+    count: usize,
+) -> Result<RoundPoly<D>, BytesError> {
     let mut out = RoundPoly([QM31::default(); D]);
-    for v in &mut out.0 {
+    for v in out.0.iter_mut().take(count) {
         *v = reader.felt()?;
     }
     Ok(out)
@@ -298,7 +337,11 @@ impl Proof {
         let mut out = Vec::new();
         self.header.write(&mut out);
         for segment in &self.segments {
-            write_segment(segment, &mut out);
+            if self.header.is_joint() {
+                write_compact_segment(segment, &mut out);
+            } else {
+                write_segment(segment, &mut out);
+            }
         }
         if let Some(opening) = &self.opening {
             opening.write(&mut out);
@@ -307,7 +350,8 @@ impl Proof {
     }
 }
 
-/// Reads one segment, for the circuit built from the registered model and the header.
+/// Reads one segment, for the circuit built from the registered model and the header. In mode 2 it
+/// has only the row part of its opening.
 ///
 /// # Errors
 /// [`BytesError`]. The caller must read or report any bytes after the last segment
@@ -323,10 +367,15 @@ pub fn read_segment(
     // Rows have tails only if the weights are hidden, and then the proof's values have pads.
     if params.tail > 0 {
         let pads = Some(PadsProof::read(reader, params)?);
+        let opening = if mode.opens_each() {
+            OpeningProof::read_masked(reader, &shape)?
+        } else {
+            OpeningProof::read_rows(reader, &shape)?
+        };
         return Ok(SegmentProof {
             claims,
             pads,
-            opening: OpeningProof::read_masked(reader, &shape)?,
+            opening,
         });
     }
     let opening = if mode.opens_each() {

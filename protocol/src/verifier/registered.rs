@@ -10,6 +10,7 @@
 //! random salt. An epoch identifies one such set of commitments.
 
 use super::bytes::{BytesError, Reader};
+use super::joint::JOINT_BIT;
 use super::opening::OpeningParams;
 use super::stretching::STRETCH_BIT;
 use crate::PROTOCOL_VERSION;
@@ -24,8 +25,9 @@ use crate::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript};
 pub struct SecurityParams {
     /// Number of query positions per opening.
     pub queries: u16,
-    /// Grinding bits before the seed, unless [`Self::is_stretched`]. The bits of a statement are
-    /// given by [`super::stretching::seed_grinding`].
+    /// Grinding bits before the seed, and the marks of [`Self::is_stretched`] and
+    /// [`Self::is_joint`]. The bits of a statement are given by
+    /// [`super::stretching::seed_grinding`].
     pub g_seed: u8,
     /// Grinding bits before each row and fold challenge.
     pub g_fold: u8,
@@ -77,7 +79,9 @@ pub type Epoch = [u8; 16];
 pub struct Registered {
     /// Description of the model, without its weight matrices.
     pub descriptor: Descriptor,
-    /// Root of each segment's weight oracle; `None` for segments without matrices.
+    /// Root of each segment's weight oracle; `None` for segments without matrices. With joint
+    /// trees, they all equal [`Self::joint_root`], and segment digests may follow them: see
+    /// [`Self::segment_roots`].
     pub roots: Vec<Option<Digest>>,
     /// Root of the committed lookup tables of functions. Present if the verifier opens the tables
     /// instead of evaluating them.
@@ -112,6 +116,11 @@ const HIDING_VERSION: u8 = 1;
 /// The last bytes of a stretched registration, with the version of the scheme. Releases that do not
 /// stretch reject them as trailing bytes.
 const STRETCH_TRAILER: [u8; 4] = *b"STR1";
+/// The last bytes of a joint registration. They follow its segment digests, which follow
+/// everything that other registrations have.
+const JOINT_TRAILER: [u8; 4] = *b"JNT1";
+/// Size of a flag and a digest.
+const OPTIONAL_DIGEST_BYTES: usize = 1 + size_of::<Digest>();
 /// Size of the hiding scheme's version and the epoch.
 const EPOCH_BYTES: usize = 1 + size_of::<Epoch>();
 /// A row's random tail is `2^-TAIL_LOG` times as long as the row, which is more positions than one
@@ -222,11 +231,7 @@ impl Registered {
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
         let security = &self.security;
         out.extend_from_slice(&security.queries.to_le_bytes());
-        out.extend_from_slice(&[
-            security.g_seed & !STRETCH_BIT,
-            security.g_fold,
-            security.g_query,
-        ]);
+        out.extend_from_slice(&[security.seed_bits(), security.g_fold, security.g_query]);
         out.extend_from_slice(&self.manifest);
         let descriptor_bytes = encode::encode(&self.descriptor);
         out.reserve_exact(
@@ -237,9 +242,8 @@ impl Registered {
         );
         out.extend_from_slice(&(descriptor_bytes.len() as u32).to_le_bytes());
         out.extend_from_slice(&descriptor_bytes);
-        for root in &self.roots {
-            out.push(u8::from(root.is_some()));
-            out.extend_from_slice(&root.unwrap_or_default());
+        for &root in self.segment_roots() {
+            write_digest(&mut out, root);
         }
         out.extend(self.tables.iter().flatten());
         out.extend(
@@ -249,6 +253,12 @@ impl Registered {
         );
         if security.is_stretched() {
             out.extend_from_slice(&STRETCH_TRAILER);
+        }
+        if security.is_joint() {
+            for index in 0..segment_count(&self.descriptor) {
+                write_digest(&mut out, self.segment_digest(index));
+            }
+            out.extend_from_slice(&JOINT_TRAILER);
         }
         out
     }
@@ -313,7 +323,7 @@ impl Registered {
             g_fold: reader.u8()?,
             g_query: reader.u8()?,
         };
-        if security.is_stretched() {
+        if security.g_seed & (STRETCH_BIT | JOINT_BIT) != 0 {
             return Err(RegisteredError::Content(
                 "it demands more grinding than any nonce can have",
             ));
@@ -321,16 +331,23 @@ impl Registered {
         let manifest = reader.digest()?;
         let len = reader.count(MAX_DESCRIPTOR_BYTES)?;
         let descriptor = encode::decode(reader.take(len)?)?;
-        let mut roots = Vec::new();
-        for _ in 0..segment_count(&descriptor) {
-            let flag = reader.u8()?;
-            let root = reader.digest()?;
-            roots.push(match flag {
-                0 if root == Digest::default() => None,
-                1 => Some(root),
-                _ => return Err(RegisteredError::Content("a root's flag is not canonical")),
-            });
+        let segments = segment_count(&descriptor);
+        let mut roots = read_digests(&mut reader, segments)?;
+        let mut rest = reader.take(reader.remaining())?;
+        // Without the segment digests and the trailer, at most a root of tables can follow.
+        if rest.len() > size_of::<Digest>()
+            && let Some(before_trailer) = rest.strip_suffix(&JOINT_TRAILER)
+        {
+            security = security.joint();
+            let digest_bytes = segments.saturating_mul(OPTIONAL_DIGEST_BYTES);
+            let mut reader = Reader::new(before_trailer);
+            rest = reader.take(before_trailer.len().saturating_sub(digest_bytes))?;
+            let digests = read_digests(&mut reader, segments)?;
+            if digests.iter().any(Option::is_some) {
+                roots.extend(digests);
+            }
         }
+        let mut reader = Reader::new(rest);
         let tables = (reader.remaining() == size_of::<Digest>())
             .then(|| reader.digest())
             .transpose()?;
@@ -351,13 +368,37 @@ impl Registered {
         } else if !trailer.is_empty() {
             return Err(RegisteredError::Content("bytes follow the last root"));
         }
-        Ok(Self {
+        let model = Self {
             descriptor,
             roots,
             tables,
             security,
             manifest,
             epoch,
-        })
+        };
+        if !model.has_consistent_roots() {
+            return Err(RegisteredError::Content(
+                "it has joint trees, but not one root for all weights",
+            ));
+        }
+        Ok(model)
     }
+}
+
+fn write_digest(out: &mut Vec<u8>, digest: Option<Digest>) {
+    out.push(u8::from(digest.is_some()));
+    out.extend_from_slice(&digest.unwrap_or_default());
+}
+
+/// Reads `count` optional digests, as written by [`write_digest`].
+fn read_digests(
+    reader: &mut Reader<'_>,
+    count: usize,
+) -> Result<Vec<Option<Digest>>, RegisteredError> {
+    let read_digest = |_| match (reader.u8()?, reader.digest()?) {
+        (0, digest) if digest == Digest::default() => Ok(None),
+        (1, digest) => Ok(Some(digest)),
+        _ => Err(RegisteredError::Content("a root's flag is not canonical")),
+    };
+    (0..count).map(read_digest).collect()
 }

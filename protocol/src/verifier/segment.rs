@@ -272,11 +272,36 @@ pub fn reduce<S: HashSuite, V: Value>(
     proof: &ClaimsProof<V>,
     checks: &mut impl Checks<V>,
 ) -> Result<OpeningClaims<V::Form>, VerifyError> {
-    let circuit = input.circuit;
-    check_counts(circuit, input.shape.h, proof)?;
+    check_counts(input.circuit, input.shape.h, proof)?;
     check_boundaries(input)?;
     let alpha_beta = open_fork(transcript, input);
     let leaf = logup::verify(transcript, &proof.logup, checks)?;
+    reduce_after_lookups(transcript, input, proof, checks, alpha_beta, &leaf)
+}
+
+/// Like [`verify`], for claims that were read without their derivable values, which it fills in.
+pub(super) fn verify_compact<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    input: &SegmentInput<'_>,
+    proof: &mut ClaimsProof,
+) -> Result<OpeningClaims, VerifyError> {
+    check_counts(input.circuit, input.shape.h, proof)?;
+    check_boundaries(input)?;
+    let alpha_beta = open_fork(transcript, input);
+    let leaf = logup::verify_compact(transcript, &mut proof.logup)?;
+    reduce_after_lookups(transcript, input, proof, &mut Clear, alpha_beta, &leaf)
+}
+
+/// Runs the steps that follow LogUp, whose result is `leaf`.
+fn reduce_after_lookups<S: HashSuite, V: Value>(
+    transcript: &mut Transcript<S>,
+    input: &SegmentInput<'_, V::Form>,
+    proof: &ClaimsProof<V>,
+    checks: &mut impl Checks<V>,
+    alpha_beta: (QM31, QM31),
+    leaf: &LeafClaim<V::Form>,
+) -> Result<OpeningClaims<V::Form>, VerifyError> {
+    let circuit = input.circuit;
     let mut points = Points {
         rho: extend_rho(transcript, circuit, leaf.point.clone()),
         kappa: Vec::new(),
@@ -299,7 +324,7 @@ pub fn reduce<S: HashSuite, V: Value>(
         &collect_plan_input(
             alpha_beta,
             lambda,
-            &leaf,
+            leaf,
             input,
             &proof.tables,
             &proof.product,

@@ -35,7 +35,7 @@ pub struct Entry {
 pub const JOINT: &str = "all segments";
 
 /// Lists every challenge in the segments' own transcripts (forks) for a proof over these circuits.
-/// Mode 2 also has the challenges of [`joint_budget`].
+/// A proof with a joint opening also has the challenges of [`joint_budget`].
 #[must_use]
 pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry> {
     let security = &model.security;
@@ -43,12 +43,6 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
     let mut entries = Vec::new();
     for circuit in circuits {
         let seed_bits = security.seed_grinding_for(circuit);
-        // In sequential mode a prover can re-randomise a fork with another query nonce in the
-        // previous fork, if that is cheaper than grinding a new seed.
-        let fork_grinding_bits = match mode {
-            Mode::Sequential => seed_bits.min(security.g_query.into()),
-            Mode::Forked | Mode::Aggregated => seed_bits,
-        };
         let mut add_entry = |challenge: String, bits: f64, grinding: u32| {
             entries.push(Entry {
                 segment: circuit.name.clone(),
@@ -57,14 +51,13 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
                 grinding,
             });
         };
-        let leaves = (1u64 << circuit.tree_log()) as f64;
         if circuit.tree_log() > 0 {
             // Alpha and beta turn looked-up tuples into LogUp denominators. Only boundary values
             // lie between the seed and these two, so the seed's grinding protects both.
             add_entry(
                 "alpha, beta: (tuple + 1) leaves / q".into(),
-                log_q - (leaves * (MAX_TUPLE + 1) as f64).log2(),
-                fork_grinding_bits,
+                lookup_bits(circuit),
+                fork_grinding(model, mode, circuit),
             );
         }
         // With hidden weights, the one-time mask that both neighbours add to a boundary's values
@@ -126,7 +119,7 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
             );
         }
         let shape = opening_shape(circuit, &model.opening());
-        let opening = match mode.opens_each() {
+        let opening = match model.opens_each(mode) {
             _ if model.epoch.is_some() => {
                 masked_bits(&shape, equation_count(circuit), max_pads(&shape.params))
             }
@@ -140,13 +133,32 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
     entries
 }
 
-/// Lists every challenge of mode 2's joint opening of all oracles, which follows the joining of the
+/// Returns -log2 of the error of a segment's lookup challenges, alpha and beta.
+pub(super) fn lookup_bits(circuit: &Circuit) -> f64 {
+    let leaves = (circuit.tree_log() as f64).exp2();
+    4.0 * f64::from(P).log2() - (leaves * (MAX_TUPLE + 1) as f64).log2()
+}
+
+/// Returns the grinding bits that it costs to redraw the first challenges of a segment's fork.
+pub(super) fn fork_grinding(model: &Registered, mode: Mode, circuit: &Circuit) -> u32 {
+    let security = &model.security;
+    let seed_bits = security.seed_grinding_for(circuit);
+    // In sequential mode, another last nonce in the previous fork may be cheaper than a new seed.
+    match mode {
+        Mode::Sequential if model.is_joint() => seed_bits.min(security.g_fold.into()),
+        Mode::Sequential => seed_bits.min(security.g_query.into()),
+        Mode::Forked | Mode::Aggregated => seed_bits,
+    }
+}
+
+/// Lists every challenge of the joint opening of all oracles, which follows the joining of the
 /// forks.
 #[must_use]
 pub fn joint_budget(model: &Registered) -> Vec<Entry> {
     // Committed function tables add at most one oracle per segment.
-    let value_and_table_oracles = model.roots.len() * (1 + usize::from(model.tables.is_some()));
-    let oracles = value_and_table_oracles + model.roots.iter().flatten().count();
+    let roots = model.segment_roots();
+    let value_and_table_oracles = roots.len() * (1 + usize::from(model.tables.is_some()));
+    let oracles = value_and_table_oracles + roots.iter().flatten().count();
     let entry = |(challenge, bits, grinding)| Entry {
         segment: JOINT.to_owned(),
         challenge,

@@ -179,6 +179,7 @@ impl StatementView for LazyStatement {
         } else {
             circuit
         };
+        super::joint::check_sequential(model, self.mode, &circuit)?;
         Ok(Cow::Owned(super::hiding::with_mask_column(
             model,
             Circuit {

@@ -22,7 +22,7 @@ pub(super) const STRETCH_BIT: u8 = 0x80;
 const MIN_TREE_LOG: usize = 8;
 
 impl SecurityParams {
-    /// Returns these parameters with stretching. `g_seed`, which must be below 128, then counts the
+    /// Returns these parameters with stretching. `g_seed`, which must be below 64, then counts the
     /// bits that are ground in addition to log2 of the leaves of the largest lookup tree.
     #[must_use]
     pub const fn stretched(mut self) -> Self {
@@ -40,10 +40,10 @@ impl SecurityParams {
     #[must_use]
     pub fn seed_grinding_for(&self, circuit: &Circuit) -> u32 {
         if !self.is_stretched() {
-            return u32::from(self.g_seed);
+            return u32::from(self.seed_bits());
         }
         let tree_log = circuit.tree_log().max(MIN_TREE_LOG) as u32;
-        (tree_log + u32::from(self.g_seed & !STRETCH_BIT)).min(MAX_POW)
+        (tree_log + u32::from(self.seed_bits())).min(MAX_POW)
     }
 }
 
@@ -74,7 +74,7 @@ pub fn seed_grinding(
     statement: &impl StatementView,
 ) -> Result<u32, VerifyError> {
     if !model.security.is_stretched() {
-        return Ok(u32::from(model.security.g_seed));
+        return Ok(u32::from(model.security.seed_bits()));
     }
     (0..segment_count(&model.descriptor)).try_fold(0, |bits: u32, index| {
         let circuit = statement.circuit(model, index)?;

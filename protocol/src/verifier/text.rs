@@ -175,7 +175,7 @@ pub fn open(
     header: &Header,
     opening: &TextOpening,
 ) -> Result<Vec<u32>, VerifyError> {
-    if header.roots.get(segment_count(&model.descriptor)) != Some(&opening.root()) {
+    if header.roots.get(model.value_root_count()) != Some(&opening.root()) {
         return Err(VerifyError::TextOpening);
     }
     let (statement, _, seed) = open_statement::<Blake2s>(model, header)?;

@@ -157,7 +157,7 @@ fn post_batching_bits(params: &OpeningParams, vectors: usize) -> Vec<ChallengeBi
 }
 
 /// Returns the security of the query positions.
-fn query_bits(params: &OpeningParams) -> ChallengeBits {
+pub(in crate::verifier) fn query_bits(params: &OpeningParams) -> ChallengeBits {
     // Here delta is the unique-decoding radius: half of the code's relative distance.
     let delta = params.distance() / 2.0;
     (

@@ -8,6 +8,7 @@ use super::{OpeningError, draw_with_pow};
 use crate::field::{M31, QM31, ZERO, eq_eval, eq_vector, inner};
 use crate::transcript::{Digest, HashSuite, Transcript};
 use crate::verifier::code::CodeDomain;
+use crate::verifier::joint::{self, TreeLayout};
 use crate::verifier::merkle::{self, MerkleError};
 
 /// Verifies the reduced claims: the joint sumcheck, the combination, the folds, and the queries,
@@ -22,6 +23,24 @@ use crate::verifier::merkle::{self, MerkleError};
 pub fn verify_combined<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
+    reduced: &[ReducedOracle],
+    proof: &CombinedProof,
+) -> Result<(), OpeningError> {
+    verify_combined_in(transcript, params, TreeLayout::Separate, reduced, proof)
+}
+
+/// Like [`verify_combined`], for oracles whose trees have this layout.
+///
+/// # Errors
+/// As [`verify_combined`].
+///
+/// # Soundness
+/// As [`verify_combined`]. The layout must be the registration's, and `reduced` must list all
+/// oracles of a joint tree in the tree's order.
+pub fn verify_combined_in<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    params: &OpeningParams,
+    layout: TreeLayout,
     reduced: &[ReducedOracle],
     proof: &CombinedProof,
 ) -> Result<(), OpeningError> {
@@ -68,10 +87,10 @@ pub fn verify_combined<S: HashSuite>(
             weight,
         })
         .collect();
-    verify_queries(transcript, params, &trees, &alphas, proof)
+    verify_queries_in(transcript, params, layout, &trees, &alphas, proof)
 }
 
-/// One Merkle tree's share of the combined word, the codeword of the combination of all oracles.
+/// One oracle's share of the combined word, the codeword of the combination of all oracles.
 #[derive(Clone, Copy)]
 pub(super) struct WeightedTree<'a> {
     pub root: &'a Digest,
@@ -82,9 +101,10 @@ pub(super) struct WeightedTree<'a> {
 }
 
 /// Step 5: draws the query positions, opens every oracle at them, and checks the folds.
-pub(super) fn verify_queries<S: HashSuite>(
+pub(super) fn verify_queries_in<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
+    layout: TreeLayout,
     trees: &[WeightedTree<'_>],
     alphas: &[QM31],
     proof: &CombinedProof,
@@ -95,10 +115,25 @@ pub(super) fn verify_queries<S: HashSuite>(
     let mut positions = transcript.draw_positions(label::QUERY, params.log_n(), params.queries);
     positions.sort_unstable();
     positions.dedup();
+    let opened = match layout {
+        TreeLayout::Separate => {
+            for (oracle, (tree, opening)) in trees.iter().zip(&proof.oracles).enumerate() {
+                verify_oracle::<S>(params, tree, &positions, opening)
+                    .map_err(|source| OpeningError::Oracle { oracle, source })?;
+            }
+            proof.oracles.iter().map(|o| o.symbols.as_slice()).collect()
+        }
+        TreeLayout::Joint { tables } => {
+            let oracles: Vec<_> = trees
+                .iter()
+                .map(|tree| (tree.root, tree.coefficients.len()))
+                .collect();
+            joint::verify_oracles::<S>(params, tables, &oracles, &positions, &proof.oracles)?
+        }
+    };
     let mut combined = vec![ZERO; positions.len()];
-    for (oracle, (&tree, opening)) in trees.iter().zip(&proof.oracles).enumerate() {
-        verify_and_add_oracle::<S>(params, tree, &positions, opening, &mut combined)
-            .map_err(|source| OpeningError::Oracle { oracle, source })?;
+    for (tree, symbols) in trees.iter().zip(opened) {
+        add_oracle(params, tree, symbols, &mut combined);
     }
     check_folds::<S>(
         params,
@@ -170,35 +205,36 @@ pub(super) fn verify_fold_sumcheck<S: HashSuite>(
     Ok(alphas)
 }
 
-/// Verifies one oracle's opened leaves, and adds `weight · sum_row coefficient·symbol` to the
-/// combined symbol at every position.
-fn verify_and_add_oracle<S: HashSuite>(
+/// Verifies the opened leaves of an oracle that has its own tree.
+fn verify_oracle<S: HashSuite>(
     params: &OpeningParams,
-    tree: WeightedTree<'_>,
+    tree: &WeightedTree<'_>,
     positions: &[usize],
     opening: &TreeOpening<M31>,
-    combined: &mut [QM31],
 ) -> Result<(), MerkleError> {
-    let WeightedTree {
-        root,
-        coefficients,
-        weight,
-    } = tree;
-    let width = coefficients.len() + params.salt as usize;
-    if coefficients.is_empty() || opening.symbols.len() != positions.len().saturating_mul(width) {
+    let rows = tree.coefficients.len();
+    let width = rows + params.salt as usize;
+    if rows == 0 || opening.symbols.len() != positions.len().saturating_mul(width) {
         return Err(MerkleError::Indices);
     }
     let symbols: Vec<&[M31]> = opening.symbols.chunks(width).collect();
     let leaves: Vec<(usize, Digest)> = positions.iter().copied().zip(S::leaves(&symbols)).collect();
+    merkle::verify::<S>(tree.root, params.log_n(), &leaves, &opening.nodes)
+}
+
+/// Adds an oracle's `weight · sum_row coefficient·symbol` to the combined symbol at every position.
+fn add_oracle(
+    params: &OpeningParams,
+    tree: &WeightedTree<'_>,
+    symbols: &[M31],
+    combined: &mut [QM31],
+) {
+    let width = tree.coefficients.len() + params.salt as usize;
     // The salt at the end of a leaf has no coefficient.
-    for (leaf, sum) in symbols.into_iter().zip(combined) {
-        *sum += weight
-            * leaf
-                .iter()
-                .zip(coefficients)
-                .fold(ZERO, |acc, (&x, &c)| acc + c * x);
+    for (leaf, sum) in symbols.chunks(width).zip(combined) {
+        let terms = leaf.iter().zip(tree.coefficients);
+        *sum += tree.weight * terms.fold(ZERO, |acc, (&x, &c)| acc + c * x);
     }
-    merkle::verify::<S>(root, params.log_n(), &leaves, &opening.nodes)
 }
 
 /// Follows every combined symbol through the committed folded words down to the final message,

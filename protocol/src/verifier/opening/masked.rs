@@ -16,13 +16,14 @@
 //! pad row, whose cells `4j .. 4j + 4` are the four M31 coordinates of pad `j`, and four rows with
 //! the coordinates of a random vector, which masks the opened combination.
 
-use super::combined::{WeightedTree, verify_fold_sumcheck, verify_queries};
+use super::combined::{WeightedTree, verify_fold_sumcheck, verify_queries_in};
 use super::proof::{CombinedProof, OpeningLengths};
 use super::shape::{MAX_ORACLES, OpeningParams, ReducedOracle, label, row_vars};
 use super::{OpeningError, draw_with_pow};
 use crate::field::{ONE, QM31, eq_eval, eq_vector};
 use crate::transcript::{HashSuite, Transcript};
 use crate::verifier::affine::Affine;
+use crate::verifier::joint::TreeLayout;
 use crate::verifier::product::powers;
 use crate::verifier::value::Form as _;
 
@@ -267,5 +268,12 @@ pub fn verify_masked<S: HashSuite>(
             weight: ONE,
         }])
         .collect();
-    verify_queries(transcript, params, &trees, &alphas, proof)
+    verify_queries_in(
+        transcript,
+        params,
+        TreeLayout::Separate,
+        &trees,
+        &alphas,
+        proof,
+    )
 }

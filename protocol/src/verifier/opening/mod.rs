@@ -20,9 +20,9 @@ mod masked;
 mod proof;
 mod shape;
 
-pub(super) use bits::stretched_bits;
 pub use bits::{combined_bits, masked_bits, opening_bits, row_bits};
-pub use combined::verify_combined;
+pub(super) use bits::{query_bits, stretched_bits};
+pub use combined::{verify_combined, verify_combined_in};
 pub use masked::{BatchedClaim, FRESH_ROWS, MaskedClaims, fresh_coefficients, verify_masked};
 pub use proof::{CombinedProof, GrindingRound, OpeningProof, TreeOpening};
 pub use shape::{

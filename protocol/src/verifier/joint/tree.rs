@@ -1,0 +1,164 @@
+//! Computes the parts and leaves of joint trees, and checks opened symbols against their roots.
+
+use crate::field::M31;
+use crate::transcript::{Digest, HashSuite};
+use crate::verifier::merkle::{self, MerkleError};
+use crate::verifier::opening::{OpeningError, OpeningParams, TreeOpening};
+
+/// The number of symbols that fit into a part without being hashed.
+pub const MAX_PACKED_ROWS: usize = 8;
+
+/// How the oracles of an opening are assigned to Merkle trees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TreeLayout {
+    /// Every oracle has its own tree.
+    Separate,
+    /// Oracles with the same root share a joint tree.
+    Joint {
+        /// The root of the committed function tables. They keep an ordinary tree, which is opened
+        /// once for all segments.
+        tables: Option<Digest>,
+    },
+}
+
+/// Returns whether the parts of an oracle with `rows` rows are its symbols instead of their hash.
+/// Salted leaves are always hashed, so that their parts reveal nothing.
+#[must_use]
+pub fn is_packed(params: &OpeningParams, rows: usize) -> bool {
+    params.salt == 0 && rows <= MAX_PACKED_ROWS
+}
+
+/// Returns an oracle's part at one position. `symbols` has one symbol per row, and then the salt.
+#[must_use]
+pub fn part<S: HashSuite>(params: &OpeningParams, symbols: &[M31]) -> Digest {
+    if is_packed(params, symbols.len()) {
+        S::packed_part(symbols)
+    } else {
+        S::leaf(symbols)
+    }
+}
+
+/// Applies [`part`] to the concatenated symbols of several positions of an oracle with `rows` rows.
+///
+/// # Soundness
+/// The caller must check that `symbols` holds a whole number of positions.
+#[must_use]
+pub fn parts<S: HashSuite>(params: &OpeningParams, rows: usize, symbols: &[M31]) -> Vec<Digest> {
+    let positions = symbols.chunks_exact(rows.saturating_add(params.salt as usize).max(1));
+    if is_packed(params, rows) {
+        positions.map(S::packed_part).collect()
+    } else {
+        S::leaves(&positions.collect::<Vec<_>>())
+    }
+}
+
+/// Returns the joint leaves at several positions, from each oracle's parts at these positions. It
+/// stops at the end of the shortest list.
+#[must_use]
+pub fn leaves<S: HashSuite>(parts: &[Vec<Digest>]) -> Vec<Digest> {
+    let positions = parts.iter().map(Vec::len).min().unwrap_or(0);
+    let by_position: Vec<Digest> = (0..positions)
+        .flat_map(|position| parts.iter().map(move |oracle| oracle[position]))
+        .collect();
+    S::joint_leaves(&by_position.chunks(parts.len().max(1)).collect::<Vec<_>>())
+}
+
+/// Checks the parts of every oracle of a joint tree at the sorted, distinct `positions`.
+///
+/// # Errors
+/// [`MerkleError::Indices`] unless every oracle has one part per position. Otherwise as
+/// [`merkle::verify`].
+///
+/// # Soundness
+/// The caller must compute the parts with [`parts`], from row counts that the registration and the
+/// statement fix. A part taken from a proof would bind no symbols.
+pub fn verify_tree<S: HashSuite>(
+    params: &OpeningParams,
+    root: &Digest,
+    positions: &[usize],
+    parts: &[Vec<Digest>],
+    nodes: &[Digest],
+) -> Result<(), MerkleError> {
+    if parts.iter().any(|oracle| oracle.len() != positions.len()) {
+        return Err(MerkleError::Indices);
+    }
+    let leaves: Vec<_> = positions.iter().copied().zip(leaves::<S>(parts)).collect();
+    merkle::verify::<S>(root, params.log_n(), &leaves, nodes)
+}
+
+/// The oracles of one tree that have been read so far.
+struct OpenedTree<'a> {
+    root: &'a Digest,
+    /// The index of the first oracle, whose opening carries the tree's multiproof.
+    first: usize,
+    /// The parts of each oracle. Empty for the function tables.
+    parts: Vec<Vec<Digest>>,
+}
+
+/// Checks the opened symbols of all oracles, given by root and number of rows, against their trees.
+/// Returns the symbols of each oracle.
+///
+/// Only the first oracle of a tree has nodes, and only the first oracle of function tables has
+/// symbols. Anything else would give a proof a second encoding.
+pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
+    params: &OpeningParams,
+    tables: Option<Digest>,
+    oracles: &[(&Digest, usize)],
+    positions: &[usize],
+    openings: &'a [TreeOpening<M31>],
+) -> Result<Vec<&'a [M31]>, OpeningError> {
+    if oracles.len() != openings.len() {
+        return Err(OpeningError::Params);
+    }
+    let mut trees: Vec<OpenedTree<'_>> = Vec::new();
+    let mut all_symbols = Vec::with_capacity(oracles.len());
+    for (oracle, (&(root, rows), opening)) in oracles.iter().zip(openings).enumerate() {
+        let reject = |source| Err(OpeningError::Oracle { oracle, source });
+        let known_tree = trees.iter().position(|tree| tree.root == root);
+        let index = known_tree.unwrap_or_else(|| {
+            trees.push(OpenedTree {
+                root,
+                first: oracle,
+                parts: Vec::new(),
+            });
+            trees.len() - 1
+        });
+        let tree = &mut trees[index];
+        if known_tree.is_some() && !opening.nodes.is_empty() {
+            return reject(MerkleError::NodeCount);
+        }
+        let is_table = tables.as_ref() == Some(root);
+        let symbols = match known_tree {
+            Some(_) if is_table && !opening.symbols.is_empty() => {
+                return reject(MerkleError::Indices);
+            }
+            Some(_) if is_table => &openings[tree.first].symbols,
+            _ => &opening.symbols,
+        };
+        let width = rows.saturating_add(params.salt as usize);
+        if rows == 0 || symbols.len() != positions.len().saturating_mul(width) {
+            return reject(MerkleError::Indices);
+        }
+        if !is_table {
+            tree.parts.push(parts::<S>(params, rows, symbols));
+        }
+        all_symbols.push(symbols.as_slice());
+    }
+    for tree in trees {
+        let TreeOpening { symbols, nodes } = &openings[tree.first];
+        let verdict = if tree.parts.is_empty() {
+            let width = oracles[tree.first].1 + params.salt as usize;
+            let digests = S::leaves(&symbols.chunks(width).collect::<Vec<_>>());
+            let leaves: Vec<_> = positions.iter().copied().zip(digests).collect();
+            merkle::verify::<S>(tree.root, params.log_n(), &leaves, nodes)
+        } else {
+            verify_tree::<S>(params, tree.root, positions, &tree.parts, nodes)
+        };
+        verdict.map_err(|source| OpeningError::Oracle {
+            oracle: tree.first,
+            source,
+        })?;
+    }
+    Ok(all_symbols)
+}
