@@ -1,6 +1,7 @@
 //! Defines the public input of a proof: the token ids, their division into sequences, and the
 //! claimed output.
 
+use super::descriptor::Descriptor;
 use super::sampling::{NoiseSource, Sampling};
 
 #[doc(hidden)]
@@ -207,6 +208,29 @@ impl TextLayout {
 }
 
 impl PublicInput {
+    /// Returns a statement of `rows` rows whose tokens are all 0, to size or check a model's
+    /// circuits. A decoder's sequences are as long as its context allows.
+    #[must_use]
+    pub fn blank(descriptor: &Descriptor, rows: usize) -> Self {
+        if let Descriptor::Encoder(encoder) = descriptor {
+            return Self {
+                ids: vec![0; rows],
+                sequences: Vec::new(),
+                output: vec![0; encoder.width as usize],
+            };
+        }
+        let longest = descriptor.positions().saturating_sub(1).max(1);
+        let sequences: Vec<_> = (0..rows as u32)
+            .step_by(longest as usize)
+            .map(|start| Sequence::greedy(1, (rows as u32 - start).min(longest)))
+            .collect();
+        Self {
+            ids: vec![0; rows + sequences.len()],
+            sequences,
+            output: Vec::new(),
+        }
+    }
+
     /// Returns the number of hidden tokens.
     #[must_use]
     pub fn hidden_tokens(&self) -> usize {

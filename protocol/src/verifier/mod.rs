@@ -32,6 +32,7 @@ pub mod proof;
 pub mod registered;
 mod score;
 pub mod segment;
+pub mod size;
 pub mod soundness;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod statement;

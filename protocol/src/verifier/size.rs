@@ -1,0 +1,252 @@
+//! Computes the expected size of a proof without weights or proving, and chooses a registration's
+//! row length from it (`docs/proof-format.md`, "Size").
+//!
+//! Only the number of distinct query positions and of Merkle nodes is random. The floats here use
+//! no library function, so every machine chooses the same row length.
+
+use super::error::VerifyError;
+use super::mode::Mode;
+use super::opening::{FRESH_ROWS, OpeningParams, STEP, row_vars};
+use super::registered::{Registered, SecurityParams};
+use super::statement::StatementView;
+use super::{aggregate, segment};
+use crate::circuit::descriptor::Descriptor;
+use crate::circuit::{self, BuildError, Circuit, PublicInput, exp_tables, segment_count};
+use crate::field::QM31_BYTES;
+
+const FELT: usize = QM31_BYTES;
+const DIGEST: usize = 32;
+const NONCE: usize = 8;
+const COUNT: usize = 4;
+const SYMBOL: usize = 4;
+/// A sumcheck round of degree 2 with its grinding nonce.
+const GRINDING_ROUND: usize = 2 * FELT + NONCE;
+
+/// The row length is chosen for proofs of this many tokens.
+const REFERENCE_TOKENS: usize = 64;
+/// A row length is good enough if its proofs are at most this many times the smallest possible.
+/// Longer rows cost the prover time and memory.
+const SIZE_TOLERANCE: f64 = 1.15;
+/// Shorter rows would be too short to encode efficiently.
+const MIN_ROW_LOG: u8 = 12;
+/// log2 of the longest codeword that is chosen. The combined word then takes 512 MiB.
+const MAX_CODEWORD_LOG: u8 = 25;
+
+/// What the size of a segment's proof depends on, apart from the opening's parameters.
+#[derive(Clone, Copy, Debug)]
+struct SegmentSize {
+    logup_rounds: usize,
+    /// The felts of the claims outside LogUp rounds.
+    other_felts: usize,
+    /// An upper bound on the values that occur in products, each of which costs a felt with pads.
+    multiplied_felts: usize,
+    /// The variables of the widest column.
+    column_vars: usize,
+    value_cells: u64,
+    weight_cells: u64,
+    /// The rows of the function tables if the segment opens them, and otherwise 0.
+    table_rows: usize,
+}
+
+impl SegmentSize {
+    fn of(circuit: &Circuit) -> Self {
+        let layers = circuit.tree_log();
+        let tile_log = circuit.tile_k_log + circuit.tile_n_log;
+        let tiles = segment::registered_rows(circuit, tile_log).unwrap_or(0);
+        let multiplied_felts =
+            4 * layers + circuit.claims.len() + circuit.matrices.len() + circuit.columns.len();
+        let tables = circuit.functions.as_ref();
+        Self {
+            logup_rounds: layers * layers.saturating_sub(1) / 2,
+            other_felts: multiplied_felts
+                + circuit.function_claims()
+                + circuit.products.len()
+                + 3 * circuit.product_vars()
+                + 4 * circuit.max_log(),
+            multiplied_felts,
+            column_vars: circuit.max_log(),
+            value_cells: circuit.placement().1,
+            weight_cells: (tiles as u64) << tile_log,
+            table_rows: tables
+                .filter(|_| circuit.function_claims() > 0)
+                .map_or(0, |layout| layout.rows()),
+        }
+    }
+
+    /// Returns the rows of weights, function tables and values. An absent oracle has none.
+    fn rows(&self, params: &OpeningParams) -> [usize; 3] {
+        let rows = |cells: u64| cells.div_ceil(1 << params.h) as usize;
+        [
+            rows(self.weight_cells),
+            self.table_rows,
+            rows(self.value_cells).max(1),
+        ]
+    }
+
+    /// Returns the bytes of the claims and of the opening's row step.
+    fn bytes(&self, params: &OpeningParams, is_joint: bool) -> usize {
+        let [weight_vars, table_vars, value_vars] = self.rows(params).map(row_vars);
+        let has_pads = params.tail > 0;
+        let round_values = if is_joint && !has_pads { 2 } else { 3 };
+        let pads = usize::from(has_pads) * ((4 + self.multiplied_felts) * FELT + COUNT);
+        let nonces = (value_vars as usize).max(self.column_vars.saturating_sub(params.h as usize));
+        (round_values * self.logup_rounds + self.other_felts) * FELT
+            + pads
+            + nonces * NONCE
+            + (weight_vars + table_vars) as usize * GRINDING_ROUND
+    }
+}
+
+/// Returns the probability that all queries miss `missed` given leaves among `2^depth`.
+fn miss_probability(params: &OpeningParams, depth: u32, missed: f64) -> f64 {
+    let per_query = 1.0 - missed / (1u64 << depth) as f64;
+    (0..params.queries).fold(1.0, |probability, _| probability * per_query)
+}
+
+/// Returns the expected number of opened leaves among `2^depth`.
+fn opened_leaves(params: &OpeningParams, depth: u32) -> f64 {
+    (1u64 << depth) as f64 * (1.0 - miss_probability(params, depth, 1.0))
+}
+
+/// Returns the expected bytes of a multiproof. It has the nodes that no query reaches, but whose
+/// siblings a query reaches.
+fn multiproof_bytes(params: &OpeningParams, depth: u32) -> f64 {
+    let nodes = |level: u32| {
+        let is_sent = miss_probability(params, level, 1.0) - miss_probability(params, level, 2.0);
+        (1u64 << level) as f64 * is_sent
+    };
+    (1..=depth).map(nodes).sum::<f64>() * DIGEST as f64
+}
+
+/// Returns the expected bytes of steps 2 to 5 of one opening of these segments.
+fn opening_bytes(params: &OpeningParams, segments: &[SegmentSize], is_joint: bool) -> f64 {
+    let mut oracles = 0;
+    let mut trees = 0;
+    let mut symbols = 0;
+    let mut has_tree = [false; 3];
+    for segment in segments {
+        let mut rows = segment.rows(params);
+        rows[2] += usize::from(params.tail > 0) * FRESH_ROWS;
+        for (kind, rows) in rows.into_iter().enumerate().filter(|(_, rows)| *rows > 0) {
+            let shares_tree = is_joint && std::mem::replace(&mut has_tree[kind], true);
+            let repeats_tables = shares_tree && kind == 1;
+            oracles += 1;
+            trees += usize::from(!shares_tree);
+            symbols += usize::from(!repeats_tables) * (rows + params.salt as usize);
+        }
+    }
+    let fixed = params.h as usize * 2 * FELT
+        + oracles * (FELT + 2 * COUNT)
+        + (row_vars(oracles) as usize + 1) * NONCE
+        + params.layers() as usize * (DIGEST + 2 * COUNT)
+        + params.folds() as usize * GRINDING_ROUND
+        + params.clear_len() * FELT;
+    let folded_word = |layer| {
+        let depth = params.layer_depth(layer);
+        opened_leaves(params, depth) * (FELT << STEP) as f64 + multiproof_bytes(params, depth)
+    };
+    fixed as f64
+        + opened_leaves(params, params.log_n()) * (symbols * SYMBOL) as f64
+        + trees as f64 * multiproof_bytes(params, params.log_n())
+        + (0..params.layers()).map(folded_word).sum::<f64>()
+}
+
+/// Returns the expected bytes of a proof after its header.
+fn body_bytes(
+    params: &OpeningParams,
+    segments: &[SegmentSize],
+    is_joint: bool,
+    opens_each: bool,
+) -> f64 {
+    let claims: usize = segments.iter().map(|s| s.bytes(params, is_joint)).sum();
+    let per_opening = if opens_each { 1 } else { segments.len().max(1) };
+    let openings = segments.chunks(per_opening);
+    claims as f64
+        + openings
+            .map(|segments| opening_bytes(params, segments, is_joint))
+            .sum::<f64>()
+}
+
+fn header_bytes(model: &Registered, input: &PublicInput) -> usize {
+    // The magic, the version, the suite, the mode, the model id, five counts and the seed's nonce.
+    const FIXED: usize = 4 + 4 + 2 + DIGEST + 5 * COUNT + NONCE;
+    let sequence_words = input.sequences.iter().flat_map(circuit::Sequence::words);
+    FIXED
+        + (input.ids.len() + sequence_words.count()) * size_of::<u32>()
+        + input.output.len() * size_of::<i64>()
+        + (model.value_root_count() + input.text_values()) * DIGEST
+        + aggregate::boundary_count(model, input) * FELT
+}
+
+/// Returns the expected size of a statement's proof in bytes. It builds every circuit, one at a
+/// time, and does not read the registration's roots. With hidden weights it is a few percent high.
+///
+/// # Errors
+/// As [`StatementView::circuit`], and [`VerifyError::Opening`] for unsupported parameters.
+pub fn expected_bytes(
+    model: &Registered,
+    statement: &impl StatementView,
+) -> Result<u64, VerifyError> {
+    let params = model.opening();
+    params
+        .validate()
+        .map_err(|error| VerifyError::Opening(error.to_string()))?;
+    let segments = (0..segment_count(&model.descriptor))
+        .map(|index| Ok(SegmentSize::of(&*statement.circuit(model, index)?)))
+        .collect::<Result<Vec<_>, VerifyError>>()?;
+    let opens_each = Mode::from_id(statement.mode()).is_some_and(|mode| model.opens_each(mode));
+    let body = body_bytes(&params, &segments, model.is_joint(), opens_each);
+    Ok(header_bytes(model, statement.input()) as u64 + body as u64)
+}
+
+/// Returns log2 of the row length for a registration with joint trees: the shortest at which a
+/// proof of 64 tokens is within 15 % of its smallest size.
+///
+/// The model has `layers` layers like the descriptor's first, so an outline with one layer is
+/// enough. Rows of hidden weights are never shortened, because their length limits the number of
+/// proofs.
+///
+/// # Errors
+/// [`BuildError`] if the descriptor has no valid circuits.
+pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, BuildError> {
+    let segments = typical_segments(descriptor, layers)?;
+    let blowup_log = descriptor.blowup_log();
+    let shortest = if descriptor.int16().is_some_and(|model| model.hidden_weights) {
+        descriptor.row_log()
+    } else {
+        MIN_ROW_LOG.max(descriptor.tile_k_log() + descriptor.tile_n_log())
+    };
+    let longest = shortest.max(MAX_CODEWORD_LOG - blowup_log);
+    let size = |row_log: u8| {
+        let params = OpeningParams {
+            h: row_log.into(),
+            blowup_log: blowup_log.into(),
+            tail: 0,
+            salt: 0,
+            queries: SecurityParams::standard(blowup_log).queries.into(),
+            g_fold: 0,
+            g_query: 0,
+        };
+        body_bytes(&params, &segments, true, false)
+    };
+    let smallest = (shortest..=longest).map(size).fold(f64::INFINITY, f64::min);
+    let is_good_enough = |row_log: &u8| size(*row_log) <= SIZE_TOLERANCE * smallest;
+    Ok((shortest..longest).find(is_good_enough).unwrap_or(longest))
+}
+
+/// Returns the segments of the reference statement, with every layer taken to be like the first.
+fn typical_segments(
+    descriptor: &Descriptor,
+    layers: usize,
+) -> Result<Vec<SegmentSize>, BuildError> {
+    let tokens = REFERENCE_TOKENS.min(descriptor.positions() as usize).max(1);
+    let input = PublicInput::blank(descriptor, tokens);
+    let exponentials = exp_tables();
+    let size = |index| {
+        circuit::build(descriptor, &exponentials, &input, index).map(|c| SegmentSize::of(&c))
+    };
+    let mut segments = vec![size(0)?];
+    segments.extend(std::iter::repeat_n(size(1)?, layers));
+    segments.push(size(segment_count(descriptor) - 1)?);
+    Ok(segments)
+}
