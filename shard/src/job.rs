@@ -17,7 +17,7 @@ mod run;
 mod values;
 
 pub use committed::{CachedSegment, Committed};
-pub use opening::{Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims};
+pub use opening::{Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds};
 pub(crate) use opening::{open_in_fork, reduce_in_fork, replay_fork};
 pub(crate) use run::{CpuWitness, SegmentRun};
 pub use values::hidden_after;
@@ -29,8 +29,9 @@ use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
 use crate::prover::aggregate::join::AggregateError;
 use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
+use crate::prover::joint_tree::JointTree;
 use crate::prover::segment;
-use crate::registration::{RegisterError, code_shape, matrix_rows, open_oracle};
+use crate::registration::{RegisterError, code_shape, matrix_rows, open_oracle, open_weight_tree};
 use crate::witness::WitnessError;
 use boundary::BoundaryValues;
 use circuits::PrebuiltCircuit;
@@ -196,6 +197,14 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             prebuilt: Mutex::default(),
             suite,
         }
+    }
+
+    /// Opens the joint tree of the weights, whose file is in the model's folder.
+    ///
+    /// # Errors
+    /// As [`open_weight_tree`].
+    pub fn weight_tree(&self) -> Result<JointTree, RegisterError> {
+        open_weight_tree(&self.registered, &self.dir)
     }
 
     /// Evicts all cached weight tiles. They are reloaded when a segment needs them.
@@ -460,6 +469,9 @@ fn narrow_to_i16(hidden: &[i32]) -> Result<Vec<i16>, JobError> {
 
 /// Computes a segment's witness and commits to it.
 ///
+/// With a joint registration, nothing is encoded yet. The caller adds [`Committed::leaf_parts`] to
+/// the joint tree, and calls [`Committed::set_joint_root`] before the segment is proved.
+///
 /// # Errors
 /// Fails like [`forward`], if the witness cannot be built, or if the model has hidden weights.
 pub fn commit<S: HashSuite, B: Backend>(
@@ -544,6 +556,9 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     // A cell takes four bytes. A row has `2^code.h` cells, and its codeword `2^code.log_n()`.
     let codeword_bytes = (4 * rows) << code.log_n();
     let values = match tree_source {
+        TreeSource::New { .. } if model.registered.is_joint() => {
+            CommittedValues::in_joint_tree(code, stacked, rows, None)
+        }
         TreeSource::New { max_codeword_bytes } => {
             let commit = if code.log_n() >= MIN_PRUNED_TREE_LOG {
                 CommittedValues::pruned::<S>

@@ -9,9 +9,13 @@
 //! weight.
 
 mod encoder;
+mod joint;
 
 pub(crate) use encoder::OracleFile;
 pub use encoder::{EncodeTask, WeightEncoder};
+pub use joint::{
+    WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes, weight_tree_path,
+};
 
 use crate::kernels::simd::Simd;
 use crate::kernels::{CodeShape, CommitKernels};
@@ -630,8 +634,13 @@ pub fn open_oracle<S: HashSuite, B: CommitKernels>(
         true => function_stack(descriptor)?,
         false => weight_stack(descriptor, &model.segment(segment)?.matrices),
     };
-    let path = oracle_path(dir, segment);
-    RegisteredOracle::open::<S>(backend, code_shape(descriptor), stack, &path, &root)
+    let code = code_shape(descriptor);
+    let oracle = if registered.is_joint() && !is_function_tables {
+        RegisteredOracle::in_joint_tree::<S>(backend, code, stack, &root)
+    } else {
+        RegisteredOracle::open::<S>(backend, code, stack, &oracle_path(dir, segment), &root)
+    };
+    oracle
         .map(Some)
         .map_err(|source| RegisterError::Oracle { segment, source })
 }

@@ -7,8 +7,11 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![deny(unsafe_code)]
 
+mod joint;
 mod lanes;
 mod permutation;
+
+pub use joint::JointSponges;
 
 use lanes::InstructionSet;
 use obelysk_protocol::field::M31;

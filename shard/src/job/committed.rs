@@ -4,10 +4,11 @@ use super::{Backend, JobError};
 use crate::kernels::compact::CompactWitness;
 use crate::kernels::layer::WitnessBuffers;
 use crate::kernels::proof::ProofKernels;
+use crate::kernels::{CommitKernels, LeafParts};
 use crate::prover::commitment::{CommittedTree, CommittedValues};
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::field::{QM31, ZERO};
-use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::opening::Claim;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -61,6 +62,22 @@ impl<B: Backend> Committed<B> {
     #[must_use]
     pub fn root(&self) -> Digest {
         self.values.root()
+    }
+
+    /// Encodes the witness and returns its parts of the joint tree's leaves.
+    pub fn leaf_parts<S: HashSuite>(&self, backend: &B) -> LeafParts {
+        let _span = tracing::info_span!("encode").entered();
+        self.values.leaf_parts::<S>(backend)
+    }
+
+    /// Sets the root of the proof's joint tree of values, which the segment's claims refer to.
+    pub fn set_joint_root(&mut self, root: Digest) {
+        self.values.set_joint_root(root);
+    }
+
+    /// Returns the rows of the witness, laid end to end.
+    pub fn rows(&self) -> &<B as CommitKernels>::Base {
+        self.values.values()
     }
 
     /// Returns the hidden state for the next segment, or `None` for the head.

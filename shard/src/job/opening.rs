@@ -120,20 +120,25 @@ pub fn reduce_claims<S: HashSuite, B: Backend>(
     committed: &Committed<B>,
     claims: &SegmentClaims,
 ) -> Result<Reduction<B>, JobError> {
-    reduce_in_fork(
-        backend,
-        model,
-        segment,
-        committed,
-        replay_fork(
-            model,
-            statement,
-            ForkSeeds::new(*seed),
-            segment,
-            committed,
-            claims,
-        )?,
-    )
+    let seeds = ForkSeeds::new(*seed);
+    reduce_with_seeds(backend, model, statement, seeds, segment, committed, claims)
+}
+
+/// Like [`reduce_claims`], for a transcript fork that need not start from the seed.
+///
+/// # Errors
+/// Same as [`open_claims`].
+pub fn reduce_with_seeds<S: HashSuite, B: Backend>(
+    backend: &B,
+    model: &LoadedModel<S, B>,
+    statement: &impl StatementView,
+    seeds: ForkSeeds,
+    segment: usize,
+    committed: &Committed<B>,
+    claims: &SegmentClaims,
+) -> Result<Reduction<B>, JobError> {
+    let fork = replay_fork(model, statement, seeds, segment, committed, claims)?;
+    reduce_in_fork(backend, model, segment, committed, fork)
 }
 
 /// Like [`reduce_claims`], but continues an existing fork instead of replaying it.
@@ -183,7 +188,8 @@ pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
 }
 
 /// Opens a segment's Merkle trees at the queried positions (mode 2), in this order: weights,
-/// function tables (lookup tables that are committed at registration), witness.
+/// function tables (lookup tables that are committed at registration), witness. Oracles in a joint
+/// tree give only their symbols.
 ///
 /// # Errors
 /// [`JobError::Register`] when the weights are needed and cannot be read.

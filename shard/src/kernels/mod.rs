@@ -17,7 +17,9 @@ pub mod rows;
 pub mod simd;
 
 mod hasher;
+mod joint_leaves;
 mod masks;
+mod parts;
 mod tree;
 
 #[cfg(test)]
@@ -28,12 +30,16 @@ mod speed;
 mod tests;
 
 pub use hasher::Hasher;
+pub(crate) use joint_leaves::JointLeaves;
 pub use masks::Masks;
+pub use parts::LeafParts;
 pub use tree::{HostTree, PRUNED_LEVELS};
 
-use obelysk_protocol::field::{M31, QM31, signed};
+use obelysk_protocol::field::{M31, QM31, eq_vector, inner, signed};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
+use std::convert::Infallible;
 
 #[doc(hidden)]
 pub use crate::compat::kernels::*;
@@ -141,6 +147,34 @@ pub trait CommitKernels: Send + Sync {
     ) -> Self::Tree {
         self.words_tree::<S>(&self.encode_masked(rows, code, masks), code)
     }
+    /// Encodes `row_count` rows and returns their parts of a joint tree's leaves.
+    fn base_parts<S: HashSuite>(
+        &self,
+        rows: &Self::Base,
+        row_count: usize,
+        code: CodeShape,
+    ) -> LeafParts {
+        if row_count > MAX_PACKED_ROWS {
+            return LeafParts::from_tree_nodes(self.all_nodes(&self.base_tree::<S>(rows, code)));
+        }
+        let positions: Vec<usize> = (0..1 << code.log_n()).collect();
+        let symbols = self.words_at(&self.encode_base(rows, code), code, &positions);
+        LeafParts::from_leaves(&symbols, row_count)
+    }
+    /// Like [`Self::base_parts`], for values of `digits` digits; see [`Self::encode_int8`].
+    fn int8_parts<S: HashSuite>(
+        &self,
+        rows: &Self::Int8,
+        digits: usize,
+        row_count: usize,
+        code: CodeShape,
+    ) -> LeafParts {
+        let encode = |leaves: Option<&mut [u8]>| {
+            Ok::<_, Infallible>(self.all_nodes(&self.encode_int8::<S>(rows, digits, code, leaves)))
+        };
+        let Ok(parts) = LeafParts::from_own_tree(row_count, code, encode);
+        parts
+    }
     /// Returns the first `count` symbols of a pseudorandom stream.
     fn random(&self, key: &Key, stream: Stream, count: usize) -> Vec<M31> {
         key.symbols(stream, 0, count)
@@ -242,6 +276,23 @@ pub trait CommitKernels: Send + Sync {
     fn partials_base(&self, rows: &Self::Base, point: &[QM31]) -> Vec<QM31>;
     /// Like [`Self::partials_base`], for int8 rows.
     fn partials_int8(&self, rows: &Self::Int8, point: &[QM31]) -> Vec<QM31>;
+
+    /// Splits a vector into one equal slot per weight, and returns the weighted sum of the slots.
+    fn sum_slots(&self, v: &Self::Ext, weights: &[QM31]) -> Self::Ext {
+        let v = self.to_host(v);
+        let mut sum = vec![QM31::default(); v.len() / weights.len()];
+        for (slot, &weight) in v.chunks_exact(sum.len()).zip(weights) {
+            sum.iter_mut().zip(slot).for_each(|(sum, &x)| *sum += weight * x);
+        }
+        self.ext(sum)
+    }
+    /// Binds the lowest variables to `point`, which evaluates every slot of `2^point.len()`
+    /// elements there.
+    fn evaluate_slots(&self, v: &Self::Ext, point: &[QM31]) -> Self::Ext {
+        let eq = eq_vector(point);
+        let v = self.to_host(v);
+        self.ext(v.chunks_exact(eq.len()).map(|slot| inner(slot, &eq)).collect())
+    }
 
     /// Computes the outer product `out[i + len(low)·j] = low[i] · high[j]`.
     fn outer(&self, low: &[QM31], high: &[QM31]) -> Self::Ext;

@@ -5,13 +5,14 @@
 
 mod phases;
 mod pipeline;
+mod value_tree;
 
 pub use phases::Phases;
 
 use crate::hidden;
 use crate::job::{Backend, JobError, LoadedModel};
-use crate::prover::aggregate::open_all;
-use obelysk_protocol::PROTOCOL_VERSION;
+use crate::prover::aggregate::{open_all, open_all_joint};
+use crate::prover::joint_tree::JointTree;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
@@ -29,6 +30,7 @@ use pipeline::{
     segment_channels,
 };
 use std::time::Instant;
+use value_tree::ValueTreeRelay;
 
 #[doc(hidden)]
 pub use crate::compat::local::*;
@@ -45,7 +47,8 @@ pub struct ProverDevice<'a, S: HashSuite, B: Backend> {
     pub model: &'a LoadedModel<S, B>,
 }
 
-/// Proves inference on a public input, one segment at a time. The input's `output` field is
+/// Proves inference on a public input, one segment at a time, in the default mode of the
+/// registration. The input's `output` field is
 /// ignored, unless it has an int16 decoder's token lists.
 ///
 /// # Errors
@@ -56,7 +59,8 @@ pub fn prove<S: HashSuite, B: Backend>(
     model: &LoadedModel<S, B>,
     input: &PublicInput,
 ) -> Result<(Proof, Phases), JobError> {
-    prove_with_mode(backend, model, input, Mode::Forked, &|_, _, _| ())
+    let mode = model.registered.default_mode();
+    prove_with_mode(backend, model, input, mode, &|_, _, _| ())
 }
 
 /// Like [`prove`], in the given mode and with progress reports.
@@ -93,13 +97,12 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
     let descriptor = &model.registered.descriptor;
     let segments = segment_count(&model.registered.descriptor);
     let mut pipelines = create_pipelines(devices, segments);
-    let commit_progress = PhaseProgress::new("commit", segments, progress);
-    let state_channels = segment_channels(devices.len(), segments);
-    let roots = in_segment_order(run_in_parallel(
-        &mut pipelines,
-        state_channels,
-        |pipeline, states| pipeline.commit(input, states, &commit_progress),
-    )?);
+    // A missing file is reported before any work is done.
+    let is_joint = model.registered.is_joint();
+    let weight_tree = is_joint.then(|| model.weight_tree()).transpose()?;
+    let Commitments { roots, value_tree } =
+        commit_segments(&model.registered, &mut pipelines, input, progress)?;
+    let joint_trees: Vec<&JointTree> = weight_tree.iter().chain(&value_tree).collect();
 
     let final_state = pipelines
         .iter()
@@ -123,27 +126,26 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
     phases.add("statement", started.elapsed());
 
     let prove_progress = PhaseProgress::new("prove", segments, progress);
-    let (proofs, boundaries, opening) = match mode {
-        Mode::Aggregated => prove_aggregated(
+    let (proofs, boundaries, opening) = if model.registered.opens_each(mode) {
+        let start_channels = segment_channels(devices.len(), segments);
+        let opened = run_in_parallel(&mut pipelines, start_channels, |pipeline, starts| {
+            pipeline.open(&statement, &seed, mode, starts, &prove_progress)
+        })?;
+        let (proofs, boundaries): (Vec<_>, Vec<_>) = in_segment_order(opened).into_iter().unzip();
+        (proofs, boundaries.concat(), None)
+    } else {
+        prove_aggregated(
             &statement,
             &seed,
             main,
             &mut pipelines,
+            &joint_trees,
             &prove_progress,
             &mut phases,
-        )?,
-        Mode::Sequential | Mode::Forked => {
-            let start_channels = segment_channels(devices.len(), segments);
-            let opened = run_in_parallel(&mut pipelines, start_channels, |pipeline, starts| {
-                pipeline.open(&statement, &seed, mode, starts, &prove_progress)
-            })?;
-            let (proofs, boundaries): (Vec<_>, Vec<_>) =
-                in_segment_order(opened).into_iter().unzip();
-            (proofs, boundaries.concat(), None)
-        }
+        )?
     };
     let header = Header {
-        version: PROTOCOL_VERSION,
+        version: model.registered.proof_version(),
         suite: S::ID,
         mode: mode as u8,
         model_id: model.id,
@@ -165,18 +167,65 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
     ))
 }
 
-/// The segment proofs, the boundary values and, in mode 2, the aggregated opening.
+/// The commitments to the witnesses of all segments.
+struct Commitments {
+    /// The root of each segment's tree, or only that of the joint tree.
+    roots: Vec<Digest>,
+    /// The joint tree, if the registration is joint.
+    value_tree: Option<JointTree>,
+}
+
+/// Computes the witnesses of all segments and commits to them.
+fn commit_segments<S: HashSuite, B: Backend>(
+    registered: &Registered,
+    pipelines: &mut [Pipeline<'_, S, B>],
+    input: &PublicInput,
+    progress: &Progress<'_>,
+) -> Result<Commitments, JobError> {
+    let segments = segment_count(&registered.descriptor);
+    let progress = PhaseProgress::new("commit", segments, progress);
+    let (relays, filled_builder) = ValueTreeRelay::for_devices::<S>(registered, pipelines.len());
+    let args = segment_channels(pipelines.len(), segments)
+        .into_iter()
+        .zip(relays)
+        .collect();
+    let roots = run_in_parallel(pipelines, args, |pipeline, (states, relay)| {
+        pipeline.commit(input, states, relay, &progress)
+    })?;
+    let Ok(builder) = filled_builder.try_recv() else {
+        return Ok(Commitments {
+            roots: in_segment_order(roots),
+            value_tree: None,
+        });
+    };
+    let finish = || tracing::info_span!("encode").in_scope(|| builder.finish());
+    let tree = pipelines[0].phases.time("commit", finish);
+    for pipeline in pipelines {
+        pipeline.joint_root = Some(tree.root());
+    }
+    Ok(Commitments {
+        roots: vec![tree.root()],
+        value_tree: Some(tree),
+    })
+}
+
+/// The segment proofs, the boundary values and, if there is one, the opening of all segments.
 type ProofParts = (Vec<SegmentProof>, Vec<QM31>, Option<CombinedProof>);
 
-/// Proves in mode 2: every segment reduces its claims, then all claims are opened together.
+/// Proves with one opening: every segment reduces its claims, then all claims are opened together.
+/// `joint_trees` is empty if each segment has its own trees.
 fn prove_aggregated<S: HashSuite, B: Backend>(
     statement: &LazyStatement,
     seed: &Seed,
     mut main: Transcript<S>,
     pipelines: &mut [Pipeline<'_, S, B>],
+    joint_trees: &[&JointTree],
     progress: &PhaseProgress<'_>,
     phases: &mut Phases,
 ) -> Result<ProofParts, JobError> {
+    let registered = &pipelines.first().ok_or(JobError::Place)?.model.registered;
+    let params = registered.opening();
+    let starts = segment_channels(pipelines.len(), segment_count(&registered.descriptor));
     let no_args = vec![(); pipelines.len()];
     let backends = pipelines
         .iter()
@@ -184,8 +233,8 @@ fn prove_aggregated<S: HashSuite, B: Backend>(
         .collect::<Vec<_>>();
     let reduced = in_segment_order(run_in_parallel(
         pipelines,
-        no_args.clone(),
-        |pipeline, ()| pipeline.reduce(statement, seed, progress),
+        starts,
+        |pipeline, starts| pipeline.reduce(statement, seed, starts, progress),
     )?);
     let mut proofs = Vec::new();
     let mut boundaries = Vec::new();
@@ -205,12 +254,6 @@ fn prove_aggregated<S: HashSuite, B: Backend>(
         boundaries.extend(boundary);
         joint_segments.push((backends[segment_index % backends.len()], segment));
     }
-    let Some(params) = pipelines
-        .first()
-        .map(|pipeline| pipeline.model.registered.opening())
-    else {
-        return Err(JobError::Place);
-    };
     // Time spent recomputing witnesses to answer the queries is reported as a separate phase.
     let recommit_time = |pipelines: &[Pipeline<'_, S, B>]| {
         pipelines
@@ -221,12 +264,17 @@ fn prove_aggregated<S: HashSuite, B: Backend>(
     };
     let started = Instant::now();
     let recommit_time_before = recommit_time(pipelines);
-    let opening = open_all(main, &params, joint_segments, |positions| {
+    let answers = |positions: &[usize]| {
         run_in_parallel(pipelines, no_args, |pipeline, ()| {
             pipeline.answer(&statement.input, positions)
         })
         .map(in_segment_order)
-    })?;
+    };
+    let opening = if joint_trees.is_empty() {
+        open_all(main, &params, joint_segments, answers)?
+    } else {
+        open_all_joint(main, &params, joint_segments, joint_trees, answers)?
+    };
     phases.add(
         "open all",
         started

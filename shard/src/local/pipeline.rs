@@ -3,6 +3,7 @@
 //! fork: its own Fiat-Shamir transcript, derived from the proof seed.
 
 use super::phases::Phases;
+use super::value_tree::ValueTreeRelay;
 use super::{Progress, ProverDevice};
 use crate::job::{
     self, Backend, CachedSegment, Committed, DeviceState, Fork, JobError, LoadedModel, Reduction,
@@ -55,6 +56,8 @@ pub(super) struct Pipeline<'a, S: HashSuite, B: Backend> {
     segments: Vec<AssignedSegment<B>>,
     /// Size in bytes of the largest segment so far, without its codewords.
     max_segment_bytes: usize,
+    /// The root of the joint tree of values, once it is known.
+    pub joint_root: Option<Digest>,
 }
 
 /// A hidden state in host memory, with the copy on the backend that computed it, if there is one.
@@ -109,6 +112,7 @@ pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
             .map(assign)
             .collect(),
         max_segment_bytes: 0,
+        joint_root: None,
     };
     devices.iter().enumerate().map(pipeline).collect()
 }
@@ -210,11 +214,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         self.segments.get(index + 1).map(|next| next.segment)
     }
 
-    /// Commits to the witnesses of this device's segments and returns their Merkle roots.
+    /// Commits to the witnesses of this device's segments and returns their Merkle roots. With a
+    /// joint registration, it adds their parts to `value_tree` instead.
     pub fn commit(
         &mut self,
         input: &PublicInput,
         states: Vec<SegmentChannels<HiddenState<B>>>,
+        mut value_tree: Option<ValueTreeRelay>,
         progress: &PhaseProgress<'_>,
     ) -> Result<Vec<Digest>, JobError> {
         let mut roots = Vec::new();
@@ -254,7 +260,14 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             self.max_segment_bytes = self
                 .max_segment_bytes
                 .max(committed.bytes_without_codewords());
-            roots.push(committed.root());
+            if let Some(value_tree) = &mut value_tree {
+                let add_parts = || value_tree.add(committed.leaf_parts::<S>(self.backend));
+                if !self.phases.time("commit", add_parts) {
+                    break;
+                }
+            } else {
+                roots.push(committed.root());
+            }
             assigned.cached = Some(CachedSegment::Ready(committed));
             self.evict_to_budget(index);
             progress.segment_done();
@@ -343,11 +356,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let next_segment = self.segment_after(index);
             let assigned = &mut self.segments[index];
             let segment = assigned.segment;
-            let start = if mode == Mode::Sequential && segment > 0 {
-                let Ok(start) = previous.recv() else { break };
-                start
-            } else {
-                *seed
+            let Some(start) = fork_start(mode, seed, segment, &previous) else {
+                break;
             };
             let phases = &mut self.phases;
             let prove_and_open = || -> Result<_, JobError> {
@@ -376,25 +386,34 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Ok(opened)
     }
 
-    /// Proves each of this device's segments and reduces its claims (mode 2).
+    /// Proves each of this device's segments and reduces its claims, for one opening of all
+    /// segments.
     pub fn reduce(
         &mut self,
         statement: &LazyStatement,
         seed: &Seed,
+        starts: Vec<SegmentChannels<Seed>>,
         progress: &PhaseProgress<'_>,
     ) -> Result<Vec<ReducedSegment<B>>, JobError> {
         let backend = self.backend;
         let model = self.model;
         let mut reduced = Vec::new();
-        for index in 0..self.segments.len() {
+        let mode = statement.mode;
+        for (index, (previous, next)) in starts.into_iter().enumerate() {
             let next_segment = self.segment_after(index);
             let assigned = &mut self.segments[index];
             let current = assigned.segment;
+            let Some(start) = fork_start(mode, seed, current, &previous) else {
+                break;
+            };
             let phases = &mut self.phases;
             let prove_and_reduce = || -> Result<_, JobError> {
-                let committed =
+                let mut committed =
                     assigned.take_or_recompute(backend, model, &statement.input, phases)?;
-                let seeds = ForkSeeds::new(*seed);
+                if let Some(root) = self.joint_root {
+                    committed.set_joint_root(root);
+                }
+                let seeds = ForkSeeds::new(*seed).with_start(start);
                 let (claims, fork) = prove_claims(
                     backend, model, statement, seeds, current, &committed, phases,
                 )?;
@@ -410,6 +429,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 segment,
                 words: weight_codewords,
             } = reduction;
+            let _ = next.send(next_start(mode, start, closing));
             assigned.weight_codewords = weight_codewords;
             committed.drop_columns();
             assigned.cached = Some(CachedSegment::Ready(committed));
@@ -457,6 +477,16 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         }
         trees.reverse();
         Ok(trees)
+    }
+}
+
+/// Returns the digest from which a segment's fork starts. In mode 0 this waits for the previous
+/// segment, and returns `None` if that segment's device has failed.
+fn fork_start(mode: Mode, seed: &Seed, segment: usize, previous: &Receiver<Seed>) -> Option<Seed> {
+    if mode == Mode::Sequential && segment > 0 {
+        previous.recv().ok()
+    } else {
+        Some(*seed)
     }
 }
 

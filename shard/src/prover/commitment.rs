@@ -8,7 +8,7 @@
 
 use super::value_tree::ValueTree;
 use crate::kernels::reference::join_digit_planes;
-use crate::kernels::{CodeShape, CommitKernels, Hasher, Masks};
+use crate::kernels::{CodeShape, CommitKernels, Hasher, LeafParts, Masks};
 use memmap2::{Mmap, MmapMut};
 use obelysk_protocol::field::{M31, QM31, signed};
 use obelysk_protocol::transcript::{Digest, HashSuite};
@@ -164,6 +164,41 @@ impl<B: CommitKernels> CommittedValues<B> {
             root: backend.root(&tree),
             tree: ValueTree::pruned(tree, Hasher::of::<S>()),
         }
+    }
+
+    /// Wraps `rows` rows that are committed as part of a joint tree. Nothing is encoded. The root
+    /// is zero until [`Self::set_joint_root`] is called, and openings have no nodes.
+    pub fn in_joint_tree(
+        code: CodeShape,
+        values: B::Base,
+        rows: usize,
+        masks: Option<Masks>,
+    ) -> Self {
+        Self {
+            code,
+            rows,
+            values,
+            masks,
+            codewords: None,
+            tree: ValueTree::joint(),
+            root: Digest::default(),
+        }
+    }
+
+    /// Encodes the rows and returns their parts of the joint tree's leaves.
+    pub fn leaf_parts<S: HashSuite>(&self, backend: &B) -> LeafParts {
+        match &self.masks {
+            Some(masks) => {
+                let tree = backend.masked_tree::<S>(&self.values, self.code, masks);
+                LeafParts::from_tree_nodes(backend.all_nodes(&tree))
+            }
+            None => backend.base_parts::<S>(&self.values, self.rows, self.code),
+        }
+    }
+
+    /// Sets the root of the joint tree that contains these rows.
+    pub fn set_joint_root(&mut self, root: Digest) {
+        self.root = root;
     }
 
     /// Like [`Self::from_rows`]. If there are masks, the rows get random tails, the leaves get
@@ -443,7 +478,8 @@ pub struct RegisteredWords {
     code: CodeShape,
     rows: usize,
     layout: FileLayout,
-    mmap: Arc<Mmap>,
+    /// The file, or `None` if the oracle is part of a joint tree and has none of its own.
+    mmap: Option<Arc<Mmap>>,
 }
 
 impl RegisteredWords {
@@ -461,10 +497,11 @@ impl RegisteredWords {
     /// the rows.
     #[must_use]
     pub fn leaves(&self, positions: &[usize]) -> Option<Vec<M31>> {
+        let mmap = self.mmap.as_ref()?;
         let symbol =
             |b: &[u8]| M31::from_u32_unchecked(u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
         let leaf = |&i: &usize| {
-            self.mmap[HEADER_BYTES + i * self.rows * 4..][..self.rows * 4]
+            mmap[HEADER_BYTES + i * self.rows * 4..][..self.rows * 4]
                 .chunks_exact(4)
                 .map(symbol)
         };
@@ -478,15 +515,18 @@ impl RegisteredWords {
     }
 
     /// Returns the tree nodes with the given `(level, index)`. Leaf digests are available only if
-    /// the codewords are stored.
+    /// the codewords are stored, and no node is if the oracle is part of a joint tree.
     #[must_use]
     pub fn nodes(&self, node_ids: &[(u32, usize)]) -> Vec<Digest> {
+        let Some(mmap) = &self.mmap else {
+            return Vec::new();
+        };
         let start = HEADER_BYTES + self.layout.codeword_bytes(self.code, self.rows);
         let omitted_nodes = self.layout.omitted_nodes(self.code);
         let node = |&(level, index): &(u32, usize)| {
             let mut out = [0u8; 32];
             out.copy_from_slice(
-                &self.mmap
+                &mmap
                     [start + 32 * (flat_index(self.code.log_n(), level, index) - omitted_nodes)..]
                     [..32],
             );
@@ -568,7 +608,7 @@ impl OracleWriter {
             code,
             rows,
             layout,
-            mmap: Arc::new(map.make_read_only()?),
+            mmap: Some(Arc::new(map.make_read_only()?)),
         })
     }
 }
@@ -652,7 +692,7 @@ impl<B: CommitKernels> RegisteredOracle<B> {
             code,
             rows,
             layout,
-            mmap: Arc::new(file),
+            mmap: Some(Arc::new(file)),
         };
         let ByteRows {
             bytes,
@@ -664,6 +704,33 @@ impl<B: CommitKernels> RegisteredOracle<B> {
             digits,
             masks,
             file: words,
+            root: *root,
+            hash_leaf: S::leaf,
+        })
+    }
+
+    /// Wraps rows that are committed in the joint tree with this root. They need no file, and their
+    /// openings have no nodes.
+    ///
+    /// # Errors
+    /// [`RegistrationError::Shape`] if `values` does not consist of whole rows.
+    pub fn in_joint_tree<S: HashSuite>(
+        backend: &B,
+        code: CodeShape,
+        values: ByteRows,
+        root: &Digest,
+    ) -> Result<Self, RegistrationError> {
+        let file = RegisteredWords {
+            code,
+            rows: values.rows(code.h).ok_or(RegistrationError::Shape)?,
+            layout: FileLayout::Tree,
+            mmap: None,
+        };
+        Ok(Self {
+            values: backend.int8(values.bytes),
+            digits: values.digits,
+            masks: values.masks,
+            file,
             root: *root,
             hash_leaf: S::leaf,
         })
@@ -725,7 +792,7 @@ fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
 }
 
 #[expect(unsafe_code, reason = "memory-mapping a file is unsafe by nature")]
-fn map(file: &File) -> io::Result<Mmap> {
+pub(super) fn map(file: &File) -> io::Result<Mmap> {
     // SAFETY: registration files are written once, before they are opened here, and are owned by
     // this process's user. A change by another process could only yield wrong symbols, which the
     // verifier rejects.

@@ -9,7 +9,8 @@ use obelysk_protocol::transcript::Digest;
 
 /// A Merkle tree over the codewords of witness rows.
 pub(super) struct ValueTree<B: CommitKernels> {
-    stored: B::Tree,
+    /// The stored levels, or `None` if the witness is part of a joint tree.
+    stored: Option<B::Tree>,
     /// The hasher that recomputes the lowest levels, if they are not stored.
     pruned: Option<Hasher>,
 }
@@ -17,7 +18,15 @@ pub(super) struct ValueTree<B: CommitKernels> {
 impl<B: CommitKernels> ValueTree<B> {
     pub(super) fn whole(stored: B::Tree) -> Self {
         Self {
-            stored,
+            stored: Some(stored),
+            pruned: None,
+        }
+    }
+
+    /// Stands for a joint tree, whose nodes are stored elsewhere.
+    pub(super) fn joint() -> Self {
+        Self {
+            stored: None,
             pruned: None,
         }
     }
@@ -25,19 +34,22 @@ impl<B: CommitKernels> ValueTree<B> {
     /// Wraps a result of [`CommitKernels::pruned_tree`].
     pub(super) fn pruned(stored: B::Tree, hasher: Hasher) -> Self {
         Self {
-            stored,
+            stored: Some(stored),
             pruned: Some(hasher),
         }
     }
 
     /// Returns the memory in use, in bytes.
     pub(super) fn bytes(&self, code: CodeShape) -> usize {
+        if self.stored.is_none() {
+            return 0;
+        }
         // Two 32-byte nodes per stored leaf.
         64 << (code.log_n() - self.pruned.map_or(0, |_| PRUNED_LEVELS))
     }
 
     /// Returns the leaves at `positions` and the nodes with the given `(level, index)`. `leaves`
-    /// computes the symbols of any leaves, and is called at most once.
+    /// computes the symbols of any leaves, and is called at most once. A joint tree gives no nodes.
     pub(super) fn open(
         &self,
         backend: &B,
@@ -45,18 +57,21 @@ impl<B: CommitKernels> ValueTree<B> {
         node_ids: &[(u32, usize)],
         leaves: impl FnOnce(&[usize]) -> Vec<M31>,
     ) -> (Vec<M31>, Vec<Digest>) {
+        let Some(stored) = &self.stored else {
+            return (leaves(positions), Vec::new());
+        };
         let Some(hasher) = self.pruned else {
             let symbols = (!positions.is_empty()).then(|| leaves(positions));
             return (
                 symbols.unwrap_or_default(),
-                backend.nodes(&self.stored, node_ids),
+                backend.nodes(stored, node_ids),
             );
         };
         let stored_ids: Vec<(u32, usize)> = node_ids
             .iter()
             .filter_map(|&(level, index)| Some((level.checked_sub(PRUNED_LEVELS)?, index)))
             .collect();
-        let mut stored_nodes = backend.nodes(&self.stored, &stored_ids).into_iter();
+        let mut stored_nodes = backend.nodes(stored, &stored_ids).into_iter();
         let pruned_ids = node_ids.iter().filter(|(level, _)| *level < PRUNED_LEVELS);
         let first_leaves = pruned_ids.map(|(level, index)| index << level);
         let subtrees = Subtrees::new(

@@ -4,7 +4,7 @@
 
 use super::RegisterError;
 use crate::kernels::reference::join_digit_planes;
-use crate::kernels::{CodeShape, CommitKernels};
+use crate::kernels::{CodeShape, CommitKernels, LeafParts};
 use crate::prover::commitment::{ByteRows, OracleWriter};
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use std::path::Path;
@@ -40,6 +40,28 @@ impl EncodeTask {
             ..self
         }
     }
+
+    /// Computes the rows' parts of a joint tree from their own tree, which `encoder` builds.
+    ///
+    /// # Errors
+    /// Fails if the encoder's device does.
+    pub fn parts_from_tree<S: HashSuite, E: WeightEncoder + ?Sized>(
+        self,
+        encoder: &E,
+    ) -> Result<LeafParts, E::Error> {
+        // Leaves with salts are always hashed.
+        if self.rows.masks.is_some() {
+            let nodes = encoder.encode_weights::<S>(self, None)?;
+            return Ok(LeafParts::from_tree_nodes(nodes));
+        }
+        LeafParts::from_own_tree(self.row_count(), self.code, |leaves| {
+            encoder.encode_weights::<S>(self, leaves)
+        })
+    }
+
+    fn row_count(&self) -> usize {
+        self.rows.rows(self.code.h).unwrap_or(0)
+    }
 }
 
 /// Computes the Merkle trees of weights. Every backend is an encoder; other encoders choose a
@@ -58,6 +80,14 @@ pub trait WeightEncoder {
         task: EncodeTask,
         leaves: Option<&mut [u8]>,
     ) -> Result<Vec<Digest>, Self::Error>;
+
+    /// Encodes the rows and returns their parts of a joint tree's leaves.
+    ///
+    /// # Errors
+    /// Fails if the encoder's device does.
+    fn weight_parts<S: HashSuite>(&self, task: EncodeTask) -> Result<LeafParts, Self::Error> {
+        task.parts_from_tree::<S, Self>(self)
+    }
 }
 
 impl<B: CommitKernels> WeightEncoder for B {
@@ -82,6 +112,15 @@ impl<B: CommitKernels> WeightEncoder for B {
             None => self.encode_int8::<S>(&self.int8(bytes), digits, task.code, leaves),
         };
         Ok(self.all_nodes(&tree))
+    }
+
+    fn weight_parts<S: HashSuite>(&self, task: EncodeTask) -> Result<LeafParts, RegisterError> {
+        if task.rows.masks.is_some() {
+            return task.parts_from_tree::<S, B>(self);
+        }
+        let row_count = task.row_count();
+        let rows = self.int8(task.rows.bytes);
+        Ok(self.int8_parts::<S>(&rows, task.rows.digits, row_count, task.code))
     }
 }
 

@@ -10,6 +10,7 @@ use super::host::Host;
 use crate::Error;
 use obelysk_cuda::{CudaBackend, Device, DeviceError};
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_shard::kernels::LeafParts;
 use obelysk_shard::registration::{EncodeTask, WeightEncoder};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -158,6 +159,13 @@ impl<'a> Encoder<'a> {
 
 impl WeightEncoder for Encoder<'_> {
     type Error = Error;
+
+    fn weight_parts<S: HashSuite>(&self, task: EncodeTask) -> Result<LeafParts, Error> {
+        if self.has_gpu() {
+            return task.parts_from_tree::<S, Self>(self);
+        }
+        Ok(self.cpu.weight_parts::<S>(task)?)
+    }
 
     fn encode_weights<S: HashSuite>(
         &self,

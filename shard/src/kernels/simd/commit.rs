@@ -1,12 +1,14 @@
 //! Implements the commitment kernels for the SIMD backend, choosing the vectorised or the reference
 //! path by input size.
 
-use super::encode::{aligned_zeros, encode_at, encode_row, encode_tailed, is_small, pack_count};
+use super::encode::{aligned_zeros, encode_at, encode_part, encode_row, encode_tailed, is_small, pack_count};
 use super::hash;
+use super::joint::Rows;
 use super::shared::StackedRows;
 use super::{Simd, SimdExt, combine, ext, int8};
 use crate::kernels::reference::{Reference, code};
-use crate::kernels::{CodeShape, CommitKernels, Hasher, HostTree, Masks};
+use crate::kernels::{CodeShape, CommitKernels, Hasher, HostTree, LeafParts, Masks};
+use crate::packed::fft::PositionFilter;
 use crate::packed::{N_LANES, PackedM31};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_model::wide;
@@ -167,7 +169,7 @@ impl CommitKernels for Simd {
             for (o, v) in cast_slice_mut::<_, M31>(&mut out).iter_mut().zip(codewords) {
                 *o = v;
             }
-        } else {
+        } else if is_small(shape) {
             out.par_chunks_exact_mut(pack_count(n))
                 .zip(rows.par_chunks_exact(1 << shape.h))
                 .for_each_init(
@@ -177,6 +179,17 @@ impl CommitKernels for Simd {
                         encode_row(self.registers, &tables, shape, src, dst);
                     },
                 );
+        } else {
+            // An oracle may have fewer rows than there are threads, so each part of a codeword is
+            // its own task.
+            let row_packs = pack_count(1 << shape.h);
+            let tasks = out.par_chunks_exact_mut(row_packs).enumerate();
+            tasks.for_each(|(task, out)| {
+                let row = &rows.packs()[(task >> shape.blowup_log) * row_packs..][..row_packs];
+                let part = task % (1 << shape.blowup_log);
+                let all = PositionFilter(None);
+                encode_part(self.registers, &tables, shape.h as usize, row, out, part, all);
+            });
         }
         AlignedCodewords { packs: out, len }
     }
@@ -248,6 +261,26 @@ impl CommitKernels for Simd {
         masks: &Masks,
     ) -> HostTree {
         self.tree_of_rows(Hasher::of::<S>(), rows, shape, Some(masks))
+    }
+
+    fn base_parts<S: HashSuite>(
+        &self,
+        rows: &StackedRows,
+        row_count: usize,
+        shape: CodeShape,
+    ) -> LeafParts {
+        self.parts_of_rows(Hasher::of::<S>(), Rows::Stacked(rows), row_count, shape)
+    }
+
+    fn int8_parts<S: HashSuite>(
+        &self,
+        rows: &Vec<i8>,
+        digits: usize,
+        row_count: usize,
+        shape: CodeShape,
+    ) -> LeafParts {
+        let fill = |row, out: &mut [M31]| join_row_digits(rows, digits, row_count, row, out);
+        self.parts_of_rows(Hasher::of::<S>(), Rows::Computed(&fill), row_count, shape)
     }
 
     fn random(&self, key: &Key, stream: Stream, row_count: usize) -> Vec<M31> {
@@ -363,6 +396,20 @@ impl CommitKernels for Simd {
 
     fn partials_int8(&self, rows: &Vec<i8>, point: &[QM31]) -> Vec<QM31> {
         int8::partials(int8::Path::best(), rows, point)
+    }
+
+    fn sum_slots(&self, v: &SimdExt, weights: &[QM31]) -> SimdExt {
+        if v.len / weights.len() < N_LANES {
+            return SimdExt::from_host(&Reference.sum_slots(&v.to_host(), weights));
+        }
+        ext::sum_slots(self.registers, v, weights)
+    }
+
+    fn evaluate_slots(&self, v: &SimdExt, point: &[QM31]) -> SimdExt {
+        if 1 << point.len() < N_LANES {
+            return SimdExt::from_host(&Reference.evaluate_slots(&v.to_host(), point));
+        }
+        ext::evaluate_slots(self.registers, v, point)
     }
 
     fn outer(&self, low: &[QM31], high: &[QM31]) -> SimdExt {

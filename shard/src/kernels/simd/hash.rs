@@ -30,7 +30,7 @@ const HASHES_PER_TASK: usize = 256;
 const NONCES_PER_TASK: u64 = 1 << 12;
 
 /// Returns the initial state of an unkeyed 32-byte Blake2s hash with the given personalisation.
-fn initial_state(personal: [u8; 8]) -> State {
+pub(super) fn initial_state(personal: [u8; 8]) -> State {
     let [a, b, c, d, e, f, g, h] = personal;
     let mut words = blake2s::IV;
     // The parameter block: digest length 32, no key, fanout 1 and depth 1.
@@ -102,6 +102,12 @@ pub(super) fn digests<U: Unit>(state: &State) -> [Digest; 16] {
         )
     };
     bytemuck::cast(interleave_rows::<U, 8>(state, 3))
+}
+
+/// Returns the words of 16 digests, one digest in each lane. This is the inverse of [`digests`].
+#[inline(always)]
+pub(super) fn digest_words<U: Unit>(digests: &[Digest; 16]) -> State {
+    interleave_rows::<U, 8>(&bytemuck::cast(*digests), 4)
 }
 
 /// Reads up to 64 bytes of one message as the words of a block, padded with zeros.

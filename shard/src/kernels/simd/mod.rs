@@ -15,6 +15,7 @@ mod fractions;
 mod gkr;
 mod hash;
 pub(crate) mod int8;
+mod joint;
 mod leaf_chunk;
 mod leaves;
 mod lines;
@@ -32,8 +33,10 @@ pub use commit::AlignedCodewords;
 pub use ext::SimdExt;
 pub use fractions::Fractions;
 pub use gkr::Layer;
+pub(crate) use joint::JointLeafStates;
 pub use proof::Column;
 pub use shared::StackedRows;
+pub(crate) use trees::build_tree;
 
 use super::compact::{CompactColumn, CompactValues, CompactWitness};
 use super::layer::{LayerKernels, WitnessBuffers};

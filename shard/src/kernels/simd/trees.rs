@@ -19,17 +19,17 @@ use obelysk_protocol::transcript::Digest;
 
 /// Number of 16-position groups per hashing task. It keeps the reads from each codeword long and
 /// the hash states within the L1 cache.
-const GROUPS_PER_TASK: usize = 16;
+pub(super) const GROUPS_PER_TASK: usize = 16;
 /// Number of rows encoded per batch before they are written in position-major order. A batch fills
 /// one Blake2s block of every leaf.
-const ROWS_PER_BATCH: usize = BLOCK;
+pub(super) const ROWS_PER_BATCH: usize = BLOCK;
 
 /// Number of unused packs after each row of a batch. Rows whose distance is a power of two would
 /// all compete for the same cache sets while they are hashed.
-const ROW_GAP_PACKS: usize = GROUPS_PER_TASK + 1;
+pub(super) const ROW_GAP_PACKS: usize = GROUPS_PER_TASK + 1;
 
 /// Builds a tree from its leaf digests, using 16-lane hashing for the levels that are wide enough.
-fn build_tree(registers: Registers, hasher: Hasher, leaves: Vec<Digest>) -> HostTree {
+pub(crate) fn build_tree(registers: Registers, hasher: Hasher, leaves: Vec<Digest>) -> HostTree {
     HostTree::build(leaves, |below, up| {
         *up = if hasher.is_blake() && below.len() >= 32 {
             hash::level(registers, below)
@@ -83,16 +83,16 @@ fn gather_block(codewords: &[PackedM31], packs_per_codeword: usize, count: usize
 }
 
 /// A batch of encoded rows that starts at row `first_row`, out of `total_rows` rows.
-struct Batch<'a> {
-    codewords: &'a [PackedM31],
-    packs_per_codeword: usize,
-    first_row: usize,
-    total_rows: usize,
+pub(super) struct Batch<'a> {
+    pub codewords: &'a [PackedM31],
+    pub packs_per_codeword: usize,
+    pub first_row: usize,
+    pub total_rows: usize,
 }
 
 impl Batch<'_> {
     /// Absorbs the batch into the leaves' hash states.
-    fn absorb(&self, registers: Registers, states: &mut [State]) {
+    pub fn absorb(&self, registers: Registers, states: &mut [State]) {
         let count = self.codewords.len() / self.packs_per_codeword;
         let end = self.first_row + count;
         states.par_chunks_mut(GROUPS_PER_TASK).enumerate().for_each(|(task, states)| {

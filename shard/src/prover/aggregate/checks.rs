@@ -64,6 +64,37 @@ pub fn share_matches_values<B: CommitKernels>(
     ) == inner(theta, values)
 }
 
+/// Returns, for every position, a segment's symbols combined with the coefficients `theta`, or
+/// `None` if the openings do not have the shape of its oracles. No Merkle path is checked.
+#[must_use]
+pub fn weighted_symbols(
+    reduced: &[ReducedOracle],
+    theta: &[QM31],
+    positions: &[usize],
+    openings: &[TreeOpening<M31>],
+) -> Option<Vec<QM31>> {
+    if reduced.len() != openings.len() {
+        return None;
+    }
+    let mut sums = vec![ZERO; positions.len()];
+    for ((oracle, &weight), opening) in reduced.iter().zip(theta).zip(openings) {
+        let coefficients = &oracle.residual.coefficients;
+        if opening.symbols.len() != positions.len() * coefficients.len() {
+            return None;
+        }
+        add_weighted_leaves(&mut sums, weight, coefficients, &opening.symbols);
+    }
+    Some(sums)
+}
+
+/// Adds `weight` times the combination of each leaf's symbols to that leaf's sum.
+fn add_weighted_leaves(sums: &mut [QM31], weight: QM31, coefficients: &[QM31], symbols: &[M31]) {
+    for (leaf, sum) in symbols.chunks(coefficients.len().max(1)).zip(sums) {
+        let terms = leaf.iter().zip(coefficients);
+        *sum += weight * terms.fold(ZERO, |acc, (&x, &c)| acc + c * x);
+    }
+}
+
 /// Checks the Merkle openings of a segment's oracles against their roots, and returns, for every
 /// position, the segment's symbols combined with the coefficients `theta`.
 ///
@@ -86,13 +117,7 @@ pub fn verify_weighted_symbols<S: HashSuite>(
         }
         let leaves: Vec<&[M31]> = tree.symbols.chunks(coefficients.len().max(1)).collect();
         let digests: Vec<_> = positions.iter().copied().zip(S::leaves(&leaves)).collect();
-        for (leaf, sum) in leaves.into_iter().zip(&mut sums) {
-            *sum += weight
-                * leaf
-                    .iter()
-                    .zip(coefficients)
-                    .fold(ZERO, |acc, (&x, &c)| acc + c * x);
-        }
+        add_weighted_leaves(&mut sums, weight, coefficients, &tree.symbols);
         merkle::verify::<S>(&oracle.root, params.log_n(), &digests, &tree.nodes)
             .map_err(|e| (oracle_index, e))?;
     }

@@ -11,9 +11,10 @@
 //! the joint point ζ (`zeta`). The combined row is a weighted sum of all folded rows, and a share
 //! is one segment's term of a sum.
 
-use super::checks::{matches_claim, value_at, verify_weighted_symbols, weighted_values};
+use super::checks::{matches_claim, value_at, verify_weighted_symbols, weighted_symbols, weighted_values};
 use super::part::RoundPart;
 use crate::kernels::CommitKernels;
+use crate::prover::joint_tree::{JointTree, TreeMismatch, attach_paths};
 use crate::prover::opening::{Folds, draw_queries, fold_phase, grind_and_draw, open_layers};
 use obelysk_protocol::field::{M31, ONE, QM31, RoundPoly, ZERO, eq_vector, inner};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -639,6 +640,46 @@ impl<B: CommitKernels> JointQueries<B> {
                 .collect(),
             ..self.proof_without_openings()
         })
+    }
+
+    /// Assembles the proof of a joint registration. `answers` has the opened symbols of every
+    /// segment, and `trees` the joint trees of weights and of values.
+    ///
+    /// # Errors
+    /// [`AggregateError::Lengths`], [`AggregateError::Word`], or [`AggregateError::Answer`] if
+    /// symbols do not match their tree. For a joint tree, that error names its first oracle.
+    pub fn finish_joint<S: HashSuite>(
+        &mut self,
+        backend: &B,
+        trees: &[&JointTree],
+        answers: Vec<Vec<TreeOpening<M31>>>,
+    ) -> Result<CombinedProof, AggregateError> {
+        check_count(answers.len(), self.segments(), "opened symbols")?;
+        for (segment, openings) in answers.into_iter().enumerate() {
+            let reduced = &self.oracles.segments[segment];
+            let theta = self.oracles.segment_slice(&self.theta, segment);
+            self.symbols[segment] = weighted_symbols(reduced, theta, &self.positions, &openings)
+                .ok_or(AggregateError::Lengths {
+                    segment,
+                    step: "opened symbols",
+                })?;
+            self.deliveries[segment] += 1;
+            self.trees[segment] = openings;
+        }
+        let mut proof = self.finish(backend)?;
+        let oracles = self.oracles.segments.iter().flatten();
+        let roots: Vec<_> = oracles.map(|oracle| oracle.root).collect();
+        attach_paths::<S>(&self.params, trees, &roots, &self.positions, &mut proof.oracles)
+            .map_err(|TreeMismatch { oracle, source }| {
+                let starts = &self.oracles.starts;
+                let segment = starts.partition_point(|&start| start <= oracle) - 1;
+                AggregateError::Answer {
+                    segment,
+                    oracle: oracle - starts[segment],
+                    source,
+                }
+            })?;
+        Ok(proof)
     }
 
     /// Returns the proof without the segments' Merkle openings, for callers that collect and check

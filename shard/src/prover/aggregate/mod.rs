@@ -13,7 +13,8 @@ pub mod join;
 pub mod part;
 
 use crate::kernels::CommitKernels;
-use join::{AggregateError, JointRounds};
+use crate::prover::joint_tree::JointTree;
+use join::{AggregateError, JointQueries, JointRounds};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -44,6 +45,36 @@ pub fn open_all<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
     segments: Vec<(&B, Segment<B>)>,
     answers: impl FnOnce(&[usize]) -> Result<Vec<Vec<TreeOpening<M31>>>, E>,
 ) -> Result<CombinedProof, E> {
+    let (mut joint, aggregator) = run_until_queries(transcript, params, segments)?;
+    for (segment, trees) in answers(joint.positions())?.into_iter().enumerate() {
+        joint.answer::<S>(segment, trees)?;
+    }
+    Ok(joint.finish(aggregator)?)
+}
+
+/// Like [`open_all`], for a joint registration. `trees` are its trees of weights and of values.
+///
+/// # Errors
+/// As [`open_all`].
+pub fn open_all_joint<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
+    transcript: Transcript<S>,
+    params: &OpeningParams,
+    segments: Vec<(&B, Segment<B>)>,
+    trees: &[&JointTree],
+    answers: impl FnOnce(&[usize]) -> Result<Vec<Vec<TreeOpening<M31>>>, E>,
+) -> Result<CombinedProof, E> {
+    let (mut joint, aggregator) = run_until_queries(transcript, params, segments)?;
+    let answers = answers(joint.positions())?;
+    Ok(joint.finish_joint::<S>(aggregator, trees, answers)?)
+}
+
+/// Runs steps 2 to 4 and draws the queries. Also returns the backend that aggregates.
+fn run_until_queries<'a, S: HashSuite, B: CommitKernels>(
+    transcript: Transcript<S>,
+    params: &OpeningParams,
+    segments: Vec<(&'a B, Segment<B>)>,
+) -> Result<(JointQueries<B>, &'a B), AggregateError> {
+    let _span = tracing::info_span!("open").entered();
     let (backends, segments): (Vec<&B>, Vec<_>) = segments.into_iter().unzip();
     let (reduced, parts): (Vec<_>, Vec<_>) =
         segments.into_iter().map(|s| (s.reduced, s.part)).unzip();
@@ -83,12 +114,8 @@ pub fn open_all<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
         joint.share(aggregator, segment, &transfer(*backend, aggregator, share))?;
     }
 
-    // Step 4: folds of G at ζ. Step 5: queries.
-    let mut joint = joint.fold(aggregator)?;
-    for (segment, trees) in answers(joint.positions())?.into_iter().enumerate() {
-        joint.answer::<S>(segment, trees)?;
-    }
-    Ok(joint.finish(aggregator)?)
+    // Step 4: folds of G at ζ.
+    Ok((joint.fold(aggregator)?, aggregator))
 }
 
 /// Moves a vector from backend `from` to backend `to`, unless they are the same backend.

@@ -1,0 +1,153 @@
+//! Hashes the leaves of a joint tree from the parts of one oracle at a time.
+//!
+//! Every position has a hash state that absorbs the parts as they arrive, so memory use does not
+//! depend on the number of oracles. This always runs on the CPU.
+
+use super::simd::{JointLeafStates, build_tree};
+use super::{Hasher, HostTree, LeafParts};
+use crate::packed::{N_LANES, Registers};
+use obelysk_poseidon::JointSponges;
+use obelysk_protocol::field::M31;
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
+
+/// The unfinished leaf hashes of a joint tree.
+pub(crate) struct JointLeaves {
+    hasher: Hasher,
+    pack_symbols: fn(&[M31]) -> Digest,
+    hash_parts: fn(&[Digest]) -> Digest,
+    states: States,
+}
+
+enum States {
+    Blake2s(JointLeafStates),
+    Poseidon(JointSponges),
+    /// All parts so far, for the suite's own leaf hash. This is the reference, and also serves
+    /// trees that are too small for SIMD lanes.
+    Collected(Vec<LeafParts>),
+}
+
+impl JointLeaves {
+    /// Starts `positions` leaves of `part_count` parts each.
+    pub(crate) fn new<S: HashSuite>(
+        registers: Registers,
+        positions: usize,
+        part_count: usize,
+    ) -> Self {
+        let states = match S::ID {
+            Blake2s::ID if positions >= N_LANES => {
+                States::Blake2s(JointLeafStates::new(registers, positions, part_count))
+            }
+            Poseidon252::ID => States::Poseidon(JointSponges::new(positions, part_count)),
+            _ => States::Collected(Vec::new()),
+        };
+        Self {
+            states,
+            ..Self::reference::<S>()
+        }
+    }
+
+    /// Like [`Self::new`], but keeps all parts and hashes one leaf at a time.
+    pub(crate) fn reference<S: HashSuite>() -> Self {
+        Self {
+            hasher: Hasher::of::<S>(),
+            pack_symbols: S::packed_part,
+            hash_parts: S::joint_leaf,
+            states: States::Collected(Vec::new()),
+        }
+    }
+
+    /// Absorbs the next oracle's parts.
+    pub(crate) fn absorb(&mut self, parts: LeafParts) {
+        let pack = self.pack_symbols;
+        match &mut self.states {
+            States::Blake2s(states) => states.absorb(parts),
+            States::Poseidon(sponges) => {
+                sponges.absorb(&|position| parts.part_with(pack, position));
+            }
+            States::Collected(all) => all.push(parts),
+        }
+    }
+
+    /// Builds the tree, once all parts are absorbed.
+    pub(crate) fn into_tree(self) -> HostTree {
+        let leaves = match self.states {
+            States::Blake2s(states) => states.finish(),
+            States::Poseidon(sponges) => sponges.finish(),
+            States::Collected(all) => {
+                let leaf = |position| {
+                    let part = |parts: &LeafParts| parts.part_with(self.pack_symbols, position);
+                    (self.hash_parts)(&all.iter().map(part).collect::<Vec<_>>())
+                };
+                let positions = all.first().map_or(0, LeafParts::positions);
+                (0..positions).map(leaf).collect()
+            }
+        };
+        build_tree(Registers::best(), self.hasher, leaves)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernels::reference::Reference;
+    use crate::kernels::simd::Simd;
+    use crate::kernels::{CodeShape, CommitKernels};
+
+    /// Returns the parts of oracles with these row counts, alternately of values and of weights.
+    fn parts_on<S: HashSuite, B: CommitKernels>(
+        backend: &B,
+        code: CodeShape,
+        row_counts: &[usize],
+    ) -> Vec<LeafParts> {
+        let parts = |(index, &rows): (usize, &usize)| {
+            let cell = |i: usize| (i + index).wrapping_mul(0x9e37_79b1) as u32 >> 2;
+            if index % 2 == 0 {
+                let values = (0..rows << code.h).map(|i| M31::from_u32_unchecked(cell(i)));
+                backend.base_parts::<S>(&backend.base(values.collect()), rows, code)
+            } else {
+                let digits = (0..(2 * rows) << code.h).map(|i| (cell(i) >> 9) as i8);
+                backend.int8_parts::<S>(&backend.int8(digits.collect()), 2, rows, code)
+            }
+        };
+        row_counts.iter().enumerate().map(parts).collect()
+    }
+
+    fn tree_of(mut leaves: JointLeaves, parts: Vec<LeafParts>) -> HostTree {
+        parts.into_iter().for_each(|parts| leaves.absorb(parts));
+        leaves.into_tree()
+    }
+
+    fn assert_matches_reference<S: HashSuite>(h: u32, row_counts: &[usize]) {
+        let code = CodeShape { h, blowup_log: 1 };
+        let positions = 1 << code.log_n();
+        let parts = parts_on::<S, _>(&Reference, code, row_counts);
+        for (parts, &rows) in parts.iter().zip(row_counts) {
+            let decoded = LeafParts::from_bytes(parts.as_bytes(), positions, rows).unwrap();
+            assert_eq!(decoded.digest(), parts.digest());
+            assert!(LeafParts::from_bytes(&parts.as_bytes()[4..], positions, rows).is_none());
+        }
+        let expected = tree_of(JointLeaves::reference::<S>(), parts);
+        for (backend, registers) in Simd::all().iter().zip(Registers::all()) {
+            let leaves = JointLeaves::new::<S>(registers, positions, row_counts.len());
+            let actual = tree_of(leaves, parts_on::<S, _>(backend, code, row_counts));
+            assert!(actual == expected, "{registers:?} {h} {row_counts:?}");
+        }
+    }
+
+    #[test]
+    fn vectorised_joint_trees_match_the_reference() {
+        for row_counts in [&[1][..], &[9, 8], &[8, 9, 3], &[17, 33, 16, 1]] {
+            for h in [2, 3, 5, 9] {
+                assert_matches_reference::<Blake2s>(h, row_counts);
+            }
+            assert_matches_reference::<Poseidon252>(3, row_counts);
+        }
+        assert_matches_reference::<Poseidon252>(7, &[2, 9]);
+    }
+
+    #[test]
+    fn a_symbol_outside_the_field_is_refused() {
+        let symbols = [0, obelysk_protocol::field::P].map(u32::to_le_bytes);
+        assert!(LeafParts::from_bytes(symbols.as_flattened(), 2, 1).is_none());
+    }
+}
