@@ -292,6 +292,9 @@ pub fn register<S: HashSuite, B: CommitKernels>(
 
 /// Like [`register`], with any encoder and a choice of whether to store the codewords.
 ///
+/// Security parameters that are [joint](SecurityParams::joint) lead to [`register_joint`], which
+/// stores no codewords.
+///
 /// # Errors
 /// As [`register`], or the encoder's error.
 pub fn register_with_codewords<S: HashSuite, E: WeightEncoder>(
@@ -303,6 +306,9 @@ pub fn register_with_codewords<S: HashSuite, E: WeightEncoder>(
     codewords: Codewords,
     progress: &dyn Fn(usize),
 ) -> Result<Registered, E::Error> {
+    if security.is_joint() {
+        return register_joint::<S, E>(encoder, model, security, manifest, dir, progress);
+    }
     let descriptor = model.descriptor();
     let mut checker = Checker::new(descriptor).map_err(RegisterError::from)?;
     check_provable(descriptor)?;
@@ -526,6 +532,9 @@ fn encode<S: HashSuite, E: WeightEncoder>(
 /// file appears atomically, and only if the Merkle root shows that the weights are the registered
 /// ones.
 ///
+/// The segments of a joint registration have no file. Their weights are only compared with the
+/// segment's registered digest.
+///
 /// # Errors
 /// [`RegisterError::Weights`] if the weights differ from the registered ones, an error if a file
 /// cannot be read or written, or the encoder's error.
@@ -547,6 +556,14 @@ pub fn rebuild_segment<S: HashSuite, E: WeightEncoder>(
     let root = registered.roots.get(segment).copied().flatten();
     if task.rows.bytes.is_empty() {
         return if root.is_none() {
+            Ok(())
+        } else {
+            Err(RegisterError::Weights { segment }.into())
+        };
+    }
+    if registered.is_joint() {
+        let digest = encoder.weight_parts::<S>(task)?.digest();
+        return if registered.segment_digest(segment) == Some(digest) {
             Ok(())
         } else {
             Err(RegisterError::Weights { segment }.into())
@@ -579,7 +596,7 @@ pub fn rebuild_tables<S: HashSuite, E: WeightEncoder>(
 }
 
 /// Returns the size in bytes of the file that [`rebuild_segment`] writes, or 0 for a segment
-/// without weights.
+/// without weights. This does not apply to joint registrations; see [`weight_tree_bytes`].
 #[must_use]
 pub fn committed_bytes(descriptor: &Descriptor, codewords: Codewords, segment: usize) -> u64 {
     committed_bytes_of(

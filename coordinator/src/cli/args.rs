@@ -150,8 +150,8 @@ pub struct DemoArgs {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: Option<u32>,
     /// Proof mode: 0, 1 or 2. See `prove --help`.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
-    pub mode: u8,
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..=2))]
+    pub mode: Option<u8>,
     /// Proof file to write.
     #[arg(long, value_name = "FILE", default_value = "proof.obk")]
     pub out: PathBuf,
@@ -349,6 +349,11 @@ pub enum ModelCommand {
         /// id.
         #[arg(long, value_enum, value_name = "BITS", default_value = "100")]
         security: super::register::Security,
+        /// Merkle trees of the weights and of proofs. They are part of the model id. A registered
+        /// name keeps its trees unless you pass `--replace`, as does a source that is a registered
+        /// model.
+        #[arg(long, value_enum)]
+        trees: Option<super::register::Trees>,
         /// The device that encodes and hashes the weights.
         #[command(flatten)]
         encoder: super::register::EncoderArgs,
@@ -498,9 +503,10 @@ pub struct ProveArgs {
     pub generate_on: super::remote::GenerateOn,
     /// Proof mode. 1: each segment opens its own commitments. 2: one opening covers all segments,
     /// which gives a smaller proof. 0: like 1, but with the segments chained in order (for
-    /// compatibility; single process only).
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
-    pub mode: u8,
+    /// compatibility; single process only). A model with joint trees has one opening in every mode
+    /// [default: 2 with joint trees, otherwise 1].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..=2))]
+    pub mode: Option<u8>,
     /// The device to use when proving in this process.
     #[command(flatten)]
     pub device: DeviceArgs,

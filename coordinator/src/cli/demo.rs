@@ -107,7 +107,7 @@ fn run_decoder(
     let generated = generate::generate(out, model, &request, None, &GenerationDevices::default())?;
     let spec = JobSpec {
         model: model.id,
-        mode: args.mode,
+        mode: args.mode.unwrap_or(model.registered.default_mode() as u8),
         ids: generated.ids,
         sequences: generated.sequences,
         permit: None,
@@ -217,7 +217,7 @@ fn run_encoder(
     let ids = prove::tokens(model, text)?;
     let spec = JobSpec {
         model: model.id,
-        mode: args.mode,
+        mode: args.mode.unwrap_or(model.registered.default_mode() as u8),
         ids,
         sequences: Vec::new(),
         permit: None,

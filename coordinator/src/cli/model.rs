@@ -71,6 +71,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             accept_low_fidelity,
             format,
             security,
+            trees,
             encoder,
             cluster,
         } => {
@@ -103,7 +104,8 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .hidden(hidden)
                 .accept_low_fidelity(accept_low_fidelity)
                 .format(format)
-                .security(security);
+                .security(security)
+                .trees(trees);
             let model = register::fetch_and_register(out, home, &source, &name, &options)?;
             print_registered(out, &name, &model);
             Ok(())

@@ -316,7 +316,7 @@ fn check_without_source(
             .prefix(".check-")
             .tempdir_in(home.cache())?;
         let roots: Vec<_> = registered
-            .roots
+            .segment_roots()
             .iter()
             .map(|root| root.unwrap_or_default())
             .collect();
@@ -587,9 +587,14 @@ fn check_integer_model(claimed: &Registered, recomputed: &Registered) -> Vec<Che
         "dimensions, scales, biases or tables differ: this is another model, or it was calibrated \
          on other text (calibration.txt)",
     );
-    let segments = claimed.roots.len();
+    let segments = claimed.segment_roots().len();
+    // With joint trees, one wrong segment changes the root of all, but only its own digest.
+    let commitment = |model: &Registered, segment| {
+        let root = model.roots.get(segment).copied().flatten();
+        model.segment_digest(segment).or(root)
+    };
     let differing = (0..segments)
-        .filter(|&segment| claimed.roots.get(segment) != recomputed.roots.get(segment))
+        .filter(|&segment| commitment(claimed, segment) != commitment(recomputed, segment))
         .count();
     let weights = Check::equal(
         "weights",

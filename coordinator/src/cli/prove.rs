@@ -30,7 +30,7 @@ pub use obelysk_sdk::internal::prove::{ProofWithCost, encode_text as tokens};
 /// Runs `prove`.
 pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     let in_process = args.nodes == 0 && args.coordinator.is_none();
-    let mode = mode(args.mode, !in_process)?;
+    let requested_mode = mode(args.mode, !in_process)?;
     if args.device.device.is_some() && !in_process {
         return Err(Failure::input(
             "--device is for a proof in this process, not on a cluster: remove it, and give it to \
@@ -55,6 +55,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     )?;
     let first_use = register::options_on(&args.device)?;
     let model = remote::open_model(out, home, remote.as_ref(), &args.model, first_use)?;
+    let mode = requested_mode.unwrap_or(model.registered.default_mode());
     let hide = hidden_text::hidden_parts(&args.hide);
     let is_sampled = args
         .completions
@@ -197,15 +198,18 @@ pub fn permit(model: &ModelFolder, spec: &mut JobSpec) -> Result<(), Failure> {
     Ok(prove::attach_permit(model, spec, None)?)
 }
 
-/// Returns the mode with this number. A cluster cannot prove in mode 0, where each segment waits
-/// for the previous one.
-pub fn mode(number: u8, on_cluster: bool) -> Result<Mode, Failure> {
+/// Returns the mode with this number, if the user gave one. A cluster cannot prove in mode 0, where
+/// each segment waits for the previous one.
+pub fn mode(number: Option<u8>, on_cluster: bool) -> Result<Option<Mode>, Failure> {
+    let Some(number) = number else {
+        return Ok(None);
+    };
     let mode = Mode::from_id(number)
         .ok_or_else(|| Failure::input(format!("there is no mode {number}: give 0, 1 or 2")))?;
     if on_cluster && mode == Mode::Sequential {
         return Err(RequestError::SequentialOnCluster.into());
     }
-    Ok(mode)
+    Ok(Some(mode))
 }
 
 /// Prints a proof's size and time.

@@ -57,8 +57,8 @@ pub struct ScoreArgs {
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
     /// Proof mode, as for `prove`.
-    #[arg(long, default_value_t = 1, requires = "out", value_parser = clap::value_parser!(u8).range(0..=2))]
-    pub mode: u8,
+    #[arg(long, requires = "out", value_parser = clap::value_parser!(u8).range(0..=2))]
+    pub mode: Option<u8>,
     /// The device that proves.
     #[command(flatten)]
     pub device: DeviceArgs,
@@ -169,7 +169,7 @@ fn prove_scores(
     out: &Out,
     model: &ModelFolder,
     completions: &Completions,
-    mode: u8,
+    mode: Option<u8>,
     mut gpus: Vec<Gpu>,
 ) -> Result<ProofWithCost, Failure> {
     let tokens = Tokens {
@@ -180,7 +180,7 @@ fn prove_scores(
         model,
         tokens,
         &completions.lists,
-        prove::mode(mode, false)?,
+        prove::mode(mode, false)?.unwrap_or(model.registered.default_mode()),
         None,
     )?;
     let gpus_per_segment = min_gpus_per_segment(model, job.spec(), &gpus, None)?;

@@ -85,7 +85,7 @@ impl Cluster {
         inference: &Inference,
         options: &ProveOptions,
     ) -> Result<Proof, Error> {
-        if options.mode == Mode::Sequential {
+        if options.mode == Some(Mode::Sequential) {
             return Err(RequestError::SequentialOnCluster.into());
         }
         let spec = model

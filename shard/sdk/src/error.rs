@@ -419,6 +419,12 @@ pub enum RegistrationError {
          float model"
     )]
     OtherFormat,
+    /// Stored codewords were requested together with joint trees.
+    #[error(
+        "a registration with joint trees stores no codewords: remove --codewords, or use --trees \
+         separate"
+    )]
+    JointCodewords,
     /// The model's files do not fit on the disk.
     #[error("{what} need {} of disk, and {} are free at {}: free some space, use another disk (--home, or --out of `model quantise`), or do not pass --codewords cached", format_bytes(*needed), format_bytes(*free), folder.display())]
     DiskFull {

@@ -297,9 +297,10 @@ impl Model {
             .sequences
             .iter()
             .any(|sequence| sequence.sampling.is_some());
-        prove::check_hiding(&self.folder, options.mode, options.hide, is_sampled)?;
+        let mode = options.mode.unwrap_or(self.folder.registered.default_mode());
+        prove::check_hiding(&self.folder, mode, options.hide, is_sampled)?;
         let lists = &inference.measured.lists;
-        PendingJob::with_lists(&self.folder, tokens, lists, options.mode, options.hide)
+        PendingJob::with_lists(&self.folder, tokens, lists, mode, options.hide)
     }
 }
 

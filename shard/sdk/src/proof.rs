@@ -14,7 +14,8 @@ const MAX_PRIORITY: u8 = 9;
 /// Options for proving. The defaults are those of `obelysk prove`.
 #[derive(Clone, Debug)]
 pub struct ProveOptions {
-    pub(crate) mode: Mode,
+    /// The proof mode, or `None` for the default of the registration.
+    pub(crate) mode: Option<Mode>,
     /// The parts of the text that the proof hides, if any.
     pub(crate) hide: Option<HiddenParts>,
     pub(crate) device: DeviceChoice,
@@ -24,7 +25,7 @@ pub struct ProveOptions {
 impl Default for ProveOptions {
     fn default() -> Self {
         Self {
-            mode: Mode::Forked,
+            mode: None,
             hide: None,
             device: DeviceChoice::Cpu,
             priority: DEFAULT_PRIORITY,
@@ -33,11 +34,12 @@ impl Default for ProveOptions {
 }
 
 impl ProveOptions {
-    /// Sets the proof mode. The default is [`Mode::Forked`] (mode 1); [`Mode::Aggregated`] (mode 2)
-    /// gives a smaller proof.
+    /// Sets the proof mode. With joint trees, the default is [`Mode::Aggregated`] (mode 2), and all
+    /// modes give proofs of the same size. With separate trees, the default is [`Mode::Forked`]
+    /// (mode 1), and mode 2 gives a smaller proof.
     #[must_use]
     pub fn mode(mut self, mode: Mode) -> Self {
-        self.mode = mode;
+        self.mode = Some(mode);
         self
     }
 

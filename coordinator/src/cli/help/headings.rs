@@ -115,7 +115,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &["model register"],
         &[
             ("Quantisation", "weights accept-low-fidelity"),
-            ("Commitment", "codewords suite hidden format security"),
+            ("Commitment", "codewords suite hidden format security trees"),
             DEVICE,
         ],
     ),

@@ -8,6 +8,7 @@ mod quantising;
 mod recompute;
 mod security;
 mod streaming;
+mod trees;
 
 pub use format::Format;
 pub use options::{RegisterOptions, Suite, Weights};
@@ -15,6 +16,7 @@ pub use progress::folder_bytes;
 pub use quantising::{Purpose, QuantiseRequest, Quantiser};
 pub use recompute::{RecomputedRegistration, recompute};
 pub use security::Security;
+pub use trees::{Trees, default_trees};
 
 use super::encoder::Encoder;
 use super::home::{HomeFolder, write_atomic};
@@ -49,9 +51,18 @@ pub struct CommitOptions {
     codewords: Codewords,
     /// The level that every proof must reach. It does not change the committed weights.
     security: Security,
+    trees: Trees,
+    /// log2 of the row length of joint trees, if it must be that of an existing registration.
+    joint_row_log: Option<u8>,
 }
 
 impl CommitOptions {
+    /// Returns these options if a segment can be committed as soon as it is quantised. The row
+    /// length of joint trees depends on the finished descriptor.
+    fn while_quantising(self) -> Option<Self> {
+        (self.trees == Trees::Separate).then_some(self)
+    }
+
     fn warn_if_slow(self, host: &dyn Host, encoder: &Encoder<'_>, segments: usize) {
         if self.suite == Poseidon252::ID && !encoder.has_gpu() {
             host.note(&format!(
@@ -122,7 +133,7 @@ pub fn register_with_encoder(
         security,
         ..
     } = *options;
-    home.model(name)?;
+    let trees = trees::choose(options, source, &home.model(name)?)?;
     let for_contract = suite == Suite::Poseidon252;
     if hidden && (for_contract || weights == Some(Weights::Int8)) {
         return Err(RegistrationError::HiddenOptions.into());
@@ -147,6 +158,11 @@ pub fn register_with_encoder(
         suite: suite.id(),
         codewords,
         security,
+        trees,
+        joint_row_log: ModelFolder::open_any(source)
+            .ok()
+            .filter(|model| model.registered.suite() == suite.id())
+            .and_then(|model| trees::joint_row_log(&model.registered)),
     };
     // A level that is out of reach is refused before anything is quantised or copied.
     if security != Security::default() {
@@ -162,7 +178,8 @@ pub fn register_with_encoder(
         hidden,
         accept_low_fidelity,
         // Hidden weights are committed with a secret, after all segments have been quantised.
-        commit_options: (!hidden).then_some(commit_options),
+        commit_options: commit_options.while_quantising().filter(|_| !hidden),
+        trees,
         purpose: Purpose::Register,
         format: format
             .or_else(|| registered_format(home, name).filter(|_| !replace))
@@ -446,6 +463,25 @@ fn check_disk(
     Ok(())
 }
 
+/// Registers the integer model in `dest`, a folder with its manifest, with a joint tree. The
+/// weights must be public. This sets the row length, and writes the tree and the registration.
+pub fn commit_folder(
+    host: &dyn Host,
+    encoder: &Encoder<'_>,
+    suite: Suite,
+    security: Security,
+    dest: &Path,
+) -> Result<(), Error> {
+    let commit_options = CommitOptions {
+        suite: suite.id(),
+        codewords: Codewords::Recomputed,
+        security,
+        trees: Trees::Joint,
+        joint_row_log: None,
+    };
+    commit_integer_model(host, encoder, commit_options, false, dest)
+}
+
 /// Checks and commits the integer model in `dest`, one segment at a time.
 fn commit_integer_model(
     host: &dyn Host,
@@ -458,13 +494,23 @@ fn commit_integer_model(
         suite,
         codewords,
         security,
+        trees,
+        joint_row_log,
     } = commit_options;
+    if trees == Trees::Joint {
+        trees::set_joint_row_log(dest, joint_row_log)?;
+    }
     let model = &StoredModel::open(dest, 0)?;
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
-    let security = security.parameters(model.descriptor(), suite)?;
-    let needed = (0..model.segments())
-        .map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment))
-        .sum();
+    let mut security = security.parameters(model.descriptor(), suite)?;
+    let needed = if trees == Trees::Joint {
+        security = security.joint();
+        registration::weight_tree_bytes(model.descriptor())
+    } else {
+        (0..model.segments())
+            .map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment))
+            .sum()
+    };
     check_disk(host, dest, "encoded weights", needed)?;
     commit_options.warn_if_slow(host, encoder, model.segments());
     let bar = host.bar(model.segments(), "committing weights");

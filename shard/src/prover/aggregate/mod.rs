@@ -9,6 +9,7 @@
 //! computed them.
 
 pub mod checks;
+mod factored;
 pub mod join;
 pub mod part;
 

@@ -1,6 +1,6 @@
 //! Defines the options for registering a model.
 
-use super::{Format, Security};
+use super::{Format, Trees, Security};
 use crate::internal::NodeSuite;
 use crate::{DeviceChoice, Error};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -57,6 +57,7 @@ pub struct RegisterOptions {
     pub(super) accept_low_fidelity: bool,
     pub(super) format: Option<Format>,
     pub(super) security: Security,
+    pub(super) trees: Option<Trees>,
     /// The index of the GPU that encodes and hashes the weights.
     pub(super) gpu: Option<usize>,
     pub(super) gpu_only: bool,
@@ -73,6 +74,7 @@ impl Default for RegisterOptions {
             accept_low_fidelity: false,
             format: None,
             security: Security::default(),
+            trees: None,
             gpu: None,
             gpu_only: false,
         }
@@ -137,6 +139,15 @@ impl RegisterOptions {
     #[must_use]
     pub fn security(mut self, security: Security) -> Self {
         self.security = security;
+        self
+    }
+
+    /// Sets whether all segments share their Merkle trees. It is part of the model id. Without this
+    /// option, a name that is already registered keeps its trees, as does a source that is a
+    /// registered model.
+    #[must_use]
+    pub fn trees(mut self, trees: impl Into<Option<Trees>>) -> Self {
+        self.trees = trees.into();
         self
     }
 

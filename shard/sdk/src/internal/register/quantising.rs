@@ -7,7 +7,7 @@
 use super::Weights;
 use super::progress::ProgressFolder;
 use super::streaming::{self, StreamingDriver};
-use super::{CommitOptions, Format};
+use super::{CommitOptions, Trees, Format};
 use crate::Error;
 use crate::error::RegistrationError;
 use crate::internal::encoder::Encoder;
@@ -65,6 +65,8 @@ pub struct QuantiseRequest {
     pub purpose: Purpose,
     /// The registration format, for models that have several.
     pub format: Format,
+    /// The trees of the registration that the model is quantised for.
+    pub trees: Trees,
 }
 
 /// The result of quantising.

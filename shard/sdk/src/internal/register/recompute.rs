@@ -1,7 +1,7 @@
 //! Registers a source (a folder with a float or an integer model) in a temporary folder, with the
 //! options of an existing registration. The caller compares the two.
 
-use super::Weights;
+use super::{Trees, Weights, trees};
 use super::{
     CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, check_disk_for_copy,
     commit_integer_model, copy_integer_model, write_registration,
@@ -26,7 +26,7 @@ pub struct RecomputedRegistration {
     pub listing: Listing,
 }
 
-/// Registers `source` with the format, precision, code rate and hash suite of `claimed`. For an
+/// Registers `source` with the format, precision, code rate, trees and hash suite of `claimed`. For an
 /// int16 decoder, an interrupted run resumes.
 pub fn recompute(
     host: &dyn Host,
@@ -41,6 +41,8 @@ pub fn recompute(
         codewords: Codewords::Recomputed,
         // The level changes neither the descriptor nor the roots, which the caller compares.
         security: Security::default(),
+        trees: Trees::of(&claimed.registered),
+        joint_row_log: trees::joint_row_log(&claimed.registered),
     };
     std::fs::create_dir_all(home.cache())?;
     let staging = tempfile::Builder::new()
@@ -57,7 +59,8 @@ pub fn recompute(
         let request = QuantiseRequest {
             blowup_log: Some(descriptor.blowup_log()),
             weights: matches!(descriptor, Descriptor::Decoder(_)).then_some(Weights::Int8),
-            commit_options: Some(commit_options),
+            commit_options: commit_options.while_quantising(),
+            trees: commit_options.trees,
             purpose,
             format: Format::of(descriptor),
             ..QuantiseRequest::default()
