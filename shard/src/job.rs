@@ -17,7 +17,9 @@ mod run;
 mod values;
 
 pub use committed::{CachedSegment, Committed};
-pub use opening::{Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds};
+pub use opening::{
+    Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
+};
 pub(crate) use opening::{open_in_fork, reduce_in_fork, replay_fork};
 pub(crate) use run::{CpuWitness, SegmentRun};
 pub use values::hidden_after;

@@ -28,7 +28,7 @@ use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::functions::FunctionLayout;
 use obelysk_protocol::circuit::{
-    self, BuildError, Circuit, PublicInput, Sequence, exp_tables, segment_count,
+    self, BuildError, Circuit, PublicInput, exp_tables, segment_count,
 };
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::VerifyError;
@@ -209,27 +209,7 @@ pub fn oracle_path(dir: &Path, segment: usize) -> PathBuf {
 /// possible, in as few sequences as the context length allows.
 #[must_use]
 pub fn blank_input(descriptor: &Descriptor, rows: usize) -> PublicInput {
-    match descriptor {
-        Descriptor::Encoder(encoder) => PublicInput {
-            ids: vec![0; rows],
-            sequences: Vec::new(),
-            output: vec![0; encoder.width as usize],
-        },
-        Descriptor::Decoder(_) | Descriptor::Language(_) => {
-            let longest = descriptor.positions().saturating_sub(1).max(1);
-            let lengths = (0..rows as u32)
-                .step_by(longest as usize)
-                .map(|start| (rows as u32 - start).min(longest));
-            let sequences: Vec<_> = lengths
-                .map(|completion| Sequence::greedy(1, completion))
-                .collect();
-            PublicInput {
-                ids: vec![0; rows + sequences.len()],
-                sequences,
-                output: Vec::new(),
-            }
-        }
-    }
+    PublicInput::blank(descriptor, rows)
 }
 
 /// Builds every circuit at the smallest token count, at the largest, and at one below the largest,

@@ -9,6 +9,7 @@ mod equations;
 mod families;
 mod golden;
 mod int16;
+mod joint;
 mod segment;
 #[path = "../src/prover/tests/view.rs"]
 mod view;

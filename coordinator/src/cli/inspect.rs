@@ -1,6 +1,6 @@
 //! Implements `obelysk inspect`, which prints a proof file's header and the sizes of its parts
 //! without verifying the proof. Each segment has claims and a commitment opening, except that in
-//! mode 2 one *joint opening* covers all segments.
+//! mode 2, and with joint trees, one *joint opening* covers all segments.
 
 use super::args::InspectArgs;
 use super::exit::Failure;
@@ -14,8 +14,11 @@ use obelysk_protocol::circuit::lists::{self, SequenceLists};
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::joint::read_compact_segment;
 use obelysk_protocol::verifier::opening::CombinedProof;
-use obelysk_protocol::verifier::proof::{Header, opening_shape, read_segment, write_claims};
+use obelysk_protocol::verifier::proof::{
+    Header, opening_shape, read_segment, write_claims, write_segment,
+};
 use serde::Serialize;
 use serde_json::json;
 
@@ -202,25 +205,27 @@ fn segment_sizes(
     for segment in 0..segment_count(&model.registered.descriptor) {
         let circuit = &*statement.circuit(&model.registered, segment)?;
         let remaining_before = reader.remaining();
+        let proof = if model.registered.is_joint() {
+            read_compact_segment(reader, circuit, &params)?
+        } else {
+            read_segment(reader, circuit, &params, statement.mode)?
+        };
         let mut claims = Vec::new();
-        write_claims(
-            &read_segment(reader, circuit, &params, statement.mode)?.claims,
-            &mut claims,
-        );
+        write_claims(&proof.claims, &mut claims);
+        // With joint trees, the file leaves out values that the full encoding has.
+        let mut full_encoding = Vec::new();
+        write_segment(&proof, &mut full_encoding);
+        let opening = full_encoding.len() - claims.len();
         row_counts.extend(opening_shape(circuit, &params).row_counts());
-        let (claims, opening) = (
-            claims.len(),
-            remaining_before - reader.remaining() - claims.len(),
-        );
         sizes.push(SegmentSizes {
             name: circuit.name.clone(),
-            claims,
+            claims: remaining_before - reader.remaining() - opening,
             opening,
             columns: circuit.columns.len(),
         });
     }
     let remaining_after_segments = reader.remaining();
-    let joint_opening = (!statement.mode.opens_each())
+    let joint_opening = (!model.registered.opens_each(statement.mode))
         .then(|| CombinedProof::read(reader, &params, &row_counts))
         .transpose()?;
     match reader.remaining() {

@@ -396,15 +396,20 @@ fn show(out: &Out, model: &ModelFolder, tokens: usize) -> Result<(), Failure> {
     let statement =
         Statement::for_registered_suite(registered, blank_input(descriptor, tokens), MODE_FORKED)?;
     let budget = soundness::budget(registered, Mode::Forked, &statement.circuits);
-    let bits = soundness::minimum(&budget);
     let joint_budget = soundness::joint_budget(registered);
     let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &statement.circuits);
     let joint_bits =
         soundness::minimum(&joint_budget).min(soundness::minimum(&mode2_segment_budget));
+    // With joint trees, every mode has the joint opening.
+    let (trees, bits) = if registered.is_joint() {
+        ("joint", joint_bits)
+    } else {
+        ("separate", soundness::minimum(&budget))
+    };
     let seed_grinding = stretching::seed_grinding(registered, &statement)?;
     let fidelity = fidelity_report(out, model);
     let roots: Vec<Option<String>> = registered
-        .roots
+        .segment_roots()
         .iter()
         .map(|root| root.as_ref().map(|r| hex(r)))
         .collect();
@@ -420,7 +425,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: usize) -> Result<(), Failure> {
         "queries": registered.security.queries, "grinding": { "seed": seed_grinding, "fold": registered.security.g_fold, "query": registered.security.g_query },
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
         "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": joint_bits, "joint_security": table(&joint_budget), "fidelity": fidelity,
-        "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(),
+        "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees,
     }));
     out.heading(&format!("{name} ({})", model.path.display()));
     out.field("model id", hex(&model.id));
@@ -467,6 +472,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: usize) -> Result<(), Failure> {
             registered.security.queries
         ),
     );
+    out.field("trees", trees);
     if let Some(max_proofs) = registered.max_proofs() {
         let left = proofs_left.map_or_else(String::new, |left| {
             format!(", {left} of {max_proofs} proofs are left")

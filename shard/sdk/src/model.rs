@@ -297,7 +297,9 @@ impl Model {
             .sequences
             .iter()
             .any(|sequence| sequence.sampling.is_some());
-        let mode = options.mode.unwrap_or(self.folder.registered.default_mode());
+        let mode = options
+            .mode
+            .unwrap_or(self.folder.registered.default_mode());
         prove::check_hiding(&self.folder, mode, options.hide, is_sampled)?;
         let lists = &inference.measured.lists;
         PendingJob::with_lists(&self.folder, tokens, lists, mode, options.hide)

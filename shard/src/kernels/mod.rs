@@ -282,7 +282,9 @@ pub trait CommitKernels: Send + Sync {
         let v = self.to_host(v);
         let mut sum = vec![QM31::default(); v.len() / weights.len()];
         for (slot, &weight) in v.chunks_exact(sum.len()).zip(weights) {
-            sum.iter_mut().zip(slot).for_each(|(sum, &x)| *sum += weight * x);
+            sum.iter_mut()
+                .zip(slot)
+                .for_each(|(sum, &x)| *sum += weight * x);
         }
         self.ext(sum)
     }
@@ -291,7 +293,11 @@ pub trait CommitKernels: Send + Sync {
     fn evaluate_slots(&self, v: &Self::Ext, point: &[QM31]) -> Self::Ext {
         let eq = eq_vector(point);
         let v = self.to_host(v);
-        self.ext(v.chunks_exact(eq.len()).map(|slot| inner(slot, &eq)).collect())
+        self.ext(
+            v.chunks_exact(eq.len())
+                .map(|slot| inner(slot, &eq))
+                .collect(),
+        )
     }
 
     /// Computes the outer product `out[i + len(low)·j] = low[i] · high[j]`.

@@ -231,11 +231,9 @@ fn prove_aggregated<S: HashSuite, B: Backend>(
         .iter()
         .map(|pipeline| pipeline.backend)
         .collect::<Vec<_>>();
-    let reduced = in_segment_order(run_in_parallel(
-        pipelines,
-        starts,
-        |pipeline, starts| pipeline.reduce(statement, seed, starts, progress),
-    )?);
+    let reduced = in_segment_order(run_in_parallel(pipelines, starts, |pipeline, starts| {
+        pipeline.reduce(statement, seed, starts, progress)
+    })?);
     let mut proofs = Vec::new();
     let mut boundaries = Vec::new();
     let mut joint_segments = Vec::new();

@@ -27,7 +27,10 @@ impl ValueTreeRelay {
             return ((0..devices).map(|_| None).collect(), filled);
         }
         let segments = segment_count(&registered.descriptor);
-        let _ = to_first.send(JointTreeBuilder::new::<S>(registered.opening().log_n(), segments));
+        let _ = to_first.send(JointTreeBuilder::new::<S>(
+            registered.opening().log_n(),
+            segments,
+        ));
         let mut channels = segment_channels(devices, segments);
         let last = segments - 1;
         channels[0][0].0 = first;

@@ -526,8 +526,7 @@ impl RegisteredWords {
         let node = |&(level, index): &(u32, usize)| {
             let mut out = [0u8; 32];
             out.copy_from_slice(
-                &mmap
-                    [start + 32 * (flat_index(self.code.log_n(), level, index) - omitted_nodes)..]
+                &mmap[start + 32 * (flat_index(self.code.log_n(), level, index) - omitted_nodes)..]
                     [..32],
             );
             out

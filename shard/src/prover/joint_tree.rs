@@ -201,13 +201,18 @@ pub fn attach_paths<S: HashSuite>(
 ) -> Result<(), TreeMismatch> {
     let mismatch = |oracle, source| TreeMismatch { oracle, source };
     if roots.len() != openings.len() {
-        return Err(mismatch(roots.len().min(openings.len()), MerkleError::Indices));
+        return Err(mismatch(
+            roots.len().min(openings.len()),
+            MerkleError::Indices,
+        ));
     }
     for (first, root) in roots.iter().enumerate() {
         if roots[..first].contains(root) {
             continue;
         }
-        let members: Vec<usize> = (first..roots.len()).filter(|&i| roots[i] == *root).collect();
+        let members: Vec<usize> = (first..roots.len())
+            .filter(|&i| roots[i] == *root)
+            .collect();
         let leaf_width = |oracle: usize| {
             let symbols = openings[oracle].symbols.len();
             symbols

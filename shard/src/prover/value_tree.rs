@@ -62,10 +62,7 @@ impl<B: CommitKernels> ValueTree<B> {
         };
         let Some(hasher) = self.pruned else {
             let symbols = (!positions.is_empty()).then(|| leaves(positions));
-            return (
-                symbols.unwrap_or_default(),
-                backend.nodes(stored, node_ids),
-            );
+            return (symbols.unwrap_or_default(), backend.nodes(stored, node_ids));
         };
         let stored_ids: Vec<(u32, usize)> = node_ids
             .iter()

@@ -93,7 +93,14 @@ pub fn register_joint<S: HashSuite, E: WeightEncoder>(
     tree.write(&weight_tree_path(dir)).map_err(tree_error)?;
     let commit_tables = || {
         let stack = function_stack(descriptor)?;
-        encode::<S, E>(encoder, descriptor, stack, dir, Codewords::Recomputed, segments)
+        encode::<S, E>(
+            encoder,
+            descriptor,
+            stack,
+            dir,
+            Codewords::Recomputed,
+            segments,
+        )
     };
     let registered = Registered {
         descriptor: descriptor.clone(),
@@ -103,5 +110,7 @@ pub fn register_joint<S: HashSuite, E: WeightEncoder>(
         manifest,
         epoch: None,
     };
-    Ok(registered.with_joint_root(tree.root()).with_segment_digests(digests))
+    Ok(registered
+        .with_joint_root(tree.root())
+        .with_segment_digests(digests))
 }

@@ -8,5 +8,5 @@ pub mod forger;
 mod function_tables;
 mod segments;
 mod tiles;
-mod toys;
+pub mod toys;
 mod wide;

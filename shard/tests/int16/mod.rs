@@ -11,4 +11,4 @@ mod long;
 mod opening_budget;
 mod padded_prover;
 mod segments;
-mod toys;
+pub mod toys;

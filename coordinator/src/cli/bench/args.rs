@@ -213,6 +213,9 @@ pub struct LayerArgs {
     /// Whether to store the encoded weights on disk or recompute them during proving.
     #[arg(long, value_enum, default_value_t = CodewordStorage::Auto)]
     pub codewords: CodewordStorage,
+    /// Merkle trees of the registration, as for `model register`. A peer uses its own default.
+    #[arg(long, value_enum, conflicts_with_all = ["device", "estimate"])]
+    pub trees: Option<crate::cli::register::Trees>,
     /// `shim` counts the GPU launches and copies for a shape of any size, without computing or
     /// timing anything. `cuda:N` measures one layer on GPU N, beside the estimate for it.
     #[arg(long, value_name = "DEVICE", value_parser = LayerDeviceParser)]

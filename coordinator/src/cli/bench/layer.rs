@@ -17,6 +17,7 @@ use obelysk_model::{StoredModel, WeightSource as _, preset, store};
 use obelysk_node::{NodeSuite, local_prover, usage};
 use obelysk_protocol::transcript::HashSuite as _;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_sdk::internal::register::{RegisterOptions, Trees, set_joint_row_log};
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
 use serde::Serialize;
@@ -144,10 +145,15 @@ fn measure_model(
     let source = random_model(shape, args.weights);
     store::save(&source, dir.path())?;
     spinner.finish_and_clear();
+    let mut security = SecurityParams::standard(source.descriptor().blowup_log());
+    let options = RegisterOptions::default().codewords(args.codewords.into());
+    if options.trees(args.trees).chosen_trees(None)? == Trees::Joint {
+        set_joint_row_log(dir.path(), None)?;
+        security = security.joint();
+    }
     // Load one segment at a time, as a node with little memory does.
     let stored = StoredModel::open(dir.path(), 0)?;
     let bar = out.bar(stored.segments(), "registering");
-    let security = SecurityParams::standard(stored.descriptor().blowup_log());
     let start = Instant::now();
     let registered = on_threads(cores, || {
         let progress = |done: usize| bar.set_position(done as u64);

@@ -89,8 +89,8 @@ pub fn run(
     let mut pairs = Vec::new();
     for _ in 0..runs {
         pairs.push([
-            measure_costs(&current_exe, home, args, shape, true)?,
-            measure_costs(peer, home, args, shape, peer_has_weights_flag)?,
+            measure_costs(&current_exe, home, args, shape, true, args.trees)?,
+            measure_costs(peer, home, args, shape, peer_has_weights_flag, None)?,
         ]);
         bar.inc(1);
     }
@@ -126,6 +126,7 @@ fn measure_costs(
     args: &LayerArgs,
     shape: &Shape,
     has_weights_flag: bool,
+    trees: Option<crate::cli::register::Trees>,
 ) -> Result<Vec<Cost>, Failure> {
     let mut command = bench_layer_command(program);
     command.arg("--json").arg("--home").arg(home.root());
@@ -159,6 +160,9 @@ fn measure_costs(
     ]);
     if has_weights_flag {
         command.args(["--weights", &value_name(&args.weights)]);
+    }
+    if let Some(trees) = trees {
+        command.args(["--trees", &value_name(&trees)]);
     }
     let unexpected_report = || {
         Failure::input(format!(

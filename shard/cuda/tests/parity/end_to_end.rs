@@ -341,6 +341,42 @@ fn toy_proofs_on_the_emulator_match_the_cpu() {
     }
 }
 
+/// Asserts that a registration with joint trees, and its proof, equal the CPU's. The model has
+/// oracles whose parts are packed symbols, and oracles whose parts are hashes.
+fn assert_joint_trees_match_cpu<D: Device>(backend: &CudaBackend<D>) {
+    fn proof<B: Backend>(backend: &B) -> Vec<u8> {
+        let shape = toy::Shape {
+            layers: 1,
+            row_log: 10,
+            ..toy::SMALL
+        };
+        let model = toy::model_with_shape(5, shape);
+        let input = PublicInput::text(vec![1, 2, 3]);
+        let security = TOY_SECURITY.joint();
+        let codewords = Codewords::Recomputed;
+        prove_and_verify::<Blake2s, B>(
+            backend,
+            &model,
+            &input,
+            security,
+            Mode::Aggregated,
+            codewords,
+        )
+    }
+    assert!(proof(backend) == proof(&Simd::default()));
+}
+
+#[test]
+fn joint_trees_match_the_cpu() {
+    if let Some(host) = host() {
+        assert_joint_trees_match_cpu(&group(&host, 2, LINK_NEVER_FAILS));
+        assert_joint_trees_match_cpu(&CudaBackend::new(host));
+    }
+    if let Some(gpu) = gpu() {
+        assert_joint_trees_match_cpu(&CudaBackend::new(gpu));
+    }
+}
+
 #[test]
 fn toy_proofs_on_a_gpu_match_the_cpu() {
     if let Some(gpu) = gpu() {

@@ -16,7 +16,7 @@ pub use progress::folder_bytes;
 pub use quantising::{Purpose, QuantiseRequest, Quantiser};
 pub use recompute::{RecomputedRegistration, recompute};
 pub use security::Security;
-pub use trees::{Trees, default_trees};
+pub use trees::{Trees, default_trees, set_joint_row_log};
 
 use super::encoder::Encoder;
 use super::home::{HomeFolder, write_atomic};
@@ -497,7 +497,8 @@ fn commit_integer_model(
         trees,
         joint_row_log,
     } = commit_options;
-    if trees == Trees::Joint {
+    // At 128 bits, the grinding of folds doubles with the row length, so rows stay short.
+    if trees == Trees::Joint && security != Security::Bits128 {
         trees::set_joint_row_log(dest, joint_row_log)?;
     }
     let model = &StoredModel::open(dest, 0)?;

@@ -1,7 +1,9 @@
 //! Implements the commitment kernels for the SIMD backend, choosing the vectorised or the reference
 //! path by input size.
 
-use super::encode::{aligned_zeros, encode_at, encode_part, encode_row, encode_tailed, is_small, pack_count};
+use super::encode::{
+    aligned_zeros, encode_at, encode_part, encode_row, encode_tailed, is_small, pack_count,
+};
 use super::hash;
 use super::joint::Rows;
 use super::shared::StackedRows;
@@ -188,7 +190,15 @@ impl CommitKernels for Simd {
                 let row = &rows.packs()[(task >> shape.blowup_log) * row_packs..][..row_packs];
                 let part = task % (1 << shape.blowup_log);
                 let all = PositionFilter(None);
-                encode_part(self.registers, &tables, shape.h as usize, row, out, part, all);
+                encode_part(
+                    self.registers,
+                    &tables,
+                    shape.h as usize,
+                    row,
+                    out,
+                    part,
+                    all,
+                );
             });
         }
         AlignedCodewords { packs: out, len }

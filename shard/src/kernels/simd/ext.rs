@@ -159,17 +159,20 @@ pub(super) fn weighted_sum(registers: Registers, terms: &[(&SimdExt, QM31)]) -> 
 pub(super) fn sum_slots(registers: Registers, v: &SimdExt, weights: &[QM31]) -> SimdExt {
     let mut out = SimdExt::zeros(v.len / weights.len());
     let slot_packs = out.packs.len();
-    out.packs.par_chunks_mut(PACKS_PER_TASK).enumerate().for_each(|(chunk, out)| {
-        vectorised!(registers, U => {
-            for (slot, &weight) in v.packs.chunks_exact(slot_packs).zip(weights) {
-                let weight = Multiplier::<U>::new(weight);
-                let slot = cast_packs::<_, U>(&slot[chunk * PACKS_PER_TASK..]);
-                for (out, &x) in cast_packs_mut::<_, U>(out).iter_mut().zip(slot) {
-                    *out += x * weight;
+    out.packs
+        .par_chunks_mut(PACKS_PER_TASK)
+        .enumerate()
+        .for_each(|(chunk, out)| {
+            vectorised!(registers, U => {
+                for (slot, &weight) in v.packs.chunks_exact(slot_packs).zip(weights) {
+                    let weight = Multiplier::<U>::new(weight);
+                    let slot = cast_packs::<_, U>(&slot[chunk * PACKS_PER_TASK..]);
+                    for (out, &x) in cast_packs_mut::<_, U>(out).iter_mut().zip(slot) {
+                        *out += x * weight;
+                    }
                 }
-            }
+            });
         });
-    });
     out
 }
 
@@ -185,7 +188,12 @@ pub(super) fn evaluate_slots(registers: Registers, v: &SimdExt, point: &[QM31]) 
             sum.total()
         })
     };
-    SimdExt::from_host(&v.packs.par_chunks_exact(weights.len()).map(evaluate).into_vec())
+    SimdExt::from_host(
+        &v.packs
+            .par_chunks_exact(weights.len())
+            .map(evaluate)
+            .into_vec(),
+    )
 }
 
 /// Returns `[s(0), s(2)]` of the round polynomial `s(X) = sum_i f(X, i) · k(X, i)`, where `X` is

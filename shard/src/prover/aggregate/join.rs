@@ -11,7 +11,9 @@
 //! the joint point ζ (`zeta`). The combined row is a weighted sum of all folded rows, and a share
 //! is one segment's term of a sum.
 
-use super::checks::{matches_claim, value_at, verify_weighted_symbols, weighted_symbols, weighted_values};
+use super::checks::{
+    matches_claim, value_at, verify_weighted_symbols, weighted_symbols, weighted_values,
+};
 use super::part::RoundPart;
 use crate::kernels::CommitKernels;
 use crate::prover::joint_tree::{JointTree, TreeMismatch, attach_paths};
@@ -669,16 +671,22 @@ impl<B: CommitKernels> JointQueries<B> {
         let mut proof = self.finish(backend)?;
         let oracles = self.oracles.segments.iter().flatten();
         let roots: Vec<_> = oracles.map(|oracle| oracle.root).collect();
-        attach_paths::<S>(&self.params, trees, &roots, &self.positions, &mut proof.oracles)
-            .map_err(|TreeMismatch { oracle, source }| {
-                let starts = &self.oracles.starts;
-                let segment = starts.partition_point(|&start| start <= oracle) - 1;
-                AggregateError::Answer {
-                    segment,
-                    oracle: oracle - starts[segment],
-                    source,
-                }
-            })?;
+        attach_paths::<S>(
+            &self.params,
+            trees,
+            &roots,
+            &self.positions,
+            &mut proof.oracles,
+        )
+        .map_err(|TreeMismatch { oracle, source }| {
+            let starts = &self.oracles.starts;
+            let segment = starts.partition_point(|&start| start <= oracle) - 1;
+            AggregateError::Answer {
+                segment,
+                oracle: oracle - starts[segment],
+                source,
+            }
+        })?;
         Ok(proof)
     }
 

@@ -73,7 +73,9 @@ impl<B: CommitKernels> JointPart<B> {
             .then(|| FactoredRounds::new(backend, &self.residuals, &self.folded_rows, delta));
         let on_whole_rows = || Rounds::WholeRows(RoundState::new(backend, &self.residuals, delta));
         PartRounds {
-            state: factored.flatten().map_or_else(on_whole_rows, Rounds::Factored),
+            state: factored
+                .flatten()
+                .map_or_else(on_whole_rows, Rounds::Factored),
             folded_rows: self.folded_rows,
         }
     }

@@ -65,8 +65,8 @@ pub struct ScaleArgs {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=4095))]
     max_tokens: u32,
     /// Proof mode, as for `prove`.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
-    mode: u8,
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
+    mode: Option<u8>,
     /// Kill the second pipeline stage during generation, to test recovery.
     #[arg(long)]
     kill: bool,
@@ -227,7 +227,10 @@ fn add_prove_args<'a>(
         "--max-tokens",
         &args.max_tokens.to_string(),
         "--mode",
-        &args.mode.to_string(),
+        &args
+            .mode
+            .unwrap_or(model.registered.default_mode() as u8)
+            .to_string(),
     ])
 }
 

@@ -1,6 +1,6 @@
 //! Defines the options for registering a model.
 
-use super::{Format, Trees, Security};
+use super::{Format, Security, Trees};
 use crate::internal::NodeSuite;
 use crate::{DeviceChoice, Error};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};

@@ -7,7 +7,7 @@
 use super::Weights;
 use super::progress::ProgressFolder;
 use super::streaming::{self, StreamingDriver};
-use super::{CommitOptions, Trees, Format};
+use super::{CommitOptions, Format, Trees};
 use crate::Error;
 use crate::error::RegistrationError;
 use crate::internal::encoder::Encoder;

@@ -1,11 +1,11 @@
 //! Registers a source (a folder with a float or an integer model) in a temporary folder, with the
 //! options of an existing registration. The caller compares the two.
 
-use super::{Trees, Weights, trees};
 use super::{
     CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, check_disk_for_copy,
     commit_integer_model, copy_integer_model, write_registration,
 };
+use super::{Trees, Weights, trees};
 use crate::Error;
 use crate::internal::encoder::Encoder;
 use crate::internal::home::HomeFolder;

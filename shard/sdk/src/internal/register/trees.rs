@@ -63,18 +63,26 @@ pub(super) fn choose(
         let model = ModelFolder::open_any(folder).ok()?;
         Some(Trees::of(&model.registered))
     };
-    // Only a segment's own file can hold its codewords.
-    let stores_codewords = options.codewords != Codewords::Recomputed;
-    let trees = options
-        .trees
-        .or(stores_codewords.then_some(Trees::Separate))
-        .or_else(|| registered_in(target).filter(|_| !options.replace))
-        .or_else(|| registered_in(source))
-        .unwrap_or_else(|| default_trees(options.suite, options.hidden));
-    if trees == Trees::Joint && stores_codewords {
-        return Err(RegistrationError::JointCodewords.into());
+    let existing = registered_in(target).filter(|_| !options.replace);
+    options.chosen_trees(existing.or_else(|| registered_in(source)))
+}
+
+impl RegisterOptions {
+    /// Returns the trees that these options lead to, given those of an `existing` registration.
+    #[doc(hidden)]
+    pub fn chosen_trees(&self, existing: Option<Trees>) -> Result<Trees, Error> {
+        // Only a segment's own file can hold its codewords.
+        let stores_codewords = self.codewords != Codewords::Recomputed;
+        let trees = self
+            .trees
+            .or(stores_codewords.then_some(Trees::Separate))
+            .or(existing)
+            .unwrap_or_else(|| default_trees(self.suite, self.hidden));
+        if trees == Trees::Joint && stores_codewords {
+            return Err(RegistrationError::JointCodewords.into());
+        }
+        Ok(trees)
     }
-    Ok(trees)
 }
 
 /// Returns log2 of a joint registration's row length, unless its tree would be larger than any that
@@ -86,7 +94,7 @@ pub(super) fn joint_row_log(registered: &Registered) -> Option<u8> {
 
 /// Sets the row length of the integer model in `folder`: to `2^row_log` if that is given, and
 /// otherwise to the length that suits joint trees.
-pub(super) fn set_joint_row_log(folder: &Path, row_log: Option<u8>) -> Result<(), Error> {
+pub fn set_joint_row_log(folder: &Path, row_log: Option<u8>) -> Result<(), Error> {
     let row_log = match row_log {
         Some(row_log) => row_log,
         None => {
