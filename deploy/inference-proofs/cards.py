@@ -61,7 +61,7 @@ PASSAGES: Final = {
     "public check": (SOUNDNESS, "Anyone who has the registration can check a proof."),
     "registration": (
         SOUNDNESS,
-        "A registration consists of the descriptor, one root per segment's weights, the security parameters and the digest of a "
+        "A registration consists of the descriptor, the commitment to the weights, the security parameters and the digest of a "
         "manifest; the model id is its hash.",
     ),
     "registrar": (SOUNDNESS, "A model id is only as trustworthy as its *registrar*, who registered it."),
