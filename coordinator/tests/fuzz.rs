@@ -392,7 +392,8 @@ fn write_proof_seeds() {
             &format!("refused-zeros-{mode:?}").to_lowercase(),
             &[&[8 * mode_index + 2][..], &[0; 12 << 10]].concat(),
         );
-        for (toy, name) in [(0, "encoder"), (1, "decoder")] {
+        let joint_decoder = (1 + targets::JOINT_CHOICE, "joint-decoder");
+        for (toy, name) in [(0, "encoder"), (1, "decoder"), joint_decoder] {
             let valid = [2 * mode_index + toy, 0, 0];
             write_seed_file("proof", &format!("{name}-{mode:?}").to_lowercase(), &valid);
             // Corrupt the proof far in, where the forked transcripts are joined.
@@ -404,6 +405,8 @@ fn write_proof_seeds() {
         }
     }
     write_seed_file("registered", "encoder", &ENCODER.registered.write());
+    let joint = ENCODER.registered.clone().with_joint_root([1; 32]);
+    write_seed_file("registered", "joint-encoder", &joint.write());
     write_seed_file(
         "registered",
         "descriptor",

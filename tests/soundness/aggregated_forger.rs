@@ -7,8 +7,8 @@
 //! point ζ. The rows are then combined with coefficients θ, folded, and checked at query positions.
 
 use crate::harness::{Forger, Honest, SECURITY, Steps, Toy, backend, prove_claims, stack_columns};
+use crate::joint_forger::{self, JointTree, Rooted, attach_multiproofs, honest_part};
 use obelysk_model::toy;
-use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{
     FieldExpOps, M31, ONE, QM31, RoundPoly, ZERO, eq_eval, eq_vector, fold, inner,
@@ -17,11 +17,12 @@ use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Seed, Transcript}
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     SegmentBoundaries, absorb_closing, absorb_roots, boundary_point, input_for_segment,
-    main_transcript, oracle_claims, segment_fork, verify, verify_reduced,
+    main_transcript, next_start, oracle_claims, segment_fork, verify, verify_reduced,
 };
+use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
-    Claim, CombinedProof, OpeningError, OpeningParams, OpeningProof, Residual, TreeOpening,
-    absorb_all, label, row_vars,
+    Claim, CombinedProof, OpeningError, OpeningParams, OpeningProof, OracleClaim, Residual,
+    TreeOpening, absorb_all, label, row_vars,
 };
 use obelysk_protocol::verifier::proof::{Header, MODE_AGGREGATED, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::SecurityParams;
@@ -97,6 +98,10 @@ pub trait Cheat {
     fn steps(&self, _segment: usize) -> &dyn Steps {
         &Honest
     }
+    /// Returns the parts of a leaf of the joint tree of values, given each segment's symbols there.
+    fn value_parts(&self, symbols: &[&[M31]]) -> Vec<Digest> {
+        symbols.iter().map(|s| honest_part(s)).collect()
+    }
     /// Returns a replacement for the registered weights of a segment.
     fn weights(&self, _segment: usize) -> Option<&dyn Oracle<Simd>> {
         None
@@ -153,7 +158,7 @@ pub struct NoCheat;
 
 impl Cheat for NoCheat {}
 
-/// Proves a statement in mode 2.
+/// Proves a statement in mode 2, or in any mode of a joint registration.
 pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
     let statement = forger.statement();
     let registered = &forger.toy.registered;
@@ -168,10 +173,20 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
         )
     };
     let values: Vec<_> = statement.circuits.iter().enumerate().map(commit).collect();
-    let roots: Vec<Digest> = values.iter().map(CommittedValues::root).collect();
+    let mut roots: Vec<Digest> = values.iter().map(CommittedValues::root).collect();
+    let mut joint_trees = Vec::new();
+    if registered.is_joint() {
+        let symbols: Vec<_> = values
+            .iter()
+            .map(|oracle| joint_forger::symbols(oracle, params.log_n()))
+            .collect();
+        let value_tree = JointTree::new(&symbols, |symbols| cheat.value_parts(symbols));
+        roots = vec![value_tree.root()];
+        joint_trees = vec![JointTree::of_weights(forger.toy), value_tree];
+    }
     let mut main_state = main_transcript::<Blake2s>(registered, &statement);
     absorb_roots(&mut main_state, &roots);
-    let seed_nonce = Honest.grind(&mut main_state, u32::from(registered.security.g_seed));
+    let seed_nonce = Honest.grind(&mut main_state, registered.security.seed_bits().into());
     let seed = Seed(main_state.digest());
     let point = |l| boundary_point::<Blake2s>(&seed, &statement, registered, l);
     let boundaries: Vec<QM31> = (0..statement.circuits.len() - 1)
@@ -180,6 +195,7 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
     let mut segments = Vec::new();
     let mut states = Vec::new();
     let mut closing_digests = Vec::new();
+    let mut start = seed;
     for (l, values) in values.iter().enumerate() {
         let input = input_for_segment::<Blake2s>(
             registered,
@@ -189,7 +205,7 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
             &statement.circuits[l],
             SegmentBoundaries::select(&boundaries, 1, l),
         );
-        let mut transcript = segment_fork::<Blake2s>(&seed, &statement, l);
+        let mut transcript = segment_fork::<Blake2s>(&start, &statement, l);
         let (claims, opening_claims, _) = prove_claims(
             &mut transcript,
             &input,
@@ -199,34 +215,42 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
             cheat.steps(l),
         );
         let digest_before_rows = transcript.digest();
-        let inputs: Vec<OpeningInput<'_, Simd>> =
-            oracle_claims(registered, input.circuit, l, values.root(), opening_claims)
-                .into_iter()
-                .map(|o| {
-                    let oracle: &dyn Oracle<Simd> = match &o.claim {
-                        Claim::Tiles { .. } => cheat
-                            .weights(l)
-                            .unwrap_or_else(|| forger.toy.oracles[l].as_ref().unwrap()),
-                        Claim::Point { .. } => values,
-                    };
-                    OpeningInput {
-                        oracle,
-                        claim: o.claim,
-                        partials: None,
-                    }
-                })
-                .collect();
+        let value_root = *roots.get(l).unwrap_or(&roots[0]);
+        let oracle_claims = oracle_claims(registered, input.circuit, l, value_root, opening_claims);
+        let rooted = |o: &OracleClaim| {
+            let oracle: &dyn Oracle<Simd> = match &o.claim {
+                Claim::Tiles { .. } => cheat
+                    .weights(l)
+                    .unwrap_or_else(|| forger.toy.oracles[l].as_ref().unwrap()),
+                Claim::Point { .. } => values,
+            };
+            let root = if registered.is_joint() {
+                o.root
+            } else {
+                oracle.root()
+            };
+            Rooted { oracle, root }
+        };
+        let oracles: Vec<Rooted<'_>> = oracle_claims.iter().map(rooted).collect();
+        let inputs: Vec<OpeningInput<'_, Simd>> = oracles
+            .iter()
+            .zip(oracle_claims)
+            .map(|(oracle, o)| OpeningInput {
+                oracle,
+                claim: o.claim,
+                partials: None,
+            })
+            .collect();
         let (rows, residuals) = prove_rows(backend(), &mut transcript, &params, &inputs).unwrap();
         closing_digests.push(cheat.closing_digest(l, digest_before_rows, transcript.digest()));
-        for (i, residual) in inputs.iter().zip(residuals) {
-            let folded = i
-                .oracle
-                .combine(backend(), &residual.coefficients)
-                .to_host();
+        let mode = Mode::from_id(forger.mode).filter(|_| !forger.unchained);
+        start = next_start(mode.unwrap_or(Mode::Forked), start, transcript.digest());
+        for (&Rooted { oracle, .. }, residual) in oracles.iter().zip(residuals) {
+            let folded = oracle.combine(backend(), &residual.coefficients).to_host();
             states.push(OracleState {
                 residual,
                 folded,
-                oracle: i.oracle,
+                oracle,
             });
         }
         segments.push(SegmentProof {
@@ -243,10 +267,11 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
         &params,
         &closing_digests,
         states,
+        &joint_trees,
         cheat,
     ));
     let header = Header {
-        version: PROTOCOL_VERSION,
+        version: registered.proof_version(),
         suite: Blake2s::ID,
         mode: forger.mode,
         model_id: statement.model_id,
@@ -266,12 +291,13 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
     proof
 }
 
-/// Proves the joint opening of all oracles.
+/// Proves the joint opening of all oracles. `joint_trees` is empty for a separate registration.
 fn prove_joint_opening(
     transcript: &mut Transcript<Blake2s>,
     params: &OpeningParams,
     closing_digests: &[Digest],
     mut states: Vec<OracleState<'_>>,
+    joint_trees: &[JointTree],
     cheat: &dyn Cheat,
 ) -> CombinedProof {
     let backend = backend();
@@ -331,10 +357,13 @@ fn prove_joint_opening(
     );
     let (query_nonce, mut positions) = draw_queries(backend, transcript, params);
     cheat.positions(&mut positions);
-    let mut oracles = states
+    let mut oracles: Vec<_> = states
         .iter()
         .map(|o| open_oracle(backend, params, o.oracle, &positions))
         .collect();
+    if !joint_trees.is_empty() {
+        attach_multiproofs(joint_trees, &positions, &mut oracles);
+    }
     cheat.trees(&mut oracles);
     let layers = open_layers(backend, params, &codewords, &positions);
     CombinedProof {

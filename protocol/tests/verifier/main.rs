@@ -2,6 +2,7 @@
 //! stored in `tests/golden`.
 
 mod extremes;
+mod size;
 mod verdicts;
 
 use obelysk_protocol::verifier::registered::Registered;
@@ -31,6 +32,7 @@ macro_rules! golden {
         }
     };
 }
+use golden;
 
 const ENCODER: Golden = golden!("b880065/home/models/encoder", "b880065/proofs/encoder-1");
 const INT8: Golden = golden!("b880065/home/models/decoder", "b880065/proofs/decoder-1");

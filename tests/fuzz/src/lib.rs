@@ -16,7 +16,7 @@ pub use jobs::{DECODER, ENCODER, JobFixture, jobs, results};
 pub use joining::{certificates, state, tokens};
 pub use joint::{JOINT, joint};
 pub use log::log;
-pub use proofs::{MODES, honest_header, proof, registered};
+pub use proofs::{JOINT_CHOICE, MODES, honest_header, proof, registered};
 pub use wire::{frames, messages};
 
 /// A target's name and function. The name is also the name of its seed folder.

@@ -2,7 +2,6 @@
 
 use super::jobs::{DECODER, ENCODER, JobFixture};
 use obelysk_node::{NodeBackend, NodeSuite};
-use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, EmbedSpec, Encoder, NormSpec, OutputSpec};
 use obelysk_protocol::circuit::encode::{decode, encode};
 use obelysk_protocol::field::QM31;
@@ -21,6 +20,9 @@ use std::sync::LazyLock;
 const WIDTH: usize = 6;
 /// Every proof mode: 0, 1 and 2.
 pub const MODES: [Mode; 3] = [Mode::Sequential, Mode::Forked, Mode::Aggregated];
+
+/// The bit of an input's first byte that selects a registration with joint trees.
+pub const JOINT_CHOICE: u8 = 0x80;
 
 /// A model with only an embedding and a head, and no grinding, so that fuzzed bytes reach the
 /// checks. Its roots do not commit to any real weights, so no valid proof of it exists.
@@ -65,17 +67,23 @@ static MODEL: LazyLock<Registered> = LazyLock::new(|| {
     }
 });
 
+static JOINT_MODEL: LazyLock<Registered> = LazyLock::new(|| MODEL.clone().with_joint_root([1; 32]));
+
 /// Returns a well-formed proof header for `MODEL`, as a prover would write it.
 pub fn honest_header(mode: Mode, tokens: usize) -> Vec<u8> {
+    header_for(&MODEL, mode, tokens)
+}
+
+fn header_for(model: &Registered, mode: Mode, tokens: usize) -> Vec<u8> {
     let header = Header {
-        version: PROTOCOL_VERSION,
+        version: model.proof_version(),
         suite: Blake2s::ID,
         mode: mode as u8,
-        model_id: MODEL.model_id::<Blake2s>(),
+        model_id: model.model_id::<Blake2s>(),
         ids: (0..tokens as u32).collect(),
         sequences: Vec::new(),
         output: vec![0; WIDTH],
-        roots: vec![[3; 32], [4; 32]],
+        roots: [[3; 32], [4; 32]][..model.value_root_count()].to_vec(),
         seed_nonce: 0,
         boundaries: vec![QM31::default()],
     };
@@ -84,11 +92,13 @@ pub fn honest_header(mode: Mode, tokens: usize) -> Vec<u8> {
     out
 }
 
-/// Returns a valid proof of the fixture's job in every mode.
-fn honest_proofs(fixture: &JobFixture) -> [Vec<u8>; 3] {
+/// A registration, and a valid proof under it in every mode.
+type HonestProofs = (Registered, [Vec<u8>; 3]);
+
+/// Registers the fixture's model with these parameters, and proves its job.
+fn honest_proofs(fixture: &JobFixture, security: SecurityParams) -> HonestProofs {
     let folder = tempfile::tempdir().expect("a folder");
     let backend = NodeBackend::default();
-    let security = fixture.registered.security;
     let registered = register::<NodeSuite, _>(
         &backend,
         &fixture.model,
@@ -99,41 +109,51 @@ fn honest_proofs(fixture: &JobFixture) -> [Vec<u8>; 3] {
     )
     .expect("registers");
     let model = LoadedModel::<NodeSuite, _>::new(
-        registered,
+        registered.clone(),
         fixture.model.clone(),
         folder.path().to_owned(),
     );
-    MODES.map(|mode| {
+    let proofs = MODES.map(|mode| {
         prove_with_mode(&backend, &model, &fixture.spec.input(), mode, &|_, _, _| ())
             .expect("proves")
             .0
             .write()
-    })
+    });
+    (registered, proofs)
 }
 
-static PROOFS: LazyLock<[[Vec<u8>; 3]; 2]> =
-    LazyLock::new(|| [honest_proofs(&ENCODER), honest_proofs(&DECODER)]);
+static PROOFS: LazyLock<[HonestProofs; 2]> = LazyLock::new(|| {
+    [&*ENCODER, &*DECODER].map(|fixture| honest_proofs(fixture, fixture.registered.security))
+});
+
+static JOINT_PROOFS: LazyLock<[HonestProofs; 2]> = LazyLock::new(|| {
+    [&*ENCODER, &*DECODER]
+        .map(|fixture| honest_proofs(fixture, fixture.registered.security.joint()))
+});
 
 /// Overwrites part of a valid proof, so that the fuzzer can reach and corrupt every step of every
 /// mode. Returns whether the result still verifies.
 ///
-/// Bit 0 of the first byte selects the toy model and the other bits select the mode. The next two
-/// bytes give the offset at which the rest of the input replaces the proof's bytes.
+/// Bit 0 of the first byte selects the toy model, bit 7 the kind of trees, and the others the mode.
+/// The next two bytes give the offset at which the rest of the input replaces the proof's bytes.
 fn patched_proof(data: &[u8]) -> bool {
     let Some(([choice, low, high], patch)) = data.split_first_chunk::<3>() else {
         return false;
     };
     let toy = usize::from(choice % 2);
-    let mode = usize::from(choice / 2) % MODES.len();
-    let fixture = [&*ENCODER, &*DECODER][toy];
-    let honest = &PROOFS[toy][mode];
+    let mode = usize::from(choice % JOINT_CHOICE / 2) % MODES.len();
+    let (registered, proofs) = match choice & JOINT_CHOICE {
+        0 => &PROOFS[toy],
+        _ => &JOINT_PROOFS[toy],
+    };
+    let honest = &proofs[mode];
     let at = usize::from(u16::from_le_bytes([*low, *high])) % honest.len();
     let mut bytes = honest.clone();
     bytes.splice(
         at..(at + patch.len()).min(honest.len()),
         patch.iter().copied(),
     );
-    let accepted = verify_reduced::<NodeSuite>(&fixture.registered, &bytes);
+    let accepted = verify_reduced::<NodeSuite>(registered, &bytes);
     assert!(
         accepted.is_ok() || bytes != *honest,
         "a valid proof was rejected"
@@ -154,15 +174,19 @@ fn patched_proof(data: &[u8]) -> bool {
 pub fn proof(data: &[u8]) -> bool {
     assert!(verify_bytes::<Blake2s>(&MODEL, data).is_err());
     if let Some((first, rest)) = data.split_first() {
-        let mode = MODES[usize::from(first / 8) % MODES.len()];
+        let model: &Registered = match first & JOINT_CHOICE {
+            0 => &MODEL,
+            _ => &JOINT_MODEL,
+        };
+        let mode = MODES[usize::from(first % JOINT_CHOICE / 8) % MODES.len()];
         let bytes = [
-            honest_header(mode, 1 + usize::from(first % 8)),
+            header_for(model, mode, 1 + usize::from(first % 8)),
             rest.to_vec(),
         ]
         .concat();
         // Skips the minimum security check, which would reject every proof of this model regardless
         // of its contents.
-        assert!(verify_reduced::<Blake2s>(&MODEL, &bytes).is_err());
+        assert!(verify_reduced::<Blake2s>(model, &bytes).is_err());
     }
     patched_proof(data)
 }
