@@ -222,10 +222,10 @@ impl PublicInput {
         let longest = descriptor.positions().saturating_sub(1).max(1);
         let sequences: Vec<_> = (0..rows as u32)
             .step_by(longest as usize)
-            .map(|start| Sequence::greedy(1, (rows as u32 - start).min(longest)))
+            .map(|start| Sequence::greedy(1, (rows as u32).saturating_sub(start).min(longest)))
             .collect();
         Self {
-            ids: vec![0; rows + sequences.len()],
+            ids: vec![0; rows.saturating_add(sequences.len())],
             sequences,
             output: Vec::new(),
         }
