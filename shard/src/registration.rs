@@ -14,7 +14,8 @@ mod joint;
 pub(crate) use encoder::OracleFile;
 pub use encoder::{EncodeTask, WeightEncoder};
 pub use joint::{
-    WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes, weight_tree_path,
+    JointRegistrar, WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes,
+    weight_tree_path,
 };
 
 use crate::kernels::simd::Simd;

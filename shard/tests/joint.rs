@@ -15,7 +15,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove, prove_across_devices};
 use obelysk_shard::prover::aggregate::join::AggregateError;
 use obelysk_shard::registration::{
-    Codewords, RegisterError, rebuild_segment, register, weight_tree_path,
+    Codewords, JointRegistrar, RegisterError, rebuild_segment, register, weight_tree_path,
 };
 use tempfile::TempDir;
 
@@ -158,4 +158,33 @@ fn other_weights_or_a_damaged_tree_give_no_proof() {
 
     std::fs::write(&path, &tree[..100]).unwrap();
     assert!(matches!(failure(&joint), Some(JobError::Register(_))));
+}
+
+fn assert_resumes_from_every_checkpoint<S: HashSuite>() {
+    let backend = Simd::default();
+    let model = toy::model(5);
+    let expected = JointModel::new::<S, _>(&backend, &model);
+    let mut registrar = JointRegistrar::<S>::new(&model).unwrap();
+    let mut checkpoints = Vec::new();
+    while !registrar.is_complete() {
+        registrar.commit_next(&backend).unwrap();
+        checkpoints.extend(registrar.checkpoint());
+    }
+    assert!(checkpoints.len() > 1);
+    for checkpoint in checkpoints {
+        let mut resumed = JointRegistrar::<S>::new(&model).unwrap();
+        assert_eq!(resumed.resume(&checkpoint[..checkpoint.len() - 1]), None);
+        assert!(resumed.resume(&checkpoint) > Some(0));
+        while !resumed.is_complete() {
+            resumed.commit_next(&backend).unwrap();
+        }
+        let registered = resumed.finish(&backend, TOY_SECURITY, [7; 32], expected.dir.path());
+        assert!(registered.unwrap() == expected.registered);
+    }
+}
+
+#[test]
+fn an_interrupted_registration_resumes_to_the_same_tree() {
+    assert_resumes_from_every_checkpoint::<Blake2s>();
+    assert_resumes_from_every_checkpoint::<Poseidon252>();
 }

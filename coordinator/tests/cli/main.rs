@@ -59,6 +59,7 @@ mod stand_in;
 mod token_options;
 mod toy;
 mod transport;
+mod trees;
 mod upstream;
 mod verdicts;
 mod warnings;

@@ -31,6 +31,20 @@ impl JointSponges {
         self.absorb_element(&|i| from_digest(&part(i)));
     }
 
+    /// Returns the words of all sponges, for a checkpoint.
+    #[must_use]
+    pub fn states(&self) -> &[u64] {
+        self.states.as_flattened().as_flattened()
+    }
+
+    /// Counts `absorbed` parts as absorbed, and returns the words for the caller to overwrite with
+    /// those of a checkpoint.
+    pub fn skip_to(&mut self, absorbed: usize) -> &mut [u64] {
+        // The tag precedes the parts.
+        self.is_half_full = absorbed.is_multiple_of(2);
+        self.states.as_flattened_mut().as_flattened_mut()
+    }
+
     /// Returns the leaf hashes, once all parts are absorbed.
     #[must_use]
     pub fn finish(mut self) -> Vec<Digest> {

@@ -6,6 +6,7 @@
 use super::simd::{JointLeafStates, build_tree};
 use super::{Hasher, HostTree, LeafParts};
 use crate::packed::{N_LANES, Registers};
+use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_poseidon::JointSponges;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
@@ -66,6 +67,30 @@ impl JointLeaves {
             }
             States::Collected(all) => all.push(parts),
         }
+    }
+
+    /// Returns the hash states, if they contain all parts so far.
+    pub(crate) fn saved_states(&self) -> Option<&[u8]> {
+        match &self.states {
+            States::Blake2s(states) => states.saved(),
+            States::Poseidon(sponges) => Some(cast_slice(sponges.states())),
+            States::Collected(_) => None,
+        }
+    }
+
+    /// Replaces the hash states by those that were saved after `absorbed` parts. Returns `None` if
+    /// they have another size.
+    pub(crate) fn restore(&mut self, absorbed: usize, saved: &[u8]) -> Option<()> {
+        if self.saved_states()?.len() != saved.len() {
+            return None;
+        }
+        let states: &mut [u8] = match &mut self.states {
+            States::Blake2s(states) => states.skip_to(absorbed),
+            States::Poseidon(sponges) => cast_slice_mut(sponges.skip_to(absorbed)),
+            States::Collected(_) => return None,
+        };
+        states.copy_from_slice(saved);
+        Some(())
     }
 
     /// Builds the tree, once all parts are absorbed.

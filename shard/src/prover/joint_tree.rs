@@ -57,6 +57,20 @@ impl JointTreeBuilder {
         self.leaves.absorb(parts);
     }
 
+    /// Returns the hash states of the leaves, if they contain every oracle that was added.
+    pub(crate) fn saved_states(&self) -> Option<&[u8]> {
+        self.leaves.saved_states()
+    }
+
+    /// Makes a new builder continue from states that were saved after `oracles` oracles. Returns
+    /// `None` and changes nothing if they do not fit this tree.
+    pub(crate) fn restore(&mut self, oracles: usize, states: &[u8]) -> Option<()> {
+        let missing_parts = self.missing_parts.checked_sub(oracles)?;
+        self.leaves.restore(oracles, states)?;
+        self.missing_parts = missing_parts;
+        Some(())
+    }
+
     /// Hashes the inner nodes and returns the tree.
     ///
     /// # Panics

@@ -7,20 +7,25 @@ use super::{
     Codewords, EncodeTask, RegisterError, WeightEncoder, check_provable, code_shape, encode,
     function_stack, weight_stack,
 };
+use crate::kernels::LeafParts;
 use crate::prover::commitment::RegistrationError;
 use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
 use obelysk_model::WeightSource;
 use obelysk_model::check::Checker;
 use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::encode::encode as encode_descriptor;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
 /// Name of the file with the joint tree of a model's weights. Rebuilding it takes the weights of
 /// all segments, so it travels with the model.
 pub const WEIGHT_TREE_FILE: &str = "weights.obt";
+/// Names the format of checkpoints in their checksum, so that one of another format is ignored.
+const CHECKPOINT_CONTEXT: &str = "obelysk joint registration checkpoint 1";
 
 /// Returns the path of the joint tree in a model's folder.
 #[must_use]
@@ -66,51 +71,175 @@ pub fn register_joint<S: HashSuite, E: WeightEncoder>(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Registered, E::Error> {
-    let descriptor = model.descriptor();
-    let mut checker = Checker::new(descriptor).map_err(RegisterError::from)?;
-    check_provable(descriptor)?;
-    let mut checked_stack = |segment| {
-        let segment_weights = model.segment(segment)?;
-        checker.segment(&segment_weights)?;
-        Ok::<_, RegisterError>(weight_stack(descriptor, &segment_weights.matrices))
-    };
-    let code = code_shape(descriptor);
-    let segments = segment_count(descriptor);
-    let has_weights = |segment: &usize| !segment_shapes(descriptor, *segment).is_empty();
-    let mut builder =
-        JointTreeBuilder::new::<S>(code.log_n(), (0..segments).filter(has_weights).count());
-    let mut digests = vec![None; segments];
-    for (segment, digest) in digests.iter_mut().enumerate() {
-        let stack = checked_stack(segment)?;
-        if has_weights(&segment) {
-            let parts = encoder.weight_parts::<S>(EncodeTask::new(stack, code))?;
-            *digest = Some(parts.digest());
-            builder.push(parts);
-        }
-        progress(segment + 1);
+    let mut registrar = JointRegistrar::<S>::new(model)?;
+    while !registrar.is_complete() {
+        registrar.commit_next(encoder)?;
+        progress(registrar.segments_done());
     }
-    let tree = builder.finish();
-    tree.write(&weight_tree_path(dir)).map_err(tree_error)?;
-    let commit_tables = || {
-        let stack = function_stack(descriptor)?;
-        encode::<S, E>(
-            encoder,
-            descriptor,
-            stack,
-            dir,
-            Codewords::Recomputed,
-            segments,
-        )
-    };
-    let registered = Registered {
-        descriptor: descriptor.clone(),
-        roots: digests.clone(),
-        tables: S::OPENS_TABLES.then(commit_tables).transpose()?,
-        security,
-        manifest,
-        epoch: None,
-    };
-    Ok(registered
-        .with_joint_root(tree.root())
-        .with_segment_digests(digests))
+    registrar.finish(encoder, security, manifest, dir)
+}
+
+/// The steps of [`register_joint`], for a caller that saves its progress between segments.
+pub struct JointRegistrar<'a, S: HashSuite> {
+    model: &'a dyn WeightSource,
+    checker: Checker<'a>,
+    builder: JointTreeBuilder,
+    /// The digest of each segment in the tree so far, or `None` for one without weights.
+    digests: Vec<Option<Digest>>,
+    /// Number of segments that have passed the registration check in this run.
+    segments_done: usize,
+    suite: PhantomData<S>,
+}
+
+impl<'a, S: HashSuite> JointRegistrar<'a, S> {
+    /// Checks the descriptor and starts the tree.
+    ///
+    /// # Errors
+    /// [`RegisterError`] if the descriptor is invalid or not provable.
+    pub fn new(model: &'a dyn WeightSource) -> Result<Self, RegisterError> {
+        let descriptor = model.descriptor();
+        let checker = Checker::new(descriptor)?;
+        check_provable(descriptor)?;
+        let segments = 0..segment_count(descriptor);
+        let oracles = segments.filter(|&segment| has_weights(descriptor, segment));
+        Ok(Self {
+            model,
+            checker,
+            builder: JointTreeBuilder::new::<S>(code_shape(descriptor).log_n(), oracles.count()),
+            digests: Vec::new(),
+            segments_done: 0,
+            suite: PhantomData,
+        })
+    }
+
+    /// Returns the number of finished segments.
+    #[must_use]
+    pub fn segments_done(&self) -> usize {
+        self.segments_done
+    }
+
+    /// Returns whether all segments are finished.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.segments_done == segment_count(self.model.descriptor())
+    }
+
+    /// Checks the next segment and adds it to the tree, unless a checkpoint already contained it.
+    ///
+    /// # Errors
+    /// As [`register_joint`].
+    pub fn commit_next<E: WeightEncoder>(&mut self, encoder: &E) -> Result<(), E::Error> {
+        let descriptor = self.model.descriptor();
+        let segment = self.segments_done;
+        let weights = self.model.segment(segment).map_err(RegisterError::from)?;
+        self.checker
+            .segment(&weights)
+            .map_err(RegisterError::from)?;
+        if segment == self.digests.len() {
+            let stack = weight_stack(descriptor, &weights.matrices);
+            drop(weights);
+            let task = EncodeTask::new(stack, code_shape(descriptor));
+            let encode = || encoder.weight_parts::<S>(task);
+            let parts = has_weights(descriptor, segment).then(encode).transpose()?;
+            self.digests.push(parts.as_ref().map(LeafParts::digest));
+            parts.into_iter().for_each(|parts| self.builder.push(parts));
+        }
+        self.segments_done += 1;
+        Ok(())
+    }
+
+    /// Returns the progress so far, or `None` if it can be saved only after a further segment.
+    ///
+    /// A checkpoint has a checksum, the number of segments, their digests, and the hash states of
+    /// the leaves.
+    #[must_use]
+    pub fn checkpoint(&self) -> Option<Vec<u8>> {
+        let states = self.builder.saved_states()?;
+        let mut bytes = Digest::default().to_vec();
+        bytes.extend((self.digests.len() as u32).to_le_bytes());
+        bytes.extend(self.digests.iter().flat_map(|d| d.unwrap_or_default()));
+        bytes.extend_from_slice(states);
+        let (checksum, content) = bytes.split_at_mut(size_of::<Digest>());
+        checksum.copy_from_slice(&self.checksum(content));
+        Some(bytes)
+    }
+
+    /// Continues from a checkpoint of the same weights, and returns the number of segments that it
+    /// contains. Returns `None` and changes nothing if the checkpoint is damaged, or is for another
+    /// descriptor or suite.
+    pub fn resume(&mut self, checkpoint: &[u8]) -> Option<usize> {
+        let (checksum, content) = checkpoint.split_first_chunk()?;
+        if *checksum != self.checksum(content) || self.segments_done > 0 {
+            return None;
+        }
+        let (count, rest) = content.split_first_chunk()?;
+        let count = u32::from_le_bytes(*count) as usize;
+        let (digests, states) = rest.split_at_checked(count.checked_mul(size_of::<Digest>())?)?;
+        let descriptor = self.model.descriptor();
+        let digests: Vec<Option<Digest>> = (0..segment_count(descriptor))
+            .zip(digests.as_chunks().0)
+            .map(|(segment, digest)| has_weights(descriptor, segment).then_some(*digest))
+            .collect();
+        self.builder
+            .restore(digests.iter().flatten().count(), states)?;
+        self.digests = digests;
+        Some(self.digests.len())
+    }
+
+    fn checksum(&self, content: &[u8]) -> Digest {
+        blake3::Hasher::new_derive_key(CHECKPOINT_CONTEXT)
+            .update(&[S::ID])
+            .update(blake3::hash(&encode_descriptor(self.model.descriptor())).as_bytes())
+            .update(content)
+            .finalize()
+            .into()
+    }
+
+    /// Writes the tree into `dir`, commits the function tables if the suite opens them, and returns
+    /// the registration.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written, or with the encoder's error.
+    ///
+    /// # Panics
+    /// If a segment is not finished.
+    pub fn finish<E: WeightEncoder>(
+        self,
+        encoder: &E,
+        security: SecurityParams,
+        manifest: Digest,
+        dir: &Path,
+    ) -> Result<Registered, E::Error> {
+        assert!(self.is_complete(), "a segment is not committed");
+        let descriptor = self.model.descriptor();
+        let tree = self.builder.finish();
+        tree.write(&weight_tree_path(dir)).map_err(tree_error)?;
+        let commit_tables = || {
+            let stack = function_stack(descriptor)?;
+            let index = segment_count(descriptor);
+            encode::<S, E>(
+                encoder,
+                descriptor,
+                stack,
+                dir,
+                Codewords::Recomputed,
+                index,
+            )
+        };
+        let registered = Registered {
+            descriptor: descriptor.clone(),
+            roots: self.digests.clone(),
+            tables: S::OPENS_TABLES.then(commit_tables).transpose()?,
+            security,
+            manifest,
+            epoch: None,
+        };
+        Ok(registered
+            .with_joint_root(tree.root())
+            .with_segment_digests(self.digests))
+    }
+}
+
+fn has_weights(descriptor: &Descriptor, segment: usize) -> bool {
+    !segment_shapes(descriptor, segment).is_empty()
 }

@@ -2,6 +2,7 @@
 //! step runs separately and reports its progress.
 
 mod format;
+mod joint;
 mod options;
 mod progress;
 mod quantising;
@@ -27,6 +28,7 @@ use super::model_folder::{ModelFolder, REGISTERED_FILE};
 use super::{hidden, local_prover};
 use crate::DeviceChoice;
 use crate::error::{Error, RegistrationError};
+use joint::JointCommit;
 use obelysk_cuda::CudaBackend;
 use obelysk_model::fetch::space;
 use obelysk_model::import::import;
@@ -196,7 +198,7 @@ pub fn register_with_encoder(
                 dest,
                 (for_contract && !is_int16).then_some(CHAIN_RATE),
             )?;
-            return commit_integer_model(host, encoder, commit_options, hidden, dest);
+            return commit_integer_model(host, encoder, commit_options, hidden, dest, None);
         }
         let quantised = if for_contract {
             quantise_for_contract(host, &mut quantiser, request, dest)?
@@ -259,7 +261,8 @@ fn write_registration(
     dest: &Path,
 ) -> Result<(), Error> {
     let Some((descriptor, roots)) = quantised.committed else {
-        return commit_integer_model(host, encoder, commit_options, hidden, dest);
+        let checkpoint = quantised.checkpoint.as_deref();
+        return commit_integer_model(host, encoder, commit_options, hidden, dest, checkpoint);
     };
     host.release_memory();
     let spinner = host.spinner("checking circuits");
@@ -479,16 +482,18 @@ pub fn commit_folder(
         trees: Trees::Joint,
         joint_row_log: None,
     };
-    commit_integer_model(host, encoder, commit_options, false, dest)
+    commit_integer_model(host, encoder, commit_options, false, dest, None)
 }
 
-/// Checks and commits the integer model in `dest`, one segment at a time.
+/// Checks and commits the integer model in `dest`, one segment at a time. A joint tree of public
+/// weights resumes from the file `checkpoint`.
 fn commit_integer_model(
     host: &dyn Host,
     encoder: &Encoder<'_>,
     commit_options: CommitOptions,
     hidden: bool,
     dest: &Path,
+    checkpoint: Option<&Path>,
 ) -> Result<(), Error> {
     let CommitOptions {
         suite,
@@ -518,6 +523,17 @@ fn commit_integer_model(
     let progress = |done: usize| bar.set_position(done as u64);
     let registered = if hidden {
         hidden::register_with(encoder, model, security, manifest, dest, &progress)?
+    } else if trees == Trees::Joint {
+        let commit = JointCommit {
+            host,
+            encoder,
+            model,
+            security,
+            manifest,
+            dest,
+            checkpoint,
+        };
+        commit.run(suite, &progress)
     } else {
         local_prover::register_with(
             encoder, suite, model, security, manifest, dest, codewords, &progress,

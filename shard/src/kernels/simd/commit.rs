@@ -3,6 +3,7 @@
 
 use super::encode::{
     aligned_zeros, encode_at, encode_part, encode_row, encode_tailed, is_small, pack_count,
+    symbols_at,
 };
 use super::hash;
 use super::joint::Rows;
@@ -83,17 +84,18 @@ impl Simd {
         let tables = self.twiddle_tables(shape.log_n());
         let mut sorted = positions.to_vec();
         sorted.sort_unstable();
-        let buffers = || {
-            (
-                aligned_zeros(1 << shape.h),
-                aligned_zeros(1 << shape.log_n()),
-            )
-        };
+        // Without tails, the parts of a codeword take turns in one buffer, which stays in the cache.
+        let is_by_parts = masks.is_none() && !is_small(shape);
+        let buffer_log = if is_by_parts { shape.h } else { shape.log_n() };
+        let buffers = || (aligned_zeros(1 << shape.h), aligned_zeros(1 << buffer_log));
         // Only the requested positions are encoded. With masks, each row first gets its random
         // tail, and each leaf ends with its salts.
         let symbols_of_row = |(src, codeword): &mut (Vec<PackedM31>, Vec<PackedM31>),
                               row: usize| {
             fill(row, &mut cast_slice_mut(src)[..1 << shape.h]);
+            if is_by_parts {
+                return symbols_at(self.registers, &tables, shape, src, codeword, positions);
+            }
             match masks {
                 Some(masks) => encode_tailed(
                     self.registers,

@@ -105,6 +105,36 @@ pub(super) fn encode_at(
     }
 }
 
+/// Returns the codeword's symbols at `positions`, which may be in any order. `scratch` has room for
+/// one part. The code must not be small.
+pub(super) fn symbols_at(
+    registers: Registers,
+    tables: &TwiddleTables,
+    shape: CodeShape,
+    src: &[PackedM31],
+    scratch: &mut [PackedM31],
+    positions: &[usize],
+) -> Vec<M31> {
+    let h = shape.h as usize;
+    let mut symbols = vec![M31::from_u32_unchecked(0); positions.len()];
+    for part in 0..1 << shape.blowup_log {
+        let mut wanted = positions_in_part(Some(positions), h, part).unwrap_or_default();
+        if wanted.is_empty() {
+            continue;
+        }
+        wanted.sort_unstable();
+        let filter = fft::PositionFilter(Some(&wanted));
+        encode_part(registers, tables, h, src, scratch, part, filter);
+        let encoded: &[M31] = cast_slice(scratch);
+        for (symbol, &position) in symbols.iter_mut().zip(positions) {
+            if position >> h == part {
+                *symbol = encoded[position % (1 << h)];
+            }
+        }
+    }
+    symbols
+}
+
 /// Returns the positions that fall into one part, relative to the start of that part.
 fn positions_in_part(positions: Option<&[usize]>, h: usize, part: usize) -> Option<Vec<usize>> {
     positions.map(|all| {

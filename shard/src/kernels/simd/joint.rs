@@ -10,7 +10,7 @@ use crate::kernels::parts::PartsView;
 use crate::kernels::{CodeShape, CommitKernels as _, Hasher, LeafParts};
 use crate::packed::fft::PositionFilter;
 use crate::packed::{N_LANES, PackedM31, Registers, Unit, vectorised};
-use bytemuck::cast_slice_mut;
+use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, JOINT_PERSONAL};
@@ -53,6 +53,17 @@ impl JointLeafStates {
             }
             None => self.pending = Some(parts),
         }
+    }
+
+    /// Returns the states, unless a part is waiting for the second half of its block.
+    pub(crate) fn saved(&self) -> Option<&[u8]> {
+        self.pending.is_none().then(|| cast_slice(&self.states))
+    }
+
+    /// Counts `absorbed` parts as absorbed, and returns the states for the caller to overwrite.
+    pub(crate) fn skip_to(&mut self, absorbed: usize) -> &mut [u8] {
+        self.absorbed = absorbed;
+        cast_slice_mut(&mut self.states)
     }
 
     fn compress(&mut self, first: PartsView<'_>, second: PartsView<'_>) {

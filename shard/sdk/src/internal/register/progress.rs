@@ -90,6 +90,11 @@ impl ProgressFolder {
         &self.path
     }
 
+    /// Returns the path of the checkpoint of a joint tree.
+    pub fn checkpoint_path(&self) -> PathBuf {
+        self.path.join("tree-checkpoint")
+    }
+
     /// Empties the folder unless its saved progress came from the same inputs. Returns whether any
     /// progress was discarded.
     pub fn reset_if_inputs_changed(&self, inputs: &Digest) -> Result<bool, Error> {

@@ -75,6 +75,8 @@ pub struct QuantiseOutput {
     pub report: Value,
     /// The descriptor and the segment roots, if the segments have already been committed.
     pub committed: Option<(Descriptor, Vec<Digest>)>,
+    /// Where committing the weights may save its progress, if the model was streamed.
+    pub checkpoint: Option<PathBuf>,
 }
 
 /// A model that was quantised in memory.
@@ -168,6 +170,7 @@ impl<'a> Quantiser<'a> {
         Ok(QuantiseOutput {
             report: quantised.report,
             committed: None,
+            checkpoint: None,
         })
     }
 
@@ -231,6 +234,7 @@ impl<'a> Quantiser<'a> {
         Ok(QuantiseOutput {
             report,
             committed: streamed.roots.map(|roots| (descriptor, roots)),
+            checkpoint: Some(progress.checkpoint_path()),
         })
     }
 

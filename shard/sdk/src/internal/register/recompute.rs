@@ -54,7 +54,7 @@ pub fn recompute(
     if source.join("descriptor.bin").is_file() {
         check_disk_for_copy(host, source, dest)?;
         copy_integer_model(source, dest, Some(descriptor.blowup_log()))?;
-        commit_integer_model(host, &cpu, commit_options, false, dest)?;
+        commit_integer_model(host, &cpu, commit_options, false, dest, None)?;
     } else {
         let request = QuantiseRequest {
             blowup_log: Some(descriptor.blowup_log()),
