@@ -67,7 +67,7 @@ pub fn share_matches_values<B: CommitKernels>(
 /// Returns, for every position, a segment's symbols combined with the coefficients `theta`, or
 /// `None` if the openings do not have the shape of its oracles. No Merkle path is checked.
 #[must_use]
-pub fn weighted_symbols(
+pub fn combine_opened_symbols(
     reduced: &[ReducedOracle],
     theta: &[QM31],
     positions: &[usize],

@@ -12,7 +12,7 @@
 //! is one segment's term of a sum.
 
 use super::checks::{
-    matches_claim, value_at, verify_weighted_symbols, weighted_symbols, weighted_values,
+    combine_opened_symbols, matches_claim, value_at, verify_weighted_symbols, weighted_values,
 };
 use super::part::RoundPart;
 use crate::kernels::CommitKernels;
@@ -660,11 +660,13 @@ impl<B: CommitKernels> JointQueries<B> {
         for (segment, openings) in answers.into_iter().enumerate() {
             let reduced = &self.oracles.segments[segment];
             let theta = self.oracles.segment_slice(&self.theta, segment);
-            self.symbols[segment] = weighted_symbols(reduced, theta, &self.positions, &openings)
-                .ok_or(AggregateError::Lengths {
-                    segment,
-                    step: "opened symbols",
-                })?;
+            self.symbols[segment] =
+                combine_opened_symbols(reduced, theta, &self.positions, &openings).ok_or(
+                    AggregateError::Lengths {
+                        segment,
+                        step: "opened symbols",
+                    },
+                )?;
             self.deliveries[segment] += 1;
             self.trees[segment] = openings;
         }
