@@ -399,11 +399,18 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let model = self.model;
         let mut reduced = Vec::new();
         let mode = statement.mode;
-        for (index, (previous, next)) in starts.into_iter().enumerate() {
-            let next_segment = self.segment_after(index);
+        // Folded rows pile up, and those of joint trees are long. The head needs the most working
+        // memory, so it goes first if the mode allows.
+        let mut order: Vec<usize> = (0..self.segments.len()).collect();
+        let moved = usize::from(self.joint_root.is_some() && mode != Mode::Sequential);
+        let moved = moved.min(order.len());
+        order.rotate_right(moved);
+        for (step, &index) in order.iter().enumerate() {
+            let (previous, next) = &starts[index];
+            let next_segment = order.get(step + 1).map(|&i| self.segments[i].segment);
             let assigned = &mut self.segments[index];
             let current = assigned.segment;
-            let Some(start) = fork_start(mode, seed, current, &previous) else {
+            let Some(start) = fork_start(mode, seed, current, previous) else {
                 break;
             };
             let phases = &mut self.phases;
@@ -447,6 +454,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 segment,
             });
         }
+        reduced.rotate_left(moved);
         Ok(reduced)
     }
 
