@@ -41,7 +41,7 @@ fn statement(model: &Registered, tokens: usize, mode: u8) -> LazyStatement {
 fn chosen_rows_give_small_proofs_of_100_bits() {
     for (name, row_log, tokens, max_bytes) in [
         ("smollm2", 19, 64, 1_200_000),
-        ("llama3-70b", 23, 1024, 12_000_000),
+        ("llama3-70b", 24, 1024, 12_000_000),
     ] {
         let model = registration(name);
         assert_eq!(model.descriptor.row_log(), row_log, "{name}");
@@ -58,35 +58,9 @@ fn mode_0_is_refused_where_it_would_lower_the_security_level() {
         let statement = statement(&model, tokens, mode);
         let circuit = statement.circuit(&model, 1)?.into_owned();
         let budget = soundness::budget(&model, statement.mode, &[circuit]);
-        Ok(soundness::minimum(&budget).floor())
+        Ok(soundness::minimum(&budget) >= 101.0)
     };
-    assert_eq!(layer(64, 0), Ok(101.0));
-    assert_eq!(layer(4096, 2), Ok(101.0));
+    assert_eq!(layer(64, 0), Ok(true));
+    assert_eq!(layer(4096, 2), Ok(true));
     assert!(matches!(layer(4096, 0), Err(VerifyError::Input(why)) if why.contains("use mode 2")));
-}
-
-#[test]
-fn tmp_table() {
-    for name in [
-        "smollm2",
-        "gpt2",
-        "smollm2-360m",
-        "qwen2.5-0.5b",
-        "llama3-8b",
-        "llama3-70b",
-    ] {
-        let start = std::time::Instant::now();
-        let mut model = registration(name);
-        let chosen = model.descriptor.row_log();
-        println!("{name} chosen {chosen} in {:?}", start.elapsed());
-        for h in chosen - 2..=(chosen + 2).min(24) {
-            if let Descriptor::Language(m) = &mut model.descriptor {
-                m.row_log = h;
-            }
-            let start = std::time::Instant::now();
-            let sizes = [64, 1024]
-                .map(|t| expected_bytes(&model, &statement(&model, t, 2)).map(|b| b / 1000));
-            println!("  h {h}: {sizes:?} {:?}", start.elapsed());
-        }
-    }
 }

@@ -26,11 +26,13 @@ const GRINDING_ROUND: usize = 2 * FELT + NONCE;
 const REFERENCE_TOKENS: usize = 64;
 /// A row length is good enough if its proofs are at most this many times the smallest possible.
 /// Longer rows cost the prover time and memory.
-const SIZE_TOLERANCE: f64 = 1.15;
+const SIZE_TOLERANCE: f64 = 1.2;
 /// Shorter rows would be too short to encode efficiently.
 const MIN_ROW_LOG: u8 = 12;
-/// log2 of the longest codeword that is chosen. The combined word then takes 512 MiB.
-const MAX_CODEWORD_LOG: u8 = 25;
+/// log2 of the longest codeword that is chosen. The combined word then takes 1 GiB.
+const MAX_CODEWORD_LOG: u8 = 26;
+/// The longest rows that an opening supports.
+const MAX_ROW_LOG: u8 = 24;
 
 /// What the size of a segment's proof depends on, apart from the opening's parameters.
 #[derive(Clone, Copy, Debug)]
@@ -200,7 +202,7 @@ pub fn expected_bytes(
 }
 
 /// Returns log2 of the row length for a registration with joint trees: the shortest at which a
-/// proof of 64 tokens is within 15 % of its smallest size.
+/// proof of 64 tokens is within 20 % of its smallest size.
 ///
 /// The model has `layers` layers like the descriptor's first, so an outline with one layer is
 /// enough. Rows of hidden weights are never shortened, because their length limits the number of
@@ -216,7 +218,7 @@ pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, Buil
     } else {
         MIN_ROW_LOG.max(descriptor.tile_k_log() + descriptor.tile_n_log())
     };
-    let longest = shortest.max(MAX_CODEWORD_LOG - blowup_log);
+    let longest = shortest.max(MAX_ROW_LOG.min(MAX_CODEWORD_LOG - blowup_log));
     let size = |row_log: u8| {
         let params = OpeningParams {
             h: row_log.into(),
