@@ -142,16 +142,18 @@ impl Executor {
                 let (paths, inputs) = inputs
                     .split_at_checked(files.len())
                     .ok_or_else(release_mismatch)?;
-                let mut plan = self.load_plan(&files, paths, &scratch.join("source"))?;
-                // The digest also identifies the registration format that the administrator chose.
-                if plan.digest() != digest.0 {
-                    plan = plan
-                        .with_sections(&Sections::default().with_one_witness())
-                        .map_err(node_failure)?;
-                }
-                if plan.digest() != digest.0 || segment >= plan.segments() {
-                    return Err(release_mismatch());
-                }
+                let plan = self.load_plan(&files, paths, &scratch.join("source"))?;
+                // The digest also identifies the registration format and the part of the test text
+                // that the administrator chose.
+                let format_3 = plan
+                    .clone()
+                    .with_sections(&Sections::default().with_one_witness())
+                    .map_err(node_failure)?;
+                let plan = [format_3, plan]
+                    .iter()
+                    .find_map(|plan| plan.find_by_digest(&digest.0))
+                    .filter(|plan| segment < plan.segments())
+                    .ok_or_else(release_mismatch)?;
                 let checkpoint: Checkpoint = read_json(first_input)?;
                 let sizes = checkpoint
                     .iter()

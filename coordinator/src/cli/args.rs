@@ -159,6 +159,10 @@ pub struct DemoArgs {
     /// hf:OWNER/NAME or pypi:PACKAGE.
     #[arg(long)]
     pub source: Option<String>,
+    /// Part of the test text on which a decoder from `--source` is measured. See
+    /// `model register --help`.
+    #[arg(long, value_enum, value_name = "PART", requires = "source")]
+    pub test_text: Option<super::register::TestText>,
 }
 
 /// Parses a token count from 1 to the protocol's maximum.
@@ -288,6 +292,11 @@ pub enum ModelCommand {
         /// fidelity report shows by how much.
         #[arg(long)]
         accept_low_fidelity: bool,
+        /// Part of the test text on which a 16-bit decoder's fidelity is measured. It changes the
+        /// model id, but no weight [default: sample above 17 million weights, or with separate
+        /// trees above 537 million].
+        #[arg(long, value_enum, value_name = "PART")]
+        test_text: Option<super::register::TestText>,
         /// Registration format of a 16-bit decoder [default: 3].
         #[arg(long, value_enum)]
         format: Option<super::register::Format>,
@@ -341,6 +350,11 @@ pub enum ModelCommand {
         /// fidelity report shows by how much.
         #[arg(long)]
         accept_low_fidelity: bool,
+        /// Part of the test text on which a 16-bit decoder's fidelity is measured. It changes the
+        /// model id, but no weight [default: sample above 17 million weights, or with separate
+        /// trees above 537 million].
+        #[arg(long, value_enum, value_name = "PART")]
+        test_text: Option<super::register::TestText>,
         /// Registration format of a 16-bit decoder. An integer model keeps its existing format, as
         /// does a registered name unless you pass `--replace` [default: 3].
         #[arg(long, value_enum, conflicts_with = "hidden")]

@@ -58,7 +58,10 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
             // Check the name before the download.
             home.model(name)?;
             let folder = register::local_folder(out, home, source)?;
-            register::register(out, home, &folder, name, true)?
+            let options = register::RegisterOptions::default()
+                .replace(true)
+                .test_text(args.test_text);
+            register::register_with(out, home, &folder, name, &options)?
         }
     };
     if model.registered.descriptor.generates() {

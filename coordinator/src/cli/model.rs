@@ -41,6 +41,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             out: dest,
             weights,
             accept_low_fidelity,
+            test_text,
             format,
             name,
         } => {
@@ -51,6 +52,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             let request = QuantiseRequest {
                 weights,
                 accept_low_fidelity,
+                test_text,
                 format,
                 ..QuantiseRequest::default()
             };
@@ -69,6 +71,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             weights,
             hidden,
             accept_low_fidelity,
+            test_text,
             format,
             security,
             trees,
@@ -90,6 +93,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     weights,
                     hidden,
                     accept_low_fidelity,
+                    test_text,
                     format,
                     security,
                 };
@@ -103,6 +107,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .weights(weights)
                 .hidden(hidden)
                 .accept_low_fidelity(accept_low_fidelity)
+                .test_text(test_text)
                 .format(format)
                 .security(security)
                 .trees(trees);

@@ -1,8 +1,8 @@
 //! Implements `obelysk model check`, which registers a published model again and compares the
 //! result with an existing registration, part by part.
 //!
-//! Model ids are not compared, because they also cover the fidelity report, which different
-//! releases measure on different amounts of text.
+//! Model ids are not compared, because they also cover the fidelity report, which can be measured
+//! on different amounts of text.
 
 use super::exit::{Code, Failure};
 use super::home::Home;
@@ -11,10 +11,8 @@ use super::model_files::{
     GENERATION_FILES, ModelFileError, ModelFiles, SENTENCE_FILE, TOKENIZER_FILE,
 };
 use super::output::{Out, hex};
-use super::register::{self, Purpose, RecomputedRegistration};
+use super::register::{self, RecomputedRegistration, TestTextGuess};
 use obelysk_model::import::TextTokenizer;
-use obelysk_model::quantise::QuantiseOptions;
-use obelysk_model::steps::Plan;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::aggregate::MINIMUM_SECURITY_BITS;
@@ -361,7 +359,8 @@ fn check_against_source(
     if !all_passed(&checks) {
         return Ok(checks);
     }
-    let mut recomputed = match register::recompute(out, home, source, model, Purpose::Check) {
+    let test_text = TestTextGuess::new(model, source);
+    let mut recomputed = match register::recompute(out, home, source, model, test_text.likely) {
         Err(error @ obelysk_sdk::Error::Commit(RegisterError::Check(_))) => {
             checks.push(Check::new("bounds", Outcome::Failed, error.to_string()));
             return Ok(checks);
@@ -385,15 +384,15 @@ fn check_against_source(
         return Ok(checks);
     }
     // Only the manifest's digest is known, so the whole manifest must be reproduced, including the
-    // fidelity report as the registering release measured it.
+    // fidelity report as the registrar measured it.
     if recomputed.registered.manifest != model.registered.manifest
-        && is_measured_on_less_text(&model.registered, source)
+        && let Some(other) = test_text.other
     {
         out.note(
-            "the weights match. Measuring fidelity again on the full test text, as earlier \
-             releases did, to reproduce the manifest",
+            "the weights match. Measuring fidelity again on another amount of test text, to \
+             reproduce the manifest",
         );
-        recomputed = register::recompute(out, home, source, model, Purpose::CheckOnFullTestText)?;
+        recomputed = register::recompute(out, home, source, model, other)?;
     }
     checks.extend(check_reproduced_manifest(
         &model.registered,
@@ -401,19 +400,6 @@ fn check_against_source(
         source,
     )?);
     Ok(checks)
-}
-
-/// Returns whether this release measures the source's fidelity on only part of the test text.
-fn is_measured_on_less_text(claimed: &Registered, source: &Path) -> bool {
-    let plan = claimed
-        .descriptor
-        .int16()
-        .and_then(|_| Plan::read(source, &QuantiseOptions::default()).ok());
-    plan.is_some_and(|plan| {
-        plan.clone()
-            .with_full_test_text()
-            .is_ok_and(|full| full.test_tokens() > plan.test_tokens())
-    })
 }
 
 /// Compares the tokenizer, chat template, end-of-sequence tokens and settings with those of the

@@ -9,7 +9,7 @@ use obelysk_model::fetch::Source;
 use obelysk_model::preset::{self, Preset};
 use obelysk_node::ModelFolder;
 pub use obelysk_sdk::internal::register::{
-    Format, Purpose, QuantiseRequest, Quantiser, RecomputedRegistration, RegisterOptions, Security,
+    Format, Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess, QuantiseRequest, Quantiser, RecomputedRegistration, RegisterOptions, Security,
     Trees, folder_bytes, old_registration_path, open_encoder, recompute, register as register_with,
     renew,
 };

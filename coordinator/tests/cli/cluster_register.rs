@@ -5,6 +5,7 @@
 use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET};
 use crate::checkpoint_server::{COMMIT, CheckpointServer};
 use crate::nodes::{Running, token};
+use crate::registering::{break_quantisation_of_layer_1, long_test_text, write_checkpoint};
 use crate::toy::{RunOutput, TestHome};
 use obelysk_model::tiny::{self, Family, Options};
 use serde_json::Value;
@@ -286,6 +287,46 @@ fn nodes_register_in_either_format() {
             local.expect(0).json()["model_id"],
             "format {format}"
         );
+    }
+}
+
+#[test]
+fn nodes_measure_a_sample_and_then_the_full_text_if_it_is_poor() {
+    let options = Options {
+        stored: tiny::WeightFormat::F32,
+        layers: 2,
+        ..Options::for_family(Family::Llama)
+    };
+    let cluster = Cluster::start_with(Family::Llama, options);
+    let sandbox = &cluster.sandbox;
+    let source = format!("buckets/{BUCKET}/tiny");
+    sandbox.write(&format!("{source}/eval.txt"), long_test_text().as_bytes());
+    let _node = cluster.start_node("only", None, &[]);
+    for is_poor in [false, true] {
+        if is_poor {
+            write_checkpoint(sandbox, Family::Llama, &options);
+            break_quantisation_of_layer_1(sandbox, options.width);
+            sandbox.write(
+                &format!("{source}/model.safetensors"),
+                &sandbox.read("float/model.safetensors"),
+            );
+        }
+        let server = cluster.start_mirror();
+        let flags = [
+            "--replace",
+            "--accept-low-fidelity",
+            "--test-text",
+            "sample",
+        ];
+        let url = format!("{}/folder", server.url());
+        let result = cluster
+            .register(&url, &[&flags[..], &["--trust-nodes"]].concat())
+            .expect(0)
+            .json();
+        let local = ["model", "register", &source, "--name", "local", "--json"];
+        let local = sandbox.run(&[&local[..], &flags].concat()).expect(0).json();
+        assert_eq!(result["model_id"], local["model_id"]);
+        assert_eq!(result["fidelity"]["tokens"].as_u64() > Some(1020), is_poor);
     }
 }
 

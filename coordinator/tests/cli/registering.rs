@@ -3,6 +3,7 @@
 //! fidelity) is refused.
 
 use crate::toy::{RunOutput, TestHome, assert_has_keys, folder_contents};
+use obelysk_model::store::segment_file;
 use obelysk_model::tiny::{self, Family, Options, WeightFormat};
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Stdio;
@@ -267,6 +268,100 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
     assert_ne!(model_id(&changed), expected);
 }
 
+/// Returns a test text of more than four chunks, so that a sample leaves some out.
+pub fn long_test_text() -> String {
+    "Pack my box with five dozen liquor jugs! ".repeat(32)
+}
+
+/// Returns the number of positions in the fidelity report of a registered model.
+fn measured_tokens(sandbox: &TestHome, name: &str) -> u64 {
+    let report = sandbox.read(&format!("home/models/{name}/fidelity.json"));
+    let report: serde_json::Value = serde_json::from_slice(&report).unwrap();
+    report["tokens"].as_u64().unwrap()
+}
+
+#[test]
+fn a_sample_of_the_test_text_changes_the_report_but_no_weight() {
+    let sandbox = TestHome::empty();
+    let options = Options {
+        layers: 1,
+        ..Options::for_family(Family::Llama)
+    };
+    write_checkpoint(&sandbox, Family::Llama, &options);
+    sandbox.write("float/eval.txt", long_test_text().as_bytes());
+    let sample = register(&sandbox, "sample", &["--test-text", "sample"]).expect(0);
+    let default = register(&sandbox, "default", &[]).expect(0);
+    assert_ne!(model_id(&sample), model_id(&default));
+    assert!(measured_tokens(&sandbox, "sample") <= 1020);
+    assert!(measured_tokens(&sandbox, "default") > 1020, "a tiny model");
+    for file in [
+        "descriptor.bin".to_owned(),
+        segment_file(0),
+        segment_file(1),
+        segment_file(2),
+    ] {
+        let read = |name: &str| sandbox.read(&format!("home/models/{name}/{file}"));
+        assert!(read("sample") == read("default"), "{file}");
+    }
+    // Without the report and the manifest, `model check` has to try both texts.
+    sandbox.write(
+        "registered.obr",
+        &sandbox.read("home/models/sample/registered.obr"),
+    );
+    for (registration, is_measured_again) in [("sample", false), ("registered.obr", true)] {
+        let checked = sandbox
+            .run(&["model", "check", registration, "--source", "float"])
+            .expect(0);
+        assert!(checked.stdout.contains("the source gives the same report"));
+        assert_eq!(checked.stderr.contains("fidelity again"), is_measured_again);
+    }
+}
+
+/// Adds an outlier in a channel that is never active. It does not affect the float model, but makes
+/// the rest of its matrix round to zero.
+pub fn break_quantisation_of_layer_1(sandbox: &TestHome, width: usize) {
+    overwrite_tensor(
+        sandbox,
+        "model.layers.1.mlp.gate_proj.weight",
+        &vec![0.0; width],
+    );
+    overwrite_tensor(sandbox, "model.layers.1.mlp.up_proj.weight", &[1e4]);
+}
+
+#[test]
+fn a_poor_sample_is_followed_by_the_full_test_text() {
+    let sandbox = TestHome::empty();
+    let options = Options {
+        stored: WeightFormat::F32,
+        layers: 2,
+        ..Options::for_family(Family::Llama)
+    };
+    write_checkpoint(&sandbox, Family::Llama, &options);
+    sandbox.write("float/eval.txt", long_test_text().as_bytes());
+    break_quantisation_of_layer_1(&sandbox, options.width);
+    let refused = register(&sandbox, "m", &["--test-text", "sample"]).expect(2);
+    assert!(
+        refused.stderr.contains("measuring on the full text"),
+        "{}",
+        refused.stderr
+    );
+    let accept = |name: &str, test_text: &str| {
+        register(
+            &sandbox,
+            name,
+            &["--accept-low-fidelity", "--test-text", test_text],
+        )
+        .expect(0)
+    };
+    let resumed = accept("m", "sample");
+    assert!(
+        resumed.stderr.contains("4 of 4 segments"),
+        "{}",
+        resumed.stderr
+    );
+    assert_eq!(model_id(&resumed), model_id(&accept("full", "full")));
+}
+
 #[test]
 fn a_low_fidelity_model_is_refused_unless_explicitly_accepted() {
     let sandbox = TestHome::empty();
@@ -276,14 +371,7 @@ fn a_low_fidelity_model_is_refused_unless_explicitly_accepted() {
         ..Options::for_family(Family::Llama)
     };
     write_checkpoint(&sandbox, Family::Llama, &options);
-    // An outlier in a channel that is never active does not affect the float model, but makes the
-    // rest of its matrix round to zero.
-    overwrite_tensor(
-        &sandbox,
-        "model.layers.1.mlp.gate_proj.weight",
-        &vec![0.0; options.width],
-    );
-    overwrite_tensor(&sandbox, "model.layers.1.mlp.up_proj.weight", &[1e4]);
+    break_quantisation_of_layer_1(&sandbox, options.width);
     for refused in [
         register(&sandbox, "m", &[]),
         sandbox.run(&["model", "quantise", "float", "--out", "integer"]),

@@ -210,10 +210,13 @@ fn register_in_process(out: &Out, home: &Home, checkpoint: &Path) -> Result<Row,
     let peak_memory_bytes = usage::peak_memory_bytes();
     let plan = Plan::read(checkpoint, &QuantiseOptions::default())?;
     let report = crate::cli::model::fidelity_report(out, &model).unwrap_or_default();
+    let measured = plan
+        .sample()
+        .filter(|sample| report["tokens"] == sample.predicted_tokens());
     Ok(Row {
         layers: plan.config().layers,
         calibration_tokens: plan.calibration_tokens(),
-        test_tokens: plan.test_tokens(),
+        test_tokens: measured.as_ref().unwrap_or(&plan).test_tokens(),
         seconds,
         core_seconds,
         peak_memory_bytes,

@@ -114,7 +114,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["model register"],
         &[
-            ("Quantisation", "weights accept-low-fidelity"),
+            ("Quantisation", "weights accept-low-fidelity test-text"),
             ("Commitment", "codewords suite hidden format security trees"),
             DEVICE,
         ],

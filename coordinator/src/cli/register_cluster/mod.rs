@@ -18,7 +18,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
-use super::register::{Format, Security};
+use super::register::{Format, Security, TestText};
 pub use args::ClusterArgs;
 use driver::Driver;
 use obelysk_node::CoordinatorAddress;
@@ -46,6 +46,7 @@ pub struct Options<'a> {
     pub weights: Option<Weights>,
     pub hidden: bool,
     pub accept_low_fidelity: bool,
+    pub test_text: Option<TestText>,
     pub format: Format,
     pub security: Security,
 }
@@ -111,6 +112,7 @@ pub fn run(
         suite,
         options.format,
         options.security,
+        options.test_text,
     )?;
     let label = pipeline.source().label();
 
@@ -156,7 +158,7 @@ pub fn run(
         pipeline.source(),
         timeout,
     );
-    let assembled = pipeline.run(&mut driver, options.accept_low_fidelity)?;
+    let assembled = pipeline.run(out, &mut driver, options.accept_low_fidelity)?;
 
     // This manifest lists the model's files and their blobs in the coordinator's store.
     let manifest_bytes = assembled.manifest.encode();

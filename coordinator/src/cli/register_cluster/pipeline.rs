@@ -8,7 +8,8 @@
 
 use super::super::exit::{Code, Failure};
 use super::super::manifest::{FIDELITY_FILE, MANIFEST_FILE};
-use super::super::register::{Format, Security};
+use super::super::output::Out;
+use super::super::register::{Format, Plans, SAMPLE_NOT_CONCLUSIVE, Security, TestText, Trees};
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::{Driver, Input, Job};
 use super::schedule::NodeRequirements;
@@ -51,6 +52,8 @@ pub struct Pipeline<'a> {
     /// The folder with the checkpoint's small files.
     folder: &'a Path,
     steps: Steps,
+    /// The plan that measures on a sample of the test text, if that is tried first.
+    sample: Option<Plan>,
     suite: u8,
     security: Security,
 }
@@ -80,6 +83,7 @@ impl<'a> Pipeline<'a> {
         suite: u8,
         format: Format,
         security: Security,
+        test_text: Option<TestText>,
     ) -> Result<Self, Failure> {
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
@@ -105,11 +109,16 @@ impl<'a> Pipeline<'a> {
             .iter()
             .map(|file| (file.name.clone(), file.size))
             .collect();
-        let steps = Steps::new(plan, &TensorStore::from_source(source.clone(), &sizes)?)?;
+        let plans = Plans::new(plan, test_text, Trees::Separate)?;
+        let steps = Steps::new(
+            plans.main,
+            &TensorStore::from_source(source.clone(), &sizes)?,
+        )?;
         Ok(Self {
             source,
             folder,
             steps,
+            sample: plans.sample,
             suite,
             security,
         })
@@ -123,15 +132,21 @@ impl<'a> Pipeline<'a> {
         self.steps.plan()
     }
 
-    /// Estimates the size in bytes of the residual streams that one segment's scan and measurement
+    /// Returns the plan with which segments are measured while they are quantised.
+    fn first_measurement(&self) -> &Plan {
+        self.sample.as_ref().unwrap_or(self.plan())
+    }
+
+    /// Estimates the size in bytes of the residual streams that one segment's scan and measurements
     /// pass to the next segment.
     fn stream_bytes(&self) -> u64 {
         let plan = self.plan();
         // A scan passes on one stream for the calibration text. A measurement passes on two for the
         // test text: those of the float model and of the integer model.
+        let test_tokens = plan.test_tokens() + self.sample.as_ref().map_or(0, Plan::test_tokens);
         VALUE_BYTES
             * plan.config().width as u64
-            * (plan.calibration_tokens() + 2 * plan.test_tokens()) as u64
+            * (plan.calibration_tokens() + 2 * test_tokens) as u64
     }
 
     /// Estimates the number of bytes in the coordinator's store when the registration ends.
@@ -168,6 +183,7 @@ impl<'a> Pipeline<'a> {
     /// Runs the tasks for all segments on the nodes, and assembles the model.
     pub fn run(
         &self,
+        out: &Out,
         driver: &mut Driver<'_>,
         accept_low_fidelity: bool,
     ) -> Result<AssembledModel, Failure> {
@@ -192,10 +208,18 @@ impl<'a> Pipeline<'a> {
         let quantised: Vec<Vec<Blob>> = outputs.iter().step_by(2).cloned().collect();
         let measured: Vec<Vec<Blob>> = outputs.iter().skip(1).step_by(2).cloned().collect();
         let descriptions = download(driver, &quantised, DESCRIPTION_OUTPUT)?;
-        let assembled = self.plan().assemble(
+        let mut assembled = self.first_measurement().assemble(
             &descriptions,
             &download(driver, &measured, STATISTICS_OUTPUT)?,
         )?;
+        if self.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
+            out.note(SAMPLE_NOT_CONCLUSIVE);
+            let measured = self.measure_full_text(driver, &common, &quantised)?;
+            assembled = self.plan().assemble(
+                &descriptions,
+                &download(driver, &measured, STATISTICS_OUTPUT)?,
+            )?;
+        }
         if let Err(low_fidelity) = assembled.fidelity.check()
             && !accept_low_fidelity
         {
@@ -259,7 +283,7 @@ impl<'a> Pipeline<'a> {
         let mut jobs = Vec::new();
         // The head is not calibrated.
         for segment in 0..self.plan().segments() - 1 {
-            jobs.push(self.step_job(common, Step::Scan, segment, &[stream])?);
+            jobs.push(self.step_job(self.plan(), common, Step::Scan, segment, &[stream])?);
             stream = Input::Output {
                 job: segment,
                 index: STREAM_OUTPUT,
@@ -291,6 +315,7 @@ impl<'a> Pipeline<'a> {
             };
             let job = jobs.len();
             jobs.push(self.step_job(
+                self.plan(),
                 common,
                 Step::Quantise { suite: self.suite },
                 segment,
@@ -307,7 +332,13 @@ impl<'a> Pipeline<'a> {
                 },
                 streams,
             ];
-            jobs.push(self.step_job(common, Step::Measure, segment, &inputs)?);
+            jobs.push(self.step_job(
+                self.first_measurement(),
+                common,
+                Step::Measure,
+                segment,
+                &inputs,
+            )?);
             streams = Input::Output {
                 job: job + 1,
                 index: STREAM_OUTPUT,
@@ -316,15 +347,39 @@ impl<'a> Pipeline<'a> {
         driver.run("quantising, measuring", &jobs)
     }
 
-    /// Builds the job that runs one step on one segment.
+    /// Measures the quantised segments on the full test text, and returns each step's outputs.
+    fn measure_full_text(
+        &self,
+        driver: &mut Driver<'_>,
+        common: &CommonInputs,
+        quantised: &[Vec<Blob>],
+    ) -> Result<Vec<Vec<Blob>>, Failure> {
+        let mut streams = driver.add_input(Vec::new());
+        let mut jobs = Vec::new();
+        for (segment, outputs) in quantised.iter().enumerate() {
+            let inputs = [
+                Input::Blob(outputs[DESCRIPTION_OUTPUT]),
+                Input::Blob(outputs[WEIGHTS_OUTPUT]),
+                streams,
+            ];
+            jobs.push(self.step_job(self.plan(), common, Step::Measure, segment, &inputs)?);
+            streams = Input::Output {
+                job: segment,
+                index: STREAM_OUTPUT,
+            };
+        }
+        driver.run("measuring", &jobs)
+    }
+
+    /// Builds the job that runs one step of `plan` on one segment.
     fn step_job(
         &self,
+        plan: &Plan,
         common: &CommonInputs,
         step: Step,
         segment: usize,
         inputs: &[Input],
     ) -> Result<Job, Failure> {
-        let plan = self.plan();
         let segment_name = match segment {
             0 => "the embedding".to_owned(),
             _ if segment + 1 == plan.segments() => "the head".to_owned(),

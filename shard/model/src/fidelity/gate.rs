@@ -14,6 +14,12 @@ const MIN_AGREEMENT: f64 = 0.8;
 /// Logit cosine at or above which low agreement is attributed to near ties, as in an untrained
 /// model.
 const NEAR_TIE_COSINE: f64 = 0.999;
+/// A report passes by a wide margin if its divergence, and the distance of its logit cosine from 1,
+/// are this many times smaller than the limits. Both grow with the square of the rounding error.
+const ERROR_MARGIN: f64 = 10.0;
+/// Smallest agreement that passes by a wide margin. On 1,000 independent positions, a model at the
+/// limit would have to be 12 standard errors too good to reach it.
+const WIDE_MARGIN_AGREEMENT: f64 = 0.95;
 /// Smallest mean cosine of an encoder's embeddings.
 const MIN_EMBEDDING_COSINE: f64 = 0.95;
 
@@ -36,6 +42,15 @@ pub struct LowFidelity {
 }
 
 impl DecoderFidelity {
+    /// Returns whether the decoder is so far inside the gate's limits that a report on a sample of
+    /// the test text may stand for the full text.
+    #[must_use]
+    pub fn passes_by_wide_margin(&self) -> bool {
+        self.divergence <= MAX_DIVERGENCE / ERROR_MARGIN
+            && (self.top1_agreement >= WIDE_MARGIN_AGREEMENT
+                || 1.0 - self.logits.mean <= (1.0 - NEAR_TIE_COSINE) / ERROR_MARGIN)
+    }
+
     /// Checks that the decoder passes the fidelity gate.
     ///
     /// # Errors
@@ -147,13 +162,8 @@ mod tests {
             .collect()
     }
 
-    fn check_decoder(
-        agreement: f64,
-        divergence: f64,
-        layers: &[f64],
-        logits: f64,
-    ) -> Result<(), String> {
-        let report = DecoderFidelity {
+    fn report(agreement: f64, divergence: f64, layers: &[f64], logits: f64) -> DecoderFidelity {
+        DecoderFidelity {
             tokens: 1000,
             top1_agreement: agreement,
             float_perplexity: 10.0,
@@ -162,8 +172,33 @@ mod tests {
             logits: cosines(&[logits])[0],
             layers: cosines(layers),
             saturation: Default::default(),
-        };
+        }
+    }
+
+    fn check_decoder(
+        agreement: f64,
+        divergence: f64,
+        layers: &[f64],
+        logits: f64,
+    ) -> Result<(), String> {
+        let report = report(agreement, divergence, layers, logits);
         report.check().map_err(|low| low.part)
+    }
+
+    #[test]
+    fn only_a_report_far_from_every_limit_passes_by_a_wide_margin() {
+        for (agreement, divergence, logits, expected) in [
+            (0.99, 0.0003, 0.999, true),
+            (0.7, 1e-6, 0.99999, true),
+            (0.99, 0.02, 0.99999, false),
+            (0.9, 0.0003, 0.999, false),
+            (0.7, 1e-6, 0.9995, false),
+            (0.99, f64::NAN, 0.99999, false),
+            (0.7, 1e-6, f64::NAN, false),
+        ] {
+            let report = report(agreement, divergence, &[], logits);
+            assert_eq!(report.passes_by_wide_margin(), expected, "{report:?}");
+        }
     }
 
     #[test]

@@ -10,6 +10,9 @@
 //! 4. [`Steps::measure`] runs both models over the test text, one segment after the other.
 //! 5. [`Plan::assemble`] makes the descriptor and the fidelity report.
 //!
+//! The last two steps can first run with [`Plan::sample`], and are repeated with the plan itself
+//! only if that report is not conclusive.
+//!
 //! Steps exchange records: versioned, checksummed byte strings that identify their kind, segment
 //! and plan. A record is identical on every CPU and with any number of threads. Steps write no
 //! files and compute no commitments; the caller does both, on one machine or on many.
@@ -19,7 +22,7 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-pub use plan::{AssembleOutput, Plan, test_pieces};
+pub use plan::{AssembleOutput, Plan, is_sampled_by_default, test_pieces};
 pub use record::is_intact;
 
 pub(crate) use plan::{MAX_TEST_CHUNKS, layer_weights, step_memory_bytes, table_weights};

@@ -19,25 +19,43 @@ use std::path::Path;
 
 /// Largest number of test-text chunks used to measure a model's fidelity: 11,264 tokens.
 pub(crate) const MAX_TEST_CHUNKS: usize = 44;
-/// Largest model, counted in weights of the layers and the head, that is measured on all
+/// Largest model, counted in weights of the layers and the head, whose plan has all
 /// `MAX_TEST_CHUNKS` chunks.
 const MAX_SMALL_MODEL_WEIGHTS: u64 = 1 << 29;
-/// Number of chunks used to measure a larger model: 1,024 tokens, which cost about as much as its
+/// Largest model for which the full test text takes only seconds, so that a sample is not worth it.
+const MAX_TINY_MODEL_WEIGHTS: u64 = 1 << 24;
+/// Number of chunks in a sample of the test text: 1,024 tokens, which cost about as much as the
 /// calibration.
-const LARGE_MODEL_TEST_CHUNKS: usize = 4;
+const SAMPLE_CHUNKS: usize = 4;
 
 /// Returns the largest number of 256-token chunks of test text used to measure an int16 decoder of
 /// this shape. The model id depends on this number.
 #[must_use]
 pub fn test_pieces(config: &DecoderConfig) -> usize {
-    let weights = (config.layers as u64)
-        .saturating_mul(layer_weights(config))
-        .saturating_add(table_weights(config));
-    if weights <= MAX_SMALL_MODEL_WEIGHTS {
+    if measured_weights(config) <= MAX_SMALL_MODEL_WEIGHTS {
         MAX_TEST_CHUNKS
     } else {
-        LARGE_MODEL_TEST_CHUNKS
+        SAMPLE_CHUNKS
     }
+}
+
+/// Returns whether an int16 decoder of this shape is measured on a sample of the test text, unless
+/// the user asks otherwise. Separate trees keep the rule that their released model ids depend on.
+#[must_use]
+pub fn is_sampled_by_default(config: &DecoderConfig, has_joint_trees: bool) -> bool {
+    let limit = if has_joint_trees {
+        MAX_TINY_MODEL_WEIGHTS
+    } else {
+        MAX_SMALL_MODEL_WEIGHTS
+    };
+    measured_weights(config) > limit
+}
+
+/// Returns the number of weights in the layers and the head, which sets the cost of measuring.
+fn measured_weights(config: &DecoderConfig) -> u64 {
+    (config.layers as u64)
+        .saturating_mul(layer_weights(config))
+        .saturating_add(table_weights(config))
 }
 
 /// Returns the number of weights in one layer's matrices.
@@ -116,6 +134,8 @@ pub struct Plan {
     /// A descriptor with the dimensions, tile sizes and code rate, but no layers.
     layout: Descriptor,
     digest: [u8; 32],
+    /// For a [sample](Self::sample), the digest of the plan that it was taken from.
+    parent_digest: Option<[u8; 32]>,
     /// The int16 descriptor inside `layout`.
     pub(super) dimensions: Int16Model,
     /// Token sequences of the calibration text.
@@ -188,15 +208,15 @@ impl Plan {
             texts,
             layout,
             digest,
+            parent_digest: None,
             dimensions,
             calibration,
             test_chunks,
         })
     }
 
-    /// Measures fidelity on the full test text even if the model is large, for compatibility with
-    /// earlier releases. This changes the report, and therefore the manifest and the model id, but
-    /// not the weights.
+    /// Measures fidelity on the full test text even if the model is large. This changes the report,
+    /// and therefore the manifest and the model id, but not the weights.
     ///
     /// # Errors
     /// [`StepError::Import`] if the text cannot be tokenised.
@@ -208,6 +228,36 @@ impl Plan {
             [&self.calibration, &self.test_chunks],
         );
         Ok(self)
+    }
+
+    /// Returns a plan that measures on a sample of this plan's test text, or `None` if the text is
+    /// no longer than a sample. Both plans accept each other's records, except those of measuring.
+    /// The sample must not be changed further.
+    #[must_use]
+    pub fn sample(&self) -> Option<Self> {
+        (self.test_chunks.len() > SAMPLE_CHUNKS).then(|| Self {
+            test_chunks: select_evenly(self.test_chunks.clone(), SAMPLE_CHUNKS),
+            digest: blake3::derive_key("obelysk plan sample", &self.digest),
+            parent_digest: Some(self.digest),
+            ..self.clone()
+        })
+    }
+
+    /// Returns the plan that has `digest`, if it is this plan, its sample or its form with the full
+    /// test text.
+    #[must_use]
+    pub fn find_by_digest(&self, digest: &[u8; 32]) -> Option<Self> {
+        let is_wanted = |plan: &Self| plan.digest == *digest;
+        Some(self.clone())
+            .filter(is_wanted)
+            .or_else(|| self.sample().filter(is_wanted))
+            .or_else(|| self.clone().with_full_test_text().ok().filter(is_wanted))
+    }
+
+    /// Returns the digest in the records of scanning and quantising, which a sample shares with the
+    /// plan that it was taken from.
+    pub(super) fn shared_digest(&self) -> [u8; 32] {
+        self.parent_digest.unwrap_or(self.digest)
     }
 
     /// Adds `sections`, the optional parts of a descriptor such as format 3's rule of one witness
@@ -303,6 +353,13 @@ impl Plan {
     #[must_use]
     pub fn test_tokens(&self) -> usize {
         self.test_chunks.iter().map(Vec::len).sum()
+    }
+
+    /// Returns the number of positions in the fidelity report. The first token of a chunk is not
+    /// predicted.
+    #[must_use]
+    pub fn predicted_tokens(&self) -> usize {
+        self.test_tokens() - self.test_chunks.len()
     }
 
     pub(super) fn is_layer(&self, segment: usize) -> bool {

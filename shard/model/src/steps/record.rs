@@ -173,6 +173,16 @@ impl Reader<'_> {
 }
 
 impl Plan {
+    /// Returns the plan digest in the header of a record.
+    fn header_digest(&self, kind: Kind) -> [u8; 32] {
+        match kind {
+            Kind::TestStreams | Kind::Statistics => self.digest(),
+            Kind::CalibrationStream | Kind::Summary | Kind::Settings | Kind::Description => {
+                self.shared_digest()
+            }
+        }
+    }
+
     /// Builds a record. `capacity` is the approximate payload size, which avoids reallocating a
     /// large payload as it grows.
     fn write(
@@ -187,7 +197,7 @@ impl Plan {
             &VERSION.to_le_bytes(),
             &[kind as u8],
             &(segment as u32).to_le_bytes(),
-            &self.digest(),
+            &self.header_digest(kind),
         ];
         let mut writer = Writer(header.concat());
         writer.0.reserve_exact(capacity + CHECKSUM_BYTES);
@@ -213,7 +223,7 @@ impl Plan {
             {
                 return Err("it belongs to another step or segment");
             }
-            if reader.read_array()? != self.digest() {
+            if reader.read_array()? != self.header_digest(kind) {
                 return Err("it was made for another model, text or options");
             }
             let value = payload(&mut reader)?;
@@ -449,8 +459,7 @@ impl Plan {
     pub(super) fn read_totals(&self, record: &[u8]) -> Result<DecoderTotals, StepError> {
         self.parse(Kind::Statistics, self.segments() - 1, record, |reader| {
             let mut totals = DecoderTotals::default();
-            // The first token of a chunk is not predicted.
-            totals.tokens = self.test_tokens() - self.test_chunks.len();
+            totals.tokens = self.predicted_tokens();
             totals.agreeing_tokens = u32::from_le_bytes(reader.read_array()?) as usize;
             [totals.float_loss, totals.integer_loss, totals.divergence] = [
                 reader.read_array()?,

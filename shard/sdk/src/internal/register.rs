@@ -9,6 +9,7 @@ mod quantising;
 mod recompute;
 mod security;
 mod streaming;
+mod test_text;
 mod trees;
 
 pub use format::Format;
@@ -17,6 +18,7 @@ pub use progress::folder_bytes;
 pub use quantising::{Purpose, QuantiseRequest, Quantiser};
 pub use recompute::{RecomputedRegistration, recompute};
 pub use security::Security;
+pub use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess};
 pub use trees::{Trees, default_trees, set_joint_row_log};
 
 use super::encoder::Encoder;
@@ -182,6 +184,7 @@ pub fn register_with_encoder(
         // Hidden weights are committed with a secret, after all segments have been quantised.
         commit_options: commit_options.while_quantising().filter(|_| !hidden),
         trees,
+        test_text: options.test_text,
         purpose: Purpose::Register,
         format: format
             .or_else(|| registered_format(home, name).filter(|_| !replace))

@@ -1,6 +1,6 @@
 //! Defines the options for registering a model.
 
-use super::{Format, Security, Trees};
+use super::{Format, Security, TestText, Trees};
 use crate::internal::NodeSuite;
 use crate::{DeviceChoice, Error};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -55,6 +55,7 @@ pub struct RegisterOptions {
     pub(super) weights: Option<Weights>,
     pub(super) hidden: bool,
     pub(super) accept_low_fidelity: bool,
+    pub(super) test_text: Option<TestText>,
     pub(super) format: Option<Format>,
     pub(super) security: Security,
     pub(super) trees: Option<Trees>,
@@ -72,6 +73,7 @@ impl Default for RegisterOptions {
             weights: None,
             hidden: false,
             accept_low_fidelity: false,
+            test_text: None,
             format: None,
             security: Security::default(),
             trees: None,
@@ -124,6 +126,15 @@ impl RegisterOptions {
     #[must_use]
     pub fn accept_low_fidelity(mut self, accept_low_fidelity: bool) -> Self {
         self.accept_low_fidelity = accept_low_fidelity;
+        self
+    }
+
+    /// Sets the part of the test text on which an int16 decoder's fidelity is measured. It changes
+    /// the model id, but no weight. The default is a sample above 17 million weights, or with
+    /// separate trees above 537 million.
+    #[must_use]
+    pub fn test_text(mut self, test_text: impl Into<Option<TestText>>) -> Self {
+        self.test_text = test_text.into();
         self
     }
 

@@ -38,6 +38,10 @@ pub enum RecordKind {
     TestActivations,
     /// A segment's part of the fidelity report.
     Statistics,
+    /// Like `TestActivations`, for the sample of the test text.
+    SampleActivations,
+    /// Like `Statistics`, for the sample of the test text.
+    SampleStatistics,
 }
 
 /// A locked folder of saved progress.
@@ -226,6 +230,8 @@ impl ProgressFolder {
             RecordKind::Description => "description",
             RecordKind::TestActivations => "test-streams",
             RecordKind::Statistics => "statistics",
+            RecordKind::SampleActivations => "sample-streams",
+            RecordKind::SampleStatistics => "sample-statistics",
         };
         self.path.join(format!("{kind}-{segment:04}"))
     }

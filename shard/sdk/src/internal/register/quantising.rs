@@ -7,7 +7,7 @@
 use super::Weights;
 use super::progress::ProgressFolder;
 use super::streaming::{self, StreamingDriver};
-use super::{CommitOptions, Format, Trees};
+use super::{CommitOptions, Format, Plans, TestText, Trees};
 use crate::Error;
 use crate::error::RegistrationError;
 use crate::internal::encoder::Encoder;
@@ -43,9 +43,6 @@ pub enum Purpose {
     Register,
     /// To compare the result with an existing registration. The fidelity gate only warns.
     Check,
-    /// Like `Check`, but measures fidelity on the full test text, as earlier releases did even for
-    /// large models.
-    CheckOnFullTestText,
 }
 
 /// Options for quantising a float model.
@@ -59,6 +56,8 @@ pub struct QuantiseRequest {
     pub hidden: bool,
     /// Whether a model that fails the fidelity gate is accepted.
     pub accept_low_fidelity: bool,
+    /// The part of the test text on which an int16 decoder is measured, or `None` for the default.
+    pub test_text: Option<TestText>,
     /// If set, each segment of a streamed model is committed while it is in memory.
     pub commit_options: Option<CommitOptions>,
     /// The reason for quantising.
@@ -203,10 +202,7 @@ impl<'a> Quantiser<'a> {
         } else {
             plan.with_sections(&request.format.sections())?
         };
-        let plan = match request.purpose {
-            Purpose::CheckOnFullTestText => plan.with_full_test_text().map_err(Error::from)?,
-            Purpose::Register | Purpose::Check => plan,
-        };
+        let plans = Plans::new(plan, request.test_text, request.trees)?;
         // Release any lock that this process already holds, because locking the folder again would
         // deadlock.
         self.progress = None;
@@ -216,7 +212,7 @@ impl<'a> Quantiser<'a> {
         let streamed = StreamingDriver::new(
             self.host,
             &self.encoder,
-            plan,
+            plans,
             &imported.tensors,
             self.source,
             progress,

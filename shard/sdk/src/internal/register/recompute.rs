@@ -2,8 +2,8 @@
 //! options of an existing registration. The caller compares the two.
 
 use super::{
-    CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, check_disk_for_copy,
-    commit_integer_model, copy_integer_model, write_registration,
+    CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, TestText,
+    check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
 };
 use super::{Trees, Weights, trees};
 use crate::Error;
@@ -33,7 +33,7 @@ pub fn recompute(
     home: &HomeFolder,
     source: &Path,
     claimed: &ModelFolder,
-    purpose: Purpose,
+    test_text: TestText,
 ) -> Result<RecomputedRegistration, Error> {
     let descriptor = &claimed.registered.descriptor;
     let commit_options = CommitOptions {
@@ -61,7 +61,8 @@ pub fn recompute(
             weights: matches!(descriptor, Descriptor::Decoder(_)).then_some(Weights::Int8),
             commit_options: commit_options.while_quantising(),
             trees: commit_options.trees,
-            purpose,
+            test_text: Some(test_text),
+            purpose: Purpose::Check,
             format: Format::of(descriptor),
             ..QuantiseRequest::default()
         };

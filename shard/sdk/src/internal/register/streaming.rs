@@ -4,7 +4,7 @@
 //! runs the same steps, and therefore gets the same model id.
 
 use super::progress::{ProgressFolder, RecordKind};
-use super::{CommitOptions, check_disk};
+use super::{CommitOptions, Plans, SAMPLE_NOT_CONCLUSIVE, check_disk};
 use crate::Error;
 use crate::error::RegistrationError;
 use crate::internal::encoder::Encoder;
@@ -14,7 +14,7 @@ use crate::internal::manifest;
 use obelysk_model::import::TensorStore;
 use obelysk_model::manifest::{FileEntry, is_listed};
 use obelysk_model::quantise::QuantiseError;
-use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
+use obelysk_model::steps::{AssembleOutput, StepError, Steps};
 use obelysk_model::{IntegerModel, SegmentWeights, Weights, biases, store};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::Digest;
@@ -93,9 +93,37 @@ pub struct StreamingDriver<'a> {
     host: &'a dyn Host,
     encoder: &'a Encoder<'a>,
     steps: Steps,
+    /// The steps that measure on a sample of the test text, if that is tried first.
+    sample: Option<Steps>,
     source: SourceFiles<'a>,
     folder: &'a ProgressFolder,
     commit_options: Option<CommitOptions>,
+}
+
+/// One pass of both models over test text, and the kinds of records that it saves.
+#[derive(Clone, Copy)]
+struct Measurement<'a> {
+    steps: &'a Steps,
+    activations: RecordKind,
+    statistics: RecordKind,
+}
+
+impl<'a> Measurement<'a> {
+    fn full(steps: &'a Steps) -> Self {
+        Self {
+            steps,
+            activations: RecordKind::TestActivations,
+            statistics: RecordKind::Statistics,
+        }
+    }
+
+    fn sample(steps: &'a Steps) -> Self {
+        Self {
+            steps,
+            activations: RecordKind::SampleActivations,
+            statistics: RecordKind::SampleStatistics,
+        }
+    }
 }
 
 /// The results of the segments that are finished so far.
@@ -118,13 +146,17 @@ impl<'a> StreamingDriver<'a> {
     pub fn new(
         host: &'a dyn Host,
         encoder: &'a Encoder<'a>,
-        plan: Plan,
+        plans: Plans,
         tensors: &TensorStore,
         source: &'a Path,
         folder: &'a ProgressFolder,
         commit_options: Option<CommitOptions>,
     ) -> Result<Self, Error> {
-        let steps = Steps::new(plan, tensors)?;
+        let steps = Steps::new(plans.main, tensors)?;
+        let sample = plans
+            .sample
+            .map(|plan| Steps::new(plan, tensors))
+            .transpose()?;
         let plan = steps.plan();
         // Hidden weights are committed later, into files of about the default size.
         let hidden = plan.layout().int16().is_some_and(|d| d.hidden_weights);
@@ -172,6 +204,7 @@ impl<'a> StreamingDriver<'a> {
             host,
             encoder,
             steps,
+            sample,
             source,
             folder,
             commit_options,
@@ -190,8 +223,12 @@ impl<'a> StreamingDriver<'a> {
         bar.finish();
         // The plan derives each segment's quantisation settings from all calibration summaries.
         let settings = plan.choose(&summaries?)?;
+        let measurement = self
+            .sample
+            .as_ref()
+            .map_or(Measurement::full(&self.steps), Measurement::sample);
         let mut finished = FinishedSegments {
-            statistics: self.saved_statistics(),
+            statistics: self.saved_statistics(measurement),
             ..FinishedSegments::default()
         };
         let bar = self.host.bar(
@@ -206,7 +243,7 @@ impl<'a> StreamingDriver<'a> {
             .iter()
             .enumerate()
             .try_for_each(|(segment, settings)| {
-                self.finish_segment(segment, settings, &mut finished)
+                self.finish_segment(measurement, segment, settings, &mut finished)
                     .inspect(|()| bar.inc(1))
             });
         bar.finish();
@@ -218,7 +255,14 @@ impl<'a> StreamingDriver<'a> {
                 plan.segments()
             ));
         }
-        let assembled = plan.assemble(&finished.descriptions, &finished.statistics)?;
+        let mut assembled = measurement
+            .steps
+            .plan()
+            .assemble(&finished.descriptions, &finished.statistics)?;
+        if self.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
+            self.host.note(SAMPLE_NOT_CONCLUSIVE);
+            assembled = self.measure_full_text(&finished.descriptions)?;
+        }
         let manifest = plan.manifest(self.source.entries, &assembled.report);
         Ok(StreamingOutput {
             assembled,
@@ -252,16 +296,16 @@ impl<'a> StreamingDriver<'a> {
     }
 
     /// Returns the saved statistics, up to the last segment after which measuring can resume.
-    fn saved_statistics(&self) -> Vec<Vec<u8>> {
+    fn saved_statistics(&self, measurement: Measurement<'_>) -> Vec<Vec<u8>> {
         let segments = self.steps.plan().segments();
         let mut statistics: Vec<_> = (0..segments)
-            .map_while(|segment| self.folder.read_record(RecordKind::Statistics, segment))
+            .map_while(|segment| self.folder.read_record(measurement.statistics, segment))
             .collect();
         // Measuring a segment needs the test activations of the previous one.
         while (1..segments).contains(&statistics.len())
             && self
                 .folder
-                .read_record(RecordKind::TestActivations, statistics.len() - 1)
+                .read_record(measurement.activations, statistics.len() - 1)
                 .is_none()
         {
             statistics.pop();
@@ -272,6 +316,7 @@ impl<'a> StreamingDriver<'a> {
     /// Quantises, measures and commits a segment, skipping the steps whose output is saved.
     fn finish_segment(
         &self,
+        measurement: Measurement<'_>,
         segment: usize,
         settings: &[u8],
         finished: &mut FinishedSegments,
@@ -309,23 +354,8 @@ impl<'a> StreamingDriver<'a> {
         if finished.statistics.len() == segment {
             let loaded = weights(in_memory.take())?;
             let weights = in_memory.insert(loaded);
-            let measured = self.run_step(|steps| {
-                steps.measure(
-                    segment,
-                    &description,
-                    weights,
-                    &self.previous_record(RecordKind::TestActivations, segment),
-                )
-            })?;
-            self.folder
-                .save_record(RecordKind::TestActivations, segment, &measured.streams)?;
-            self.folder
-                .save_record(RecordKind::Statistics, segment, &measured.statistics)?;
-            segment.checked_sub(1).into_iter().for_each(|before| {
-                self.folder
-                    .remove_record(RecordKind::TestActivations, before)
-            });
-            finished.statistics.push(measured.statistics);
+            let statistics = self.measure(measurement, segment, &description, weights)?;
+            finished.statistics.push(statistics);
             is_reused = false;
         }
         if let Some(commit_options) = self.commit_options {
@@ -341,6 +371,54 @@ impl<'a> StreamingDriver<'a> {
         finished.descriptions.push(description);
         finished.reused_count += usize::from(is_reused);
         Ok(())
+    }
+
+    /// Measures a segment, then saves and returns its statistics.
+    fn measure(
+        &self,
+        measurement: Measurement<'_>,
+        segment: usize,
+        description: &[u8],
+        weights: &SegmentWeights,
+    ) -> Result<Vec<u8>, Error> {
+        let measured = self.run_step(|_| {
+            let streams = self.previous_record(measurement.activations, segment);
+            measurement
+                .steps
+                .measure(segment, description, weights, &streams)
+        })?;
+        self.folder
+            .save_record(measurement.activations, segment, &measured.streams)?;
+        self.folder
+            .save_record(measurement.statistics, segment, &measured.statistics)?;
+        if let Some(before) = segment.checked_sub(1) {
+            self.folder.remove_record(measurement.activations, before);
+        }
+        Ok(measured.statistics)
+    }
+
+    /// Measures the saved segments on the full test text, skipping those whose result is saved.
+    fn measure_full_text(&self, descriptions: &[Vec<u8>]) -> Result<AssembleOutput, Error> {
+        let measurement = Measurement::full(&self.steps);
+        let mut statistics = self.saved_statistics(measurement);
+        let first = statistics.len();
+        let bar = self
+            .host
+            .bar(descriptions.len() - first, "measuring fidelity");
+        let outcome = (first..descriptions.len()).try_for_each(|segment| {
+            let weights = store::load_segment(self.folder.path(), segment)?;
+            statistics.push(self.measure(
+                measurement,
+                segment,
+                &descriptions[segment],
+                &weights,
+            )?);
+            bar.inc(1);
+            Ok::<(), Error>(())
+        });
+        bar.finish();
+        outcome?;
+        Ok(self.steps.plan().assemble(descriptions, &statistics)?)
     }
 
     /// Commits to a segment's weights, then saves and returns the Merkle root.
