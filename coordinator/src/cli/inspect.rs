@@ -161,7 +161,12 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
             .for_each(|sizes| out.field("token lists", sizes));
     }
     if !out.verbose() {
-        out.field("segments", header.roots.len());
+        match &segments {
+            Some(segments) => out.field("segments", segments.len()),
+            // One root commits to all segments, so only the model tells their number.
+            None if header.is_joint() => {}
+            None => out.field("segments", header.roots.len()),
+        }
         out.line("Use --verbose to see the token ids and the size of each part.");
         return Ok(());
     }
@@ -169,7 +174,8 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     out.field("seed nonce", header.seed_nonce);
     out.field("header", format_args!("{header_bytes} bytes"));
     match &segments {
-        Some(segments) => segments.iter().zip(&roots).for_each(|(segment, root)| {
+        Some(segments) => segments.iter().enumerate().for_each(|(index, segment)| {
+            let root = hex(&header.value_root(index).unwrap_or_default());
             let text = format!(
                 "claims {:>8}  opening {:>10}  {} columns  root {root}",
                 segment.claims, segment.opening, segment.columns

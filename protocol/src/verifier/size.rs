@@ -181,7 +181,7 @@ fn header_bytes(model: &Registered, input: &PublicInput) -> usize {
 }
 
 /// Returns the expected size of a statement's proof in bytes. It builds every circuit, one at a
-/// time, and does not read the registration's roots. With hidden weights it is a few percent high.
+/// time, and does not read the registration's roots. With hidden weights it is slightly high.
 ///
 /// # Errors
 /// As [`StatementView::circuit`], and [`VerifyError::Opening`] for unsupported parameters.

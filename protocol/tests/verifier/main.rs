@@ -2,6 +2,7 @@
 //! stored in `tests/golden`.
 
 mod extremes;
+mod joint;
 mod size;
 mod verdicts;
 
@@ -42,6 +43,8 @@ const INT16: Golden = golden!("f0d951a/home/models/decoder", "f0d951a/proofs/dec
 const SAMPLED: Golden = golden!("74861ab/home/models/drawn", "74861ab/proofs/drawn-1");
 const HIDDEN_WEIGHTS: Golden = golden!("3c5471d/home/models/hidden", "3c5471d/proofs/hidden-1");
 const HIDDEN_TEXT: Golden = golden!("d021971/home/models/hidden", "d021971/proofs/hidden-1");
+const JOINT: Golden = golden!("joint-1/home/models/joint", "joint-1/proofs/joint-2");
+const JOINT_CONTRACT: Golden = golden!("joint-1/home/models/contract", "joint-1/proofs/contract-2");
 /// Two valid proofs of different completions for the same prompt and registration.
 const TWO_ANSWERS: [Golden; 2] = [
     golden!("two-answers", "two-answers/first"),

@@ -30,6 +30,9 @@ fn expected_size_is_within_two_percent_of_real_proofs() {
         golden!("b880065/home/models/decoder", "b880065/proofs/decoder-2"),
         golden!("b880065/home/models/contract", "b880065/proofs/contract-2"),
         golden!("stretched", "stretched/proof"),
+        crate::JOINT,
+        golden!("joint-1/home/models/joint", "joint-1/proofs/joint-0"),
+        crate::JOINT_CONTRACT,
         HIDDEN_WEIGHTS,
         HIDDEN_TEXT,
     ];

@@ -9,8 +9,8 @@ use obelysk_protocol::verifier::size::choose_row_log;
 use obelysk_shard::registration::{Codewords, RegisterError};
 use std::path::Path;
 
-/// log2 of the most leaves in a joint tree that is recomputed. Such a tree takes 2 GiB.
-const MAX_CODEWORD_LOG: u32 = 25;
+/// log2 of the most leaves in a joint tree that is recomputed. Such a tree takes 4 GiB.
+const MAX_CODEWORD_LOG: u32 = 26;
 
 /// The Merkle trees of a model's weights and of its proofs. The choice is part of the model id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
