@@ -64,6 +64,13 @@ pub fn float_dots<const R: usize, const LANES: usize>(
     let mut sums = [[0f32; LANES]; R];
     #[cfg(target_arch = "x86_64")]
     {
+        if LANES == 64 && is_x86_feature_detected!("avx512f") {
+            // SAFETY: AVX-512F support was just detected.
+            sums.as_flattened_mut().copy_from_slice(
+                unsafe { floats::avx512_quad(rows, panel.as_chunks().0) }.as_flattened(),
+            );
+            return sums;
+        }
         if LANES == 16 && is_x86_feature_detected!("avx512f") {
             // SAFETY: AVX-512F support was just detected.
             sums.as_flattened_mut().copy_from_slice(

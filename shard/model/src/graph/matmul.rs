@@ -4,16 +4,18 @@
 //! Partial sums over [`BLOCK`] inputs stay in registers. The order of summation depends only on the
 //! shapes, never on the thread count or the register width.
 
-use crate::vector::float_dots;
+use crate::vector::{float_dots, float_lanes};
 use obelysk_parallel::prelude::*;
 
 /// Tokens per register tile: the narrow tile is one AVX2 vector, the wide tile two AVX2 vectors or
 /// one AVX-512 vector.
 const NARROW_TILE: usize = 8;
 const WIDE_TILE: usize = 16;
+/// Four AVX-512 vectors, which need half as many loads per product as the wide tile.
+const QUAD_TILE: usize = 64;
 /// Weight rows per register tile. Four independent sums hide the latency of an addition.
 const TILE_ROWS: usize = 4;
-/// Inputs per pass. A panel of 8 or 16 KiB stays in the L1 cache.
+/// Inputs per pass. A panel stays in the L1 cache, or for the quad tile in the L2 cache.
 const BLOCK: usize = 256;
 /// Weight rows per parallel task: enough to outweigh the scheduling cost, and few enough that every
 /// thread gets work.
@@ -21,7 +23,7 @@ const TASK_ROWS: usize = 32;
 
 /// An `inputs x tokens` matrix, rearranged into panels that each hold the tokens of one tile.
 pub(super) struct PackedMatrix {
-    /// Tokens per panel: [`NARROW_TILE`] or [`WIDE_TILE`].
+    /// Tokens per panel: [`NARROW_TILE`], [`WIDE_TILE`] or [`QUAD_TILE`].
     lanes: usize,
     inputs: usize,
     tokens: usize,
@@ -31,15 +33,15 @@ pub(super) struct PackedMatrix {
 impl PackedMatrix {
     /// Packs an `inputs x tokens` matrix that is stored token fastest.
     pub(super) fn new(x: &[f32], tokens: usize) -> Self {
-        Self::with_lanes(
-            if tokens > NARROW_TILE && cfg!(target_arch = "x86_64") {
-                WIDE_TILE
-            } else {
-                NARROW_TILE
-            },
-            x,
-            tokens,
-        )
+        // With few tokens, the padding of the last quad tile would cost more than the tile saves.
+        let lanes = if tokens >= 2 * QUAD_TILE && float_lanes() == WIDE_TILE {
+            QUAD_TILE
+        } else if tokens > NARROW_TILE && cfg!(target_arch = "x86_64") {
+            WIDE_TILE
+        } else {
+            NARROW_TILE
+        };
+        Self::with_lanes(lanes, x, tokens)
     }
 
     fn with_lanes(lanes: usize, x: &[f32], tokens: usize) -> Self {
@@ -71,6 +73,7 @@ impl PackedMatrix {
             .par_chunks_mut(TASK_ROWS * self.tokens)
             .zip(weight.par_chunks(TASK_ROWS * self.inputs));
         tasks.for_each(|(out, weight)| match self.lanes {
+            QUAD_TILE => crate::wide!(self.multiply_rows::<QUAD_TILE>(weight, out)),
             WIDE_TILE => crate::wide!(self.multiply_rows::<WIDE_TILE>(weight, out)),
             _ => crate::wide!(self.multiply_rows::<NARROW_TILE>(weight, out)),
         });
@@ -145,6 +148,7 @@ mod tests {
             (33, 257, 8),
             (70, 24, 17),
             (4, 512, 1),
+            (5, 260, 131),
         ] {
             let w = random(outputs * inputs);
             let x = random(inputs * tokens);
@@ -154,7 +158,7 @@ mod tests {
             // bit-identical.
             let packed = |lanes| PackedMatrix::with_lanes(lanes, &x, tokens);
             assert!(
-                [NARROW_TILE, WIDE_TILE]
+                [NARROW_TILE, WIDE_TILE, QUAD_TILE]
                     .iter()
                     .all(|&lanes| packed(lanes).apply_weights(&w, Some(&b)) == fast)
             );

@@ -65,6 +65,16 @@ dots!(
     _mm512_mul_ps,
     _mm512_add_ps
 );
+dots!(
+    avx512_quad,
+    "avx512f",
+    64,
+    4,
+    __m512,
+    _mm512_set1_ps,
+    _mm512_mul_ps,
+    _mm512_add_ps
+);
 
 /// Computes four sums of `lanes[j] * factors[j][i]`, one for each `i`, for each of 8 lanes.
 #[target_feature(enable = "avx2")]

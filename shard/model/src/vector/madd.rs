@@ -166,7 +166,7 @@ fn eight(v: __m256i) -> i32 {
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx512f,avx512bw")]
-fn add_sixteen(sum: __m512i, a: __m512i, b: __m512i) -> __m512i {
+pub fn add_sixteen(sum: __m512i, a: __m512i, b: __m512i) -> __m512i {
     _mm512_add_epi32(sum, _mm512_madd_epi16(a, b))
 }
 

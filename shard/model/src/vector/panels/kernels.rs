@@ -21,6 +21,8 @@ pub(super) struct InstructionSet(Kind);
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     #[cfg(target_arch = "x86_64")]
+    Avx512Vnni,
+    #[cfg(target_arch = "x86_64")]
     Avx512,
     #[cfg(target_arch = "x86_64")]
     Avx2,
@@ -34,6 +36,8 @@ macro_rules! dispatch {
     ($set:expr, $kernel:ident($($argument:expr),*)) => {
         // SAFETY: only `InstructionSet::supported` creates instruction sets, after detecting them.
         match $set.0 {
+            #[cfg(target_arch = "x86_64")]
+            Kind::Avx512Vnni => unsafe { avx512_vnni::$kernel($($argument),*) },
             #[cfg(target_arch = "x86_64")]
             Kind::Avx512 => unsafe { avx512::$kernel($($argument),*) },
             #[cfg(target_arch = "x86_64")]
@@ -52,7 +56,9 @@ impl InstructionSet {
         [
             #[cfg(target_arch = "x86_64")]
             (is_x86_feature_detected!("avx512bw") && is_x86_feature_detected!("avx512vnni"))
-                .then_some(Kind::Avx512),
+                .then_some(Kind::Avx512Vnni),
+            #[cfg(target_arch = "x86_64")]
+            is_x86_feature_detected!("avx512bw").then_some(Kind::Avx512),
             #[cfg(target_arch = "x86_64")]
             is_x86_feature_detected!("avx2").then_some(Kind::Avx2),
             // Every aarch64 CPU that this code is compiled for has NEON.
@@ -386,7 +392,7 @@ macro_rules! x86 {
 }
 
 #[cfg(target_arch = "x86_64")]
-use crate::vector::madd::add_eight;
+use crate::vector::madd::{add_eight, add_sixteen};
 
 /// Adds the products of `a` and `b`, in adjacent pairs, to sixteen 32-bit sums. The compiler would
 /// split the intrinsic of this instruction into two slower instructions.
@@ -409,9 +415,15 @@ fn add_sixteen_fused(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
 
 #[cfg(target_arch = "x86_64")]
 x86!(
-    avx512, "avx512f,avx512bw,avx512vnni", __m512i, [0], rows: 8, panels: 2,
+    avx512_vnni, "avx512f,avx512bw,avx512vnni", __m512i, [0], rows: 8, panels: 2,
     _mm512_set1_epi32, _mm512_sll_epi16, _mm512_srl_epi16, _mm512_sra_epi16, _mm512_or_si512,
     add_sixteen_fused
+);
+#[cfg(target_arch = "x86_64")]
+x86!(
+    avx512, "avx512f,avx512bw", __m512i, [0], rows: 8, panels: 2,
+    _mm512_set1_epi32, _mm512_sll_epi16, _mm512_srl_epi16, _mm512_sra_epi16, _mm512_or_si512,
+    add_sixteen
 );
 #[cfg(target_arch = "x86_64")]
 x86!(

@@ -36,11 +36,7 @@ pub struct Plans {
 impl Plans {
     /// Applies the requested test text, or the default for the model's size and trees, to a plan
     /// that is otherwise final.
-    pub fn new(
-        plan: Plan,
-        requested: Option<TestText>,
-        trees: Trees,
-    ) -> Result<Self, StepError> {
+    pub fn new(plan: Plan, requested: Option<TestText>, trees: Trees) -> Result<Self, StepError> {
         Ok(
             match requested.unwrap_or_else(|| default_for(&plan, trees)) {
                 TestText::Sample => Self {
