@@ -294,6 +294,45 @@ fn mismatched_and_damaged_records_are_rejected() {
 }
 
 #[test]
+fn a_sample_measures_the_same_segments_but_keeps_its_results_apart() {
+    let folder = write_checkpoint(Family::Llama);
+    let text = "Pack my box with five dozen liquor jugs! ".repeat(32);
+    std::fs::write(folder.path().join("eval.txt"), text).unwrap();
+    let (steps, outputs) = run_steps(folder.path());
+    let plan = steps.plan();
+    let sample = plan.sample().unwrap();
+    assert!(sample.test_tokens() <= 1024 && sample.sample().is_none());
+    let found = plan.find_by_digest(&sample.digest()).unwrap();
+    assert_eq!(found.test_chunks, sample.test_chunks);
+    assert!(plan.find_by_digest(&[0; 32]).is_none());
+
+    let imported = import(folder.path()).unwrap();
+    let sample_steps = Steps::new(sample.clone(), &imported.tensors).unwrap();
+    let mut streams = Vec::new();
+    let mut statistics = Vec::new();
+    for (segment, description) in outputs.descriptions.iter().enumerate() {
+        let measured = sample_steps
+            .measure(segment, description, &outputs.weights[segment], &streams)
+            .unwrap();
+        streams = measured.streams;
+        statistics.push(measured.statistics);
+    }
+    let descriptions = &outputs.descriptions;
+    let short = sample.assemble(descriptions, &statistics).unwrap();
+    let full = plan.assemble(descriptions, &outputs.statistics).unwrap();
+    assert!(short.descriptor == full.descriptor);
+    assert_eq!(short.fidelity.tokens, sample.predicted_tokens());
+    assert!(short.fidelity.tokens < full.fidelity.tokens);
+    assert!(
+        short.fidelity.passes_by_wide_margin(),
+        "{:?}",
+        short.fidelity
+    );
+    assert!(plan.assemble(descriptions, &statistics).is_err());
+    assert!(sample.assemble(descriptions, &outputs.statistics).is_err());
+}
+
+#[test]
 fn only_large_models_are_measured_on_less_text() {
     let test_chunk_count =
         |name: &str| test_pieces(&validate::preset_config(&preset::named(name).unwrap()));
