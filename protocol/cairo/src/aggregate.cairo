@@ -5,7 +5,7 @@
 //! Segments share nothing else, except that mode 0 chains their transcripts in order.
 
 use crate::field::QM31;
-use crate::registry::model_id;
+use crate::registry::{model_id, segment_count};
 use crate::statement::{SEQUENTIAL, Statement, boundary_vars};
 use crate::transcript::{Transcript, TranscriptTrait, fork};
 
@@ -55,7 +55,7 @@ pub fn boundary_points(s: Box<Statement>, seed: felt252, index: u32) -> (Span<QM
     } else {
         boundary_point(s, seed, index - 1)
     };
-    let after = if index + 1 == s.roots.len() {
+    let after = if index + 1 == segment_count(s.model) {
         array![]
     } else {
         boundary_point(s, seed, index)
@@ -75,20 +75,25 @@ pub fn chained(s: Box<Statement>, index: u32) -> bool {
 }
 
 /// Returns the grinding bits that protect a segment's first challenges. A prover can restart a
-/// chained fork by changing the previous fork's query nonce, so the query grinding counts if it is
-/// cheaper than finding another seed.
+/// chained fork by changing the previous fork's last nonce, so that nonce's grinding counts if it is
+/// cheaper than finding another seed. It is the query nonce or, with joint trees, a row nonce.
 pub fn start_grinding(s: Box<Statement>) -> u32 {
-    let (seed, query) = (s.model.security.g_seed, s.model.security.g_query);
-    if s.mode == SEQUENTIAL && query < seed {
-        query
+    let security = s.model.security;
+    let last = if s.model.joint {
+        security.g_fold
     } else {
-        seed
+        security.g_query
+    };
+    if s.mode == SEQUENTIAL && last < security.g_seed {
+        last
+    } else {
+        security.g_seed
     }
 }
 
 /// Absorbs every fork's closing digest into the main transcript, in segment order.
 pub fn absorb_closings(ref t: Transcript, s: Box<Statement>, closings: Span<felt252>) {
-    assert(closings.len() == s.roots.len(), 'closings: number');
+    assert(closings.len() == segment_count(s.model), 'closings: number');
     for closing in closings {
         t.absorb_digest('closing', *closing);
     }

@@ -7,12 +7,14 @@
 //!
 //! A session verifies one proof over several transactions: `open`, then `segment` for each segment
 //! and `join` and `open_trees` for each commitment opening, and finally `close`. Their arguments
-//! are described in `session.cairo`.
+//! are described in `session.cairo`. A proof with joint trees has `joint_opening` and
+//! `joint_segments` in place of `join` and `segment`; see `joint_session.cairo`.
 //!
 //! A program is a segment's circuit, encoded for the contract. `Held` identifies an open session by
 //! its salt, statement and transcript state. The arguments of the `verify_model_gkr` entry points
 //! are described in `entry.cairo`.
 
+use crate::libraries::segments::JointSegment;
 use crate::session::Held;
 
 #[starknet::interface]
@@ -44,6 +46,10 @@ pub trait IObelysk<T> {
         reduced: Span<Span<felt252>>,
         head: Span<felt252>,
     );
+    /// Starts the opening of a session with joint trees, from a summary of each segment.
+    fn joint_opening(ref self: T, held: Held, summaries: Span<Span<felt252>>, head: Span<felt252>);
+    /// Verifies segments of a session with joint trees.
+    fn joint_segments(ref self: T, held: Held, zeta: Span<felt252>, segments: Span<JointSegment>);
     /// Continues an opening: verifies `steps` oracle trees and fold layers, then `run` positions of
     /// the next tree.
     fn open_trees(
@@ -110,7 +116,9 @@ pub trait IObelysk<T> {
 pub mod Obelysk {
     use starknet::get_caller_address;
     use crate::entry::{Submission, verify};
-    use crate::lists::evaluate;
+    use crate::joint_session;
+    use crate::libraries::segments::{ISegmentsDispatcherTrait, JointSegment};
+    use crate::libraries::segments_library;
     use crate::registry::{model_id, register};
     use crate::session::{Caller, Held, close, join, open, open_trees, part, segment};
     use crate::soundness::MINIMUM_SECURITY_BITS;
@@ -189,7 +197,7 @@ pub mod Obelysk {
         }
 
         fn evaluate(ref self: ContractState, list: Span<felt252>, variables: u32, points: Span<felt252>) {
-            evaluate(list, variables, points)
+            segments_library().evaluate(list, variables, points)
         }
 
         fn segment(
@@ -212,6 +220,14 @@ pub mod Obelysk {
             head: Span<felt252>,
         ) {
             join(caller(held.salt), held.statement, held.carry, index, ends, reduced, head)
+        }
+
+        fn joint_opening(ref self: ContractState, held: Held, summaries: Span<Span<felt252>>, head: Span<felt252>) {
+            joint_session::join(caller(held.salt), held.statement, held.carry, summaries, head)
+        }
+
+        fn joint_segments(ref self: ContractState, held: Held, zeta: Span<felt252>, segments: Span<JointSegment>) {
+            joint_session::segments(caller(held.salt), held.statement, held.carry, zeta, segments)
         }
 
         fn open_trees(

@@ -1,5 +1,5 @@
 //! Verifies a whole proof in one transaction. This implements the three `verify_model_gkr` entry
-//! points, using the same steps as a session.
+//! points, using the same steps as a session. A model with joint trees needs a session.
 //!
 //! No argument is trusted. The model must be registered under the given id, the mode must agree
 //! with the binding data, the depth, layer count, dimensions and shifts must be the registered
@@ -7,14 +7,15 @@
 
 use core::poseidon::poseidon_hash_span;
 use obelysk_bounded::{Counting, range};
-use crate::aggregate::{chained, open_statement};
-use crate::opening::combined;
+use crate::aggregate::{absorb_closings, chained, open_statement};
+use crate::libraries::openings::IOpeningsDispatcherTrait;
+use crate::libraries::segments::ISegmentsDispatcherTrait;
+use crate::libraries::{openings_library, segments_library};
 use crate::opening::packed::{take_felts, take_u64};
-use crate::opening::shape::Reduced;
 use crate::registry::{Descriptor, registered, segment_count};
 use crate::statement::{AGGREGATED, Statement, opens_each, take_commitments, take_input, take_u32};
 use crate::transcript::{Transcript, TranscriptTrait};
-use crate::verdict::{Accepted, accept, advance, digest_of, finished, joined, opening_params, verify_segment};
+use crate::verdict::{Accepted, accept, digest_of};
 
 /// Number of segments that are not layers: the embedding and the head.
 const ENDS: u32 = 2;
@@ -54,23 +55,31 @@ pub fn verify(x: Box<Submission>) -> Box<Accepted> {
     let mut data = x.proof_data;
     let nonce = take_u64(ref data);
     let length = take_u32(ref data);
-    let model = registered(take_felts(ref data, length));
+    let descriptor = take_felts(ref data, length);
+    let model = registered(descriptor);
+    assert(!model.joint, 'entry: joint trees');
     let mut io = x.raw_io_data;
     assert(take_u32(ref io) == model.ids, 'entry: number of ids');
     let n_output = take_u32(ref io);
+    let mut statement = array![mode.into(), nonce.into(), n_output.into(), length.into()];
+    statement.append_span(descriptor);
+    statement.append_span(io);
     let input = take_input(model, n_output, ref io);
     assert(io.is_empty(), 'entry: surplus');
+    let commitments = data;
     let s = take_commitments(model, mode, nonce, input, ref data);
+    statement.append_span(commitments.slice(0, commitments.len() - data.len()));
+    let statement = statement.span();
     check_dimensions(model, x);
 
     // Absorb the statement and derive the seed.
     let (main, seed) = open_statement(s);
 
     // Verify the segments in order, each in its own transcript fork.
-    let mut oracles: Array<Reduced> = array![];
+    let mut reduced: Array<Span<felt252>> = array![];
     let mut closings: Array<felt252> = array![];
     let mut previous = 0;
-    let mut each_index = range(0, s.roots.len());
+    let mut each_index = range(0, segment_count(model));
     while let Some(index) = each_index.step() {
         let start = if chained(s, index) {
             previous
@@ -79,24 +88,26 @@ pub fn verify(x: Box<Submission>) -> Box<Accepted> {
         };
         let length = take_u32(ref data);
         let program = take_felts(ref data, length);
-        let (t, reduced) = verify_segment(s, seed, start, index, program, ref data);
-        previous = if opens_each(mode) {
-            opening(t, s, reduced.span(), ref data)
+        let result = segments_library().verify(statement, seed, start, index, program, data);
+        data = last(data, result.unread);
+        previous = if opens_each(s) {
+            opening(result.state, s, [result.reduced].span(), ref data)
         } else {
-            oracles.append_span(reduced.span());
-            t.digest()
+            reduced.append(result.reduced);
+            Transcript { state: result.state }.digest()
         };
         closings.append(previous);
     }
     assert(data.is_empty(), 'entry: surplus');
 
     // In mode 2, the combined opening follows once every closing digest has been absorbed.
-    let digest = if opens_each(mode) {
+    let digest = if opens_each(s) {
         digest_of(main, s, closings.span())
     } else {
-        let t = joined(main, s, closings.span(), oracles.len());
+        let mut t = main;
+        absorb_closings(ref t, s, closings.span());
         let mut data = x.weight_binding_data;
-        let digest = opening(t, s, oracles.span(), ref data);
+        let digest = opening(t.state, s, reduced.span(), ref data);
         assert(data.is_empty(), 'entry: surplus');
         digest
     };
@@ -104,13 +115,17 @@ pub fn verify(x: Box<Submission>) -> Box<Accepted> {
 }
 
 /// Verifies a whole opening from the front of `data`, and returns the digest of its transcript.
-fn opening(t: Transcript, s: Box<Statement>, reduced: Span<Reduced>, ref data: Span<felt252>) -> felt252 {
-    let mut t = t;
-    let mut o = combined::join(ref t, @opening_params(s.model.security), reduced, ref data);
-    while !finished(@o) {
-        advance(ref o, ref data);
-    }
-    t.digest()
+#[inline(never)]
+fn opening(transcript: felt252, s: Box<Statement>, reduced: Span<Span<felt252>>, ref data: Span<felt252>) -> felt252 {
+    let (started, unread) = openings_library().start(transcript, !opens_each(s), s.model.security, reduced, data);
+    data = last(data, openings_library().finish(started.state, last(data, unread)));
+    started.digest
+}
+
+/// Returns the last `count` felts.
+#[inline(never)]
+fn last(felts: Span<felt252>, count: u32) -> Span<felt252> {
+    felts.slice(felts.len() - count, count)
 }
 
 /// Checks that the caller's description of the model matches the registered descriptor.

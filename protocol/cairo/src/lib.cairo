@@ -10,6 +10,8 @@ pub mod contract;
 pub mod entry;
 pub mod field;
 pub mod final_sumcheck;
+pub mod joint_session;
+pub mod libraries;
 pub mod lists;
 pub mod logup;
 pub mod merkle;

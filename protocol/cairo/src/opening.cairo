@@ -7,10 +7,13 @@
 
 pub mod code;
 pub mod combined;
+pub mod joint;
+pub mod joint_tree;
 pub mod kernel;
 pub mod lanes;
 pub mod packed;
 pub mod rows;
 pub mod shape;
 pub mod state;
+pub mod summary;
 pub mod trees;

@@ -20,6 +20,8 @@ use crate::transcript::{Transcript, TranscriptTrait};
 pub const DESCRIPTOR_TAG: felt252 = 'obelysk descriptor 1.2.2';
 /// The first felt of a descriptor in encoding 2, which adds int16 decoders and detached lists (lists that a program refers to only by their hash).
 pub const SECOND_TAG: felt252 = 'obelysk descriptor 2.2.2';
+/// The first felt of a descriptor in encoding 3, which is encoding 2 for a model with joint trees.
+pub const JOINT_TAG: felt252 = 'obelysk descriptor 3.2.2';
 /// Maximum number of tokens in a proof.
 const MAX_TOKENS: u32 = 1024;
 /// Maximum number of segments in a model. Each has at most three oracles, and an opening allows
@@ -49,6 +51,8 @@ pub struct Descriptor {
     pub decoder: bool,
     /// Whether the model is an int16 decoder.
     pub language: bool,
+    /// Whether all segments share one tree of weights and one of values.
+    pub joint: bool,
     /// Number of channels in the hidden state.
     pub width: u32,
     /// Maximum sequence length.
@@ -74,7 +78,8 @@ pub fn read(felts: Span<felt252>) -> Box<Descriptor> {
     let mut rest = felts;
     let tag = take(ref rest);
     let registration = take(ref rest);
-    assert(tag == DESCRIPTOR_TAG || tag == SECOND_TAG, 'descriptor: tag');
+    let joint = tag == JOINT_TAG;
+    assert(tag == DESCRIPTOR_TAG || tag == SECOND_TAG || joint, 'descriptor: tag');
     let mut numbers = integers(take_felts(ref rest, 11));
     let numbers: @Box<[u32; 11]> = numbers.multi_pop_front().unwrap();
     let [h, blowup_log, queries, g_seed, g_fold, g_query, vocab, kind, width, positions, ids] = (*numbers).unbox();
@@ -83,7 +88,7 @@ pub fn read(felts: Span<felt252>) -> Box<Descriptor> {
     let mut counts = integers(take_felts(ref rest, 2));
     let counts: @Box<[u32; 2]> = counts.multi_pop_front().unwrap();
     let [n_sequences, n_segments] = (*counts).unbox();
-    let language = kind == LANGUAGE && tag == SECOND_TAG;
+    let language = kind == LANGUAGE && tag != DESCRIPTOR_TAG;
     assert(kind == ENCODER || kind == DECODER || language, 'descriptor: kind');
     assert(n_sequences <= MAX_TOKENS, 'descriptor: sequences');
     assert(n_segments >= 2 && n_segments <= MAX_SEGMENTS, 'descriptor: segments');
@@ -94,8 +99,8 @@ pub fn read(felts: Span<felt252>) -> Box<Descriptor> {
     let (key, decoder) = (poseidon_hash_span(felts), kind != ENCODER);
     BoxTrait::new(
         Descriptor {
-            key, registration, security, vocab, decoder, language, width, positions, ids, tables, dimensions, sequences,
-            segments,
+            key, registration, security, vocab, decoder, language, joint, width, positions, ids, tables, dimensions,
+            sequences, segments,
         },
     )
 }
@@ -110,6 +115,28 @@ pub fn segment_of(d: Box<Descriptor>, index: u32) -> (felt252, felt252) {
     (*d.segments.at(2 * index), *d.segments.at(2 * index + 1))
 }
 
+/// Returns the first weight root that is not zero. With joint trees, it is the only one.
+pub fn weight_root(d: Box<Descriptor>) -> felt252 {
+    let (mut root, mut index) = (0, 0);
+    while root == 0 {
+        assert(index < segment_count(d), 'descriptor: weights');
+        root = *d.segments.at(2 * index);
+        index += 1;
+    }
+    root
+}
+
+/// Checks that a descriptor with joint trees has one weight root, which is not that of its tables.
+fn check_joint_root(d: Box<Descriptor>) {
+    let joint_root = weight_root(d);
+    assert(joint_root != d.tables, 'descriptor: weights');
+    let mut each_index = range(0, segment_count(d));
+    while let Some(index) = each_index.step() {
+        let (root, _) = segment_of(d, index);
+        assert(root == 0 || root == joint_root, 'descriptor: weights');
+    }
+}
+
 /// Rejects a descriptor that no registration could produce, or that gives an opening fewer than
 /// `floor` bits of security.
 fn check(d: Box<Descriptor>, floor: u32) {
@@ -122,6 +149,9 @@ fn check(d: Box<Descriptor>, floor: u32) {
     while let Some(index) = each_index.step() {
         let (_, program) = segment_of(d, index);
         assert(program != 0, 'descriptor: program');
+    }
+    if d.joint {
+        check_joint_root(d);
     }
     let longest = if d.decoder {
         longest_sequence(d.sequences, d.ids)

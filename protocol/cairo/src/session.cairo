@@ -6,23 +6,23 @@
 //! can therefore reach only their own sessions, and abandoning a session costs nothing. In modes 0
 //! and 1, every segment is followed by its own opening. In mode 2, one combined opening follows the
 //! last segment. A part is rejected if it is repeated, out of order, or resumed from any state
-//! other than the stored one.
+//! other than the stored one. With joint trees, `joint_session.cairo` replaces `segment` and `join`.
 //!
 //! A segment's closing digest is the final digest of its transcript, and its program is its encoded
 //! circuit. Its reduced claims are those that remain once each oracle's rows are combined into one,
 //! which is the row step of the opening.
 
 use core::poseidon::poseidon_hash_span;
-use obelysk_bounded::{Counting, range};
-use crate::aggregate::{chained, open_statement};
-use crate::opening::combined;
-use crate::opening::shape::{Reduced, read_reduced, write_reduced};
-use crate::opening::state::{Opening, read_opening, write_opening};
-use crate::opening::trees::tree;
+use crate::aggregate::{absorb_closings, chained, open_statement};
+use crate::joint_session::check_segments;
+use crate::libraries::openings::IOpeningsDispatcherTrait;
+use crate::libraries::segments::ISegmentsDispatcherTrait;
+use crate::libraries::{openings_library, segments_library};
+use crate::registry::segment_count;
 use crate::statement::{Statement, opens_each, read};
 use crate::store;
 use crate::transcript::{Transcript, TranscriptTrait};
-use crate::verdict::{Accepted, accept, advance, digest_of, finished, joined, opening_params, verify_segment};
+use crate::verdict::{Accepted, accept, digest_of};
 
 /// The stored state of a session after its proof has been accepted.
 const CLOSED: felt252 = 'closed';
@@ -54,7 +54,7 @@ pub struct Held {
     pub carry: Carry,
 }
 
-/// Implemented manually so that three entry points share one function. A derived implementation
+/// Implemented manually so that the entry points share one function. A derived implementation
 /// would be inlined into each.
 impl HeldSerde of Serde<Held> {
     fn serialize(self: @Held, ref output: Array<felt252>) {
@@ -102,7 +102,8 @@ pub fn segment(
     data: Span<felt252>,
 ) {
     let (s, session) = resume(caller, statement, carry);
-    assert(index < s.roots.len(), 'segment: index');
+    assert(!s.model.joint, 'session: joint trees');
+    assert(index < segment_count(s.model), 'segment: index');
     let slot = part(session, index);
     assert(store::read(store::SEGMENT, slot) == 0, 'segment: twice');
     let start = if chained(s, index) {
@@ -112,15 +113,14 @@ pub fn segment(
         assert(previous == 0, 'segment: previous');
         carry.seed
     };
-    let mut data = data;
-    let (t, reduced) = verify_segment(s, carry.seed, start, index, program, ref data);
-    assert(data.is_empty(), 'segment: surplus');
-    let end = if opens_each(s.mode) {
-        t.state
+    let result = segments_library().verify(statement, carry.seed, start, index, program, data);
+    assert(result.unread == 0, 'segment: surplus');
+    let end = if opens_each(s) {
+        result.state
     } else {
-        t.digest()
+        Transcript { state: result.state }.digest()
     };
-    store::write(store::SEGMENT, slot, left(end, numbered(reduced.span()).span()));
+    store::write(store::SEGMENT, slot, left(end, result.reduced));
 }
 
 /// Starts an opening: verifies the joint sumcheck and the folds, and draws the query positions.
@@ -139,8 +139,9 @@ pub fn join(
     head: Span<felt252>,
 ) {
     let (s, session) = resume(caller, statement, carry);
-    let segments = s.roots.len();
-    let each = opens_each(s.mode);
+    let segments = segment_count(s.model);
+    assert(!s.model.joint, 'session: joint trees');
+    let each = opens_each(s);
     let (first, count) = if each {
         assert(index < segments, 'join: index');
         (index, 1)
@@ -151,23 +152,22 @@ pub fn join(
     assert(ends.len() == count && reduced.len() == count, 'join: number of segments');
     let slot = part(session, index);
     assert(store::read(store::OPENING, slot) == 0, 'join: twice');
-    let mut oracles: Array<Reduced> = array![];
     let (mut each_end, mut each_reduced, mut i) = (ends, reduced, first);
     while let Some(end) = each_end.pop_front() {
         let felts = *each_reduced.pop_front().unwrap();
         assert(store::read(store::SEGMENT, part(session, i)) == left(*end, felts), 'join: segment');
-        oracles.append_span(read_numbered(felts));
         i += 1;
     }
-    let mut t = if each {
-        Transcript { state: *ends.at(0) }
+    let transcript = if each {
+        *ends.at(0)
     } else {
-        joined(Transcript { state: carry.state }, s, ends, oracles.len())
+        let mut t = Transcript { state: carry.state };
+        absorb_closings(ref t, s, ends);
+        t.state
     };
-    let mut head = head;
-    let o = combined::join(ref t, @opening_params(s.model.security), oracles.span(), ref head);
-    assert(head.is_empty(), 'join: surplus');
-    store::write(store::OPENING, slot, under_way(t.digest(), write_opening(@o).span()));
+    let (started, unread) = openings_library().start(transcript, !each, s.model.security, reduced, head);
+    assert(unread == 0, 'join: surplus');
+    store::write(store::OPENING, slot, under_way(started.digest, started.state));
 }
 
 /// Verifies the next `steps` oracle trees and fold layers of an opening, in order, and then the
@@ -185,33 +185,24 @@ pub fn open_trees(
 ) {
     let slot = part(name(caller, statement_hash), index);
     assert(store::read(store::OPENING, slot) == under_way(digest, state), 'opening: state');
-    let mut o: Opening = read_opening(state);
-    let mut data = data;
-    let mut turns = range(0, steps);
-    while let Some(_) = turns.step() {
-        advance(ref o, ref data);
-    }
-    if run != 0 {
-        tree(ref o, run, ref data);
-    }
-    assert(data.is_empty(), 'opening: surplus');
-    let left = if finished(@o) {
+    let state = openings_library().advance(state, steps, run, data);
+    let left = if state.is_empty() {
         done(digest)
     } else {
-        under_way(digest, write_opening(@o).span())
+        under_way(digest, state)
     };
     store::write(store::OPENING, slot, left);
 }
 
 /// Closes a session and accepts its proof. In modes 0 and 1, `closings` holds the closing digests
-/// of all segments, whose openings must be finished. In mode 2, `closings` is empty and `digest` is
-/// the final digest of the combined opening, which must be finished.
+/// of all segments, whose openings must be finished. In mode 2 and with joint trees, `closings` is
+/// empty and `digest` is the final digest of the combined opening, which must be finished.
 pub fn close(
     caller: Caller, statement: Span<felt252>, carry: Carry, closings: Span<felt252>, digest: felt252,
 ) -> (felt252, Box<Accepted>) {
     let (s, session) = resume(caller, statement, carry);
-    let segments = s.roots.len();
-    if opens_each(s.mode) {
+    let segments = segment_count(s.model);
+    if opens_each(s) {
         assert(closings.len() == segments, 'close: number of segments');
         let (mut rest, mut i) = (closings, 0);
         while let Some(closing) = rest.pop_front() {
@@ -223,12 +214,16 @@ pub fn close(
         assert(closings.is_empty(), 'close: number of segments');
         assert(store::read(store::OPENING, part(session, segments)) == done(digest), 'close: not opened');
     }
+    if s.model.joint {
+        check_segments(session, segments);
+    }
     store::write(store::SESSION, session, CLOSED);
     (session, accept(s, digest))
 }
 
 /// Checks that the session is open, and returns its parsed statement and its id.
-fn resume(caller: Caller, statement: Span<felt252>, carry: Carry) -> (Box<Statement>, felt252) {
+#[inline(never)]
+pub fn resume(caller: Caller, statement: Span<felt252>, carry: Carry) -> (Box<Statement>, felt252) {
     let s = read(statement);
     let session = name(caller, poseidon_hash_span(statement));
     assert(store::read(store::SESSION, session) == opened(carry), 'session: not open');
@@ -253,27 +248,11 @@ fn left(end: felt252, reduced: Span<felt252>) -> felt252 {
 
 /// Returns the stored state of an opening in progress: a hash of its transcript's digest and of its
 /// progress.
-fn under_way(digest: felt252, state: Span<felt252>) -> felt252 {
+pub fn under_way(digest: felt252, state: Span<felt252>) -> felt252 {
     poseidon_hash_span(['opening', digest, poseidon_hash_span(state)].span())
 }
 
 /// Returns the stored state of a finished opening.
 fn done(digest: felt252) -> felt252 {
     poseidon_hash_span(['done', digest].span())
-}
-
-/// Serialises reduced claims, prefixed with their number.
-fn numbered(reduced: Span<Reduced>) -> Array<felt252> {
-    let mut out: Array<felt252> = array![reduced.len().into()];
-    out.append_span(write_reduced(reduced).span());
-    out
-}
-
-/// Inverse of [`numbered`].
-fn read_numbered(felts: Span<felt252>) -> Span<Reduced> {
-    let mut felts = felts;
-    let n: u32 = (*felts.pop_front().expect('join: reduced')).try_into().expect('join: reduced');
-    let reduced = read_reduced(ref felts, n);
-    assert(felts.is_empty(), 'join: reduced');
-    reduced.span()
 }

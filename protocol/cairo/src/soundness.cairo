@@ -24,7 +24,7 @@ const FIELD: u256 = 21267647892944572736998860269687930881;
 const BIT: u64 = 1000000000000;
 
 /// Parameters of every opening of a model.
-#[derive(Copy, Drop, Debug, PartialEq)]
+#[derive(Copy, Drop, Debug, PartialEq, Serde)]
 pub struct Security {
     /// log2 of the length of a message row.
     pub h: u32,

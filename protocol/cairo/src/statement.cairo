@@ -3,7 +3,7 @@
 //!
 //! A statement's felts are the mode, the seed nonce, the number of output channels and the
 //! descriptor's length; then the descriptor, the token ids (7 per felt), the output (low and high
-//! halves of two's-complement values, 7 halves per felt), one value root per segment, and the
+//! halves of two's-complement values, 7 halves per felt), the value roots, and the
 //! boundary values (2 per felt). The rest of a proof is checked against these felts, so a session
 //! is bound to their hash. Inputs that are invalid for the model are rejected.
 
@@ -51,7 +51,7 @@ pub struct Statement {
     pub nonce: u64,
     /// Public input and claimed output.
     pub input: Box<Input>,
-    /// Root of each segment's value oracle.
+    /// Root of each segment's value oracle or, with joint trees, the one root of all values.
     pub roots: Span<felt252>,
     /// The values of each boundary at its point, one per limb.
     pub boundaries: Span<QM31>,
@@ -93,7 +93,7 @@ pub fn take_commitments(
 ) -> Box<Statement> {
     assert(mode <= AGGREGATED, 'statement: mode');
     let segments = segment_count(model);
-    let roots = take_felts(ref felts, segments);
+    let roots = take_felts(ref felts, if model.joint { 1 } else { segments });
     let n_boundaries = (segments - 1) * boundary_limbs(model);
     let boundaries = unpack_many(take_felts(ref felts, felts_of(n_boundaries)), n_boundaries).span();
     BoxTrait::new(Statement { model, mode, nonce, input, roots, boundaries })
@@ -123,8 +123,13 @@ pub fn claim(x: Box<Input>) -> felt252 {
 
 /// Returns whether every segment has its own opening. Otherwise one combined opening follows the
 /// segments.
-pub fn opens_each(mode: u32) -> bool {
-    mode != AGGREGATED
+pub fn opens_each(s: Box<Statement>) -> bool {
+    s.mode != AGGREGATED && !s.model.joint
+}
+
+/// Returns the root of the tree that holds a segment's values.
+pub fn value_root(s: Box<Statement>, index: u32) -> felt252 {
+    *s.roots.at(if s.model.joint { 0 } else { index })
 }
 
 /// Returns the number of columns (limbs) in a boundary. An int16 decoder (`language`) has two for
@@ -176,7 +181,7 @@ pub fn neighbours(s: Box<Statement>, index: u32) -> (Span<QM31>, Span<QM31>) {
     } else {
         s.boundaries.slice((index - 1) * limbs, limbs)
     };
-    let after = if index + 1 == s.roots.len() {
+    let after = if index + 1 == segment_count(s.model) {
         none
     } else {
         s.boundaries.slice(index * limbs, limbs)

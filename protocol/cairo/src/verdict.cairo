@@ -10,14 +10,15 @@
 
 use core::poseidon::poseidon_hash_span;
 use crate::aggregate::{absorb_closings, boundary_points, segment_fork, start_grinding};
+use crate::opening::joint_tree::{is_joint, joint_tree};
 use crate::opening::rows::verify_rows;
-use crate::opening::shape::{Claim, OpeningParams, OracleClaim, PointClaim, Reduced, TilesClaim, absorb_all};
+use crate::opening::shape::{Claim, OpeningParams, OracleClaim, PointClaim, Reduced, TilesClaim};
 use crate::opening::trees;
 use crate::opening::state::{Opening, layers_left, trees_left};
 use crate::registry::{model_id, segment_of};
 use crate::segment::{Boundary, OpeningClaims, SegmentInput, TileClaim, verify_claims};
 use crate::soundness::{Security, check_lookups};
-use crate::statement::{Statement, claim, neighbours, row_ids, targets};
+use crate::statement::{Statement, claim, neighbours, row_ids, targets, value_root};
 use crate::store;
 use crate::transcript::{Transcript, TranscriptTrait};
 
@@ -103,7 +104,7 @@ fn oracle_claims(s: Box<Statement>, index: u32, claims: OpeningClaims) -> Array<
         out.append(tiles_claim(s.model.tables, tiles));
     }
     let claim = Claim::Point(PointClaim { r: claims.r, value: claims.value });
-    out.append(OracleClaim { root: *s.roots.at(index), rows: claims.value_rows, claim });
+    out.append(OracleClaim { root: value_root(s, index), rows: claims.value_rows, claim });
     out
 }
 
@@ -120,14 +121,6 @@ fn tree_log(program: Span<felt252>) -> u32 {
     ((words.low / 0x10000000000000000) % 0x10000).try_into().expect('segment: program')
 }
 
-/// Returns the main transcript in the state from which mode 2 opens the oracles of all segments.
-pub fn joined(main: Transcript, s: Box<Statement>, closings: Span<felt252>, oracles: u32) -> Transcript {
-    let mut t = main;
-    absorb_closings(ref t, s, closings);
-    absorb_all(ref t, @opening_params(s.model.security), oracles);
-    t
-}
-
 /// Returns the main transcript's final digest in modes 0 and 1.
 pub fn digest_of(main: Transcript, s: Box<Statement>, closings: Span<felt252>) -> felt252 {
     let mut t = main;
@@ -138,9 +131,20 @@ pub fn digest_of(main: Transcript, s: Box<Statement>, closings: Span<felt252>) -
 /// Verifies the rest of an opening's next oracle tree, or its next fold layer if no tree remains.
 pub fn advance(ref o: Opening, ref data: Span<felt252>) {
     if trees_left(@o) != 0 {
-        trees::tree(ref o, 0, ref data);
+        next_tree(ref o, 0, ref data);
     } else {
         trees::layer(ref o, ref data);
+    }
+}
+
+/// Opens the next oracle tree at its next `run` positions, or at all remaining ones if `run` is 0.
+#[inline(never)]
+pub fn next_tree(ref o: Opening, run: u32, ref data: Span<felt252>) {
+    assert(trees_left(@o) != 0, 'no tree left');
+    if is_joint(@o) {
+        joint_tree(ref o, run, ref data);
+    } else {
+        trees::tree(ref o, run, ref data);
     }
 }
 

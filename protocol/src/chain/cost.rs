@@ -7,8 +7,8 @@
 //! how it began. `tests/chain/golden.rs` guards against such changes.
 
 use super::Shape;
-use super::calldata::ClaimsShape;
-use super::felts::{HALVES, SYMBOLS};
+use super::calldata::{ClaimsShape, TreeShape};
+use super::felts::{HALVES, SYMBOLS, extension_felts};
 use super::lists::{lists, public_reads};
 use super::program::{Entries, LeafKind, Program, Public};
 use crate::verifier::opening::row_vars;
@@ -18,6 +18,8 @@ use crate::verifier::registered::Registered;
 /// gas; the margin covers estimation error and accounts that are charged by Cairo steps, which pay
 /// up to 1.54 times as much.
 pub const SHARED_GAS: u64 = 680_000_000;
+/// Like [`SHARED_GAS`], for an account that is charged by gas. The margin covers estimation error.
+pub const FULL_GAS: u64 = 1_020_000_000;
 /// Number of felts in a descriptor before its sequences and segments.
 const DESCRIPTOR_FELTS: usize = 17;
 /// L2 gas per felt of an `open_trees` call.
@@ -38,6 +40,18 @@ const COORDINATE_GAS: u64 = 20_000;
 const LIST_FELT_GAS: u64 = 42_000;
 /// Fixed gas for each point at which a list is evaluated.
 const POINT_GAS: u64 = 1_000_000;
+/// Gas per slot of a row, for evaluating an oracle's kernel.
+const SLOT_GAS: u64 = 40_000;
+/// Gas per slot that pads the last row of an oracle.
+const PADDING_SLOT_GAS: u64 = 14_000;
+/// Gas per row of a tree's oracles, for its coefficient.
+const ROW_GAS: u64 = 40_000;
+/// Gas per felt of an oracle tree's opened leaves.
+const LEAF_FELT_GAS: u64 = 45_000;
+/// Gas per part of a joint tree's opened leaf.
+const PART_GAS: u64 = 15_000;
+/// Gas per felt of a fold layer's opened leaves.
+const LAYER_FELT_GAS: u64 = 100_000;
 
 /// Returns the size of a statement in felts. `programs` are the segments' circuits as the contract
 /// reads them.
@@ -61,7 +75,7 @@ pub fn statement_felts(model: &Registered, shape: &Shape, programs: &[Program]) 
     4 + descriptor
         + HALVES.felts(shape.ids() as usize)
         + HALVES.felts(2 * output)
-        + programs.len()
+        + if model.is_joint() { 1 } else { programs.len() }
         + boundaries
 }
 
@@ -85,6 +99,38 @@ pub fn data_felts(program: &Program, row_length_log: usize) -> usize {
 #[must_use]
 pub const fn segment_felts(statement: usize, program: usize, data: usize) -> usize {
     statement + program + data + 8
+}
+
+/// Returns how many more felts a `joint_segments` call with one segment has than a `segment` call:
+/// the length-prefixed point zeta, and the number of segments.
+pub(super) fn joint_segment_felts(row_length_log: usize) -> usize {
+    2 + extension_felts(row_length_log)
+}
+
+/// Estimates the gas of one segment in a `joint_segments` call.
+pub(super) fn joint_segment_gas(program: &Program, row_length_log: usize) -> u64 {
+    let sizes = &program.sizes;
+    let slots = 1_usize << row_length_log.saturating_sub(sizes.tile_k_log + sizes.tile_n_log);
+    let tiles: usize = program.matrices.iter().map(|(k, n)| k * n).sum();
+    let padding = (sizes.weight_rows * slots).saturating_sub(tiles);
+    let kernel_slots = if tiles == 0 { 0 } else { slots };
+    segment_gas(program, row_length_log)
+        + kernel_slots as u64 * SLOT_GAS
+        + padding as u64 * PADDING_SLOT_GAS
+}
+
+/// Estimates the gas of opening a tree whose leaves have `parts` parts, or 0 if it is not a joint
+/// tree. `rows` counts the rows of all its oracles.
+pub(super) fn tree_gas(shape: TreeShape, parts: usize, rows: usize) -> u64 {
+    rows as u64 * ROW_GAS
+        + (shape.leaves * parts) as u64 * PART_GAS
+        + (shape.felts() - shape.nodes) as u64 * LEAF_FELT_GAS
+        + shape.nodes as u64 * TREE_FELT_GAS
+}
+
+/// Estimates the gas of opening and folding a fold layer.
+pub(super) fn layer_gas(shape: TreeShape) -> u64 {
+    (shape.felts() - shape.nodes) as u64 * LAYER_FELT_GAS + shape.nodes as u64 * TREE_FELT_GAS
 }
 
 /// Estimates the gas of a `segment` call.

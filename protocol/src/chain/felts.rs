@@ -111,6 +111,11 @@ pub fn put_extension(values: &[QM31], out: &mut Vec<Felt>) {
     SYMBOLS.put(&coordinates, out);
 }
 
+/// Returns the number of felts in a stream of this many extension-field elements.
+pub(super) fn extension_felts(elements: usize) -> usize {
+    SYMBOLS.felts(4 * elements)
+}
+
 /// A cursor over untrusted felts.
 #[derive(Clone, Debug)]
 pub struct Felts<'a> {

@@ -117,15 +117,18 @@ pub(super) fn detach_lists(
     programs: &mut [Program],
 ) -> Result<(), ProgramError> {
     let is_int16 = model.descriptor.int16().is_some();
-    // Only int16 decoders reserve space for a paymaster; the on-chain keys of other models do not
-    // depend on that overhead.
-    let max_felts = if is_int16 {
+    // Only int16 decoders and models with joint trees reserve space for a paymaster; the on-chain
+    // keys of other models do not depend on that overhead.
+    let max_felts = if is_int16 || model.is_joint() {
         max_call_felts(MAX_CARRIED)
     } else {
         MAX_CALL
     };
-    let statement_felts = cost::statement_felts(model, shape, programs);
     let row_length_log = model.opening().h as usize;
+    let mut statement_felts = cost::statement_felts(model, shape, programs);
+    if model.is_joint() {
+        statement_felts += cost::joint_segment_felts(row_length_log);
+    }
     for program in programs {
         if is_int16 {
             detach_tables(program);

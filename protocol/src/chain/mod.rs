@@ -11,6 +11,7 @@ pub mod cost;
 mod error;
 mod felts;
 pub mod interpret;
+pub mod joint;
 pub mod lists;
 mod lower;
 mod probe;

@@ -7,13 +7,14 @@
 
 use super::calldata::{OpenedShape, OpeningData, write_opening, write_segment};
 use super::interpret::{self, ClaimsTrace, JointTrace, PublicValues, RowTrace, SegmentContext};
+use super::joint::JointLayout;
 use super::probe::{Shape, programs};
 use super::program::Program;
 use super::{Felt, ProgramError, ReadError};
 use crate::transcript::{Digest, HashSuite as _, Poseidon252, Seed, Transcript};
 use crate::verifier::VerifyError;
 use crate::verifier::aggregate::{
-    SegmentBoundaries, absorb_closing, boundary_point, next_start, open_statement, segment_fork,
+    SegmentBoundaries, absorb_closing, boundary_point, next_start, open_statement, read_proof, segment_fork,
 };
 use crate::verifier::bytes::Reader;
 use crate::verifier::opening::{
@@ -71,10 +72,10 @@ pub struct Session {
     pub opened: (Digest, Seed),
     /// One trace per segment.
     pub segments: Vec<SegmentTrace>,
-    /// In mode 2, the state of the main transcript just before the joint opening of all segments,
+    /// In mode 2 and with joint trees, the state of the main transcript just before the joint opening of all segments,
     /// after that opening's statement is absorbed.
     pub joined: Option<Digest>,
-    /// One opening per segment in modes 0 and 1; a single opening in mode 2.
+    /// One opening per segment in modes 0 and 1; a single opening in mode 2 and with joint trees.
     pub openings: Vec<OpeningTrace>,
     /// Final digest of the main transcript, which identifies the proof.
     pub digest: Digest,
@@ -104,8 +105,8 @@ fn opening_error(e: OpeningError) -> SessionError {
 /// Parses the canonical bytes of a proof, for a model registered for the contract's hash suite.
 ///
 /// # Errors
-/// [`SessionError`] if the bytes are malformed or the statement is invalid. The proof itself is not
-/// verified.
+/// [`SessionError`] if the bytes are malformed or the statement is invalid. A proof with separate
+/// trees is not verified. One with joint trees is, because it omits values that verification derives.
 pub fn parse(model: &Registered, bytes: &[u8]) -> Result<Proof, SessionError> {
     let malformed =
         |e: &dyn std::fmt::Display| SessionError::Refused(VerifyError::Malformed(e.to_string()));
@@ -113,6 +114,9 @@ pub fn parse(model: &Registered, bytes: &[u8]) -> Result<Proof, SessionError> {
     let header = Header::read(&mut reader).map_err(|e| malformed(&e))?;
     if header.suite != Poseidon252::ID {
         return Err(SessionError::Suite(header.suite));
+    }
+    if model.is_joint() {
+        return Ok(read_proof::<Poseidon252>(model, bytes)?);
     }
     let (outline, _, _) = open_statement::<Poseidon252>(model, &header)?;
     let params = model.opening();
@@ -176,7 +180,7 @@ pub fn session_with(
     let params = model.opening();
     let found = proof.segments.len();
     let expected = programs.len();
-    if found != expected || header.roots.len() != expected {
+    if found != expected || header.roots.len() != if model.is_joint() { 1 } else { expected } {
         return Err(VerifyError::Count {
             step: "segments",
             found,
@@ -184,7 +188,7 @@ pub fn session_with(
         }
         .into());
     }
-    let opens_per_segment = outline.mode.opens_each();
+    let opens_per_segment = model.opens_each(outline.mode);
     if proof.opening.is_some() == opens_per_segment {
         return Err(opening_error(OpeningError::ProofShape {
             field: Field::Combined,
@@ -215,7 +219,7 @@ pub fn session_with(
         let instance = ProgramInstance {
             index,
             program,
-            root: header.roots[index],
+            root: header.roots[if model.is_joint() { 0 } else { index }],
         };
         let (mut trace, mut fork) = trace_segment(
             model,
@@ -230,7 +234,7 @@ pub fn session_with(
         match &segment.opening.combined {
             Some(combined) if opens_per_segment => {
                 openings.push(
-                    trace_opening(&mut fork, &params, &trace.rows, combined)
+                    trace_opening(&mut fork, &params, &trace.rows, combined, None)
                         .map_err(|e| in_segment(index, e))?,
                 );
                 trace.closing = fork.digest();
@@ -257,7 +261,8 @@ pub fn session_with(
             .collect();
         absorb_all(&mut transcript, &params, rows.len());
         joined = Some(*transcript.state());
-        openings.push(trace_opening(&mut transcript, &params, &rows, combined)?);
+        let layout = model.is_joint().then(|| JointLayout::new(params, &programs));
+        openings.push(trace_opening(&mut transcript, &params, &rows, combined, layout.as_ref())?);
     }
     Ok(Session {
         opened,
@@ -269,12 +274,14 @@ pub fn session_with(
     })
 }
 
-/// Verifies the head of an opening, after its row rounds, and encodes the opening.
+/// Verifies the head of an opening, after its row rounds, and encodes the opening. `layout` is
+/// given for joint trees.
 fn trace_opening(
     transcript: &mut Transcript<Poseidon252>,
     params: &crate::verifier::opening::OpeningParams,
     rows: &[RowTrace],
     proof: &CombinedProof,
+    layout: Option<&JointLayout>,
 ) -> Result<OpeningTrace, SessionError> {
     proof
         .check_shape(params, rows.len())
@@ -286,7 +293,10 @@ fn trace_opening(
     let joint_trace =
         interpret::verify_head(transcript, params, &reduced, proof).map_err(opening_error)?;
     let shape = OpenedShape::new(*params, &reduced, joint_trace.positions.clone());
-    let data = write_opening(&shape, proof)?;
+    let data = match layout {
+        Some(layout) => layout.write_opening(&shape.positions, proof)?,
+        None => write_opening(&shape, proof)?,
+    };
     Ok(OpeningTrace {
         reading: joint_trace,
         digest: transcript.digest(),

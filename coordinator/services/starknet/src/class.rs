@@ -5,7 +5,7 @@ use crate::ChainError;
 use crate::abi::Abi;
 use starknet_rust_core::types::contract::{CompiledClass, SierraClass};
 use starknet_rust_core::types::{Felt, FlattenedSierraClass};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Maximum length of a class's Sierra program that the network accepts, in felts.
@@ -20,6 +20,8 @@ pub struct Artifact {
     class: Arc<FlattenedSierraClass>,
     hash: Felt,
     casm_hash: Felt,
+    /// The folder of the Sierra file, which also holds the files of the class's libraries.
+    folder: PathBuf,
 }
 
 impl Artifact {
@@ -70,6 +72,7 @@ impl Artifact {
             class: Arc::new(class),
             hash,
             casm_hash,
+            folder: sierra.parent().map(Path::to_owned).unwrap_or_default(),
         })
     }
 
@@ -90,6 +93,11 @@ impl Artifact {
     /// Fails if the ABI is malformed.
     pub fn abi(&self) -> Result<Abi, ChainError> {
         Abi::parse(&self.class.abi)
+    }
+
+    /// Returns the folder from which the class was read.
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
     }
 
     /// Returns the class to send in a declare transaction. With `priced_by_gas`, its version field

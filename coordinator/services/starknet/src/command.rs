@@ -494,12 +494,12 @@ async fn declare(args: &DeclareArgs) -> Result<Report, ChainError> {
     let chain = args.pay.node.connect().await?;
     let class = artifact.hash();
     if args.pay.fee.dry_run {
-        let estimate = declare::estimate(&chain, &account, &artifact).await?;
+        let estimates = declare::estimate_with_libraries(&chain, &account, &artifact).await?;
         return Ok(dry_run_report(
             &format!("class {class:#x}"),
             "declared",
             json!({ "class": class }),
-            estimate.as_slice(),
+            &estimates,
         ));
     }
     let landed = declare::run(&chain, &account, &artifact, &args.pay.fee.options()).await?;

@@ -5,8 +5,9 @@ use crate::chain::{Chain, LandedTransaction, SendOutcome};
 use crate::class::Artifact;
 use crate::confirmation::{Outcome, PendingTransaction, wait_for_outcome};
 use crate::fee::Bounds;
+use crate::release::missing_libraries;
 use crate::rpc::code;
-use crate::session::{Estimate, Options, affordable_bounds, check_signer};
+use crate::session::{Estimate, Options, affordable_bounds, announce_and_check_cost, check_signer};
 use crate::transaction::{SignedTransaction, TransactionParams, sign_declare as sign};
 use crate::{Account, ChainError};
 use starknet_rust_core::types::Felt;
@@ -57,7 +58,40 @@ pub async fn estimate(
         .transpose()
 }
 
+/// Reads the libraries of the class that the network lacks from the class's folder, and estimates
+/// the cost of declaring each.
+async fn plan_libraries(
+    chain: &Chain,
+    account: &Account,
+    artifact: &Artifact,
+) -> Result<Vec<(Artifact, Estimate)>, ChainError> {
+    let mut planned = Vec::new();
+    for library in missing_libraries(chain, artifact.hash()).await? {
+        let compiled = library.read(artifact.folder())?;
+        if let Some(cost) = estimate(chain, account, &compiled).await? {
+            let label = format!("declaring {}", library.name);
+            planned.push((compiled, Estimate { label, ..cost }));
+        }
+    }
+    Ok(planned)
+}
+
+/// Estimates every declaration that [`run`] would send. Sends nothing.
+pub(crate) async fn estimate_with_libraries(
+    chain: &Chain,
+    account: &Account,
+    artifact: &Artifact,
+) -> Result<Vec<Estimate>, ChainError> {
+    let libraries = plan_libraries(chain, account, artifact).await?;
+    let own = estimate(chain, account, artifact).await?;
+    Ok(libraries.into_iter().map(|(_, cost)| cost).chain(own).collect())
+}
+
 /// Declares the class and returns the transaction, or returns `None` if it is already declared.
+///
+/// The verifier of this release cannot run without its libraries. Those that are missing are read
+/// from the folder of its files and declared first, under the same fee limit, and the last
+/// transaction is returned.
 ///
 /// # Errors
 /// Fails if the fee could exceed the limit in `options` or the account's balance, if the network
@@ -68,17 +102,23 @@ pub async fn run(
     artifact: &Artifact,
     options: &Options,
 ) -> Result<Option<LandedTransaction>, ChainError> {
-    let Some(estimate) = estimate(chain, account, artifact).await? else {
-        return Ok(None);
-    };
-    send(
-        chain,
-        account,
-        artifact,
-        affordable_bounds(chain, account, &estimate, options).await?,
-        options.patience,
-    )
-    .await
+    let mut planned = plan_libraries(chain, account, artifact).await?;
+    let own = estimate(chain, account, artifact).await?;
+    if planned.is_empty() {
+        let Some(own) = own else { return Ok(None) };
+        let bounds = affordable_bounds(chain, account, &own, options).await?;
+        return send(chain, account, artifact, bounds, options.patience).await;
+    }
+    planned.extend(own.map(|cost| (artifact.clone(), cost)));
+    let estimates: Vec<Estimate> = planned.iter().map(|(_, cost)| cost.clone()).collect();
+    announce_and_check_cost(chain, account, &estimates, 0, options.max_fee).await?;
+    let mut last = None;
+    for (class, cost) in &planned {
+        last = send(chain, account, class, cost.bounds, options.patience)
+            .await?
+            .or(last);
+    }
+    Ok(last)
 }
 
 /// Like [`run`], with resource bounds that the caller has already checked.

@@ -11,8 +11,9 @@ use crate::ChainError;
 use crate::fee::MAX_L2_GAS;
 use crate::transaction::CALL_OVERHEAD;
 use obelysk_protocol::chain::calldata::{OpenedShape, TreeShape};
-use obelysk_protocol::chain::calls::{MAX_CALL, MAX_CARRIED, takes_second_encoding};
-use obelysk_protocol::chain::cost::{self, SHARED_GAS};
+use obelysk_protocol::chain::calls::{Limits, MAX_CALL, MAX_CARRIED, takes_second_encoding};
+use obelysk_protocol::chain::cost;
+use obelysk_protocol::chain::joint::Plan;
 use obelysk_protocol::chain::lists::evaluations;
 use obelysk_protocol::chain::{HALVES, NONCES, Program, SYMBOLS, Shape, programs};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -56,8 +57,10 @@ pub struct Forecast {
     max_felts: usize,
     /// Estimated L2 gas of each call.
     gas: Vec<u64>,
-    /// Whether gas, as well as size, limits which calls can share a transaction.
-    packs_by_gas: bool,
+    /// Maximum gas of the calls that share a transaction, if not only their size limits them.
+    max_gas: Option<u64>,
+    /// The number of transactions that any account can send, if these are too full for some.
+    carried_transactions: Option<usize>,
 }
 
 /// A Merkle tree, and the number of oracles that share its root.
@@ -76,7 +79,8 @@ fn extension_felts(elements: usize) -> usize {
 
 impl Forecast {
     /// Forecasts a session for the model. If the model is not registered for on-chain verification,
-    /// uses the parameters that it would have if it were.
+    /// uses the parameters that it would have if it were. With joint trees, the transactions are
+    /// those of an account that is charged by gas.
     ///
     /// # Errors
     /// Fails if the model has no programs for this shape, which is always the case with hidden
@@ -89,17 +93,40 @@ impl Forecast {
                 Descriptor::Decoder(descriptor) => descriptor.blowup_log = CHAIN_RATE,
                 Descriptor::Language(_) => {}
             }
-            model.security = SecurityParams::standard(model.descriptor.blowup_log());
+            let security = SecurityParams::standard(model.descriptor.blowup_log());
+            model.security = if model.is_joint() { security.joint() } else { security };
         }
         model.opening().validate().map_err(input_error)?;
         let programs = programs(&model, shape).map_err(input_error)?;
-        Self::from_programs(
-            &model,
-            shape,
-            &programs,
-            &typical_positions(&model.opening()),
-            MAX_CARRIED,
-        )
+        let positions = typical_positions(&model.opening());
+        let carried = Self::from_programs(&model, shape, &programs, &positions, MAX_CARRIED)?;
+        if !model.is_joint() {
+            return Ok(carried);
+        }
+        let plan = Plan::new(&model, shape, &programs, &positions, Limits::FULL);
+        Ok(Self {
+            carried_transactions: Some(carried.transactions()),
+            ..Self::from_plan(plan.map_err(input_error)?, Limits::FULL)
+        })
+    }
+
+    /// Takes the calls of a session with joint trees from its plan.
+    fn from_plan(plan: Plan, limits: Limits) -> Self {
+        let mut forecast = Self {
+            parts: Parts {
+                programs: plan.program_felts,
+                claims: plan.claim_felts,
+                leaves: plan.leaf_felts,
+                paths: plan.path_felts,
+            },
+            max_felts: limits.felts(),
+            max_gas: Some(limits.gas()),
+            ..Self::default()
+        };
+        for call in plan.calls {
+            forecast.add_call(call.label, call.felts, call.gas);
+        }
+        forecast
     }
 
     /// Forecasts a session for the given programs and ascending query positions, with at most
@@ -114,6 +141,11 @@ impl Forecast {
         positions: &[usize],
         max_felts: usize,
     ) -> Result<Self, ChainError> {
+        let limits = Limits::any_account(max_felts);
+        if model.is_joint() {
+            let plan = Plan::new(model, shape, programs, positions, limits);
+            return Ok(Self::from_plan(plan.map_err(input_error)?, limits));
+        }
         let params = model.opening();
         let segments = programs.len();
         // log2 of the number of values in a committed row.
@@ -123,7 +155,7 @@ impl Forecast {
         let session_felts = statement_felts + 4;
         let mut forecast = Self {
             max_felts,
-            packs_by_gas: takes_second_encoding(model, programs),
+            max_gas: takes_second_encoding(model, programs).then_some(limits.gas()),
             ..Self::default()
         };
         // The calls are `open`, one per segment, `join`, `open_trees` and `close`. The first takes
@@ -310,10 +342,10 @@ impl Forecast {
         let mut free_felts = 0_usize;
         let mut transaction_gas = 0;
         // A call joins the current transaction if its felts fit and, where gas matters, the total
-        // stays within `SHARED_GAS`. Otherwise it starts a new one.
+        // stays within its limit. Otherwise it starts a new one.
         for ((_, felts), &gas) in self.calls.iter().zip(&self.gas) {
             transaction_gas += gas;
-            let can_share = !self.packs_by_gas || transaction_gas <= SHARED_GAS;
+            let can_share = self.max_gas.is_none_or(|limit| transaction_gas <= limit);
             free_felts = free_felts
                 .checked_sub(felts + CALL_OVERHEAD)
                 .filter(|_| can_share)
@@ -328,6 +360,17 @@ impl Forecast {
                 });
         }
         count
+    }
+
+    /// Returns the number of transactions through a paymaster, or from an account that is charged
+    /// by Cairo steps.
+    pub fn transactions_for_any_account(&self) -> usize {
+        self.carried_transactions.unwrap_or_else(|| self.transactions())
+    }
+
+    /// Returns the estimated L2 gas of each call.
+    pub fn call_gas(&self) -> &[u64] {
+        &self.gas
     }
 
     /// Returns the total calldata of all transactions in felts, including the account's call

@@ -3,13 +3,14 @@
 //! verifier's, and so show verdicts that were never proved.
 //!
 //! Obelysk's classes cannot replace themselves, so a contract deployed with one of them has never
-//! had another class. The RPC node is trusted here to the same extent as it is for the verdicts
+//! had another class. The verifier's class hash also covers its libraries, whose class hashes are
+//! constants of its code. The RPC node is trusted here to the same extent as it is for the verdicts
 //! themselves.
 
 use crate::chain::Chain;
 use crate::deploy::{self, DEPLOYER};
 use crate::events::EmittedEvent;
-use crate::release::{RECORDS, VERIFIER};
+use crate::release::{RECORDS, VERIFIER, missing_libraries};
 use crate::transaction::contract_address;
 use crate::{Account, ChainError, Felt};
 use starknet_rust_core::types::BlockId;
@@ -20,7 +21,7 @@ use std::path::Path;
 pub use crate::compat::origin::*;
 
 /// Verifier classes of earlier releases, whose deployed contracts are still trusted.
-const EARLIER_VERIFIERS: [Felt; 1] = [Felt::from_hex_unchecked(
+const EARLIER_VERIFIERS: [Felt; 2] = [Felt::from_hex_unchecked("0x15a7ed2f9fec26111de4b31fd5dc81f7342a0338a8af7cb5652c47c19b81c48"), Felt::from_hex_unchecked(
     "0x34b5018a302c6a246974de600a8ef2300c079ddc22bd13d2f614b5cd22f33bb",
 )];
 /// Address of the older Universal Deployer Contract, which starkli uses.
@@ -108,6 +109,17 @@ async fn check_origin(
         .class_hash_at(address)
         .await?
         .ok_or(ChainError::NoContract { address })?;
+    if let Some(library) = missing_libraries(chain, class).await?.first() {
+        return Err(ChainError::Origin {
+            address,
+            role: role.name(),
+            reason: format!(
+                "its library class {:#x} is not declared, so it cannot verify anything; `obelysk \
+                 chain publish` declares it",
+                library.class
+            ),
+        });
+    }
     let is_release_class = Role::from_class(class) == Some(role);
     if is_release_class
         && (0..SMALL_SALTS).any(|salt| contract_address(salt.into(), class, &[]) == address)

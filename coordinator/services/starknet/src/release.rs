@@ -13,18 +13,38 @@ use std::path::Path;
 
 /// Address of [`VERIFIER`] on every network where it is deployed.
 pub const VERIFIER_ADDRESS: &str =
-    "0x3c57fa209a1cea9ed42fd1ed41d785f949edbde41f07d863509d5b818d23506";
-/// Address of the verifier that earlier releases published. It accepts only the first version of
-/// the on-chain encoding of models.
+    "0x64760b4afb4b400b0650f3cea4d3162cfa3fa94f342a92f8a8b9ff3e92dfb8c";
+/// Addresses of the verifiers that earlier releases published, newest first. None of them accepts
+/// joint trees.
+pub const EARLIER_ADDRESSES: &[&str] = &[
+    "0x3c57fa209a1cea9ed42fd1ed41d785f949edbde41f07d863509d5b818d23506",
+    FORMER_ADDRESS,
+];
+/// Address of the first verifier that was published. It accepts only the first version of the
+/// on-chain encoding of models.
 pub const FORMER_ADDRESS: &str =
     "0x35622cfb63f5c58434509583504786a33407bafa058934de49704c923bfb77d";
 /// The contract that verifies proofs.
 pub const VERIFIER: Contract = Contract::new(
     "verifier",
     "obelysk",
-    "0x15a7ed2f9fec26111de4b31fd5dc81f7342a0338a8af7cb5652c47c19b81c48",
-    5_280_000_000,
+    "0x575bd0d245ec1a8f4ccd6be7c4b78c9e48224f06451a9713b2df5df8d67f979",
+    2_000_000_000,
 );
+/// The library classes that [`VERIFIER`] runs. Their class hashes are constants of its code, so its
+/// own class hash covers them. They are declared, but never deployed.
+pub const LIBRARIES: &[Contract] = &[
+    Contract::library(
+        "segments",
+        "0x68d592433afc8d148461141da86ade2d42541b5b85576f99a970a2bb6d7c7d0",
+        4_000_000_000,
+    ),
+    Contract::library(
+        "openings",
+        "0x6fc0586c80675aed0c80cb2b57537b3002ef91e8c80a1b1fdb946fdbc7115ca",
+        2_000_000_000,
+    ),
+];
 /// The contract that `chain record` calls to timestamp files.
 pub const RECORDS: Contract = Contract::new(
     "records",
@@ -43,10 +63,30 @@ pub const ACCOUNT: Contract = Contract {
         294_000_000,
     )
 };
-/// All contracts of the release, in the order in which they are published.
+/// All contracts of the release, in the order in which they are published, each after its
+/// [`libraries`].
 pub const CONTRACTS: [Contract; 3] = [VERIFIER, RECORDS, ACCOUNT];
 /// L2 gas budgeted for a deployment, which cannot be simulated before its class is declared.
 pub(crate) const DEPLOY_GAS: u64 = 2_000_000;
+
+/// Returns the library classes that a class needs, which are none unless it is [`VERIFIER`]'s.
+pub fn libraries(class: Felt) -> &'static [Contract] {
+    if class == VERIFIER.class { LIBRARIES } else { &[] }
+}
+
+/// Returns the libraries of a class that the network lacks.
+///
+/// # Errors
+/// Fails if the node is unreachable.
+pub async fn missing_libraries(chain: &Chain, class: Felt) -> Result<Vec<Contract>, ChainError> {
+    let mut missing = Vec::new();
+    for library in libraries(class) {
+        if !chain.is_declared(library.class).await? {
+            missing.push(*library);
+        }
+    }
+    Ok(missing)
+}
 
 /// A compiled contract of this release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +117,13 @@ impl Contract {
             class: Felt::from_hex_unchecked(class),
             declare_gas,
             shared: true,
+        }
+    }
+
+    const fn library(name: &'static str, class: &str, declare_gas: u64) -> Self {
+        Self {
+            shared: false,
+            ..Self::new(name, name, class, declare_gas)
         }
     }
 
@@ -136,7 +183,8 @@ pub struct Publication {
 }
 
 impl Publication {
-    /// Finds out which classes and instances are missing, and estimates their cost. Sends nothing.
+    /// Finds out which classes and instances are missing, including libraries, and estimates their
+    /// cost. Sends nothing.
     ///
     /// # Errors
     /// Fails like [`Contract::read`], [`declare::estimate`] and [`deploy::estimate`].
@@ -147,7 +195,12 @@ impl Publication {
         folder: &Path,
     ) -> Result<Self, ChainError> {
         let mut plan = Self::default();
+        let mut all = Vec::new();
         for contract in contracts {
+            all.extend(missing_libraries(chain, contract.class).await?);
+            all.push(*contract);
+        }
+        for contract in all {
             let artifact = contract.read(folder)?;
             let declare_estimate = declare::estimate(chain, account, &artifact).await?;
             plan.add(
@@ -285,7 +338,7 @@ mod tests {
         )
         .unwrap();
         let folder = root.join("protocol/cairo/artifacts");
-        for contract in CONTRACTS {
+        for contract in CONTRACTS.iter().chain(LIBRARIES) {
             let mut expected = json!({ "class": contract.class, "casm": contract.read(&folder).unwrap().casm_hash() });
             if let Some(deployment) = contract.deployment() {
                 expected["salt"] = json!(deployment.salt);
@@ -294,6 +347,13 @@ mod tests {
             assert_eq!(list["release"][contract.name], expected);
         }
         assert_eq!(list["release"]["verifier"]["address"], VERIFIER_ADDRESS);
+        let source = std::fs::read_to_string(root.join("protocol/cairo/src/libraries.cairo"));
+        let source = source.unwrap();
+        for library in LIBRARIES {
+            let name = library.name.to_uppercase();
+            let constant = format!("const {name}: felt252 = {:#x};", library.class);
+            assert!(source.contains(&constant), "{constant}");
+        }
         for stem in ["account", "none"] {
             let error = Contract { stem, ..RECORDS }
                 .read(&folder)

@@ -10,12 +10,12 @@ use crate::ChainError;
 use crate::abi::{Abi, DecodedEvent};
 use crate::chain::Chain;
 use crate::fee::MAX_L2_GAS;
-use crate::release::{FORMER_ADDRESS, VERIFIER_ADDRESS};
+use crate::release::{EARLIER_ADDRESSES, VERIFIER_ADDRESS};
 use crate::session::Step;
 use crate::terminal::note;
 use crate::transaction::Call;
 use obelysk_protocol::chain::calls::{
-    self, ContractCall, MAX_CARRIED, MAX_TRANSACTION, SessionCalls, session_calls_with_limit,
+    self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls, session_calls_within,
     shape_of,
 };
 use obelysk_protocol::chain::{Program, parse, programs, session_with};
@@ -92,6 +92,8 @@ pub struct ChainModel {
     /// Whether the model needs the contract's encoding 2, which supports 16-bit weights and
     /// programs larger than one call.
     needs_second_encoding: bool,
+    /// Whether the model has joint trees, which need the entry points of encoding 3.
+    has_joint_trees: bool,
 }
 
 impl ChainModel {
@@ -135,6 +137,7 @@ impl ChainModel {
                 claim: calls::claim(&header),
                 descriptor,
                 needs_second_encoding,
+                has_joint_trees: model.is_joint(),
             },
             programs,
         ))
@@ -143,8 +146,8 @@ impl ChainModel {
     /// Like [`preflight`], but also checks that the contract's class can verify this model.
     ///
     /// # Errors
-    /// Fails like [`preflight`]. Returns `Input` if the model needs encoding 2 but the class
-    /// supports only encoding 1.
+    /// Fails like [`preflight`]. Returns `Input` if the class does not support the model's
+    /// encoding.
     pub async fn preflight(&self, chain: &Chain, contract: Felt) -> Result<Abi, ChainError> {
         let abi = preflight(chain, contract).await?;
         self.check_supported_by(&abi, contract)?;
@@ -152,11 +155,24 @@ impl ChainModel {
     }
 
     /// Checks that a verifier with this ABI supports the model's encoding. Classes that support
-    /// encoding 2 have the `evaluate` entry point.
+    /// encoding 2 have the `evaluate` entry point, and those that support joint trees
+    /// `joint_opening`.
     ///
     /// # Errors
     /// Returns `Input` if the encoding is not supported.
     pub fn check_supported_by(&self, abi: &Abi, contract: Felt) -> Result<(), ChainError> {
+        if self.has_joint_trees {
+            let arguments = [SESSION_HANDLE_TYPE, NESTED_SPAN_TYPE, FELT_SPAN_TYPE];
+            return abi.require("joint_opening", &arguments).map_err(|error| match error {
+                ChainError::NoEntryPoint { .. } => ChainError::Input(format!(
+                    "the verifier at {contract:#x} is of an earlier class, which does not support \
+                     joint trees, so nothing was sent: `obelysk chain publish` deploys the current \
+                     verifier at {VERIFIER_ADDRESS}; or register the model with `--trees separate` \
+                     and prove again"
+                )),
+                other => other,
+            });
+        }
         match self
             .needs_second_encoding
             .then(|| abi.require("evaluate", &[FELT_SPAN_TYPE, U32_TYPE, FELT_SPAN_TYPE]))
@@ -168,6 +184,11 @@ impl ChainModel {
             ))),
             result => result.unwrap_or(Ok(())),
         }
+    }
+
+    /// Returns whether the model has joint trees.
+    pub(crate) fn has_joint_trees(&self) -> bool {
+        self.has_joint_trees
     }
 
     /// Returns the on-chain identifier of the model for inputs of this shape.
@@ -219,7 +240,8 @@ pub struct Submission {
     /// too long for that.
     pub steps: Vec<Step>,
     /// The same calls, packed into as few transactions as the network allows. A session that was
-    /// started with this packing continues with it.
+    /// started with this packing continues with it. With joint trees, these transactions may need
+    /// more gas than an account that is charged by Cairo steps can use.
     pub fullest: Vec<Step>,
     /// Address of the account that opens the session.
     opener: Felt,
@@ -243,17 +265,17 @@ impl Submission {
         verify_registered(model, proof).map_err(|e| ChainError::NotAccepted(e.to_string()))?;
         let proof = parse(model, proof).map_err(not_ready_error)?;
         let session = session_with(model, &proof, programs).map_err(not_ready_error)?;
-        let split = |max_felts: usize| -> Result<(SessionCalls, Vec<Step>), ChainError> {
-            let calls = session_calls_with_limit(model, &proof, &session, salt, max_felts)
+        let split = |limits: Limits| -> Result<(SessionCalls, Vec<Step>), ChainError> {
+            let calls = session_calls_within(model, &proof, &session, salt, limits)
                 .map_err(not_ready_error)?;
-            let batches = calls.transactions(max_felts).map_err(not_ready_error)?;
+            let batches = calls.transactions_within(limits).map_err(not_ready_error)?;
             let steps = batches
                 .into_iter()
                 .map(|batch| build_step(contract, batch))
                 .collect::<Result<_, _>>()?;
             Ok((calls, steps))
         };
-        let (calls, fullest) = split(MAX_TRANSACTION)?;
+        let (calls, fullest) = split(if model.is_joint() { Limits::FULL } else { Limits::any_account(MAX_TRANSACTION) })?;
         // Check the gas limit here: a node simulates only the start of a long session, so it would
         // report this only after many fees were paid.
         if let Some((call, gas)) = calls
@@ -272,7 +294,7 @@ impl Submission {
             )));
         }
         // `MAX_CARRIED` is the transaction size that leaves room for a paymaster's overhead.
-        let steps = split(MAX_CARRIED).map_or_else(|_| fullest.clone(), |(_, steps)| steps);
+        let steps = split(Limits::any_account(MAX_CARRIED)).map_or_else(|_| fullest.clone(), |(_, steps)| steps);
         Ok(Self {
             session: calls.name(opener, salt),
             model: chain_model,
@@ -322,7 +344,7 @@ impl Submission {
 }
 
 /// Returns the verifier to use for the address `contract`. This release's default address falls
-/// back to the verifier of earlier releases if the network has only that verifier, or if
+/// back to the newest verifier of an earlier release if the network lacks the current one, or if
 /// `has_session` reports that a session was started there.
 ///
 /// # Errors
@@ -332,16 +354,62 @@ pub async fn resolve_verifier(
     contract: Felt,
     has_session: impl FnOnce(Felt) -> bool,
 ) -> Result<Felt, ChainError> {
-    let [current, former] = [VERIFIER_ADDRESS, FORMER_ADDRESS].map(Felt::from_hex_unchecked);
-    let fall_back = contract == current
-        && (has_session(former) || chain.class_hash_at(current).await?.is_none());
-    if !fall_back || chain.class_hash_at(former).await?.is_none() {
+    let Some(&earlier) = earlier_verifiers(chain, contract).await?.first() else {
+        return Ok(contract);
+    };
+    if has_session(earlier) || chain.class_hash_at(contract).await?.is_none() {
+        return Ok(fall_back_to(earlier));
+    }
+    Ok(contract)
+}
+
+/// Like [`resolve_verifier`], but considers all earlier verifiers, and also falls back to one that
+/// has the model if the current verifier does not.
+pub(crate) async fn resolve_verifier_for(
+    chain: &Chain,
+    contract: Felt,
+    model: &ChainModel,
+    has_session: impl Fn(Felt) -> bool,
+) -> Result<Felt, ChainError> {
+    let earlier = earlier_verifiers(chain, contract).await?;
+    if let Some(&started) = earlier.iter().find(|&&address| has_session(address)) {
+        return Ok(fall_back_to(started));
+    }
+    let Some(&newest) = earlier.first() else {
+        return Ok(contract);
+    };
+    let is_deployed = chain.class_hash_at(contract).await?.is_some();
+    if is_deployed && model.is_registered(chain, contract).await? {
         return Ok(contract);
     }
+    for address in earlier {
+        if model.is_registered(chain, address).await? {
+            return Ok(fall_back_to(address));
+        }
+    }
+    Ok(if is_deployed { contract } else { fall_back_to(newest) })
+}
+
+/// Returns the deployed verifiers of earlier releases, newest first, if `contract` is this
+/// release's default address.
+async fn earlier_verifiers(chain: &Chain, contract: Felt) -> Result<Vec<Felt>, ChainError> {
+    let mut deployed = Vec::new();
+    if contract == Felt::from_hex_unchecked(VERIFIER_ADDRESS) {
+        for address in EARLIER_ADDRESSES {
+            let address = Felt::from_hex_unchecked(address);
+            if chain.class_hash_at(address).await?.is_some() {
+                deployed.push(address);
+            }
+        }
+    }
+    Ok(deployed)
+}
+
+fn fall_back_to(earlier: Felt) -> Felt {
     note(&format!(
-        "using the verifier of an earlier release, at {former:#x}"
+        "using the verifier of an earlier release, at {earlier:#x}"
     ));
-    Ok(former)
+    earlier
 }
 
 /// Checks that the contract has every entry point that a submission calls, and returns its ABI.

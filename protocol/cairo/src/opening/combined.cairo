@@ -17,12 +17,41 @@ use super::rows::rounds;
 use super::shape::{MAX_ORACLES, OpeningParams, OpeningParamsTrait, Reduced, ReducedTrait, STEP, label, row_vars};
 use super::state::Opening;
 
-/// Verifies the joint sumcheck, the combination and the folds for all reduced claims, and draws the
-/// query positions.
-///
-/// Consumes from `data` the joint polynomials, the values, the nonces for theta, the roots of the
-/// fold layers (the codewords committed during BaseFold), the fold rounds (one felt for the
-/// polynomial and one for the nonce), the message, and the nonce for the positions.
+/// The result of steps 2 to 4 and of drawing the positions. The joint sumcheck's last equation is
+/// still to be checked.
+#[derive(Copy, Drop)]
+pub struct Head {
+    /// The point at which the joint sumcheck ends.
+    pub zeta: Span<QM31>,
+    /// The weight of each oracle in the combination.
+    pub theta: Span<QM31>,
+    /// The weight of each oracle in the joint sumcheck.
+    delta: Span<QM31>,
+    /// The claimed value of each combined row at zeta.
+    values: Span<QM31>,
+    /// The joint sumcheck's claim after its last round.
+    end: QM31,
+    /// The state for step 5, without the oracles' trees.
+    opening: Opening,
+}
+
+#[generate_trait]
+pub impl HeadImpl of HeadTrait {
+    /// Checks the joint sumcheck's last equation, given each oracle's kernel at zeta. Returns the
+    /// state for step 5 with these encoded trees.
+    #[inline(never)]
+    fn queries(self: Box<Head>, kernels: Span<QM31>, n_trees: u32, trees: Span<felt252>) -> Opening {
+        let (mut ends, mut values) = (array![], self.values);
+        for kernel in kernels {
+            ends.append(*kernel * *values.pop_front().unwrap());
+        }
+        assert(values.is_empty() && inner(ends.span(), self.delta) == self.end, 'joint sumcheck');
+        Opening { n_trees, trees, ..self.opening }
+    }
+}
+
+/// Verifies the joint sumcheck, the combination and the folds for reduced claims on separate trees,
+/// and draws the query positions. Consumes from `data` what [`verify_head`] does.
 ///
 /// # Soundness
 /// `reduced`, including every oracle and its claim, must be determined by what the transcript has
@@ -30,29 +59,37 @@ use super::state::Opening;
 /// call and `finish` has accepted it.
 #[inline(never)]
 pub fn join(ref t: Transcript, params: @OpeningParams, reduced: Span<Reduced>, ref data: Span<felt252>) -> Opening {
-    let (theta, roots, alphas, message) = phases(ref t, params, reduced, ref data);
-
-    // Step 5: queries.
-    let (log_n, positions) = query_phase(ref t, params, ref data);
-    let (n_trees, trees) = trees(reduced, theta);
-    Opening { log_n, layer: 0, positions, symbols: zeros(positions), roots, alphas, message, n_trees, trees }
+    let mut claims = array![];
+    for o in reduced {
+        assert(o.fits(*params.h), 'reduced claim');
+        claims.append(*o.value);
+    }
+    let head = verify_head(ref t, params, claims.span(), ref data);
+    let mut kernels = array![];
+    for o in reduced {
+        kernels.append(o.kernel_at(head.zeta));
+    }
+    let (n_trees, trees) = trees(reduced, head.theta);
+    head.queries(kernels.span(), n_trees, trees)
 }
 
-/// Runs steps 2 to 4. Returns theta's weights, the roots of the fold layers, the fold challenges
-/// and the message.
-fn phases(
-    ref t: Transcript, params: @OpeningParams, reduced: Span<Reduced>, ref data: Span<felt252>,
-) -> (Span<QM31>, Span<felt252>, Span<QM31>, Span<QM31>) {
+/// Runs steps 2 to 4 for oracles with these claimed inner products, and draws the query positions.
+///
+/// Consumes from `data` the joint polynomials, the values, the nonces for theta, the roots of the
+/// fold layers (the codewords committed during BaseFold), the fold rounds (one felt for the
+/// polynomial and one for the nonce), the message, and the nonce for the positions.
+#[inline(never)]
+pub fn verify_head(ref t: Transcript, params: @OpeningParams, claims: Span<QM31>, ref data: Span<felt252>) -> Box<Head> {
     params.validate();
-    let oracles = reduced.len();
+    let oracles = claims.len();
     assert(oracles != 0 && oracles <= MAX_ORACLES, 'opening oracles');
-    let h = *params.h;
-    for o in reduced {
-        assert(o.fits(h), 'reduced claim');
-    }
 
     // Step 2: joint sumcheck of sum_o eq(delta, o) <F_o, K_o>, ending at zeta.
-    let (zeta, values) = joint_phase(ref t, h, reduced, ref data);
+    let delta = eq_vector(t.draw_many(label::DELTA, row_vars(oracles)).span()).span();
+    let mut zeta = array![];
+    let end = rounds(ref t, inner(claims, delta), *params.h, None, label::JOINT_POLY, label::ZETA, ref data, ref zeta);
+    let zeta = zeta.span();
+    let values = absorb_next(ref t, label::VALUES, oracles, ref data);
 
     // Step 3: combination G = sum_o eq(theta, o) F_o.
     let theta = theta_phase(ref t, *params.g_fold, row_vars(oracles), ref data);
@@ -63,30 +100,12 @@ fn phases(
     // Step 4: folds of G at zeta.
     let roots = take_felts(ref data, params.layers());
     let (alphas, message) = fold_phase(ref t, params, zeta, claim, roots, ref data);
-    (theta, roots, alphas, message)
-}
 
-/// Runs step 2. Returns zeta and the oracles' values at zeta.
-fn joint_phase(
-    ref t: Transcript, h: u32, reduced: Span<Reduced>, ref data: Span<felt252>,
-) -> (Span<QM31>, Span<QM31>) {
-    let oracles = reduced.len();
-    let delta = eq_vector(t.draw_many(label::DELTA, row_vars(oracles)).span()).span();
-    let mut claims = array![];
-    for o in reduced {
-        claims.append(*o.value);
-    }
-    let claim = inner(claims.span(), delta);
-    let mut zeta = array![];
-    let claim = rounds(ref t, claim, h, None, label::JOINT_POLY, label::ZETA, ref data, ref zeta);
-    let zeta = zeta.span();
-    let values = absorb_next(ref t, label::VALUES, oracles, ref data);
-    let (mut ends, mut at_zeta) = (array![], values);
-    for o in reduced {
-        ends.append(o.kernel_at(zeta) * *at_zeta.pop_front().unwrap());
-    }
-    assert(inner(ends.span(), delta) == claim, 'joint sumcheck');
-    (zeta, values)
+    // Step 5: queries.
+    let (log_n, positions) = query_phase(ref t, params, ref data);
+    let symbols = zeros(positions);
+    let opening = Opening { log_n, layer: 0, positions, symbols, roots, alphas, message, n_trees: 0, trees: array![].span() };
+    BoxTrait::new(Head { zeta, theta, delta, values, end, opening })
 }
 
 /// Runs step 3. Returns the `2^vars` weights of the combination.

@@ -273,6 +273,21 @@ pub fn read_reduced(ref data: Span<felt252>, n: u32) -> Array<Reduced> {
     out
 }
 
+/// Serialises a segment's reduced claims, prefixed with their number.
+pub fn write_numbered(reduced: Span<Reduced>) -> Array<felt252> {
+    let mut out: Array<felt252> = array![reduced.len().into()];
+    out.append_span(write_reduced(reduced).span());
+    out
+}
+
+/// Inverse of [`write_numbered`].
+pub fn read_numbered(mut felts: Span<felt252>) -> Span<Reduced> {
+    let n: u32 = take(ref felts).try_into().expect('join: reduced');
+    let reduced = read_reduced(ref felts, n);
+    assert(felts.is_empty(), 'join: reduced');
+    reduced.span()
+}
+
 /// Transcript labels of the opening, one per step.
 pub mod label {
     /// Row sumcheck of a Tiles claim: round polynomial.

@@ -31,7 +31,8 @@ pub struct Opening {
     /// The remaining trees, in order. Each is encoded as its root; three packed words with its
     /// numbers of rows, oracles and already opened positions (non-zero only for the first tree);
     /// and one packed stream with the weight theta and the row challenges of every oracle that
-    /// shares the tree.
+    /// shares the tree. A joint tree has 0 for the number of rows, and lists its oracles' numbers of
+    /// rows before the stream.
     pub trees: Span<felt252>,
 }
 

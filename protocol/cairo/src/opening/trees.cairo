@@ -21,9 +21,9 @@ use super::shape::{BLOCK, STEP, row_vars};
 use super::state::Opening;
 
 /// The domain separator in a leaf's tag. The leaf's number of symbols is added in the low bits.
-const LEAF: felt252 = 0x1000000000;
+pub const LEAF: felt252 = 0x1000000000;
 /// Number of symbols in one felt.
-const PER_FELT: u32 = 8;
+pub const PER_FELT: u32 = 8;
 /// Number of symbols in a fold layer's leaf: four coordinates for each value in a block.
 const SYMBOLS: u32 = 4 * BLOCK;
 /// Number of felts in a fold layer's leaf.
@@ -98,7 +98,7 @@ fn coefficients(rows: u32, n_shares: u32, ref trees: Span<felt252>) -> Span<Lane
 }
 
 /// Returns `theta eq(beta, row)` for all rows.
-fn scaled_eq(theta: QM31, mut beta: Span<QM31>) -> Span<QM31> {
+pub fn scaled_eq(theta: QM31, mut beta: Span<QM31>) -> Span<QM31> {
     let mut out = array![theta].span();
     while let Some(b) = beta.pop_back() {
         let mut next = array![];

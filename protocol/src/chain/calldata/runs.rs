@@ -10,8 +10,9 @@ use super::super::{Felt, ReadError};
 use super::tree::{OpenedShape, TreeShape, read_oracle, write_oracle};
 use crate::field::M31;
 use crate::transcript::{Digest, HashSuite as _, Poseidon252};
+use crate::verifier::joint::part;
 use crate::verifier::merkle::{proof_nodes, verify_and_visit};
-use crate::verifier::opening::TreeOpening;
+use crate::verifier::opening::{OpeningParams, TreeOpening};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -20,10 +21,13 @@ use std::ops::Range;
 #[derive(Clone, Debug)]
 pub struct SplittableTree<'a> {
     positions: &'a [usize],
+    params: &'a OpeningParams,
     depth: u32,
     root: Digest,
     /// Number of rows of the oracle, which is the number of symbols in a leaf.
     rows: usize,
+    /// For a joint tree, the number of rows of each of its oracles. Otherwise empty.
+    part_rows: Vec<usize>,
     /// Symbols of the positions read so far, leaf after leaf.
     symbols: Vec<M31>,
     /// Every node that was sent or computed, keyed by level and index.
@@ -46,13 +50,27 @@ impl<'a> SplittableTree<'a> {
             .oracles
             .get(oracle)
             .ok_or(ReadError::Shape { what: "trees" })?;
+        Self::read_parts(shape, root, rows, Vec::new(), runs)
+    }
+
+    /// Like [`Self::read`], for a tree with this root and `rows` symbols in a leaf. It is a joint
+    /// tree unless `part_rows` is empty.
+    pub(in crate::chain) fn read_parts<'r>(
+        shape: &'a OpenedShape,
+        root: Digest,
+        rows: usize,
+        part_rows: Vec<usize>,
+        runs: impl IntoIterator<Item = (usize, &'r [Felt])>,
+    ) -> Result<Self, ReadError> {
         let positions = shape.positions.as_slice();
         let depth = shape.params.log_n();
         let mut out = Self {
             positions,
+            params: &shape.params,
             depth,
             root,
             rows,
+            part_rows,
             symbols: Vec::new(),
             nodes: BTreeMap::new(),
         };
@@ -78,7 +96,7 @@ impl<'a> SplittableTree<'a> {
             .positions_in(run)?
             .iter()
             .copied()
-            .zip(Poseidon252::leaves(&symbols))
+            .zip(symbols.iter().map(|leaf| self.leaf_digest(leaf)))
             .collect();
         let nodes = &mut self.nodes;
         let record_node = |level, index, digest| {
@@ -97,6 +115,19 @@ impl<'a> SplittableTree<'a> {
         .map_err(invalid_proof)?;
         self.symbols.extend(&opening.symbols);
         Ok(())
+    }
+
+    fn leaf_digest(&self, mut symbols: &[M31]) -> Digest {
+        if self.part_rows.is_empty() {
+            return Poseidon252::leaf(symbols);
+        }
+        let mut parts = Vec::new();
+        for &rows in &self.part_rows {
+            let (own, rest) = symbols.split_at(rows.min(symbols.len()));
+            parts.push(part::<Poseidon252>(self.params, own));
+            symbols = rest;
+        }
+        Poseidon252::joint_leaf(&parts)
     }
 
     fn positions_in(&self, run: Range<usize>) -> Result<&'a [usize], ReadError> {

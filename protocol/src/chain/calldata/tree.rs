@@ -21,7 +21,7 @@ pub struct TreeShape {
 }
 
 impl TreeShape {
-    pub(super) fn new(depth: u32, leaves: &[usize], symbols: usize) -> Self {
+    pub(in crate::chain) fn new(depth: u32, leaves: &[usize], symbols: usize) -> Self {
         Self {
             leaves: leaves.len(),
             symbols,

@@ -6,15 +6,17 @@
 //!
 //! A session is `open`, a `segment` call for each segment, `join` and `open_trees` calls for each
 //! opening, and `close`. `evaluate` calls carry *detached lists*: lists of model parameters that
-//! are sent apart from a segment's program (its circuit as the contract reads it).
+//! are sent apart from a segment's program (its circuit as the contract reads it). A proof with
+//! joint trees has `joint_segments` and `joint_opening` in place of `segment` and `join`.
 
+mod joint;
 mod opening;
 mod split;
 mod statement;
 
-pub(super) use split::max_call_felts;
+pub(super) use split::{CALL_FELTS, INVOKE_FELTS, max_call_felts};
 pub use split::{
-    CARRIER_FELTS, MAX_CALL, MAX_CARRIED, MAX_TRANSACTION, SplitError, invoke_felts, split,
+    CARRIER_FELTS, Limits, MAX_CALL, MAX_CARRIED, MAX_TRANSACTION, SplitError, invoke_felts, split,
     split_with_gas, split_within,
 };
 pub use statement::{
@@ -87,6 +89,14 @@ impl SessionCalls {
         split_with_gas(&self.calls, &self.gas, max_felts)
     }
 
+    /// Groups the calls into transactions within the limits that they were built for.
+    ///
+    /// # Errors
+    /// As [`split`].
+    pub fn transactions_within(&self, limits: Limits) -> Result<Vec<&[ContractCall]>, SplitError> {
+        split::split_with_limits(&self.calls, &self.gas, limits)
+    }
+
     /// Returns the session id that the contract derives from the opening account, the salt and the
     /// statement.
     #[must_use]
@@ -146,6 +156,19 @@ impl CallPrefix<'_> {
         out.extend(self.seed_and_state);
         out
     }
+
+    fn open_calldata(&self) -> Vec<Felt> {
+        let mut out = vec![self.salt];
+        put_list(self.statement, &mut out);
+        out
+    }
+
+    fn close_calldata(&self, closings: &[Felt], session: &Session) -> Vec<Felt> {
+        let mut out = self.encode();
+        put_list(closings, &mut out);
+        out.push(Felt::from_bytes_be(&session.digest));
+        out
+    }
 }
 
 /// Builds the calls of a session. Each `open_trees` call opens as many Merkle trees as fit in a
@@ -174,6 +197,20 @@ pub fn session_calls_with_limit(
     salt: Felt,
     max_felts: usize,
 ) -> Result<SessionCalls, CallError> {
+    session_calls_within(model, proof, session, salt, Limits::any_account(max_felts))
+}
+
+/// Like [`session_calls`], for transactions within these limits.
+///
+/// # Errors
+/// As [`session_calls`].
+pub fn session_calls_within(
+    model: &Registered,
+    proof: &Proof,
+    session: &Session,
+    salt: Felt,
+    limits: Limits,
+) -> Result<SessionCalls, CallError> {
     let descriptor = descriptor(model, &shape_of(&proof.header), &session.programs)?;
     let statement = statement(&proof.header, &descriptor);
     let seed_and_state = [
@@ -185,12 +222,32 @@ pub fn session_calls_with_limit(
         statement: &statement,
         seed_and_state,
     };
-    let mut open = vec![salt];
-    put_list(&statement, &mut open);
+    let (calls, gas) = if model.is_joint() {
+        joint::calls(model, &proof.header, session, &prefix, limits)?
+    } else {
+        separate_calls(model, proof, session, &prefix, limits.felts())?
+    };
+    split_within(&calls, limits.felts())?;
+    Ok(SessionCalls {
+        descriptor,
+        statement,
+        calls,
+        gas,
+    })
+}
+
+/// Returns the calls of a session with separate trees, and their estimated gas.
+fn separate_calls(
+    model: &Registered,
+    proof: &Proof,
+    session: &Session,
+    prefix: &CallPrefix<'_>,
+    max_felts: usize,
+) -> Result<(Vec<ContractCall>, Vec<u64>), CallError> {
     let mut calls = vec![ContractCall {
         entry: "open",
         label: "open the session".to_owned(),
-        calldata: open,
+        calldata: prefix.open_calldata(),
     }];
     let evaluations = evaluations(&session.programs);
     let opens_per_segment = session.joined.is_none();
@@ -223,7 +280,7 @@ pub fn session_calls_with_limit(
                 transcript_ends: vec![Felt::from_bytes_be(&segment.state)],
                 row_traces: vec![segment.rows.as_slice()],
             };
-            opening_calls(&prefix, scope, opening_trace, max_felts, &mut calls)?;
+            opening_calls(prefix, scope, opening_trace, max_felts, &mut calls)?;
         }
         if proof.header.mode == crate::verifier::mode::MODE_SEQUENTIAL {
             previous = Felt::from_bytes_be(&segment.closing);
@@ -248,28 +305,20 @@ pub fn session_calls_with_limit(
                 .map(|segment| segment.rows.as_slice())
                 .collect(),
         };
-        opening_calls(&prefix, scope, opening_trace, max_felts, &mut calls)?;
+        opening_calls(prefix, scope, opening_trace, max_felts, &mut calls)?;
     }
-    let mut close = prefix.encode();
-    put_list(if opens_per_segment { &closings } else { &[] }, &mut close);
-    close.push(Felt::from_bytes_be(&session.digest));
+    let close = prefix.close_calldata(if opens_per_segment { &closings } else { &[] }, session);
     calls.push(ContractCall {
         entry: "close",
         label: "close the session".to_owned(),
         calldata: close,
     });
-    split_within(&calls, max_felts)?;
     let gas = if takes_second_encoding(model, &session.programs) {
         estimate_gas(model, &session.programs, &evaluations, &calls)
     } else {
         Vec::new()
     };
-    Ok(SessionCalls {
-        descriptor,
-        statement,
-        calls,
-        gas,
-    })
+    Ok((calls, gas))
 }
 
 /// Builds the `evaluate` call that evaluates a detached list at the points where the session's
@@ -410,12 +459,16 @@ fn encode_reduced_claims(rows: &[RowTrace]) -> Vec<Felt> {
 ///
 /// # Errors
 /// [`CallError`], usually because the call does not fit in a transaction or because the programs
-/// have detached lists. A session handles both cases.
+/// have detached lists or the model has joint trees. A session handles these cases.
 pub fn single_call(
     model: &Registered,
     proof: &Proof,
     session: &Session,
 ) -> Result<ContractCall, CallError> {
+    if model.is_joint() {
+        let reason = "a proof with joint trees cannot be verified in one call: send it as a session";
+        return Err(ProgramError::Shape(reason.into()).into());
+    }
     if !evaluations(&session.programs).is_empty() {
         return Err(ProgramError::Shape(
             "this model's parameter lists need separate calls, so the proof cannot be verified in \

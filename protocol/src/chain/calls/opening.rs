@@ -9,21 +9,45 @@
 use super::super::calldata::{OpenedShape, SplittableTree};
 use super::super::felts::{HALVES, put_extension};
 use super::super::interpret::RowTrace;
+use super::super::joint::OracleTree;
 use super::super::session::OpeningTrace;
 use super::super::{Felt, ReadError};
 use crate::field::{QM31, ZERO, eq_vector};
 use crate::transcript::Digest;
 use crate::verifier::code::CodeDomain;
 use crate::verifier::opening::{CombinedProof, STEP};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// An oracle tree that has not been fully opened yet.
 struct PendingTree {
     root: Digest,
-    rows: usize,
+    tree: OracleTree,
     /// For each oracle that shares this tree: its weight `eq(theta, oracle)`, where `theta` is the
     /// challenge that combines the oracles, and the challenges `beta` that combine its rows.
     oracle_challenges: Vec<(QM31, Vec<QM31>)>,
+}
+
+impl PendingTree {
+    /// Returns the number of rows of each oracle of a joint tree, and nothing for other trees.
+    fn part_rows(&self) -> &[usize] {
+        if self.tree.is_joint { &self.tree.rows } else { &[] }
+    }
+
+    /// Returns the coefficient of each symbol of a leaf. Row `i` of oracle `o` has the coefficient
+    /// `eq(theta, o) eq(beta_o, i)`, and those of oracles that are the same matrix are added.
+    fn coefficients(&self) -> Vec<QM31> {
+        let mut coefficients = vec![ZERO; self.tree.width()];
+        let mut first = 0;
+        for ((theta, beta), &rows) in self.oracle_challenges.iter().zip(&self.tree.rows) {
+            let own = coefficients.iter_mut().skip(first).take(rows);
+            own.zip(eq_vector(beta)).for_each(|(sum, e)| *sum += *theta * e);
+            if self.tree.is_joint {
+                first += rows;
+            }
+        }
+        coefficients
+    }
 }
 
 /// The part of an opening that one `open_trees` call covers.
@@ -52,15 +76,31 @@ pub(super) struct QueryState<'a> {
     positions: Vec<usize>,
     /// The combined codeword at `positions`, as accumulated or folded so far.
     symbols: Vec<QM31>,
-    /// The remaining oracle trees, each with the index of the first oracle that uses it.
-    trees: Vec<(usize, PendingTree)>,
+    /// The remaining oracle trees.
+    trees: Vec<PendingTree>,
     /// The fold challenges that have not been used yet.
     fold_challenges: &'a [QM31],
 }
 
 impl<'a> QueryState<'a> {
-    /// Returns the state just after the query positions were drawn.
+    /// Returns the state of an opening of separate trees just after the query positions were drawn.
     pub fn new(trace: &'a OpeningTrace, rows: &'a [&'a RowTrace]) -> Result<Self, ReadError> {
+        let mut trees = BTreeMap::<usize, OracleTree>::new();
+        for (oracle, &(_, row_count)) in trace.shape.oracles.iter().enumerate() {
+            let first = trace.shape.first_with_same_root(oracle);
+            let tree = trees.entry(first).or_default();
+            tree.oracles.push(oracle);
+            tree.rows.push(row_count);
+        }
+        Self::with_trees(trace, rows, trees.into_values().collect())
+    }
+
+    /// Like [`Self::new`], for oracles that are committed in these trees.
+    pub fn with_trees(
+        trace: &'a OpeningTrace,
+        rows: &'a [&'a RowTrace],
+        trees: Vec<OracleTree>,
+    ) -> Result<Self, ReadError> {
         let OpeningTrace {
             reading,
             shape,
@@ -68,32 +108,20 @@ impl<'a> QueryState<'a> {
             proof,
             ..
         } = trace;
+        let shape_error = ReadError::Shape { what: "oracles" };
         if rows.len() != shape.oracles.len() || rows.is_empty() {
-            return Err(ReadError::Shape { what: "oracles" });
+            return Err(shape_error);
         }
         let theta = eq_vector(&reading.theta);
-        let first_with_same_root: Vec<usize> = (0..rows.len())
-            .map(|i| shape.first_with_same_root(i))
-            .collect();
-        let tree = |i: usize| {
-            let sharing_oracles = rows
-                .iter()
-                .zip(&theta)
-                .enumerate()
-                .filter(|(j, _)| first_with_same_root[*j] == i);
-            let oracle_challenges = sharing_oracles
-                .map(|(_, (o, theta))| (*theta, o.beta.clone()))
-                .collect();
-            let (root, rows) = shape.oracles[i];
-            (
-                i,
-                PendingTree {
-                    root,
-                    rows,
-                    oracle_challenges,
-                },
-            )
+        let pending = |tree: OracleTree| {
+            let challenges = |&i: &usize| Some((*theta.get(i)?, rows.get(i)?.beta.clone()));
+            Some(PendingTree {
+                root: shape.oracles.get(*tree.oracles.first()?)?.0,
+                oracle_challenges: tree.oracles.iter().map(challenges).collect::<Option<_>>()?,
+                tree,
+            })
         };
+        let trees: Option<_> = trees.into_iter().map(pending).collect();
         Ok(Self {
             proof,
             remaining_felts: &data.trees,
@@ -103,10 +131,7 @@ impl<'a> QueryState<'a> {
             next_layer: 0,
             positions: shape.positions.clone(),
             symbols: vec![ZERO; shape.positions.len()],
-            trees: (0..rows.len())
-                .filter(|&i| first_with_same_root[i] == i)
-                .map(tree)
-                .collect(),
+            trees: trees.ok_or(shape_error)?,
             fold_challenges: &reading.alphas,
         })
     }
@@ -142,16 +167,19 @@ impl<'a> QueryState<'a> {
         put_extension(&values, &mut out);
         // Only the first tree can be partly opened, so the count is 0 for all others.
         let mut opened_count = self.opened_positions();
-        for (_, tree) in &self.trees {
+        for tree in &self.trees {
             out.push(Felt::from_bytes_be(&tree.root));
+            // A joint tree is marked by 0 rows, and then lists the rows of its oracles.
+            let part_rows = tree.part_rows();
             put_u32s(
                 &[
-                    tree.rows,
+                    if part_rows.is_empty() { tree.tree.width() } else { 0 },
                     tree.oracle_challenges.len(),
                     std::mem::take(&mut opened_count),
                 ],
                 &mut out,
             );
+            put_u32s(part_rows, &mut out);
             let challenges: Vec<QM31> = tree
                 .oracle_challenges
                 .iter()
@@ -182,7 +210,8 @@ impl<'a> QueryState<'a> {
             let next = self.next_felts()?;
             let capacity = felts.saturating_sub(chunk.data.len());
             if next.len() > capacity {
-                chunk.run_length = self.take_run(capacity, &mut chunk.data)?;
+                let longest = |tree: &SplittableTree<'_>, opened| tree.longest_run(opened, capacity);
+                chunk.run_length = self.take_run(longest, &mut chunk.data)?;
                 if chunk.run_length > 0 || chunk.completed_trees > 0 {
                     break;
                 }
@@ -192,6 +221,19 @@ impl<'a> QueryState<'a> {
             chunk.completed_trees += 1;
         }
         Ok(chunk)
+    }
+
+    /// Advances by `steps` trees and fold layers, then by `run` positions, and returns their felts.
+    pub fn take(&mut self, steps: usize, run: usize) -> Result<Vec<Felt>, ReadError> {
+        let mut data = Vec::new();
+        for _ in 0..steps {
+            data.extend(self.next_felts()?);
+            self.advance()?;
+        }
+        if run > 0 {
+            self.take_run(|_, _| run, &mut data)?;
+        }
+        Ok(data)
     }
 
     /// Returns the felts of the unopened rest of the next tree, or of the next fold layer.
@@ -208,18 +250,24 @@ impl<'a> QueryState<'a> {
         }
     }
 
-    /// Opens the next tree at as many positions as fit, but not at all of them, and returns their
-    /// number.
-    fn take_run(&mut self, felts: usize, out: &mut Vec<Felt>) -> Result<usize, ReadError> {
-        let Some((oracle, _)) = self.trees.first() else {
+    /// Opens a run of the next tree's positions, and returns its length. `length` chooses it, given
+    /// the tree and the number of its positions that are already open.
+    fn take_run(
+        &mut self,
+        length: impl FnOnce(&SplittableTree<'_>, usize) -> usize,
+        out: &mut Vec<Felt>,
+    ) -> Result<usize, ReadError> {
+        let Some(pending) = self.trees.first() else {
             return Ok(0);
         };
         let (tree, opened) = match self.partly_opened_tree.take() {
             Some(partial) => partial,
             None => (
-                SplittableTree::read(
+                SplittableTree::read_parts(
                     self.shape,
-                    *oracle,
+                    pending.root,
+                    pending.tree.width(),
+                    pending.part_rows().to_vec(),
                     self.remaining_felts
                         .first()
                         .map(|f| (self.positions.len(), f.as_slice())),
@@ -227,7 +275,7 @@ impl<'a> QueryState<'a> {
                 0,
             ),
         };
-        let end = opened + tree.longest_run(opened, felts);
+        let end = opened + length(&tree, opened);
         if end > opened {
             out.extend(tree.write(opened..end)?);
             self.accumulate_tree(opened..end)?;
@@ -249,21 +297,13 @@ impl<'a> QueryState<'a> {
         Ok(())
     }
 
-    /// Adds the next tree's contribution to the combined codeword at a run of positions. Row `i`
-    /// has the coefficient `sum_o eq(theta, o) eq(beta_o, i)`, summed over the oracles `o` that
-    /// share the tree.
+    /// Adds the next tree's contribution to the combined codeword at a run of positions.
     fn accumulate_tree(&mut self, run: Range<usize>) -> Result<(), ReadError> {
         let shape_error = ReadError::Shape { what: "trees" };
-        let (oracle, tree) = self.trees.first().ok_or(shape_error)?;
-        let mut coefficients = vec![ZERO; tree.rows];
-        for (theta, beta) in &tree.oracle_challenges {
-            coefficients
-                .iter_mut()
-                .zip(eq_vector(beta))
-                .for_each(|(sum, e)| *sum += *theta * e);
-        }
-        let opened = self.proof.oracles.get(*oracle).ok_or(shape_error)?;
-        let leaves = opened.symbols.chunks(tree.rows.max(1)).skip(run.start);
+        let pending = self.trees.first().ok_or(shape_error)?;
+        let coefficients = pending.coefficients();
+        let symbols = pending.tree.symbols(self.proof, run.end)?;
+        let leaves = symbols.chunks(coefficients.len().max(1)).skip(run.start);
         for (sum, leaf) in self
             .symbols
             .get_mut(run)

@@ -4,15 +4,15 @@
 //! The limit includes the felts that the account contract adds. A local Starknet node does not
 //! enforce the limit, so this module does.
 
-use super::super::cost::SHARED_GAS;
+use super::super::cost::{FULL_GAS, SHARED_GAS};
 use super::ContractCall;
 
 /// Maximum number of felts in a transaction's calldata, including the account's encoding.
 pub const MAX_TRANSACTION: usize = 5_000;
 /// Felts that an account adds to every call: contract address, selector and calldata length.
-const CALL_FELTS: usize = 3;
+pub(in crate::chain) const CALL_FELTS: usize = 3;
 /// Felts that an account adds to a transaction: the number of calls.
-const INVOKE_FELTS: usize = 1;
+pub(in crate::chain) const INVOKE_FELTS: usize = 1;
 /// Maximum number of felts in one call's calldata.
 pub const MAX_CALL: usize = max_call_felts(MAX_TRANSACTION);
 /// Felts that a paymaster adds around an account's calls when it submits them for that account: its
@@ -25,6 +25,43 @@ pub const MAX_CARRIED: usize = MAX_TRANSACTION - CARRIER_FELTS;
 /// Returns the maximum calldata of a call that is alone in a transaction of `transaction` felts.
 pub(in crate::chain) const fn max_call_felts(transaction: usize) -> usize {
     transaction.saturating_sub(CALL_FELTS + INVOKE_FELTS)
+}
+
+/// The limits up to which calls share a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    felts: usize,
+    gas: u64,
+}
+
+impl Limits {
+    /// The limits for an account that is charged by gas and sends its own transactions.
+    pub const FULL: Self = Self {
+        felts: MAX_TRANSACTION,
+        gas: FULL_GAS,
+    };
+
+    /// Returns the limits for transactions of at most `max_felts` felts that any account can send,
+    /// even one that is charged by Cairo steps.
+    #[must_use]
+    pub const fn any_account(max_felts: usize) -> Self {
+        Self {
+            felts: max_felts,
+            gas: SHARED_GAS,
+        }
+    }
+
+    /// Returns the maximum number of felts, including the account's encoding.
+    #[must_use]
+    pub const fn felts(self) -> usize {
+        self.felts
+    }
+
+    /// Returns the maximum estimated L2 gas.
+    #[must_use]
+    pub const fn gas(self) -> u64 {
+        self.gas
+    }
 }
 
 /// An error in grouping calls into transactions.
@@ -82,6 +119,16 @@ pub fn split_with_gas<'a>(
     gas: &[u64],
     max_felts: usize,
 ) -> Result<Vec<&'a [ContractCall]>, SplitError> {
+    split_with_limits(calls, gas, Limits::any_account(max_felts))
+}
+
+/// Like [`split_with_gas`], for any limits.
+pub(super) fn split_with_limits<'a>(
+    calls: &'a [ContractCall],
+    gas: &[u64],
+    limits: Limits,
+) -> Result<Vec<&'a [ContractCall]>, SplitError> {
+    let max_felts = limits.felts;
     let mut out = Vec::new();
     let mut group_start = 0;
     for (i, call) in calls.iter().enumerate() {
@@ -95,7 +142,7 @@ pub fn split_with_gas<'a>(
         let over_gas_limit = group_start < i
             && gas
                 .get(group_start..=i)
-                .is_some_and(|run| run.iter().sum::<u64>() > SHARED_GAS);
+                .is_some_and(|run| run.iter().sum::<u64>() > limits.gas);
         if over_gas_limit
             || calls
                 .get(group_start..=i)

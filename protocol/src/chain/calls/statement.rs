@@ -19,12 +19,15 @@ use starknet_types_core::hash::{Poseidon, StarkHash as _};
 const DESCRIPTOR_TAG: &[u8] = b"obelysk descriptor 1.2.2";
 /// First felt of a descriptor in encoding 2, which is for models that encoding 1 cannot express.
 const DESCRIPTOR_TAG_V2: &[u8] = b"obelysk descriptor 2.2.2";
+/// First felt of a descriptor in encoding 3, which is encoding 2 for a model with joint trees.
+const DESCRIPTOR_TAG_V3: &[u8] = b"obelysk descriptor 3.2.2";
 
-/// Returns whether a model needs descriptor encoding 2: it is an int16 decoder, or its programs
-/// have detached lists (parameter lists that are sent in calls of their own).
+/// Returns whether a model needs descriptor encoding 2 or later: it is an int16 decoder, its
+/// programs have detached lists (parameter lists that are sent in calls of their own), or it has
+/// joint trees.
 #[must_use]
 pub fn takes_second_encoding(model: &Registered, programs: &[Program]) -> bool {
-    model.descriptor.int16().is_some() || programs.iter().flat_map(lists).any(|list| list.apart)
+    model.is_joint() || model.descriptor.int16().is_some() || programs.iter().flat_map(lists).any(|list| list.apart)
 }
 
 /// Encodes text as a Cairo short string.
@@ -66,7 +69,9 @@ pub fn descriptor(
         Descriptor::Decoder(_) => 1,
         Descriptor::Language(_) => 2,
     };
-    let tag = if takes_second_encoding(model, programs) {
+    let tag = if model.is_joint() {
+        DESCRIPTOR_TAG_V3
+    } else if takes_second_encoding(model, programs) {
         DESCRIPTOR_TAG_V2
     } else {
         DESCRIPTOR_TAG
@@ -81,7 +86,7 @@ pub fn descriptor(
         params.h.into(),
         params.blowup_log.into(),
         params.queries as u64,
-        security.g_seed.into(),
+        security.seed_bits().into(),
         security.g_fold.into(),
         security.g_query.into(),
         model_descriptor.vocab().into(),
@@ -129,7 +134,10 @@ fn check_contract_limits(model: &Registered, segments: usize) -> Result<(), Prog
              {MAX_WIDTH}"
         ));
     }
-    let seed_grinding = u32::from(model.security.g_seed);
+    if model.security.is_stretched() {
+        return refuse("its grinding before the seed depends on the statement".to_owned());
+    }
+    let seed_grinding = u32::from(model.security.seed_bits());
     if seed_grinding > MAX_POW {
         return refuse(format!(
             "it uses {seed_grinding} bits of grinding before the seed; the limit is {MAX_POW}"

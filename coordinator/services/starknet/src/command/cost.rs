@@ -7,7 +7,7 @@ use crate::ChainError;
 use crate::chain::Chain;
 use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, MIN_L2_PRICE, strk, strk_rounded_up};
 use crate::forecast::{Forecast, Parts};
-use crate::release::{CONTRACTS, DEPLOY_GAS};
+use crate::release::{CONTRACTS, DEPLOY_GAS, LIBRARIES};
 use obelysk_protocol::chain::Shape;
 use obelysk_protocol::chain::calls::MAX_CALL;
 use obelysk_protocol::circuit::Sequence;
@@ -90,7 +90,7 @@ fn input_shape(args: &CostArgs, model: &Registered) -> Shape {
 /// all of them if `chain` is `None`.
 async fn gas_to_publish(chain: Option<&Chain>) -> Result<u64, ChainError> {
     let mut gas = 0;
-    for contract in CONTRACTS {
+    for contract in CONTRACTS.iter().chain(LIBRARIES) {
         // Only a `shared` contract, whose single instance serves all users, is deployed.
         let deploy_gas = if contract.shared { DEPLOY_GAS } else { 0 };
         gas += match (chain, contract.deployment()) {
@@ -147,6 +147,14 @@ fn add_submission_cost(report: &mut Report, forecast: &Forecast, price: u128) {
          {programs} of programs, {claims} of claims, {leaves} of leaves, {paths} of paths, \
          {other_felts} others"
     );
+    let carried_transactions = forecast.transactions_for_any_account();
+    if carried_transactions != transactions {
+        let _ = write!(
+            report.text,
+            "\n  {carried_transactions} transactions through a paymaster, or from an account that \
+             is charged by Cairo steps"
+        );
+    }
     if let Some((label, largest)) = oversized.iter().max_by_key(|(_, felts)| felts) {
         let _ = write!(
             report.text,
@@ -165,13 +173,15 @@ fn add_submission_cost(report: &mut Report, forecast: &Forecast, price: u128) {
         );
     }
     details["transactions"] = json!(transactions);
+    details["transactions_for_any_account"] = json!(carried_transactions);
     details["felts"] = json!(felts);
     details["parts"] = json!(forecast.parts);
     details["fits"] = json!(oversized.is_empty() && over_gas_limit.is_none());
     details["calls"] = forecast
         .calls
         .iter()
-        .map(|(label, felts)| json!({ "label": label, "felts": felts }))
+        .zip(forecast.call_gas())
+        .map(|((label, felts), gas)| json!({ "label": label, "felts": felts, "l2_gas": gas }))
         .collect();
     report.json["submit"] = details;
 }

@@ -6,7 +6,7 @@ use super::{PublishArgs, Report};
 use crate::ChainError;
 use crate::fee::strk_rounded_up;
 use crate::receipt::write_atomically;
-use crate::release::{CONTRACTS, Contract, Publication, RECORDS, VERIFIER};
+use crate::release::{CONTRACTS, Contract, LIBRARIES, Publication, RECORDS, VERIFIER};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::path::Path;
@@ -23,6 +23,7 @@ pub(super) async fn publish(args: &PublishArgs, home: &Path) -> Result<Report, C
     let plan = Publication::plan(&chain, &account, &CONTRACTS, &args.artifacts).await?;
     let mut details: Value = CONTRACTS
         .iter()
+        .chain(LIBRARIES)
         .map(|contract| (contract.name, address_list_entry(contract)))
         .collect();
     if args.pay.fee.dry_run {
@@ -52,7 +53,7 @@ pub(super) async fn publish(args: &PublishArgs, home: &Path) -> Result<Report, C
         .map(|(_, landed)| landed.fee)
         .fold(0, u128::saturating_add);
     let _ = write!(text, "\n  total {} STRK", strk_rounded_up(paid));
-    for contract in CONTRACTS {
+    for contract in CONTRACTS.iter().chain(LIBRARIES) {
         let _ = match contract.deployment().map(|deployment| deployment.address()) {
             Some(address) => {
                 let page = chain

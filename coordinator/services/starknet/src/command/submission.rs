@@ -8,7 +8,7 @@ use crate::chain::{Chain, LandedTransaction};
 use crate::origin::{self, Role};
 use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
-use crate::submit::{ChainModel, EVENT, Submission, resolve_verifier};
+use crate::submit::{ChainModel, EVENT, Submission, resolve_verifier_for};
 use crate::{Account, ChainError, Felt};
 use obelysk_protocol::verifier::registered::Registered;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ pub async fn register(
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
     let args = &SubmitArgs {
-        contract: resolve_verifier(&chain, args.contract, |_| false).await?,
+        contract: resolve_verifier_for(&chain, args.contract, &chain_model, |_| false).await?,
         ..args.clone()
     };
     check_verifier(&chain, &chain_model, args.contract, &account, home).await?;
@@ -138,32 +138,83 @@ pub fn register_and_deliver<'a>(
     submission: &'a Submission,
     home: &'a Path,
 ) -> CommandFuture<'a> {
-    Box::pin(register_and_deliver_inner(args, account, submission, home))
+    Box::pin(async move {
+        let chain = args.pay.node.connect().await?;
+        let (args, submission) = redirect(&chain, args, account, submission.clone(), home).await?;
+        register_and_deliver_inner(&args, &chain, account, &submission, home).await
+    })
+}
+
+/// Directs a submission to the verifier that `args.contract` stands for.
+async fn redirect(
+    chain: &Chain,
+    args: &SubmitArgs,
+    account: &Account,
+    submission: Submission,
+    home: &Path,
+) -> Result<(SubmitArgs, Submission), ChainError> {
+    let has_journal = |contract| session_journal(chain, contract, account, &submission, home).exists();
+    let contract = resolve_verifier_for(chain, args.contract, &submission.model, has_journal).await?;
+    let args = SubmitArgs {
+        contract,
+        ..args.clone()
+    };
+    Ok((args, submission.with_contract(contract)))
+}
+
+fn session_journal(
+    chain: &Chain,
+    contract: Felt,
+    account: &Account,
+    submission: &Submission,
+    home: &Path,
+) -> PathBuf {
+    let ids = [chain.id(), contract, account.address(), submission.session];
+    journal_path(home, "submit", ids)
+}
+
+/// Returns the packing of a submission's calls into transactions that this account sends.
+///
+/// A journal is tied to one packing, so a session resumes with the same one. Otherwise `fullest`
+/// is for joint trees and an account that is charged by gas, whereas `steps` leaves room for a
+/// paymaster's overhead and for the higher price of Cairo steps.
+async fn choose_packing<'a>(
+    chain: &Chain,
+    account: &Account,
+    submission: &'a Submission,
+    journal: &Path,
+) -> Result<&'a [Step], ChainError> {
+    let is_fullest = began(chain, account, &submission.fullest, journal)
+        || (submission.model.has_joint_trees()
+            && !began(chain, account, &submission.steps, journal)
+            && account.paymaster().is_none()
+            && !chain.is_charged_by_steps(account.address()).await?);
+    Ok(if is_fullest { &submission.fullest } else { &submission.steps })
 }
 
 async fn register_and_deliver_inner(
     args: &SubmitArgs,
+    chain: &Chain,
     account: &Account,
     submission: &Submission,
     home: &Path,
 ) -> Result<Report, ChainError> {
-    let chain = args.pay.node.connect().await?;
-    let abi = check_verifier(&chain, &submission.model, args.contract, account, home).await?;
+    let abi = check_verifier(chain, &submission.model, args.contract, account, home).await?;
     let mut args = args.clone();
     let chain_model = &submission.model;
     // Skip registration if anyone has already registered the model. Any fee that the local journal
     // shows this account paid for it still counts towards the limit.
-    let registration_fee = if chain_model.is_registered(&chain, args.contract).await? {
-        let journal = registration_journal(&args, &chain, account, chain_model, home);
+    let registration_fee = if chain_model.is_registered(chain, args.contract).await? {
+        let journal = registration_journal(&args, chain, account, chain_model, home);
         let steps = [chain_model.registration(args.contract)?];
         let session = journal
             .exists()
-            .then(|| Session::open(&chain, account, &steps, args.pay.fee.options(), &journal));
+            .then(|| Session::open(chain, account, &steps, args.pay.fee.options(), &journal));
         session
             .and_then(Result::ok)
             .map_or(0, |session| session.paid())
     } else {
-        send_registration(&args, &chain, account, chain_model, home)
+        send_registration(&args, chain, account, chain_model, home)
             .await?
             .1
     };
@@ -172,7 +223,7 @@ async fn register_and_deliver_inner(
         .fee
         .max_fee
         .map(|limit| limit.saturating_sub(registration_fee));
-    deliver(&args, &chain, &abi, account, submission, home).await
+    deliver(&args, chain, &abi, account, submission, home).await
 }
 
 /// Submits a proof to the verifier contract and reports the contract's verdict. Journals are stored
@@ -199,19 +250,8 @@ async fn submit_inner(
     let account = args.account()?;
     let submission = Submission::new(model, proof, args.contract, account.address(), args.salt)?;
     let chain = args.pay.node.connect().await?;
-    let has_journal = |contract| {
-        journal_path(
-            home,
-            "submit",
-            [chain.id(), contract, account.address(), submission.session],
-        )
-        .exists()
-    };
-    let args = &SubmitArgs {
-        contract: resolve_verifier(&chain, args.contract, has_journal).await?,
-        ..args.clone()
-    };
-    let submission = submission.with_contract(args.contract);
+    let (args, submission) = redirect(&chain, args, &account, submission, home).await?;
+    let args = &args;
     let abi = check_verifier(&chain, &submission.model, args.contract, &account, home).await?;
     let is_registered = submission
         .model
@@ -220,9 +260,10 @@ async fn submit_inner(
     match (is_registered, args.register, args.pay.fee.dry_run) {
         (false, false, _) => return Err(ChainError::NotRegistered(submission.model.key())),
         (false, true, true) => {
+            let journal = session_journal(&chain, args.contract, &account, &submission, home);
             let steps = [
                 &[submission.model.registration(args.contract)?][..],
-                &submission.steps,
+                choose_packing(&chain, &account, &submission, &journal).await?,
             ]
             .concat();
             return Ok(dry_run_report(
@@ -232,7 +273,9 @@ async fn submit_inner(
                 &estimate(&chain, &account, &steps).await?,
             ));
         }
-        (_, true, false) => return register_and_deliver(args, &account, &submission, home).await,
+        (_, true, false) => {
+ return register_and_deliver_inner(args, &chain, &account, &submission, home).await;
+}
         _ => {}
     }
     deliver(args, &chain, &abi, &account, &submission, home).await
@@ -249,25 +292,8 @@ async fn deliver(
 ) -> Result<Report, ChainError> {
     let chain_model = &submission.model;
     let details = submission_details(args, submission);
-    let journal = journal_path(
-        home,
-        "submit",
-        [
-            chain.id(),
-            args.contract,
-            account.address(),
-            submission.session,
-        ],
-    );
-    // A journal is tied to one packing of the calls into transactions, so resume with the same one.
-    // `fullest` uses as few transactions as possible, whereas `steps` leaves room for a paymaster's
-    // overhead.
-    let began_fully_packed = began(chain, account, &submission.fullest, &journal);
-    let steps: &[Step] = if began_fully_packed {
-        &submission.fullest
-    } else {
-        &submission.steps
-    };
+    let journal = session_journal(chain, args.contract, account, submission, home);
+    let steps = choose_packing(chain, account, submission, &journal).await?;
     if args.pay.fee.dry_run {
         return Ok(dry_run_report(
             "the proof",

@@ -10,7 +10,7 @@ use obelysk_starknet::command::{SubmitArgs, submit};
 use obelysk_starknet::deploy::{self, Deployment};
 use obelysk_starknet::devnet::Devnet;
 use obelysk_starknet::origin::{Role, check, check_for_account};
-use obelysk_starknet::release::{CONTRACTS, RECORDS, VERIFIER};
+use obelysk_starknet::release::{CONTRACTS, LIBRARIES, RECORDS, VERIFIER};
 use obelysk_starknet::session::{Step, run};
 use obelysk_starknet::transaction::Call;
 use obelysk_starknet::{ChainError, Felt, declare};
@@ -125,12 +125,20 @@ fn release_classes_cannot_replace_themselves() {
         ))
     };
     assert!(uses_syscall(IMPOSTOR_ARTIFACT, "ReplaceClass"));
-    for stem in CONTRACTS.map(|contract| format!("protocol/cairo/artifacts/{}", contract.stem)) {
-        assert!(
-            !uses_syscall(&stem, "ReplaceClass") && !uses_syscall(&stem, "LibraryCall"),
-            "{stem}"
-        );
+    for contract in CONTRACTS.iter().chain(LIBRARIES) {
+        let stem = format!("protocol/cairo/artifacts/{}", contract.stem);
+        assert!(!uses_syscall(&stem, "ReplaceClass"), "{stem}");
+        assert_eq!(uses_syscall(&stem, "LibraryCall"), *contract == VERIFIER, "{stem}");
     }
+    // The verifier's code contains its libraries' class hashes, and it has no constructor that
+    // could be given others.
+    let casm = std::fs::read_to_string(repository_path("protocol/cairo/artifacts/obelysk.casm.json"));
+    let casm: serde_json::Value = serde_json::from_str(&casm.expect("reads")).expect("JSON");
+    let bytecode = casm["bytecode"].as_array().expect("a list");
+    for library in LIBRARIES {
+        assert!(bytecode.contains(&format!("{:#x}", library.class).into()));
+    }
+    assert_eq!(casm["entry_points_by_type"]["CONSTRUCTOR"], serde_json::json!([]));
 }
 
 #[tokio::test]

@@ -70,6 +70,16 @@ fn checked_in_artifacts_match_their_sources() {
             cairo.join("artifacts/obelysk"),
         ),
         (
+            cairo.clone(),
+            "obelysk_verifier::libraries::segments::Segments",
+            cairo.join("artifacts/segments"),
+        ),
+        (
+            cairo.clone(),
+            "obelysk_verifier::libraries::openings::Openings",
+            cairo.join("artifacts/openings"),
+        ),
+        (
             cairo.join("account"),
             "account::Account",
             cairo.join("artifacts/account"),
