@@ -14,6 +14,7 @@ mod calls;
 mod forecast;
 mod golden;
 mod int16;
+mod joint;
 mod one_witness;
 mod programs;
 mod proofs;

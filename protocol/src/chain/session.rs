@@ -14,7 +14,8 @@ use super::{Felt, ProgramError, ReadError};
 use crate::transcript::{Digest, HashSuite as _, Poseidon252, Seed, Transcript};
 use crate::verifier::VerifyError;
 use crate::verifier::aggregate::{
-    SegmentBoundaries, absorb_closing, boundary_point, next_start, open_statement, read_proof, segment_fork,
+    SegmentBoundaries, absorb_closing, boundary_point, next_start, open_statement, read_proof,
+    segment_fork,
 };
 use crate::verifier::bytes::Reader;
 use crate::verifier::opening::{
@@ -261,8 +262,16 @@ pub fn session_with(
             .collect();
         absorb_all(&mut transcript, &params, rows.len());
         joined = Some(*transcript.state());
-        let layout = model.is_joint().then(|| JointLayout::new(params, &programs));
-        openings.push(trace_opening(&mut transcript, &params, &rows, combined, layout.as_ref())?);
+        let layout = model
+            .is_joint()
+            .then(|| JointLayout::new(params, &programs));
+        openings.push(trace_opening(
+            &mut transcript,
+            &params,
+            &rows,
+            combined,
+            layout.as_ref(),
+        )?);
     }
     Ok(Session {
         opened,

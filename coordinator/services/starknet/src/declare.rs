@@ -84,7 +84,11 @@ pub(crate) async fn estimate_with_libraries(
 ) -> Result<Vec<Estimate>, ChainError> {
     let libraries = plan_libraries(chain, account, artifact).await?;
     let own = estimate(chain, account, artifact).await?;
-    Ok(libraries.into_iter().map(|(_, cost)| cost).chain(own).collect())
+    Ok(libraries
+        .into_iter()
+        .map(|(_, cost)| cost)
+        .chain(own)
+        .collect())
 }
 
 /// Declares the class and returns the transaction, or returns `None` if it is already declared.

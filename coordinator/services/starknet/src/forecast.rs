@@ -94,7 +94,11 @@ impl Forecast {
                 Descriptor::Language(_) => {}
             }
             let security = SecurityParams::standard(model.descriptor.blowup_log());
-            model.security = if model.is_joint() { security.joint() } else { security };
+            model.security = if model.is_joint() {
+                security.joint()
+            } else {
+                security
+            };
         }
         model.opening().validate().map_err(input_error)?;
         let programs = programs(&model, shape).map_err(input_error)?;
@@ -365,7 +369,8 @@ impl Forecast {
     /// Returns the number of transactions through a paymaster, or from an account that is charged
     /// by Cairo steps.
     pub fn transactions_for_any_account(&self) -> usize {
-        self.carried_transactions.unwrap_or_else(|| self.transactions())
+        self.carried_transactions
+            .unwrap_or_else(|| self.transactions())
     }
 
     /// Returns the estimated L2 gas of each call.

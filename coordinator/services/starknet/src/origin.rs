@@ -21,9 +21,10 @@ use std::path::Path;
 pub use crate::compat::origin::*;
 
 /// Verifier classes of earlier releases, whose deployed contracts are still trusted.
-const EARLIER_VERIFIERS: [Felt; 2] = [Felt::from_hex_unchecked("0x15a7ed2f9fec26111de4b31fd5dc81f7342a0338a8af7cb5652c47c19b81c48"), Felt::from_hex_unchecked(
-    "0x34b5018a302c6a246974de600a8ef2300c079ddc22bd13d2f614b5cd22f33bb",
-)];
+const EARLIER_VERIFIERS: [Felt; 2] = [
+    Felt::from_hex_unchecked("0x15a7ed2f9fec26111de4b31fd5dc81f7342a0338a8af7cb5652c47c19b81c48"),
+    Felt::from_hex_unchecked("0x34b5018a302c6a246974de600a8ef2300c079ddc22bd13d2f614b5cd22f33bb"),
+];
 /// Address of the older Universal Deployer Contract, which starkli uses.
 const LEGACY_DEPLOYER: Felt =
     Felt::from_hex_unchecked("0x41a78e741e5af2fec34b695679bc6891742439f7afb8484ecd7766661ad02bf");

@@ -71,7 +71,11 @@ pub(crate) const DEPLOY_GAS: u64 = 2_000_000;
 
 /// Returns the library classes that a class needs, which are none unless it is [`VERIFIER`]'s.
 pub fn libraries(class: Felt) -> &'static [Contract] {
-    if class == VERIFIER.class { LIBRARIES } else { &[] }
+    if class == VERIFIER.class {
+        LIBRARIES
+    } else {
+        &[]
+    }
 }
 
 /// Returns the libraries of a class that the network lacks.

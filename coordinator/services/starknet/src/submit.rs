@@ -15,7 +15,7 @@ use crate::session::Step;
 use crate::terminal::note;
 use crate::transaction::Call;
 use obelysk_protocol::chain::calls::{
-    self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls, session_calls_within,
+    self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls, session_calls_for,
     shape_of,
 };
 use obelysk_protocol::chain::{Program, parse, programs, session_with};
@@ -266,7 +266,7 @@ impl Submission {
         let proof = parse(model, proof).map_err(not_ready_error)?;
         let session = session_with(model, &proof, programs).map_err(not_ready_error)?;
         let split = |limits: Limits| -> Result<(SessionCalls, Vec<Step>), ChainError> {
-            let calls = session_calls_within(model, &proof, &session, salt, limits)
+            let calls = session_calls_for(model, &proof, &session, salt, limits)
                 .map_err(not_ready_error)?;
             let batches = calls.transactions_within(limits).map_err(not_ready_error)?;
             let steps = batches
@@ -275,7 +275,11 @@ impl Submission {
                 .collect::<Result<_, _>>()?;
             Ok((calls, steps))
         };
-        let (calls, fullest) = split(if model.is_joint() { Limits::FULL } else { Limits::any_account(MAX_TRANSACTION) })?;
+        let (calls, fullest) = split(if model.is_joint() {
+            Limits::FULL
+        } else {
+            Limits::any_account(MAX_TRANSACTION)
+        })?;
         // Check the gas limit here: a node simulates only the start of a long session, so it would
         // report this only after many fees were paid.
         if let Some((call, gas)) = calls
@@ -294,7 +298,8 @@ impl Submission {
             )));
         }
         // `MAX_CARRIED` is the transaction size that leaves room for a paymaster's overhead.
-        let steps = split(Limits::any_account(MAX_CARRIED)).map_or_else(|_| fullest.clone(), |(_, steps)| steps);
+        let steps = split(Limits::any_account(MAX_CARRIED))
+            .map_or_else(|_| fullest.clone(), |(_, steps)| steps);
         Ok(Self {
             session: calls.name(opener, salt),
             model: chain_model,
@@ -387,7 +392,11 @@ pub(crate) async fn resolve_verifier_for(
             return Ok(fall_back_to(address));
         }
     }
-    Ok(if is_deployed { contract } else { fall_back_to(newest) })
+    Ok(if is_deployed {
+        contract
+    } else {
+        fall_back_to(newest)
+    })
 }
 
 /// Returns the deployed verifiers of earlier releases, newest first, if `contract` is this

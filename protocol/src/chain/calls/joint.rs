@@ -7,9 +7,7 @@ use super::super::lists::evaluations;
 use super::super::session::{OpeningTrace, Session};
 use super::super::{Felt, Program, ReadError};
 use super::opening::QueryState;
-use super::{
-    CallError, CallPrefix, ContractCall, Limits, evaluate_call, put_list, shape_of,
-};
+use super::{CallError, CallPrefix, ContractCall, Limits, evaluate_call, put_list, shape_of};
 use crate::field::QM31;
 use crate::verifier::mode::MODE_SEQUENTIAL;
 use crate::verifier::proof::Header;

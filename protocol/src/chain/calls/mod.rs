@@ -197,14 +197,14 @@ pub fn session_calls_with_limit(
     salt: Felt,
     max_felts: usize,
 ) -> Result<SessionCalls, CallError> {
-    session_calls_within(model, proof, session, salt, Limits::any_account(max_felts))
+    session_calls_for(model, proof, session, salt, Limits::any_account(max_felts))
 }
 
 /// Like [`session_calls`], for transactions within these limits.
 ///
 /// # Errors
 /// As [`session_calls`].
-pub fn session_calls_within(
+pub fn session_calls_for(
     model: &Registered,
     proof: &Proof,
     session: &Session,
@@ -466,7 +466,8 @@ pub fn single_call(
     session: &Session,
 ) -> Result<ContractCall, CallError> {
     if model.is_joint() {
-        let reason = "a proof with joint trees cannot be verified in one call: send it as a session";
+        let reason =
+            "a proof with joint trees cannot be verified in one call: send it as a session";
         return Err(ProgramError::Shape(reason.into()).into());
     }
     if !evaluations(&session.programs).is_empty() {

@@ -31,7 +31,11 @@ struct PendingTree {
 impl PendingTree {
     /// Returns the number of rows of each oracle of a joint tree, and nothing for other trees.
     fn part_rows(&self) -> &[usize] {
-        if self.tree.is_joint { &self.tree.rows } else { &[] }
+        if self.tree.is_joint {
+            &self.tree.rows
+        } else {
+            &[]
+        }
     }
 
     /// Returns the coefficient of each symbol of a leaf. Row `i` of oracle `o` has the coefficient
@@ -41,7 +45,8 @@ impl PendingTree {
         let mut first = 0;
         for ((theta, beta), &rows) in self.oracle_challenges.iter().zip(&self.tree.rows) {
             let own = coefficients.iter_mut().skip(first).take(rows);
-            own.zip(eq_vector(beta)).for_each(|(sum, e)| *sum += *theta * e);
+            own.zip(eq_vector(beta))
+                .for_each(|(sum, e)| *sum += *theta * e);
             if self.tree.is_joint {
                 first += rows;
             }
@@ -173,7 +178,11 @@ impl<'a> QueryState<'a> {
             let part_rows = tree.part_rows();
             put_u32s(
                 &[
-                    if part_rows.is_empty() { tree.tree.width() } else { 0 },
+                    if part_rows.is_empty() {
+                        tree.tree.width()
+                    } else {
+                        0
+                    },
                     tree.oracle_challenges.len(),
                     std::mem::take(&mut opened_count),
                 ],
@@ -210,7 +219,8 @@ impl<'a> QueryState<'a> {
             let next = self.next_felts()?;
             let capacity = felts.saturating_sub(chunk.data.len());
             if next.len() > capacity {
-                let longest = |tree: &SplittableTree<'_>, opened| tree.longest_run(opened, capacity);
+                let longest =
+                    |tree: &SplittableTree<'_>, opened| tree.longest_run(opened, capacity);
                 chunk.run_length = self.take_run(longest, &mut chunk.data)?;
                 if chunk.run_length > 0 || chunk.completed_trees > 0 {
                     break;

@@ -27,7 +27,9 @@ const DESCRIPTOR_TAG_V3: &[u8] = b"obelysk descriptor 3.2.2";
 /// joint trees.
 #[must_use]
 pub fn takes_second_encoding(model: &Registered, programs: &[Program]) -> bool {
-    model.is_joint() || model.descriptor.int16().is_some() || programs.iter().flat_map(lists).any(|list| list.apart)
+    model.is_joint()
+        || model.descriptor.int16().is_some()
+        || programs.iter().flat_map(lists).any(|list| list.apart)
 }
 
 /// Encodes text as a Cairo short string.

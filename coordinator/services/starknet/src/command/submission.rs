@@ -153,8 +153,10 @@ async fn redirect(
     submission: Submission,
     home: &Path,
 ) -> Result<(SubmitArgs, Submission), ChainError> {
-    let has_journal = |contract| session_journal(chain, contract, account, &submission, home).exists();
-    let contract = resolve_verifier_for(chain, args.contract, &submission.model, has_journal).await?;
+    let has_journal =
+        |contract| session_journal(chain, contract, account, &submission, home).exists();
+    let contract =
+        resolve_verifier_for(chain, args.contract, &submission.model, has_journal).await?;
     let args = SubmitArgs {
         contract,
         ..args.clone()
@@ -189,7 +191,11 @@ async fn choose_packing<'a>(
             && !began(chain, account, &submission.steps, journal)
             && account.paymaster().is_none()
             && !chain.is_charged_by_steps(account.address()).await?);
-    Ok(if is_fullest { &submission.fullest } else { &submission.steps })
+    Ok(if is_fullest {
+        &submission.fullest
+    } else {
+        &submission.steps
+    })
 }
 
 async fn register_and_deliver_inner(
@@ -274,8 +280,8 @@ async fn submit_inner(
             ));
         }
         (_, true, false) => {
- return register_and_deliver_inner(args, &chain, &account, &submission, home).await;
-}
+            return register_and_deliver_inner(args, &chain, &account, &submission, home).await;
+        }
         _ => {}
     }
     deliver(args, &chain, &abi, &account, &submission, home).await

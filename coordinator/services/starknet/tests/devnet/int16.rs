@@ -17,7 +17,7 @@ use std::path::Path;
 /// folder.
 const TAMPERED_FELTS: usize = 8;
 
-fn calls_to(submission: &Submission, entry: &str) -> Vec<Call> {
+pub fn calls_to(submission: &Submission, entry: &str) -> Vec<Call> {
     let selector = Call::new(Felt::ZERO, entry, Vec::new())
         .expect("ASCII")
         .selector;
@@ -30,7 +30,7 @@ fn calls_to(submission: &Submission, entry: &str) -> Vec<Call> {
         .collect()
 }
 
-fn single_step(calls: &[Call]) -> [Step; 1] {
+pub fn single_step(calls: &[Call]) -> [Step; 1] {
     [Step {
         label: "calls".to_owned(),
         calls: calls.to_vec(),
@@ -38,7 +38,7 @@ fn single_step(calls: &[Call]) -> [Step; 1] {
 }
 
 /// Returns the calldata range of a list whose length prefix is at `index`.
-fn list_range(call: &Call, index: usize) -> Range<usize> {
+pub fn list_range(call: &Call, index: usize) -> Range<usize> {
     index + 1
         ..index
             + 1
@@ -51,13 +51,13 @@ fn program_range(call: &Call) -> Range<usize> {
     list_range(call, list_range(call, 1).end + 4)
 }
 
-fn tampered_call(call: &Call, index: usize) -> Call {
+pub fn tampered_call(call: &Call, index: usize) -> Call {
     let mut call = call.clone();
     call.data[index] += Felt::ONE;
     call
 }
 
-async fn assert_rejected(verifier: &VerifierFixture, calls: &[Call], expected_reason: &str) {
+pub async fn assert_rejected(verifier: &VerifierFixture, calls: &[Call], expected_reason: &str) {
     let result = estimate(
         verifier.node.chain(),
         &verifier.account,

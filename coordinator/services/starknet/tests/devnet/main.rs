@@ -6,6 +6,7 @@ mod commands;
 mod crashes;
 mod fixture;
 mod int16;
+mod joint;
 mod origin;
 mod paymaster;
 mod prices;

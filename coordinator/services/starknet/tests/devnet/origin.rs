@@ -27,9 +27,9 @@ const OTHER_DEPLOYER: Felt =
 const IMPOSTOR_ARTIFACT: &str = "coordinator/services/pool/tests/contract/artifacts/actor";
 
 #[derive(Parser)]
-struct Submit {
+pub struct Submit {
     #[command(flatten)]
-    args: SubmitArgs,
+    pub args: SubmitArgs,
 }
 
 fn repository_path(path: &str) -> PathBuf {
@@ -128,17 +128,26 @@ fn release_classes_cannot_replace_themselves() {
     for contract in CONTRACTS.iter().chain(LIBRARIES) {
         let stem = format!("protocol/cairo/artifacts/{}", contract.stem);
         assert!(!uses_syscall(&stem, "ReplaceClass"), "{stem}");
-        assert_eq!(uses_syscall(&stem, "LibraryCall"), *contract == VERIFIER, "{stem}");
+        assert_eq!(
+            uses_syscall(&stem, "LibraryCall"),
+            *contract == VERIFIER,
+            "{stem}"
+        );
     }
     // The verifier's code contains its libraries' class hashes, and it has no constructor that
     // could be given others.
-    let casm = std::fs::read_to_string(repository_path("protocol/cairo/artifacts/obelysk.casm.json"));
+    let casm = std::fs::read_to_string(repository_path(
+        "protocol/cairo/artifacts/obelysk.casm.json",
+    ));
     let casm: serde_json::Value = serde_json::from_str(&casm.expect("reads")).expect("JSON");
     let bytecode = casm["bytecode"].as_array().expect("a list");
     for library in LIBRARIES {
         assert!(bytecode.contains(&format!("{:#x}", library.class).into()));
     }
-    assert_eq!(casm["entry_points_by_type"]["CONSTRUCTOR"], serde_json::json!([]));
+    assert_eq!(
+        casm["entry_points_by_type"]["CONSTRUCTOR"],
+        serde_json::json!([])
+    );
 }
 
 #[tokio::test]

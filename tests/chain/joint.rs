@@ -1,0 +1,218 @@
+//! Tests the sessions of proofs with joint trees: they agree with the verifier in every mode, their
+//! calldata round-trips, and their plan is exact and keeps within the limits of a transaction.
+
+use crate::forecast::check_forecast;
+use crate::programs::{greedy_shape, weightless_registration};
+use crate::proofs::TestProver;
+use crate::wide_toys::input;
+use obelysk_model::preset::named;
+use obelysk_model::random_model::{RandomModel, Shape};
+use obelysk_model::source::WeightSource as _;
+use obelysk_model::toy::{Int16Toy, int16};
+use obelysk_protocol::chain::calls::{
+    Limits, MAX_CARRIED, invoke_felts, session_calls_for, shape_of, single_call,
+};
+use obelysk_protocol::chain::joint::{JointLayout, Plan, Work};
+use obelysk_protocol::chain::lists::evaluations;
+use obelysk_protocol::chain::{Felt, parse, session};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
+use obelysk_protocol::transcript::Poseidon252;
+use obelysk_protocol::verifier::aggregate::verify_registered;
+use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::size::choose_row_log;
+use obelysk_starknet::abi::Abi;
+use obelysk_starknet::forecast::Forecast;
+use obelysk_starknet::submit::ChainModel;
+use std::path::{Path, PathBuf};
+
+/// The golden proofs, by mode.
+const PROOFS: [(Mode, &str); 2] = [
+    (Mode::Aggregated, "proof.obk"),
+    (Mode::Sequential, "proof-mode-0.obk"),
+];
+
+fn golden_path(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("chain/joint")
+        .join(file)
+}
+
+/// Returns the golden registration and the bytes of one of its proofs.
+pub fn golden(file: &str) -> (Registered, Vec<u8>) {
+    let read = |file| std::fs::read(golden_path(file)).unwrap();
+    let model = Registered::read(&read("registered.obr")).unwrap();
+    (model, read(file))
+}
+
+#[test]
+#[ignore = "writes golden files, which must never be regenerated"]
+fn write_joint_proofs() {
+    let mut model = int16(&Int16Toy {
+        seed: 9,
+        positions: 64,
+        ..Int16Toy::default()
+    });
+    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        panic!("expected an int16 decoder")
+    };
+    descriptor.row_log = 14;
+    let sections = Sections::default().with_one_witness();
+    model.descriptor.set_sections(&sections).unwrap();
+    // The inputs differ, so that the proofs are of different claims.
+    let inputs = [9, 10].map(|seed| input(&model, &[(30, 10)], seed));
+    let prover = TestProver::<Poseidon252>::new(model, SecurityParams::standard(2).joint());
+    std::fs::create_dir(golden_path("")).unwrap();
+    for ((mode, file), input) in PROOFS.into_iter().zip(&inputs) {
+        let (model, proof) = prover.prove(input, mode);
+        std::fs::write(golden_path("registered.obr"), model.write()).unwrap();
+        std::fs::write(golden_path(file), proof.write()).unwrap();
+    }
+}
+
+#[test]
+fn sessions_agree_with_the_verifier() {
+    for (mode, file) in PROOFS {
+        let (model, bytes) = golden(file);
+        let proof = parse(&model, &bytes).unwrap();
+        assert_eq!(proof.header.mode, mode as u8);
+        let trace = session(&model, &proof).unwrap();
+        assert_eq!(
+            trace.digest,
+            verify_registered(&model, &bytes).unwrap().digest
+        );
+        let opening = &trace.openings[0];
+        let layout = JointLayout::new(model.opening(), &trace.programs);
+        let decoded = layout.read_opening(&opening.shape.positions, &opening.data);
+        assert!(decoded.ok() == proof.opening);
+        // The proofs have parts that are packed and parts that are hashed.
+        let h = model.opening().h as usize;
+        let value_rows = || trace.programs.iter().map(|p| p.oracle_rows(h).2);
+        assert!(value_rows().any(|rows| rows > MAX_PACKED_ROWS));
+        assert!(value_rows().any(|rows| rows <= MAX_PACKED_ROWS));
+        assert!(check_forecast(&model, &proof), "a tree is split");
+        let error = single_call(&model, &proof, &trace).unwrap_err();
+        assert!(error.to_string().contains("session"));
+    }
+}
+
+#[test]
+fn plans_cover_everything_once_within_any_limits() {
+    let (model, bytes) = golden("proof.obk");
+    let proof = parse(&model, &bytes).unwrap();
+    let trace = session(&model, &proof).unwrap();
+    let lists = evaluations(&trace.programs);
+    assert!(!lists.is_empty());
+    let opening = &trace.openings[0];
+    let shape = shape_of(&proof.header);
+    let narrow = [1_900, 2_700, MAX_CARRIED].map(Limits::any_account);
+    for limits in narrow.into_iter().chain([Limits::FULL]) {
+        let positions = &opening.shape.positions;
+        let plan = Plan::new(&model, &shape, &trace.programs, positions, limits).unwrap();
+        let calls = session_calls_for(&model, &proof, &trace, Felt::ONE, limits).unwrap();
+        let mut evaluated = Vec::new();
+        let mut verified = Vec::new();
+        let mut trees = 0;
+        for (planned, call) in plan.calls.iter().zip(&calls.calls) {
+            assert_eq!(planned.felts, call.calldata.len(), "{}", call.label);
+            match &planned.work {
+                Work::Evaluate(list) => {
+                    let mut readers = lists[*list].places.iter();
+                    assert!(readers.all(|site| !verified.contains(&site.segment)));
+                    evaluated.push(*list);
+                }
+                Work::Segments(indices) => verified.extend(indices.iter().copied()),
+                Work::Trees { steps, .. } => trees += steps,
+                _ => {}
+            }
+        }
+        evaluated.sort_unstable();
+        verified.sort_unstable();
+        assert!(evaluated.into_iter().eq(0..lists.len()));
+        assert!(verified.into_iter().eq(0..trace.programs.len()));
+        assert_eq!(trees, opening.data.trees.len());
+        for transaction in calls.transactions_within(limits).unwrap() {
+            assert!(invoke_felts(transaction) <= limits.felts());
+        }
+    }
+}
+
+#[test]
+fn earlier_contract_class_is_refused_for_joint_trees_only() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let class = std::fs::read(root.join("../protocol/cairo/artifacts/obelysk.sierra.json"));
+    let class: serde_json::Value = serde_json::from_slice(&class.unwrap()).unwrap();
+    let text = class["abi"].to_string();
+    let current = Abi::parse(&text).unwrap();
+    let earlier = Abi::parse(&text.replace("\"joint_", "\"other_")).unwrap();
+    let [joint, separate] = [golden("proof.obk"), crate::int16::golden()]
+        .map(|(model, proof)| ChainModel::new(&model, &proof).unwrap());
+    joint.check_supported_by(&current, Felt::ONE).unwrap();
+    separate.check_supported_by(&earlier, Felt::ONE).unwrap();
+    let error = joint.check_supported_by(&earlier, Felt::ONE).unwrap_err();
+    let message = error.to_string();
+    assert!(message.contains("chain publish") && message.contains("--trees separate"));
+}
+
+#[test]
+#[ignore = "scratch"]
+fn scratch_forecast() {
+    let mut descriptor = match std::env::var("OBR") {
+        Ok(path) => {
+            Registered::read(&std::fs::read(path).unwrap())
+                .unwrap()
+                .descriptor
+        }
+        Err(_) => {
+            let shape = Shape::from(&named("smollm2").unwrap());
+            let mut d = RandomModel::int16(&shape, 1).descriptor().clone();
+            d.set_sections(&Sections::default().with_one_witness())
+                .unwrap();
+            d
+        }
+    };
+    println!("chosen {:?}", choose_row_log(&descriptor, 30));
+    for h in std::env::var("HS").unwrap().split(',') {
+        let Descriptor::Language(d) = &mut descriptor else {
+            panic!()
+        };
+        d.row_log = h.parse().unwrap();
+        let mut model = weightless_registration(descriptor.clone());
+        model.tables = Some([1; 32]);
+        model.security = SecurityParams::standard(2).joint();
+        let shape = greedy_shape(&[(39, 25)]);
+        let f = Forecast::new(&model, &shape).unwrap();
+        println!(
+            "h {h}: {} tx, {} any, {} felts, {} gas {:?}",
+            f.transactions(),
+            f.transactions_for_any_account(),
+            f.felts(),
+            f.l2_gas(),
+            f.parts
+        );
+        for (c, g) in f.calls.iter().zip(f.call_gas()) {
+            println!("   {} {} {}M", c.0, c.1, g / 1_000_000);
+        }
+        let programs = obelysk_protocol::chain::programs(&model, &shape).unwrap();
+        let mut last: Vec<Felt> = Vec::new();
+        for p in &programs {
+            let w = p.write().unwrap();
+            let same = w.iter().filter(|x| last.contains(x)).count();
+            println!(
+                "  p {} words {} coefs {} data {} same {same} rows {:?} claims {} gas {}M tiles {} cols {} tree {}",
+                w.len(),
+                w[0],
+                w[1],
+                w[2],
+                p.oracle_rows(h.parse().unwrap()),
+                obelysk_protocol::chain::cost::data_felts(p, h.parse().unwrap()),
+                obelysk_protocol::chain::cost::segment_gas(p, h.parse().unwrap()) / 1_000_000,
+                p.sizes.table_tiles,
+                p.columns(),
+                p.sizes.tree_log
+            );
+            last = w;
+        }
+    }
+}
