@@ -2,12 +2,8 @@
 //! calldata round-trips, and their plan is exact and keeps within the limits of a transaction.
 
 use crate::forecast::check_forecast;
-use crate::programs::{greedy_shape, weightless_registration};
 use crate::proofs::TestProver;
 use crate::wide_toys::input;
-use obelysk_model::preset::named;
-use obelysk_model::random_model::{RandomModel, Shape};
-use obelysk_model::source::WeightSource as _;
 use obelysk_model::toy::{Int16Toy, int16};
 use obelysk_protocol::chain::calls::{
     Limits, MAX_CARRIED, invoke_felts, session_calls_for, shape_of, single_call,
@@ -21,9 +17,7 @@ use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_protocol::verifier::size::choose_row_log;
 use obelysk_starknet::abi::Abi;
-use obelysk_starknet::forecast::Forecast;
 use obelysk_starknet::submit::ChainModel;
 use std::path::{Path, PathBuf};
 
@@ -153,66 +147,4 @@ fn earlier_contract_class_is_refused_for_joint_trees_only() {
     let error = joint.check_supported_by(&earlier, Felt::ONE).unwrap_err();
     let message = error.to_string();
     assert!(message.contains("chain publish") && message.contains("--trees separate"));
-}
-
-#[test]
-#[ignore = "scratch"]
-fn scratch_forecast() {
-    let mut descriptor = match std::env::var("OBR") {
-        Ok(path) => {
-            Registered::read(&std::fs::read(path).unwrap())
-                .unwrap()
-                .descriptor
-        }
-        Err(_) => {
-            let shape = Shape::from(&named("smollm2").unwrap());
-            let mut d = RandomModel::int16(&shape, 1).descriptor().clone();
-            d.set_sections(&Sections::default().with_one_witness())
-                .unwrap();
-            d
-        }
-    };
-    println!("chosen {:?}", choose_row_log(&descriptor, 30));
-    for h in std::env::var("HS").unwrap().split(',') {
-        let Descriptor::Language(d) = &mut descriptor else {
-            panic!()
-        };
-        d.row_log = h.parse().unwrap();
-        let mut model = weightless_registration(descriptor.clone());
-        model.tables = Some([1; 32]);
-        model.security = SecurityParams::standard(2).joint();
-        let shape = greedy_shape(&[(39, 25)]);
-        let f = Forecast::new(&model, &shape).unwrap();
-        println!(
-            "h {h}: {} tx, {} any, {} felts, {} gas {:?}",
-            f.transactions(),
-            f.transactions_for_any_account(),
-            f.felts(),
-            f.l2_gas(),
-            f.parts
-        );
-        for (c, g) in f.calls.iter().zip(f.call_gas()) {
-            println!("   {} {} {}M", c.0, c.1, g / 1_000_000);
-        }
-        let programs = obelysk_protocol::chain::programs(&model, &shape).unwrap();
-        let mut last: Vec<Felt> = Vec::new();
-        for p in &programs {
-            let w = p.write().unwrap();
-            let same = w.iter().filter(|x| last.contains(x)).count();
-            println!(
-                "  p {} words {} coefs {} data {} same {same} rows {:?} claims {} gas {}M tiles {} cols {} tree {}",
-                w.len(),
-                w[0],
-                w[1],
-                w[2],
-                p.oracle_rows(h.parse().unwrap()),
-                obelysk_protocol::chain::cost::data_felts(p, h.parse().unwrap()),
-                obelysk_protocol::chain::cost::segment_gas(p, h.parse().unwrap()) / 1_000_000,
-                p.sizes.table_tiles,
-                p.columns(),
-                p.sizes.tree_log
-            );
-            last = w;
-        }
-    }
 }

@@ -41,7 +41,7 @@ const LIST_FELT_GAS: u64 = 42_000;
 /// Fixed gas for each point at which a list is evaluated.
 const POINT_GAS: u64 = 1_000_000;
 /// Gas per slot of a row, for evaluating an oracle's kernel.
-const SLOT_GAS: u64 = 40_000;
+const SLOT_GAS: u64 = 25_000;
 /// Gas per slot that pads the last row of an oracle.
 const PADDING_SLOT_GAS: u64 = 14_000;
 /// Gas per row of a tree's oracles, for its coefficient.
@@ -196,12 +196,12 @@ pub(super) const fn list_gas(felts: usize) -> u64 {
 }
 
 /// Estimates the gas of a call with `felts` felts of calldata, for any entry point except
-/// `segment`. For `evaluate` this excludes the cost of the points.
+/// `segment`. This excludes the points of `evaluate` and the segments of `joint_segments`.
 #[must_use]
 pub fn felts_gas(entry: &str, felts: usize) -> u64 {
     let rate = match entry {
         "open_trees" => TREE_FELT_GAS,
-        "evaluate" => HASHED_FELT_GAS,
+        "evaluate" | "joint_segments" => HASHED_FELT_GAS,
         _ => JOIN_FELT_GAS,
     };
     felts as u64 * rate

@@ -29,7 +29,7 @@ pub const VERIFIER: Contract = Contract::new(
     "verifier",
     "obelysk",
     "0x575bd0d245ec1a8f4ccd6be7c4b78c9e48224f06451a9713b2df5df8d67f979",
-    2_000_000_000,
+    1_750_000_000,
 );
 /// The library classes that [`VERIFIER`] runs. Their class hashes are constants of its code, so its
 /// own class hash covers them. They are declared, but never deployed.
@@ -37,12 +37,12 @@ pub const LIBRARIES: &[Contract] = &[
     Contract::library(
         "segments",
         "0x68d592433afc8d148461141da86ade2d42541b5b85576f99a970a2bb6d7c7d0",
-        4_000_000_000,
+        3_450_000_000,
     ),
     Contract::library(
         "openings",
         "0x6fc0586c80675aed0c80cb2b57537b3002ef91e8c80a1b1fdb946fdbc7115ca",
-        2_000_000_000,
+        1_930_000_000,
     ),
 ];
 /// The contract that `chain record` calls to timestamp files.

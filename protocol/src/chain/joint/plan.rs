@@ -2,7 +2,8 @@
 //! session have the same calls.
 //!
 //! Each transaction first takes the lists and segments that fit its limits on felts and gas, and is
-//! then filled with the next positions of the Merkle trees.
+//! then filled with the next positions of the Merkle trees. A fold layer cannot be divided, so the
+//! segments with the least calldata are saved for the transactions that need room for one.
 
 use super::super::calldata::TreeShape;
 use super::super::calls::{CALL_FELTS, INVOKE_FELTS, Limits};
@@ -96,13 +97,14 @@ impl Load {
 }
 
 /// A list or a segment that is still to be sent.
+#[derive(Clone, Copy)]
 enum Pending {
     List(usize),
     Segment(usize),
 }
 
 /// The position of an opening's query phase.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
     /// Number of oracle trees and fold layers that are complete.
     step: usize,
@@ -110,6 +112,7 @@ struct Cursor {
     opened: usize,
 }
 
+#[derive(Clone)]
 struct Planner<'a> {
     layout: JointLayout,
     positions: &'a [usize],
@@ -165,13 +168,13 @@ impl Plan {
         for (index, program) in programs.iter().enumerate() {
             planner.add_pending(index, program)?;
         }
+        planner.defer_first_segment();
         planner.next_transaction();
         planner.push_fixed(Work::Open, "open", "open the session", statement + 2);
         let opening = prefix + opening_felts(&planner.layout, programs);
         planner.push_fixed(Work::Opening, "joint_opening", "the opening", opening);
         loop {
-            planner.fill_with_segments();
-            planner.fill_with_trees();
+            planner.fill_transaction();
             if planner.pending.is_empty() && planner.cursor.step == planner.step_count() {
                 break;
             }
@@ -202,6 +205,39 @@ impl Planner<'_> {
         });
         self.pending.push(Pending::Segment(index));
         Ok(())
+    }
+
+    /// Moves the embedding to the end of the queue, beside the head. Both have less calldata than a
+    /// layer.
+    fn defer_first_segment(&mut self) {
+        self.pending
+            .sort_by_key(|item| matches!(item, Pending::Segment(0)));
+    }
+
+    /// Fills the current transaction in the order of the queue, unless that leaves no room for the
+    /// next fold layer and starting with the last segment does.
+    fn fill_transaction(&mut self) {
+        let mut alternative = self.clone();
+        let before = self.cursor;
+        self.fill_with_segments();
+        self.fill_with_trees();
+        let is_folding = (self.layout.trees.len()..self.step_count()).contains(&before.step);
+        if self.cursor != before || !is_folding {
+            return;
+        }
+        // A segment may only be moved ahead of lists that it does not read.
+        let Some(Pending::Segment(last)) = alternative.pending.pop() else {
+            return;
+        };
+        if alternative.awaits_list(last) {
+            return;
+        }
+        alternative.pending.insert(0, Pending::Segment(last));
+        alternative.fill_with_segments();
+        alternative.fill_with_trees();
+        if alternative.cursor != before {
+            *self = alternative;
+        }
     }
 
     fn next_transaction(&mut self) {
@@ -283,7 +319,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether a segment reads a list that has been put back into the queue.
+    /// Returns whether a segment reads a list that is in the queue.
     fn awaits_list(&self, segment: usize) -> bool {
         self.pending.iter().any(|item| match *item {
             Pending::List(list) => {

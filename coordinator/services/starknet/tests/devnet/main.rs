@@ -15,6 +15,7 @@ mod proxy;
 mod recompile;
 mod rejections;
 mod sessions;
+mod single_call;
 mod split_trees;
 mod submit;
 mod verdicts;
