@@ -150,7 +150,7 @@ pub struct Pieces<'a> {
     pub opens: &'a [&'a [u8]],
 }
 
-/// Loads one segment's contribution to a joint step, given the segment's index.
+/// Loads one segment's commit, or its contribution to a joint step, given the segment's index.
 pub type LoadPart<'a> = dyn Fn(usize) -> Result<std::sync::Arc<Vec<u8>>, CheckError> + 'a;
 
 /// The outcome of [`Checker::join`].
@@ -269,6 +269,22 @@ pub trait Checker: Send + Sync + 'static {
     /// [`CheckError`] when the accepted commits do not fit the specification.
     fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError>;
 
+    /// Like [`Checker::challenge`], but loads the `count` commits on demand, so that a checker
+    /// needs only one in memory at a time. The default implementation loads all of them.
+    ///
+    /// # Errors
+    /// As [`Checker::challenge`], and those of `load`.
+    fn challenge_streamed(
+        &self,
+        spec: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
+    ) -> Result<Vec<u8>, CheckError> {
+        let commits = (0..count).map(load).collect::<Result<Vec<_>, _>>()?;
+        let commits: Vec<&[u8]> = commits.iter().map(|commit| commit.as_slice()).collect();
+        self.challenge(spec, &commits)
+    }
+
     /// Stitches the final proof and verifies it as a whole.
     ///
     /// # Errors
@@ -328,6 +344,31 @@ pub trait Checker: Send + Sync + 'static {
         load: &LoadPart<'_>,
     ) -> Result<JoinOutcome, CheckError> {
         self.join_streamed(spec, pieces, step, parts.len(), load)
+    }
+
+    /// Like [`Checker::join_named`], but `pieces` has no commits: `load_commit` loads those that
+    /// the checker needs. The default implementation loads all of them.
+    ///
+    /// # Errors
+    /// As [`Checker::join_named`], and those of `load_commit`.
+    fn join_loading_commits(
+        &self,
+        spec: &[u8],
+        pieces: Pieces<'_>,
+        step: &[u8],
+        parts: &[BlobRef],
+        load: &LoadPart<'_>,
+        load_commit: &LoadPart<'_>,
+    ) -> Result<JoinOutcome, CheckError> {
+        let commits = (0..pieces.proves.len())
+            .map(load_commit)
+            .collect::<Result<Vec<_>, _>>()?;
+        let commits: Vec<&[u8]> = commits.iter().map(|commit| commit.as_slice()).collect();
+        let pieces = Pieces {
+            commits: &commits,
+            ..pieces
+        };
+        self.join_named(spec, pieces, step, parts, load)
     }
 
     /// Returns whether [`Checker::check`] ignores the hidden state before the segment for this kind

@@ -113,6 +113,15 @@ impl Checker for SuiteChecker {
         self.checker_for(spec).challenge(spec, commits)
     }
 
+    fn challenge_streamed(
+        &self,
+        spec: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
+    ) -> Result<Vec<u8>, CheckError> {
+        self.checker_for(spec).challenge_streamed(spec, count, load)
+    }
+
     fn finish(&self, spec: &[u8], results: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
         self.checker_for(spec).finish(spec, results)
     }
@@ -150,6 +159,19 @@ impl Checker for SuiteChecker {
     ) -> Result<JoinOutcome, CheckError> {
         self.checker_for(spec)
             .join_named(spec, results, step, parts, load)
+    }
+
+    fn join_loading_commits(
+        &self,
+        spec: &[u8],
+        results: Pieces<'_>,
+        step: &[u8],
+        parts: &[BlobRef],
+        load: &LoadPart<'_>,
+        load_commit: &LoadPart<'_>,
+    ) -> Result<JoinOutcome, CheckError> {
+        self.checker_for(spec)
+            .join_loading_commits(spec, results, step, parts, load, load_commit)
     }
 
     fn ignores_state_before(&self, kind: WorkKind) -> bool {

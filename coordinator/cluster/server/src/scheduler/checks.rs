@@ -27,6 +27,9 @@ const CHECK_MEMORY_FACTOR: u64 = 2;
 /// (the linear combination of committed rows that is opened), which is also multiplied with a
 /// kernel (a claim's public vector), or encoded.
 const JOINT_MEMORY_FACTOR: u64 = 5;
+/// Deriving the challenge needs this multiple of the largest commit's size. With joint trees, it
+/// encodes the commits one at a time and builds one Merkle tree over them.
+const CHALLENGE_MEMORY_FACTOR: u64 = 48;
 /// Summing shares needs this multiple of one share's size, mostly for the codeword of the sum and
 /// its tree.
 const SUM_MEMORY_FACTOR: u64 = 12;
@@ -196,12 +199,15 @@ impl Scheduler {
         self.spawn_check(
             job,
             "challenge",
-            total_bytes(commits.iter()),
+            largest_bytes(commits.iter()).saturating_mul(CHALLENGE_MEMORY_FACTOR),
             move |store, checker| {
-                let blobs = load_blobs(store, commits.iter())?;
-                let commit_bytes: Vec<&[u8]> = blobs.iter().map(|blob| blob.as_slice()).collect();
                 let spec = load_blob(store, spec)?;
-                let extra = match checker.challenge(&spec, &commit_bytes) {
+                let loader = SegmentLoader::new(store);
+                let challenge = checker.challenge_streamed(&spec, commits.len(), &|segment| {
+                    loader.load(&commits, segment)
+                });
+                loader.finish()?;
+                let extra = match challenge {
                     Ok(bytes) => store_durably(store, job, bytes)?,
                     Err(error) => {
                         return Ok(Input::ChallengeDerived {
@@ -239,12 +245,7 @@ impl Scheduler {
         joint: Option<(BlobRef, Vec<BlobRef>)>,
     ) {
         let (commits, challenge, proves, opens) = pieces;
-        let largest_part = joint
-            .iter()
-            .flat_map(|(_, parts)| parts)
-            .map(|part| part.length)
-            .max()
-            .unwrap_or(0);
+        let largest_part = largest_bytes(joint.iter().flat_map(|(_, parts)| parts));
         let stitch_bytes =
             total_bytes(proves.iter().chain(&opens)).saturating_mul(STITCH_MEMORY_FACTOR);
         let memory_bytes =
@@ -255,16 +256,15 @@ impl Scheduler {
             memory_bytes,
             move |store, checker| {
                 let blobs = [
-                    load_blobs(store, commits.iter())?,
                     load_blobs(store, proves.iter())?,
                     load_blobs(store, opens.iter())?,
                 ];
-                let [commits, proves, opens] = blobs
+                let [proves, opens] = blobs
                     .each_ref()
                     .map(|list| list.iter().map(|blob| blob.as_slice()).collect::<Vec<_>>());
                 let challenge = load_blob(store, challenge)?;
                 let pieces = Pieces {
-                    commits: &commits,
+                    commits: &[],
                     challenge: &challenge,
                     proves: &proves,
                     opens: &opens,
@@ -272,25 +272,16 @@ impl Scheduler {
                 let previous_step = joint.as_ref().map(|(step, _)| *step);
                 let (step, parts) = joint.map_or((BlobRef::of(&[]), Vec::new()), |joint| joint);
                 let step = load_blob(store, step)?;
-                // A part that cannot be loaded is recomputed. Unlike a checker error, it must not
-                // fail the job.
-                let load_failure = Cell::new(None);
-                let load_part = |segment: usize| {
-                    let part = parts.get(segment).ok_or_else(|| {
-                        CheckError::Pieces(format!("there is no segment {segment}"))
-                    })?;
-                    load_blob(store, *part).map_err(|failure| {
-                        load_failure.set(Some(failure));
-                        CheckError::Pieces(format!(
-                            "the part of segment {segment} cannot be loaded"
-                        ))
-                    })
-                };
-                let join_outcome =
-                    checker.join_named(&load_blob(store, spec)?, pieces, &step, &parts, &load_part);
-                if let Some(failure) = load_failure.take() {
-                    return Err(failure);
-                }
+                let loader = SegmentLoader::new(store);
+                let join_outcome = checker.join_loading_commits(
+                    &load_blob(store, spec)?,
+                    pieces,
+                    &step,
+                    &parts,
+                    &|segment| loader.load(&parts, segment),
+                    &|segment| loader.load(&commits, segment),
+                );
+                loader.finish()?;
                 Ok(match join_outcome {
                     Ok(JoinOutcome::Proof(bytes)) => Input::Finished {
                         job,
@@ -509,6 +500,41 @@ fn load_blobs<'a>(
 
 fn total_bytes<'a>(blobs: impl Iterator<Item = &'a BlobRef>) -> u64 {
     blobs.map(|blob| blob.length).fold(0, u64::saturating_add)
+}
+
+fn largest_bytes<'a>(blobs: impl Iterator<Item = &'a BlobRef>) -> u64 {
+    blobs.map(|blob| blob.length).max().unwrap_or(0)
+}
+
+/// Loads segments' results when a checker asks for them. It remembers a failure to load one,
+/// because that result is then recomputed. Unlike a checker's error, it must not fail the job.
+struct SegmentLoader<'a> {
+    store: &'a Store,
+    failure: Cell<Option<CheckFailure>>,
+}
+
+impl<'a> SegmentLoader<'a> {
+    const fn new(store: &'a Store) -> Self {
+        Self {
+            store,
+            failure: Cell::new(None),
+        }
+    }
+
+    fn load(&self, results: &[BlobRef], segment: usize) -> Result<Arc<Vec<u8>>, CheckError> {
+        let result = results
+            .get(segment)
+            .ok_or_else(|| CheckError::Pieces(format!("there is no segment {segment}")))?;
+        load_blob(self.store, *result).map_err(|failure| {
+            self.failure.set(Some(failure));
+            CheckError::Pieces(format!("a result of segment {segment} cannot be loaded"))
+        })
+    }
+
+    /// Fails if any result could not be loaded.
+    fn finish(self) -> Result<(), CheckFailure> {
+        self.failure.into_inner().map_or(Ok(()), Err)
+    }
 }
 
 /// Stores bytes that a new leader would recompute. They stay in memory, without waiting for the
