@@ -15,6 +15,7 @@ pub mod device;
 mod heartbeat;
 mod joint;
 pub mod joint_bytes;
+pub mod joint_trees;
 pub mod metrics;
 pub mod model_cache;
 pub mod preempt;

@@ -6,7 +6,8 @@
 //! files), the manifest must match the digest by which it was requested, the registration must have
 //! the expected model id, and the weights must match the registered root. The committed weights
 //! (the data from which the weights' Merkle commitment is opened) are computed locally instead of
-//! being downloaded, which performs that last check. A segment is complete once they exist.
+//! being downloaded, which performs that last check. A segment is complete once they exist. With
+//! joint trees, the weights must match the segment's registered digest, and a marker records that.
 
 mod files;
 mod placement;
@@ -426,16 +427,14 @@ impl ModelCache {
         let blob = file.blob;
         let codewords = self.codewords;
         let committed = cached_model.committed_file(segment, codewords);
-        // A segment with hidden weights also has a key file.
-        if let Some(key) = cached_model.manifest.key(segment) {
-            self.make_room(key.blob.length, key.blob)?;
-            self.download_file(
-                connection,
-                &cached_model.folder.path.join(&key.name),
-                key.blob,
-                &|_| true,
-            )
-            .await?;
+        for companion in cached_model.manifest.companions(segment) {
+            let path = cached_model.folder.path.join(&companion.name);
+            if !file_matches(&path, companion.blob).await {
+                let _ = std::fs::remove_file(&path);
+                self.make_room(companion.blob.length, companion.blob)?;
+                self.download_file(connection, &path, companion.blob, &|_| progress(1))
+                    .await?;
+            }
         }
         if !file_matches(&target, blob).await {
             // Remove damaged weights, and any commitment that was computed from them.
@@ -520,7 +519,7 @@ impl ModelCache {
             .filter_map(|file| Some((file.blob.length, file.segment()?)));
         let largest_segment_bytes = segments
             .map(|(weights, segment)| {
-                weights.saturating_add(cached_model.committed_file(segment, codewords).bytes)
+                weights.saturating_add(cached_model.bytes_beside_weights(segment, codewords))
             })
             .max();
         let all_shared_bytes = self
@@ -594,9 +593,10 @@ impl ModelCache {
                 let Some(segment) = file.segment() else {
                     continue;
                 };
-                let metadata = cached_model
+                let metadata: Vec<_> = cached_model
                     .segment_paths(file, segment)
-                    .map(|path| std::fs::metadata(path).ok());
+                    .map(|path| std::fs::metadata(path).ok())
+                    .collect();
                 let bytes = metadata.iter().flatten().map(std::fs::Metadata::len).sum();
                 let last_used = metadata[0]
                     .as_ref()
@@ -630,11 +630,7 @@ impl ModelCache {
         if let Some(file) = cached_model.manifest.weights(key.1) {
             cached_model
                 .segment_paths(file, key.1)
-                .iter()
                 .for_each(|path| drop(std::fs::remove_file(path)));
-        }
-        if let Some(file) = cached_model.manifest.key(key.1) {
-            let _ = std::fs::remove_file(cached_model.folder.path.join(&file.name));
         }
         self.storage.dropped(&key.0, key.1);
         true

@@ -3,14 +3,15 @@
 //!
 //! Each segment of a model (the embedding, a layer or the head) goes through these work items:
 //! forward computes its output, commit commits to its activations, prove runs its sumchecks, and
-//! open shows that the resulting claims match the commitments. In mode 2, joint items follow, in
-//! which all segments compute one shared opening.
+//! open shows that the resulting claims match the commitments. In mode 2 and with joint trees,
+//! joint items follow, in which all segments compute one shared opening.
 //!
 //! Every work item is self-contained. Committed values are cached until they are opened, so the
 //! node that committed to a segment can prove it without committing again. Values that were
 //! evicted, or committed on another node, are recomputed with identical results.
 
 mod hidden_weights;
+mod joint_trees;
 mod limits;
 
 pub use limits::CacheLimits;
@@ -18,11 +19,12 @@ pub use limits::CacheLimits;
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::hidden::Share;
 use crate::job_bytes::{
-    Challenge, CommitBlob, JobBytesError, JobSpec, OpenJob, claims_to_bytes, decode_claims,
+    CommitBlob, JobBytesError, JobSpec, OpenJob, claims_to_bytes, decode_claims,
     hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
 };
 use crate::joint::{JointCache, JointState};
 use crate::joint_bytes::{JointRecord, JointStep};
+use crate::joint_trees::{JobChallenge, Tree};
 use crate::local_prover::TILE_MEMORY_DIVISOR;
 use crate::model_folder::ModelFolder;
 use crate::usage;
@@ -45,6 +47,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 const MAX_LOADED_MODELS: usize = 2;
 /// Maximum number of cached statements. Each running job has one.
 const MAX_STATEMENTS: usize = 4;
+/// Maximum number of cached digests of values: enough for all segments of the largest job.
+const MAX_VALUE_DIGESTS: usize = 4096;
 /// Device memory divided by this number caches committed values.
 const COMMITTED_MEMORY_DIVISOR: usize = 3;
 /// Device memory divided by this number caches the state between joint steps.
@@ -55,6 +59,8 @@ const JOINT_MEMORY_DIVISOR: usize = 8;
 struct Caches<B: Backend> {
     /// Each segment's activations with their commitment, from commit until the opening.
     committed: BoundedCache<Committed<B>>,
+    /// With joint trees, the digest of each segment's values, which takes the place of its root.
+    value_digests: BoundedCache<Digest>,
     /// Committed segments with hidden weights, each valid for one proof.
     committed_hidden: BoundedCache<CommittedSlot<B>>,
     /// Each job's public statement and Fiat-Shamir seed, decoded from its challenge.
@@ -71,6 +77,7 @@ impl<B: Backend> Caches<B> {
     fn new(limits: &CacheLimits) -> Arc<Self> {
         Arc::new(Self {
             committed: BoundedCache::new(limits.committed_bytes),
+            value_digests: BoundedCache::new(MAX_VALUE_DIGESTS),
             committed_hidden: BoundedCache::new(limits.committed_bytes),
             statements: BoundedCache::new(MAX_STATEMENTS),
             item_bytes: BoundedCache::new(MAX_STATEMENTS),
@@ -195,6 +202,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Drops all values cached in the backend's memory. They are recomputed when needed.
     pub fn forget_values(&self) {
         self.caches.committed.clear();
+        self.caches.value_digests.clear();
         self.caches.committed_hidden.clear();
         self.caches.joint.clear();
         self.loaded_models
@@ -384,12 +392,13 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
             }
             WorkKind::Commit => {
                 let committed = self.get_or_commit(&item)?;
-                commit_blob(
-                    &item,
-                    committed.root(),
-                    &committed.hidden().unwrap_or_default(),
-                )
-                .encode()
+                let (values, root) = if model.registered.is_joint() {
+                    self.encode_values(&item, &committed)
+                } else {
+                    (Vec::new(), committed.root())
+                };
+                let commit = commit_blob(&item, root, &committed.hidden().unwrap_or_default());
+                [commit.encode(), values].concat()
             }
             WorkKind::Prove => {
                 let (job, committed) = self.statement_and_values(&item, &request.extra)?;
@@ -409,7 +418,7 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
             }
             WorkKind::Open => {
                 let claims_blob = inputs.last().map_or(&[][..], Vec::as_slice);
-                if item.spec.mode == MODE_AGGREGATED {
+                if item.has_joint_opening() {
                     let (state, encoded_sumchecks) =
                         self.reduce_segment(&item, &request.extra, claims_blob, progress)?;
                     self.caches.joint.insert(
@@ -436,6 +445,11 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
 impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
     fn segments(&self) -> usize {
         segment_count(&self.model.registered.descriptor)
+    }
+
+    /// Returns whether all segments are opened together, in joint steps.
+    fn has_joint_opening(&self) -> bool {
+        self.spec.mode == MODE_AGGREGATED || self.model.registered.is_joint()
     }
 
     /// Encodes the hidden state that the segment passes on, as a forward blob. It is empty for the
@@ -617,8 +631,9 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         inputs: &[Vec<u8>],
         progress: &dyn Fn(u32),
     ) -> Result<Vec<u8>, EngineError> {
+        let (audited_tree, record_bytes) = Tree::audited_by(record_bytes);
         let record = JointRecord::decode(record_bytes).map_err(malformed)?;
-        if item.spec.mode != MODE_AGGREGATED
+        if !item.has_joint_opening()
             || !record.fits(item.segments(), &item.model.registered.opening())
         {
             return Err(EngineError::Malformed(
@@ -658,12 +673,19 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             )
             .map_err(job_error)
         };
-        let part = state.part(self.backend(), &record, item.segment, &open_trees)?;
-        if record.step(item.model.registered.opening().h as usize) == JointStep::Answers {
-            self.caches.committed.remove(&item.cache_key);
-        } else {
+        let mut part = state.part(self.backend(), &record, item.segment, &open_trees)?;
+        if record.step(item.model.registered.opening().h as usize) != JointStep::Answers {
             self.caches.joint.insert(self.backend(), key, state);
+            return Ok(part);
         }
+        if item.model.registered.is_joint() {
+            Self::weight_paths(item, &record.positions)?.append_to(&mut part);
+        }
+        if let Some(tree) = audited_tree {
+            let data = self.audited_data(item, challenge, tree)?;
+            part = [blake3::hash(&part).as_bytes(), data.as_slice()].concat();
+        }
+        self.caches.committed.remove(&item.cache_key);
         Ok(part)
     }
 
@@ -675,18 +697,23 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         item: &DecodedItem<'_, S, B>,
     ) -> Result<Arc<Committed<B>>, EngineError> {
         self.caches.committed.get_or_compute(item.cache_key, || {
-            let committed = job::commit(
-                self.backend(),
-                item.model,
-                &item.input,
-                item.segment,
-                &item.input_state,
-            )
-            .map_err(job_error)?;
-            self.caches.commit_count.fetch_add(1, Ordering::Relaxed);
+            let committed = self.commit(item)?;
             let bytes = committed.bytes();
             Ok((committed, bytes))
         })
+    }
+
+    fn commit(&self, item: &DecodedItem<'_, S, B>) -> Result<Committed<B>, EngineError> {
+        let committed = job::commit(
+            self.backend(),
+            item.model,
+            &item.input,
+            item.segment,
+            &item.input_state,
+        )
+        .map_err(job_error)?;
+        self.caches.commit_count.fetch_add(1, Ordering::Relaxed);
+        Ok(committed)
     }
 
     /// Returns the statement and the committed values for an item that follows the challenge, after
@@ -696,29 +723,33 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         item: &DecodedItem<'_, S, B>,
         challenge_bytes: &[u8],
     ) -> Result<(Arc<OpenJob>, Arc<Committed<B>>), EngineError> {
-        let (job, root) = self.decode_statement(item, challenge_bytes)?;
+        let (job, challenge) = self.decode_statement(item, challenge_bytes)?;
+        if item.model.registered.is_joint() {
+            return Ok((job, self.values_in_joint_tree(item, &challenge)?));
+        }
         let committed = self.get_or_commit(item)?;
-        check_root(root, committed.root())?;
+        check_root(challenge.commit_root(item.segment), committed.root())?;
         Ok((job, committed))
     }
 
-    /// Decodes a challenge into the statement with its seed, and the root of the item's segment.
+    /// Decodes a challenge, and returns it after the statement with its seed.
     fn decode_statement(
         &self,
         item: &DecodedItem<'_, S, B>,
         challenge_bytes: &[u8],
-    ) -> Result<(Arc<OpenJob>, Option<Digest>), EngineError> {
-        let challenge = Challenge::decode(challenge_bytes).map_err(malformed)?;
+    ) -> Result<(Arc<OpenJob>, JobChallenge), EngineError> {
+        let registered = &item.model.registered;
+        let challenge = JobChallenge::decode(challenge_bytes, registered).map_err(malformed)?;
         let key = blake3::Hasher::new()
             .update(&item.spec.encode())
             .update(challenge_bytes)
             .finalize();
         let job = self.caches.statements.get_or_compute(key.into(), || {
-            let job = challenge.open::<S>(&item.model.registered, &item.spec);
+            let job = challenge.challenge().open::<S>(registered, &item.spec);
             job.map(|job| (job, 1))
                 .map_err(|e| EngineError::Malformed(format!("challenge: {e}")))
         })?;
-        Ok((job, challenge.roots.get(item.segment).copied()))
+        Ok((job, challenge))
     }
 }
 

@@ -24,6 +24,9 @@ use crate::{Encoder, NodeSuite};
 /// File name of the manifest in a model's folder. It is written last, so its presence means that
 /// all shared files are there. No model has a file of this name.
 const MANIFEST_FILE: &str = ".files";
+/// With joint trees, a segment has no committed weights of its own. Their file then only records
+/// that its weights match the registration.
+const CHECKED_MARKER: &[u8] = b"checked\n";
 /// Extension of files that are still being written.
 const TEMPORARY_EXTENSION: &str = "new";
 
@@ -111,19 +114,36 @@ impl CachedModel {
         } else {
             codewords
         };
-        let bytes = committed_bytes(&registered.descriptor, codewords, segment as usize);
+        let bytes = if registered.is_joint() {
+            CHECKED_MARKER.len() as u64
+        } else {
+            committed_bytes(&registered.descriptor, codewords, segment as usize)
+        };
         CommittedFile {
             path: oracle_path(&self.folder.path, segment as usize),
             bytes,
         }
     }
 
-    /// Returns the paths of a segment's weights and of its committed weights.
-    pub(super) fn segment_paths(&self, weights: &ModelFile, segment: u32) -> [PathBuf; 2] {
-        [
-            self.folder.path.join(&weights.name),
-            oracle_path(&self.folder.path, segment as usize),
-        ]
+    /// Returns the size of a segment's files other than its weights.
+    pub(super) fn bytes_beside_weights(&self, segment: u32, codewords: Codewords) -> u64 {
+        let committed_bytes = self.committed_file(segment, codewords).bytes;
+        self.manifest
+            .companions(segment)
+            .fold(committed_bytes, |sum, file| sum.saturating_add(file.blob.length))
+    }
+
+    /// Returns the paths of all of a segment's files, starting with its weights.
+    pub(super) fn segment_paths(
+        &self,
+        weights: &ModelFile,
+        segment: u32,
+    ) -> impl Iterator<Item = PathBuf> {
+        let folder = &self.folder.path;
+        let companions = self.manifest.companions(segment);
+        [folder.join(&weights.name), oracle_path(folder, segment as usize)]
+            .into_iter()
+            .chain(companions.map(|file| folder.join(&file.name)))
     }
 
     /// Returns whether both files of a segment exist with the expected sizes.
@@ -163,7 +183,11 @@ impl CachedModel {
                 encoder, &weights, registered, path, codewords, segment,
             ),
         };
-        commit_result.map_err(|error| commit_error(path, model, error))
+        commit_result.map_err(|error| commit_error(path, model, error))?;
+        if registered.is_joint() {
+            write_atomically(&oracle_path(path, segment), CHECKED_MARKER)?;
+        }
+        Ok(())
     }
 }
 

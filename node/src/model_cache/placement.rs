@@ -54,7 +54,7 @@ impl ModelCache {
             .map(|folder| folder_bytes(&folder))
             .sum();
         let needed_bytes =
-            file.blob.length + cached_model.committed_file(segment, self.codewords).bytes;
+            file.blob.length + cached_model.bytes_beside_weights(segment, self.codewords);
         cached_model.is_complete(file, segment, self.codewords)
             || used_bytes + needed_bytes <= effective_limit(&*self.storage)
     }

@@ -84,7 +84,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                 }
             }
             WorkKind::Prove => {
-                let (job, root) = self.decode_statement(item, challenge)?;
+                let (job, challenge) = self.decode_statement(item, challenge)?;
                 let cached = cached_slot()?
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
@@ -92,7 +92,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                 self.caches.committed_hidden.remove(&item.cache_key);
                 let committed = cached.map_or_else(commit, Ok)?;
                 let committed_root = committed.root();
-                check_root(root, committed_root)?;
+                check_root(challenge.commit_root(item.segment), committed_root)?;
                 // Only one challenge may ever be drawn under a permit's id (its ticket).
                 bind_seed(&model_folder, &permit.ticket, &job.seed).map_err(engine_error)?;
                 progress(500);

@@ -5,7 +5,8 @@
 //! A manifest lists the files that a node cannot compute locally: the weights, and the files common
 //! to all segments. Committed weights (the data from which the weights' Merkle commitment is
 //! opened) are left out. They are many times larger than the weights they are computed from, and a
-//! node that computes them itself knows that they come from the registered weights.
+//! node that computes them itself knows that they come from the registered weights. A joint tree of
+//! weights is listed, because no node has all the weights that it is computed from.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,6 +26,8 @@ pub use crate::compat::models::*;
 pub const REGISTERED_FILE: &str = "registered.obr";
 /// File name suffix of committed weights.
 pub const COMMITTED_SUFFIX: &str = ".obw";
+/// The one Merkle tree over all weights of a registration with joint trees.
+pub const WEIGHT_TREE_FILE: &str = "weights.obt";
 /// File name suffix of the keys of hidden weights.
 pub const KEY_SUFFIX: &str = ".key";
 /// Files that count the proofs of hidden weights, and the marker `linked`, which records that a
@@ -65,10 +68,13 @@ impl ModelFile {
 
     /// Returns the index of the segment whose weights or key this file holds, or `None` for any
     /// other file. The "owner" is thus a segment, not a person. Only nodes that work on this
-    /// segment should receive the file.
+    /// segment should receive the file. [`WEIGHT_TREE_FILE`] belongs to segment 0, whose node opens
+    /// it for all segments.
     #[must_use]
     pub fn owner(&self) -> Option<u32> {
-        self.segment().or_else(|| self.segment_index(KEY_SUFFIX))
+        self.segment()
+            .or_else(|| self.segment_index(KEY_SUFFIX))
+            .or_else(|| (self.name == WEIGHT_TREE_FILE).then_some(0))
     }
 
     fn segment_index(&self, suffix: &str) -> Option<u32> {
@@ -253,6 +259,13 @@ impl ModelManifest {
     pub fn key(&self, segment: u32) -> Option<&ModelFile> {
         let name = key_file(segment);
         self.files.iter().find(|file| file.name == name)
+    }
+
+    /// Returns the files that a segment needs beside its weights and the common files.
+    pub fn companions(&self, segment: u32) -> impl Iterator<Item = &ModelFile> {
+        self.files
+            .iter()
+            .filter(move |file| file.owner() == Some(segment) && file.segment().is_none())
     }
 
     /// Encodes the manifest for storage and transfer. Equal manifests give equal bytes.

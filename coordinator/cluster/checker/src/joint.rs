@@ -13,14 +13,13 @@ use std::sync::Arc;
 
 use obelysk_model::bounded_cache::Key;
 use obelysk_node::engine::{CheckError, Checker as _, JoinOutcome, LoadPart, Pieces, Verdict};
-use obelysk_node::job_bytes::Challenge;
 use obelysk_node::joint_bytes::{JointRecord, JointStep, Payload, read_part};
-use obelysk_protocol::field::QM31;
+use obelysk_node::joint_trees::Tree;
+use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::aggregate::{VerifiedFork, absorb_closing, open_statement};
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::opening::{CombinedProof, OpeningParams};
-use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
+use obelysk_protocol::verifier::opening::{CombinedProof, OpeningParams, TreeOpening};
 use obelysk_protocol::wire::BlobRef;
 use obelysk_shard::job::Backend;
 use obelysk_shard::prover::aggregate::checks::{
@@ -29,6 +28,7 @@ use obelysk_shard::prover::aggregate::checks::{
 use obelysk_shard::prover::aggregate::join::{AggregateError, JointFold, JointRounds};
 
 use super::error::SegmentError;
+use super::joint_trees::{Answers, Audit, OpenedTrees};
 use super::{Job, ProofChecker, SegmentResults, StepBlobs, cache_key, reject, results_error};
 
 /// The accepted parts of a joint step, one for each segment.
@@ -37,9 +37,11 @@ pub(super) struct StepParts<'a> {
     /// Blob references of the parts. Empty if the caller does not have them.
     pub(super) blob_refs: &'a [BlobRef],
     pub(super) load: &'a LoadPart<'a>,
+    /// Loads a segment's commit, from which the joint tree of values can be built again.
+    pub(super) load_commit: &'a LoadPart<'a>,
 }
 
-fn require(condition: bool, reason: &str) -> Result<(), Verdict> {
+pub(super) fn require(condition: bool, reason: &str) -> Result<(), Verdict> {
     if condition {
         Ok(())
     } else {
@@ -48,7 +50,7 @@ fn require(condition: bool, reason: &str) -> Result<(), Verdict> {
 }
 
 /// Returns the number of rows in each of a segment's oracles (committed matrices).
-fn oracle_rows(verified_fork: &VerifiedFork) -> Vec<usize> {
+pub(super) fn oracle_rows(verified_fork: &VerifiedFork) -> Vec<usize> {
     verified_fork
         .reduced
         .iter()
@@ -81,6 +83,14 @@ fn into_felts(payload: Payload) -> Option<Vec<QM31>> {
         Some(values)
     } else {
         None
+    }
+}
+
+/// Returns the payload's Merkle openings, or none if it is of another kind.
+pub(super) fn into_openings(payload: Payload) -> Vec<TreeOpening<M31>> {
+    match payload {
+        Payload::Trees(openings) => openings,
+        Payload::Round(_) | Payload::Felts(_) => Vec::new(),
     }
 }
 
@@ -132,6 +142,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             return Err(reject("too few inputs"));
         };
         let params = job.model.opening();
+        let (audited_tree, record_bytes) = Tree::audited_by(record_bytes);
         let record = JointRecord::decode(record_bytes).map_err(reject)?;
         let verified_fork = self
             .verify_fork_cached(
@@ -155,13 +166,51 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         }
         // A committed row has `2^params.h` elements, so the sumcheck has `params.h` rounds.
         let step = record.step(params.h as usize);
-        // A part includes the digest of the segment's previous part.
-        let (digest, payload) = read_part(output, (step, &params), &rows).map_err(reject)?;
-        if &digest != blake3::hash(previous).as_bytes() {
-            return Err(Verdict::Dispute(
+        // A part begins with the digest of the segment's previous part.
+        let follows_previous = |digest: &[u8; 32]| {
+            if digest == blake3::hash(previous).as_bytes() {
+                return Ok(());
+            }
+            Err(Verdict::Dispute(
                 "the segment's part of the previous step differs from the accepted one".to_owned(),
-            ));
+            ))
+        };
+        // The step before the answers, `Fold`, delivered the segment's share of the combined row.
+        // At the queried positions, its codeword must equal the segment's weighted symbols.
+        let matches_share = |symbols: Vec<QM31>| {
+            let (_, share) =
+                read_part(previous, (JointStep::Fold, &params), &rows).map_err(reject)?;
+            let share = into_felts(share).unwrap_or_default();
+            require(
+                share_symbols(&self.backend, &params, share, &record.positions) == symbols,
+                "the share of the combined row was computed from other data than the segment's \
+                 Merkle trees",
+            )
+        };
+        let positions = &record.positions;
+        if let Some(tree) = audited_tree {
+            let (digest, data) = output
+                .split_first_chunk()
+                .ok_or_else(|| reject("the part has no digest"))?;
+            follows_previous(digest)?;
+            let audit = Audit {
+                tree,
+                segment,
+                challenge,
+                positions,
+                answers: previous,
+                data,
+            };
+            return self.check_audit(job, &verified_fork, &audit);
         }
+        if step == JointStep::Answers && job.model.is_joint() {
+            let answers = Answers::read(job, &verified_fork, output).map_err(reject)?;
+            follows_previous(&answers.previous)?;
+            let symbols = answers.weighted_symbols::<S>(job, segment, oracles, theta, positions)?;
+            return matches_share(symbols);
+        }
+        let (digest, payload) = read_part(output, (step, &params), &rows).map_err(reject)?;
+        follows_previous(&digest)?;
         let claim = record.claims[segment];
         match payload {
             Payload::Round(share) => require(
@@ -194,32 +243,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 Ok(())
             }
             Payload::Trees(trees) => {
-                let symbols = verify_weighted_symbols::<S>(
-                    &params,
-                    oracles,
-                    theta,
-                    &record.positions,
-                    &trees,
-                );
                 let symbols =
-                    symbols.map_err(|(oracle, e)| reject(format!("oracle {oracle}: {e}")))?;
-                // The previous step, `Fold`, delivered the segment's share of the combined row. At
-                // the queried positions, its codeword must equal the weighted symbols from the
-                // trees.
-                let previous_part = read_part(previous, (JointStep::Fold, &params), &rows)
-                    .map_err(reject)?
-                    .1;
-                let claimed_symbols = share_symbols(
-                    &self.backend,
-                    &params,
-                    into_felts(previous_part).unwrap_or_default(),
-                    &record.positions,
-                );
-                require(
-                    claimed_symbols == symbols,
-                    "the share of the combined row was computed from other data than the \
-                     segment's Merkle trees",
-                )
+                    verify_weighted_symbols::<S>(&params, oracles, theta, positions, &trees)
+                        .map_err(|(oracle, e)| reject(format!("oracle {oracle}: {e}")))?;
+                matches_share(symbols)
             }
         }
     }
@@ -237,7 +264,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         B: 'static,
     {
         let job = self.decode_job(spec)?;
-        if job.spec.mode == MODE_AGGREGATED {
+        if job.has_joint_opening() {
             self.next_step(&job, results, step, parts)
         } else {
             self.finish(spec, results).map(JoinOutcome::Proof)
@@ -305,6 +332,12 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                     ..initial_record
                 }
                 .encode(),
+            ));
+        }
+        if let (Some(_), _) = Tree::audited_by(step) {
+            return Err(results_error(
+                "every segment passed its audit, so the registration's digests of the weights do \
+                 not belong to its root; register the model again",
             ));
         }
         let record = JointRecord::decode(step).map_err(results_error)?;
@@ -393,7 +426,23 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 self.issue_query_step(fold, record).map_err(results_error)
             }
             JointStep::Answers => {
-                let opening = assemble_opening(&params, record, all_parts()?)?;
+                let openings = if job.model.is_joint() {
+                    match self.open_joint_trees(
+                        job,
+                        &verified_forks,
+                        &record.positions,
+                        parts.load,
+                        parts.load_commit,
+                    )? {
+                        OpenedTrees::Valid(openings) => openings,
+                        OpenedTrees::Mismatch(tree) => {
+                            return Ok(JoinOutcome::Step(tree.audit_record(step)));
+                        }
+                    }
+                } else {
+                    all_parts()?.into_iter().flat_map(into_openings).collect()
+                };
+                let opening = assemble_opening(&params, record, openings)?;
                 let proof = self.stitch(job, results, Some(opening))?;
                 (0..segment_count).for_each(|segment| {
                     self.verified_forks.remove(&verified_fork_key(
@@ -417,11 +466,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         verified_forks: &[Arc<VerifiedFork>],
         record: &JointRecord,
     ) -> Result<JointRounds<S>, SegmentError> {
-        let challenge = Challenge::decode(challenge)?;
         // The transcript up to the seed does not depend on the boundary values, so zeros serve as
         // placeholders.
         let zeros = vec![QM31::default(); (job.segment_count() - 1) * job.boundary_columns()];
-        let header = challenge.header::<S>(&job.spec, zeros);
+        let header = job.header::<S>(challenge, zeros)?;
         let (_, mut transcript, _): (_, Transcript<S>, _) =
             open_statement::<S>(&job.model, &header)?;
         verified_forks
@@ -490,17 +538,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
 fn assemble_opening(
     params: &OpeningParams,
     record: JointRecord,
-    parts: Vec<Payload>,
+    oracles: Vec<TreeOpening<M31>>,
 ) -> Result<CombinedProof, CheckError> {
     let partial_proof = CombinedProof::read(&mut Reader::new(&record.opening), params, &[])
         .map_err(results_error)?;
-    let trees = parts.into_iter().filter_map(|part| {
-        if let Payload::Trees(trees) = part {
-            Some(trees)
-        } else {
-            None
-        }
-    });
     let JointRecord {
         values,
         theta_nonces,
@@ -509,7 +550,7 @@ fn assemble_opening(
     Ok(CombinedProof {
         values,
         theta_nonces,
-        oracles: trees.flatten().collect(),
+        oracles,
         ..partial_proof
     })
 }

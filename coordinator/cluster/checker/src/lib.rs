@@ -10,6 +10,7 @@
 
 mod error;
 mod joint;
+mod joint_trees;
 mod permit;
 mod share_sums;
 mod suites;
@@ -19,6 +20,7 @@ mod tests;
 pub use obelysk_node::admission::{admit, admit_registered};
 pub use suites::SuiteChecker;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -32,9 +34,10 @@ use obelysk_node::engine::{
 };
 use obelysk_node::hidden::Share;
 use obelysk_node::job_bytes::{
-    Boundaries, Challenge, CommitBlob, JobSpec, OpenJob, Permit, decode_claims, decode_segment,
+    Boundaries, Challenge, JobSpec, OpenJob, Permit, decode_claims, decode_segment,
     hidden_from_bytes, strip_salt,
 };
+use obelysk_node::joint_trees::{JobChallenge, SegmentValues, split_commit};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
@@ -49,7 +52,7 @@ use obelysk_protocol::verifier::aggregate::{
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof};
 use obelysk_protocol::verifier::proof::{
-    MODE_AGGREGATED, MODE_FORKED, Proof, SegmentProof, opening_shape,
+    Header, MODE_AGGREGATED, MODE_FORKED, Proof, SegmentProof, opening_shape,
 };
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::OpeningClaims;
@@ -58,6 +61,7 @@ use obelysk_protocol::wire::BlobRef;
 use obelysk_shard::hidden;
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::draw_seed;
+use obelysk_shard::prover::joint_tree::JointTree;
 
 use error::SegmentError;
 use permit::checked_permit;
@@ -76,6 +80,9 @@ const CLAIMS_CACHE_BYTES: usize = 1 << 28;
 /// Memory budget for verified segments that await the joint opening: about a thousand segments of a
 /// large model.
 const FORK_CACHE_BYTES: usize = 1 << 28;
+/// Memory budget for joint trees of values, from a job's challenge to its last step: four trees of
+/// a small model. The newest always stays, and the others can be built again from the commits.
+const VALUE_TREE_CACHE_BYTES: usize = 1 << 29;
 
 /// Memory per cell of the embedding's selection table, in bytes. With hidden text there is a cell
 /// for every pair of a token position and a vocabulary token; the figure covers the cell, its word,
@@ -94,6 +101,8 @@ pub struct ProofChecker<S: HashSuite, B: Backend> {
     /// Segments that are verified up to the joint opening of mode 2.
     verified_forks: BoundedCache<VerifiedFork>,
     share_sums: share_sums::ShareSums<B>,
+    /// Joint trees of values, by root.
+    value_trees: BoundedCache<JointTree>,
 }
 
 /// A segment whose claims have been verified: the transcript state, and the claims that remain to
@@ -127,6 +136,29 @@ struct Job {
 impl Job {
     fn segment_count(&self) -> usize {
         segment_count(&self.model.descriptor)
+    }
+
+    /// Returns whether all segments are opened together, in joint steps.
+    fn has_joint_opening(&self) -> bool {
+        self.spec.mode == MODE_AGGREGATED || self.model.is_joint()
+    }
+
+    /// Returns the root of the Merkle tree that contains a segment's values.
+    fn value_root(&self, challenge: &[u8], segment: usize) -> Result<Digest, SegmentError> {
+        let challenge = JobChallenge::decode(challenge, &self.model)?;
+        Ok(challenge.value_root(segment).unwrap_or_default())
+    }
+
+    /// Returns the header of the job's proof, with these boundary values.
+    fn header<S: HashSuite>(
+        &self,
+        challenge: &[u8],
+        boundaries: Vec<QM31>,
+    ) -> Result<Header, SegmentError> {
+        let challenge = JobChallenge::decode(challenge, &self.model)?;
+        Ok(challenge
+            .challenge()
+            .header_for::<S>(&self.model, &self.spec, boundaries))
     }
 
     /// Returns the number of values at each segment boundary.
@@ -205,6 +237,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             verified_claims,
             verified_forks,
             share_sums: share_sums::ShareSums::new(),
+            value_trees: BoundedCache::new(VALUE_TREE_CACHE_BYTES),
         }
     }
 
@@ -258,8 +291,8 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             .update(challenge_bytes)
             .finalize();
         self.statements.get_or_compute(key.into(), || {
-            let challenge = Challenge::decode(challenge_bytes)?;
-            Ok((challenge.open::<S>(&job.model, &job.spec)?, 1))
+            let challenge = JobChallenge::decode(challenge_bytes, &job.model)?;
+            Ok((challenge.challenge().open::<S>(&job.model, &job.spec)?, 1))
         })
     }
 
@@ -270,7 +303,14 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         inputs: &[&[u8]],
         output: &[u8],
     ) -> Result<(), Verdict> {
-        let commit = CommitBlob::decode(output, job.output_channels(segment)).map_err(reject)?;
+        let (commit, values) =
+            split_commit(&job.model, output, job.output_channels(segment)).map_err(reject)?;
+        if job.model.is_joint() {
+            SegmentValues::decode(values, &job.model.opening()).map_err(reject)?;
+            if *blake3::hash(values).as_bytes() != commit.root {
+                return Err(reject("the segment's values do not have the named digest"));
+            }
+        }
         if job.output_channels(segment) > 0 {
             let before = job.decode_hidden_state(segment - 1, inputs.first())?;
             if commit.output != hidden::output(&job.model.descriptor, &job.spec.input(), &before) {
@@ -376,7 +416,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         {
             return Err(reject("the boundary values do not match the hidden states"));
         }
-        let root = Challenge::decode(challenge_bytes).map_err(reject)?.roots[segment];
+        let root = job.value_root(challenge_bytes, segment).map_err(reject)?;
         let boundaries = SegmentBoundaries::default()
             .with_incoming(&claimed_boundaries.0)
             .with_outgoing(&claimed_boundaries.1);
@@ -474,13 +514,12 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             claims,
             opening_bytes: output,
         };
-        let result = match job.spec.mode {
-            MODE_AGGREGATED => self
-                .verify_fork_cached(job, challenge_bytes, segment, results)
-                .map(|_| ()),
-            _ => self
-                .verify_fork(job, challenge_bytes, segment, results)
-                .map(|_| ()),
+        let result = if job.has_joint_opening() {
+            self.verify_fork_cached(job, challenge_bytes, segment, results)
+                .map(drop)
+        } else {
+            self.verify_fork(job, challenge_bytes, segment, results)
+                .map(drop)
         };
         result.map_err(reject)
     }
@@ -504,7 +543,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         let open_job = self.open_job(job, challenge_bytes)?;
         let circuit = &*self.circuit(job, &open_job.statement, segment)?;
         let proof = decode_opening_proof(job, circuit, opening_bytes)?;
-        let root = Challenge::decode(challenge_bytes)?.roots[segment];
+        let root = job.value_root(challenge_bytes, segment)?;
         let verified_claims =
             self.verify_claims_cached(job, challenge_bytes, segment, circuit, claims)?;
         let transcript = verified_claims.transcript.clone();
@@ -534,7 +573,6 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         results: Pieces<'_>,
         opening: Option<CombinedProof>,
     ) -> Result<Vec<u8>, CheckError> {
-        let challenge = Challenge::decode(results.challenge).map_err(results_error)?;
         let open_job = self
             .open_job(job, results.challenge)
             .map_err(results_error)?;
@@ -574,7 +612,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             )));
         }
         let bytes = Proof {
-            header: challenge.header::<S>(&job.spec, boundaries),
+            header: job.header::<S>(results.challenge, boundaries).map_err(results_error)?,
             segments,
             opening,
         }
@@ -595,6 +633,12 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
 
 fn reject(error: impl Display) -> Verdict {
     Verdict::Reject(error.to_string())
+}
+
+/// Loads a segment's result from a list of all results.
+fn copy_of(results: &[&[u8]], segment: usize) -> Result<Arc<Vec<u8>>, CheckError> {
+    let result = results.get(segment).map(|result| Arc::new(result.to_vec()));
+    result.ok_or_else(|| results_error("a segment is missing"))
 }
 
 /// Decodes a segment's prove and open results into its boundary values and its proof.
@@ -639,8 +683,7 @@ fn decode_opening_proof(
 ) -> Result<OpeningProof, SegmentError> {
     let mut reader = Reader::new(bytes);
     let shape = opening_shape(circuit, &job.model.opening());
-    let is_aggregated = job.spec.mode == MODE_AGGREGATED;
-    let opening = if is_aggregated {
+    let opening = if job.has_joint_opening() {
         OpeningProof::read_rows(&mut reader, &shape)
     } else {
         OpeningProof::read(&mut reader, &shape)
@@ -743,7 +786,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             }
             WorkKind::Prove => self.check_prove(&job, segment, inputs, blobs),
             WorkKind::Open => self.check_open(&job, segment, inputs, blobs),
-            WorkKind::Joint if job.spec.mode != MODE_AGGREGATED => {
+            WorkKind::Joint if !job.has_joint_opening() => {
                 Err(reject("this job has no joint steps"))
             }
             WorkKind::Joint => self.check_joint(&job, segment, inputs, blobs),
@@ -773,41 +816,60 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     }
 
     fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
+        self.challenge_streamed(spec, commits.len(), &|segment| copy_of(commits, segment))
+    }
+
+    fn challenge_streamed(
+        &self,
+        spec: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
+    ) -> Result<Vec<u8>, CheckError> {
         let job = self.decode_job(spec)?;
-        if commits.len() != job.segment_count() {
+        if count != job.segment_count() {
             return Err(results_error(format!(
-                "got {} commits for {} segments",
-                commits.len(),
+                "got {count} commits for {} segments",
                 job.segment_count()
             )));
         }
-        let commits = commits.iter().enumerate().map(|(segment_index, blob)| {
-            CommitBlob::decode(blob, job.output_channels(segment_index))
-        });
-        let mut commits = commits
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(results_error)?;
-        let roots: Vec<Digest> = commits
-            .iter()
-            .map(|commit| commit.root)
-            .chain(job.spec.text().map(TextOpening::root))
-            .collect();
+        // A commit is large with joint trees, so it is loaded once, and only its start is kept.
+        let commits = RefCell::new(Vec::new());
+        let load_commit = |segment| {
+            let blob = load(segment)?;
+            let (commit, _) = split_commit(&job.model, &blob, job.output_channels(segment))
+                .map_err(results_error)?;
+            commits.borrow_mut().push(commit);
+            Ok(blob)
+        };
+        let joint_root = if job.model.is_joint() {
+            Some(self.build_value_tree(&job, &load_commit)?.root())
+        } else {
+            (0..count).try_for_each(|segment| load_commit(segment).map(drop))?;
+            None
+        };
+        let mut commits = commits.into_inner();
+        let commit_roots: Vec<Digest> = commits.iter().map(|commit| commit.root).collect();
+        let (mut roots, value_digests) = match joint_root {
+            Some(root) => (vec![root], commit_roots),
+            None => (commit_roots, Vec::new()),
+        };
+        roots.extend(job.spec.text().map(TextOpening::root));
         let output = commits.pop().map(|head| head.output).unwrap_or_default();
         let input = job.spec.input_with_output(&output);
         let statement =
             LazyStatement::new::<S>(&job.model, input, job.spec.mode).map_err(results_error)?;
         let (_, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &statement, &roots);
-        Ok(Challenge {
+        let challenge = Challenge {
             output,
             roots,
             seed_nonce,
-        }
-        .encode())
+        };
+        Ok(JobChallenge::new(challenge, value_digests).encode())
     }
 
     fn finish(&self, spec: &[u8], results: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
         let job = self.decode_job(spec)?;
-        if job.spec.mode == MODE_AGGREGATED {
+        if job.has_joint_opening() {
             return Err(results_error("the segments are not opened yet"));
         }
         self.stitch(&job, results, None)
@@ -820,9 +882,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         step: &[u8],
         parts: &[&[u8]],
     ) -> Result<JoinOutcome, CheckError> {
-        self.join_streamed(spec, results, step, parts.len(), &|segment| {
-            Ok(Arc::new(parts[segment].to_vec()))
-        })
+        self.join_streamed(spec, results, step, parts.len(), &|segment| copy_of(parts, segment))
     }
 
     fn join_streamed(
@@ -841,6 +901,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
                 count,
                 blob_refs: &[],
                 load,
+                load_commit: &|segment| copy_of(results.commits, segment),
             },
         )
     }
@@ -853,6 +914,19 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         blob_refs: &[BlobRef],
         load: &LoadPart<'_>,
     ) -> Result<JoinOutcome, CheckError> {
+        let load_commit = |segment| copy_of(results.commits, segment);
+        self.join_loading_commits(spec, results, step, blob_refs, load, &load_commit)
+    }
+
+    fn join_loading_commits(
+        &self,
+        spec: &[u8],
+        results: Pieces<'_>,
+        step: &[u8],
+        blob_refs: &[BlobRef],
+        load: &LoadPart<'_>,
+        load_commit: &LoadPart<'_>,
+    ) -> Result<JoinOutcome, CheckError> {
         self.join_parts(
             spec,
             results,
@@ -861,6 +935,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
                 count: blob_refs.len(),
                 blob_refs,
                 load,
+                load_commit,
             },
         )
     }

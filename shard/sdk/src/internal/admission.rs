@@ -61,8 +61,8 @@ pub fn admit_with_circuits<S: HashSuite>(
         let budget = soundness::budget(model, statement.mode, slice::from_ref(&*circuit));
         security_bits = soundness::weaker(security_bits, soundness::minimum(&budget));
     }
-    // In mode 2, the single opening for all segments has its own soundness error.
-    if !statement.mode.opens_each() {
+    // A single opening for all segments has its own soundness error.
+    if !model.opens_each(statement.mode) {
         security_bits = soundness::weaker(
             security_bits,
             soundness::minimum(&soundness::joint_budget(model)),

@@ -9,6 +9,8 @@
 //! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk`; with hidden weights the whole segment as there |
 //! | open | the opening as in `proof.obk`; in mode 2 its rows; with hidden weights nothing |
 //! | joint | see `obelysk_node::joint_bytes` |
+//!
+//! `obelysk_node::joint_trees` describes what joint trees add.
 
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES, MAX_TOKENS};
@@ -362,8 +364,8 @@ impl JobSpec {
 pub struct Challenge {
     /// An encoder's pooled output. Empty for a decoder.
     pub output: Vec<i64>,
-    /// The Merkle root of each segment's committed values, followed by the root of the hidden
-    /// tokens if there are any.
+    /// The Merkle root of each segment's committed values, or the one root of their joint tree.
+    /// The root of the hidden tokens follows if there are any.
     pub roots: Vec<Digest>,
     /// The grinding (proof-of-work) nonce that precedes the seed.
     pub seed_nonce: u64,
@@ -437,6 +439,20 @@ impl Challenge {
         }
     }
 
+    /// Like [`Self::header`], in the proof format of this model.
+    #[must_use]
+    pub fn header_for<S: HashSuite>(
+        &self,
+        model: &Registered,
+        spec: &JobSpec,
+        boundaries: Vec<QM31>,
+    ) -> Header {
+        Header {
+            version: model.proof_version(),
+            ..self.header::<S>(spec, boundaries)
+        }
+    }
+
     /// Recomputes the statement and the seed.
     ///
     /// # Errors
@@ -449,7 +465,8 @@ impl Challenge {
         // The seed does not depend on the boundary values, which are not known yet, so zeros are
         // used as placeholders.
         let zeros = vec![QM31::default(); boundary_count(model, &spec.input())];
-        let (statement, _, seed) = open_statement::<S>(model, &self.header::<S>(spec, zeros))?;
+        let header = self.header_for::<S>(model, spec, zeros);
+        let (statement, _, seed) = open_statement::<S>(model, &header)?;
         Ok(OpenJob { statement, seed })
     }
 }

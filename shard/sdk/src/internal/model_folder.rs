@@ -274,6 +274,10 @@ mod tests {
             COMMITTED_SUFFIX,
             obelysk_shard::registration::COMMITTED_SUFFIX
         );
+        assert_eq!(
+            obelysk_net::models::WEIGHT_TREE_FILE,
+            obelysk_shard::registration::WEIGHT_TREE_FILE
+        );
         assert!(
             [LINKED_FILE, PROOFS_FILE]
                 .iter()
