@@ -29,10 +29,10 @@ use tempfile::TempDir;
 
 /// A registered model, a job specification in aggregated mode, and the proof that a single process
 /// produces for it.
-struct Fixture {
-    folder: ModelFolder,
-    spec: JobSpec,
-    local_proof: Vec<u8>,
+pub struct Fixture {
+    pub folder: ModelFolder,
+    pub spec: JobSpec,
+    pub local_proof: Vec<u8>,
     _dir: TempDir,
 }
 
@@ -58,7 +58,7 @@ static POSEIDON_FIXTURE: LazyLock<Fixture> = LazyLock::new(|| {
 });
 
 /// Returns the proof that a single process produces.
-fn prove_locally<S: HashSuite>(folder: &ModelFolder, spec: &JobSpec, mode: Mode) -> Vec<u8> {
+pub fn prove_locally<S: HashSuite>(folder: &ModelFolder, spec: &JobSpec, mode: Mode) -> Vec<u8> {
     let backend = NodeBackend::default();
     let loaded = folder.load::<S, NodeBackend>().expect("loads");
     local::prove_with_mode(&backend, &loaded, &spec.input(), mode, &|_, _, _| ())
@@ -68,7 +68,7 @@ fn prove_locally<S: HashSuite>(folder: &ModelFolder, spec: &JobSpec, mode: Mode)
 }
 
 impl Fixture {
-    fn with_suite<S: HashSuite>(shape: Shape, security: SecurityParams) -> Self {
+    pub fn with_suite<S: HashSuite>(shape: Shape, security: SecurityParams) -> Self {
         let dir = tempfile::tempdir().expect("folder");
         let model = model_with_shape(5, shape);
         model.save(dir.path(), None).expect("saved");
@@ -107,15 +107,15 @@ impl Fixture {
         usize::from(self.folder.registered.descriptor.row_log())
     }
 
-    fn engine(&self) -> SuiteEngine {
+    pub fn engine(&self) -> SuiteEngine {
         SuiteEngine::on_cpu([self.folder.clone()])
     }
 
-    fn checker(&self) -> SuiteChecker {
+    pub fn checker(&self) -> SuiteChecker {
         SuiteChecker::new([self.folder.registered.clone()])
     }
 
-    async fn start(&self) -> Handle {
+    pub async fn start(&self) -> Handle {
         self.start_with(CoordinatorState::in_memory()).await
     }
 
@@ -125,7 +125,7 @@ impl Fixture {
         start_with_checker(self.checker(), state).await
     }
 
-    async fn assert_matches_local_proof(
+    pub async fn assert_matches_local_proof(
         &self,
         handle: &Handle,
     ) -> Vec<obelysk_coordinator::Progress> {

@@ -7,6 +7,7 @@ mod bucket_server;
 mod fleet;
 mod hidden;
 mod joining;
+mod joint_trees;
 mod leadership;
 mod loopback;
 mod members;

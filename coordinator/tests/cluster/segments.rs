@@ -34,7 +34,7 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::wire::{BlobRef, Hello, Message, ModelPublish, ModelsAfter};
 use obelysk_shard::local;
-use obelysk_shard::registration::register;
+use obelysk_shard::registration::{register, weight_tree_path};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
@@ -52,7 +52,9 @@ struct Fixture {
     _dir: TempDir,
 }
 
-static FIXTURE: LazyLock<Fixture> = LazyLock::new(|| {
+static FIXTURE: LazyLock<Fixture> = LazyLock::new(|| fixture(SecurityParams::standard(2)));
+
+fn fixture(security: SecurityParams) -> Fixture {
     let dir = tempfile::tempdir().expect("folder");
     // `tile_logs` and `row_log` are log2 of a tile's two sides and of a committed row's length.
     let shape = Shape {
@@ -68,7 +70,6 @@ static FIXTURE: LazyLock<Fixture> = LazyLock::new(|| {
     let model = model_with_shape(5, shape);
     model.save(dir.path(), None).expect("saved");
     let backend = NodeBackend::default();
-    let security = SecurityParams::standard(2);
     let registered =
         register::<NodeSuite, _>(&backend, &model, security, [7; 32], dir.path(), &|_| ())
             .expect("registered");
@@ -100,7 +101,7 @@ static FIXTURE: LazyLock<Fixture> = LazyLock::new(|| {
         local_proof,
         _dir: dir,
     }
-});
+}
 
 impl Fixture {
     /// Starts a coordinator and publishes the model to it.
@@ -413,6 +414,29 @@ async fn nodes_fetch_the_segments_they_work_on_and_no_others() {
         all_fetched.append(&mut node.fetched_segments());
     }
     assert_eq!(all_fetched, (0..10).collect());
+    handle.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_node_of_segment_0_fetches_the_joint_tree() {
+    let fixture = fixture(SecurityParams::standard(2).joint());
+    let handle = fixture.start().await;
+    let dirs = [(); 3].map(|()| tempfile::tempdir().expect("folder"));
+    let nodes = dirs
+        .each_ref()
+        .map(|dir| FetchingNode::new(dir.path(), AMPLE_BYTES));
+    let _running: Vec<_> = nodes
+        .iter()
+        .enumerate()
+        .map(|(i, node)| node.join(&format!("n{i}"), token(&handle)))
+        .collect();
+    wait_for_nodes(&handle, 3).await;
+    fixture.assert_proof_matches_local(&handle).await;
+    for node in &nodes {
+        let mut folders = std::fs::read_dir(&node.folder).expect("exists").flatten();
+        let has_tree = folders.any(|folder| weight_tree_path(&folder.path()).exists());
+        assert_eq!(has_tree, node.assigned_segments().contains(&0));
+    }
     handle.shutdown().await;
 }
 

@@ -19,10 +19,10 @@ pub const SERVICE: &str = "tasks/1";
 pub const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
 /// Maximum size of a task's access data: a signed URL of 2 KiB for each of several hundred files.
 pub const MAX_ACCESS_BYTES: u64 = 4 << 20;
-/// Maximum number of inputs of a task.
-pub const MAX_INPUTS: usize = 64;
-/// Maximum number of outputs of a task.
-pub const MAX_OUTPUTS: usize = 4;
+/// Maximum number of inputs of a task. Hashing a joint tree's leaves takes one per segment.
+pub const MAX_INPUTS: usize = 4096;
+/// Maximum number of outputs of a task. Encoding a segment for a joint tree has the most, 17.
+pub const MAX_OUTPUTS: usize = 32;
 
 /// The epoch (lease number) under which a node uploads task outputs, which belong to no lease.
 pub const TASK_EPOCH: u64 = 0;
