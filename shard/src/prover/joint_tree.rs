@@ -4,7 +4,7 @@
 //! A tree's file has a header of 64 bytes, then all nodes level by level, starting at the leaves.
 
 use super::commitment::{RegistrationError, map};
-use crate::kernels::{HostTree, JointLeaves, LeafParts};
+use crate::kernels::{Hasher, HostTree, JointLeaves, LeafParts};
 use crate::packed::Registers;
 use memmap2::Mmap;
 use obelysk_protocol::field::M31;
@@ -105,6 +105,19 @@ fn file_header(depth: u32) -> [u8; HEADER_BYTES] {
 }
 
 impl JointTree {
+    /// Builds the tree over these leaves, or returns `None` unless their number is a power of two.
+    #[must_use]
+    pub fn from_leaves<S: HashSuite>(leaves: Vec<Digest>) -> Option<Self> {
+        let hasher = Hasher::of::<S>();
+        leaves.len().is_power_of_two().then(|| {
+            let tree = HostTree::build(leaves, |below, parents| *parents = hasher.level(below));
+            Self {
+                depth: tree.depth(),
+                nodes: Nodes::InMemory(tree),
+            }
+        })
+    }
+
     /// Returns the size in bytes of the file of a tree with `2^log_n` leaves.
     #[must_use]
     pub fn file_bytes(log_n: u32) -> u64 {
