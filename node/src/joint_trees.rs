@@ -112,6 +112,12 @@ impl<'a> SegmentValues<'a> {
         Ok(Self { rows, data })
     }
 
+    /// Returns whether every hash among the data is one that the suite can produce.
+    #[must_use]
+    pub fn has_canonical_hashes<S: HashSuite>(&self, params: &OpeningParams) -> bool {
+        joint::is_packed(params, self.rows) || self.data.as_chunks().0.iter().all(S::is_canonical)
+    }
+
     /// Returns the segment's parts of the tree's leaves, encoding its rows if necessary.
     pub fn leaf_parts<S: HashSuite, B: Backend>(
         &self,

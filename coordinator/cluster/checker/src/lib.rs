@@ -306,7 +306,11 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         let (commit, values) =
             split_commit(&job.model, output, job.output_channels(segment)).map_err(reject)?;
         if job.model.is_joint() {
-            SegmentValues::decode(values, &job.model.opening()).map_err(reject)?;
+            let params = job.model.opening();
+            let decoded = SegmentValues::decode(values, &params).map_err(reject)?;
+            if !decoded.has_canonical_hashes::<S>(&params) {
+                return Err(reject("a hash of the segment's values is not canonical"));
+            }
             if *blake3::hash(values).as_bytes() != commit.root {
                 return Err(reject("the segment's values do not have the named digest"));
             }
