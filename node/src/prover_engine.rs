@@ -19,8 +19,8 @@ pub use limits::CacheLimits;
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::hidden::Share;
 use crate::job_bytes::{
-    CommitBlob, JobBytesError, JobSpec, OpenJob, claims_to_bytes, decode_claims,
-    hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
+    CommitBlob, JobBytesError, JobSpec, OpenJob, claims_to_bytes, decode_claims, hidden_from_bytes,
+    hidden_to_bytes, state_salt, strip_salt,
 };
 use crate::joint::{JointCache, JointState};
 use crate::joint_bytes::{JointRecord, JointStep};

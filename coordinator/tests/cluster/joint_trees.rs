@@ -276,7 +276,9 @@ fn oracles_of(segment: usize, inputs: &[Vec<u8>]) -> Vec<ReducedOracle> {
     };
     let model = &FIXTURE.folder.registered;
     let challenge = JobChallenge::decode(challenge, model).expect("valid");
-    let job = challenge.challenge().open::<NodeSuite>(model, &FIXTURE.spec);
+    let job = challenge
+        .challenge()
+        .open::<NodeSuite>(model, &FIXTURE.spec);
     let job = job.expect("valid");
     let circuit = job.statement.circuit(model, segment).expect("built");
     let tokens = job.statement.input.tokens();

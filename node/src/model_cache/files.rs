@@ -130,7 +130,9 @@ impl CachedModel {
         let committed_bytes = self.committed_file(segment, codewords).bytes;
         self.manifest
             .companions(segment)
-            .fold(committed_bytes, |sum, file| sum.saturating_add(file.blob.length))
+            .fold(committed_bytes, |sum, file| {
+                sum.saturating_add(file.blob.length)
+            })
     }
 
     /// Returns the paths of all of a segment's files, starting with its weights.
@@ -141,9 +143,12 @@ impl CachedModel {
     ) -> impl Iterator<Item = PathBuf> {
         let folder = &self.folder.path;
         let companions = self.manifest.companions(segment);
-        [folder.join(&weights.name), oracle_path(folder, segment as usize)]
-            .into_iter()
-            .chain(companions.map(|file| folder.join(&file.name)))
+        [
+            folder.join(&weights.name),
+            oracle_path(folder, segment as usize),
+        ]
+        .into_iter()
+        .chain(companions.map(|file| folder.join(&file.name)))
     }
 
     /// Returns whether both files of a segment exist with the expected sizes.

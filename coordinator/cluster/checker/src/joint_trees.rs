@@ -213,7 +213,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             Tree::Weights => ("weights", job.model.segment_digest(audit.segment)),
             Tree::Values => {
                 let challenge = JobChallenge::decode(audit.challenge, &job.model);
-                ("values", challenge.map_err(reject)?.commit_root(audit.segment))
+                (
+                    "values",
+                    challenge.map_err(reject)?.commit_root(audit.segment),
+                )
             }
         };
         // Without a digest nothing can be decided, and the job fails after the audit.

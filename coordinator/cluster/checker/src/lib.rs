@@ -616,7 +616,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             )));
         }
         let bytes = Proof {
-            header: job.header::<S>(results.challenge, boundaries).map_err(results_error)?,
+            header: job
+                .header::<S>(results.challenge, boundaries)
+                .map_err(results_error)?,
             segments,
             opening,
         }
@@ -886,7 +888,9 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         step: &[u8],
         parts: &[&[u8]],
     ) -> Result<JoinOutcome, CheckError> {
-        self.join_streamed(spec, results, step, parts.len(), &|segment| copy_of(parts, segment))
+        self.join_streamed(spec, results, step, parts.len(), &|segment| {
+            copy_of(parts, segment)
+        })
     }
 
     fn join_streamed(
