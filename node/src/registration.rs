@@ -5,9 +5,14 @@
 //! The steps are those of [`obelysk_model::steps`], which a single-machine registration runs too.
 //! Not a stable Rust API.
 
+mod joint_tree;
+
+pub use joint_tree::{RANGES, TreeStep};
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use obelysk_model::SegmentWeights;
 use obelysk_model::fetch::Hub;
 use obelysk_model::fetch::remote::{
     FileDigests, Links, RemoteError, RemoteTensors, TensorCache, WeightsFile, digest_file,
@@ -48,6 +53,13 @@ pub enum TaskSpec {
         /// Index of the segment.
         segment: usize,
     },
+    /// Builds a part of the joint tree of weights.
+    JointTree {
+        /// The hash suite of the tree.
+        suite: u8,
+        /// The part to build.
+        step: TreeStep,
+    },
 }
 
 /// A step of [`Steps`].
@@ -64,6 +76,8 @@ pub enum Step {
         /// The hash suite of the root.
         suite: u8,
     },
+    /// Like [`Self::Quantise`], without the root: a joint tree is built afterwards.
+    QuantiseOnly,
     /// Measures how closely the quantised segment follows the float one. Inputs: the description,
     /// the segment's file, the float and integer residual streams. Outputs: the next residual
     /// streams, the statistics.
@@ -120,8 +134,12 @@ impl Executor {
         scratch: &Path,
     ) -> Result<Vec<PathBuf>, TaskFailure> {
         let links: Links = serde_json::from_slice(access).map_err(|_| release_mismatch())?;
-        let (first_input, inputs) = inputs.split_first().ok_or_else(release_mismatch)?;
+        let (first_input, later_inputs) = inputs.split_first().ok_or_else(release_mismatch)?;
         match serde_json::from_str(spec).map_err(|_| release_mismatch())? {
+            TaskSpec::JointTree { suite, step } => {
+                tracing::info!(?step, "building the tree of a model's weights");
+                step.run(suite, &self.encoder, inputs, scratch)
+            }
             TaskSpec::Digest { .. } => {
                 let file: WeightsFile = read_json(first_input)?;
                 tracing::info!(file = file.name, "hashing a file of a checkpoint");
@@ -139,7 +157,7 @@ impl Executor {
                 segment,
             } => {
                 tracing::info!(?step, segment, "registering a segment");
-                let (paths, inputs) = inputs
+                let (paths, inputs) = later_inputs
                     .split_at_checked(files.len())
                     .ok_or_else(release_mismatch)?;
                 let plan = self.load_plan(&files, paths, &scratch.join("source"))?;
@@ -216,7 +234,6 @@ fn run_step(
     inputs: &[PathBuf],
     scratch: &Path,
 ) -> Result<Vec<PathBuf>, TaskFailure> {
-    let weights_path = scratch.join(segment_file(segment));
     match (step, inputs) {
         (Step::Scan, [stream]) => {
             let scanned = steps
@@ -227,32 +244,31 @@ fn run_step(
                 write_file(scratch, "summary", &scanned.summary)?,
             ])
         }
-        (Step::Quantise { suite }, [settings, stream]) => {
+        (Step::Quantise { .. } | Step::QuantiseOnly, [settings, stream]) => {
             let quantised = steps
                 .quantise(segment, &read_file(settings)?, &read_file(stream)?)
                 .map_err(step_failure)?;
             release_memory();
             write_segment(scratch, segment, &quantised.weights).map_err(node_failure)?;
-            let committer = Committer::new(suite, scratch, Codewords::Recomputed);
-            let root = committer.commit_weights_with(
-                encoder,
-                steps.plan().layout(),
-                segment,
-                quantised.weights,
-                &release_memory,
-            );
-            let root = root.map_err(node_failure)?;
-            Ok(vec![
+            let mut outputs = vec![
                 write_file(scratch, "description", &quantised.description)?,
-                weights_path,
-                write_file(scratch, "root", &root)?,
-            ])
+                scratch.join(segment_file(segment)),
+            ];
+            if let Step::Quantise { suite } = step {
+                let committer = Committer::new(suite, scratch, Codewords::Recomputed);
+                let root = committer.commit_weights_with(
+                    encoder,
+                    steps.plan().layout(),
+                    segment,
+                    quantised.weights,
+                    &release_memory,
+                );
+                outputs.push(write_file(scratch, "root", &root.map_err(node_failure)?)?);
+            }
+            Ok(outputs)
         }
         (Step::Measure, [description, weights, streams]) => {
-            let linked = std::path::absolute(weights)
-                .and_then(|weights| std::os::unix::fs::symlink(weights, &weights_path));
-            linked.map_err(|error| disk_failure(&weights_path, &error))?;
-            let weights = load_segment(scratch, segment).map_err(node_failure)?;
+            let weights = load_weights(weights, segment, scratch)?;
             let measured = steps
                 .measure(
                     segment,
@@ -268,6 +284,19 @@ fn run_step(
         }
         _ => Err(release_mismatch()),
     }
+}
+
+/// Reads a segment's file, which is an input of a task.
+fn load_weights(
+    file: &Path,
+    segment: usize,
+    scratch: &Path,
+) -> Result<SegmentWeights, TaskFailure> {
+    let link = scratch.join(segment_file(segment));
+    std::path::absolute(file)
+        .and_then(|file| std::os::unix::fs::symlink(file, &link))
+        .map_err(|error| disk_failure(&link, &error))?;
+    load_segment(scratch, segment).map_err(node_failure)
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TaskFailure> {

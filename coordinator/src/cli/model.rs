@@ -96,6 +96,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     test_text,
                     format,
                     security,
+                    trees,
                 };
                 return register_cluster::run(out, home, address, &cluster, options);
             }

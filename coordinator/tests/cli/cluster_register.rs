@@ -331,6 +331,43 @@ fn nodes_measure_a_sample_and_then_the_full_text_if_it_is_poor() {
 }
 
 #[test]
+fn nodes_build_the_joint_tree_and_prove_with_it() {
+    let cluster = Cluster::start();
+    let _node = cluster.start_node("only", None, &[]);
+    let joint = ["--trees", "joint"];
+    let result = cluster.register(
+        &cluster.folder_url(),
+        &[&joint[..], &["--trust-nodes"]].concat(),
+    );
+    let source = format!("buckets/{BUCKET}/tiny");
+    let register = ["model", "register", &source, "--name", "local", "--json"];
+    let local = cluster.sandbox.run(&[&register[..], &joint].concat());
+    assert_eq!(
+        result.expect(0).json()["model_id"],
+        local.expect(0).json()["model_id"]
+    );
+    let prove = |out: &str, extra_args: &[&str]| {
+        let args = [
+            "prove",
+            "--model",
+            "local",
+            "--ids",
+            "3,1,4",
+            "--max-tokens",
+            "2",
+            "--out",
+            out,
+        ];
+        cluster
+            .sandbox
+            .run(&[&args[..], extra_args].concat())
+            .expect(0);
+        cluster.sandbox.read(out)
+    };
+    assert!(prove("alone.obk", &[]) == prove("cluster.obk", &["--coordinator", &cluster.address]));
+}
+
+#[test]
 fn nodes_register_at_a_higher_security_level() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);

@@ -7,6 +7,7 @@
 
 mod args;
 mod driver;
+mod joint_tree;
 mod pipeline;
 mod schedule;
 mod session;
@@ -18,7 +19,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
-use super::register::{Format, Security, TestText};
+use super::register::{Format, Security, TestText, Trees};
 pub use args::ClusterArgs;
 use driver::Driver;
 use obelysk_node::CoordinatorAddress;
@@ -27,6 +28,7 @@ use obelysk_node::service::tasks::Request;
 use obelysk_node::service::{Dialer, catalog};
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::wire::BlobRef;
+use obelysk_sdk::internal::register::default_trees;
 use pipeline::Pipeline;
 use schedule::Scheduler;
 use session::Session;
@@ -49,6 +51,7 @@ pub struct Options<'a> {
     pub test_text: Option<TestText>,
     pub format: Format,
     pub security: Security,
+    pub trees: Option<Trees>,
 }
 
 impl Options<'_> {
@@ -113,6 +116,9 @@ pub fn run(
         options.format,
         options.security,
         options.test_text,
+        options
+            .trees
+            .unwrap_or_else(|| default_trees(options.suite, false)),
     )?;
     let label = pipeline.source().label();
 

@@ -4,7 +4,7 @@
 //! After the checkpoint's files are hashed, each segment goes through up to three steps: *scan*
 //! runs calibration text through the float model, *quantise* produces and commits the integer
 //! weights, and *measure* compares the two models. A *stream* is the residual stream that one
-//! segment's step passes to the next.
+//! segment's step passes to the next. With joint trees, the weights are committed after all that.
 
 use super::super::exit::{Code, Failure};
 use super::super::manifest::{FIDELITY_FILE, MANIFEST_FILE};
@@ -12,6 +12,7 @@ use super::super::output::Out;
 use super::super::register::{Format, Plans, SAMPLE_NOT_CONCLUSIVE, Security, TestText, Trees};
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::{Driver, Input, Job};
+use super::joint_tree::{self, part_bytes};
 use super::schedule::NodeRequirements;
 use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
 use obelysk_model::import::{Config, ImportError, TensorStore};
@@ -19,10 +20,11 @@ use obelysk_model::manifest::{self, FileEntry};
 use obelysk_model::quantise::{QuantiseError, QuantiseOptions};
 use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
 use obelysk_model::store::segment_file;
+use obelysk_model::validate::default_outline;
 use obelysk_node::ModelFolder;
 use obelysk_node::identity::Id;
-use obelysk_node::models::{ModelFile, ModelManifest, REGISTERED_FILE};
-use obelysk_node::registration::{Checkpoint, Step, TaskSpec};
+use obelysk_node::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TREE_FILE};
+use obelysk_node::registration::{Checkpoint, RANGES, Step, TaskSpec};
 use obelysk_node::service::tasks::Blob;
 use obelysk_protocol::transcript::Digest;
 use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
@@ -35,10 +37,12 @@ use std::sync::Arc;
 const MAX_SMALL_OUTPUT_BYTES: u64 = 64 << 20;
 /// Size in bytes of one value of a residual stream.
 const VALUE_BYTES: u64 = 4;
+/// A joint tree and a copy of its leaves are as large as this many segments' parts.
+const TREE_PARTS: u64 = 3;
 
 /// The indices of the outputs in the result of a [`Step`]. A scan returns the stream and a summary;
-/// quantising returns a description, weights and a root; measuring returns the streams and
-/// statistics.
+/// quantising returns a description, weights and, with separate trees, a root; measuring returns
+/// the streams and statistics.
 const STREAM_OUTPUT: usize = 0;
 const SUMMARY_OUTPUT: usize = 1;
 const DESCRIPTION_OUTPUT: usize = 0;
@@ -56,6 +60,8 @@ pub struct Pipeline<'a> {
     sample: Option<Plan>,
     suite: u8,
     security: Security,
+    /// With joint trees, the expected size of one segment's parts of the leaves.
+    joint_part_bytes: Option<u64>,
 }
 
 /// A registered model, whose weights are in the coordinator's store.
@@ -84,6 +90,7 @@ impl<'a> Pipeline<'a> {
         format: Format,
         security: Security,
         test_text: Option<TestText>,
+        trees: Trees,
     ) -> Result<Self, Failure> {
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
@@ -109,7 +116,14 @@ impl<'a> Pipeline<'a> {
             .iter()
             .map(|file| (file.name.clone(), file.size))
             .collect();
-        let plans = Plans::new(plan, test_text, Trees::Separate)?;
+        let joint_part_bytes = (trees == Trees::Joint).then(|| {
+            let outline = default_outline(&Config::Decoder(plan.config().clone())).ok();
+            let layers = plan.segments() - 2;
+            let outline = outline
+                .and_then(|outline| joint_tree::with_joint_rows(outline, layers, security).ok());
+            part_bytes(outline.as_ref().unwrap_or(plan.layout()))
+        });
+        let plans = Plans::new(plan, test_text, trees)?;
         let steps = Steps::new(
             plans.main,
             &TensorStore::from_source(source.clone(), &sizes)?,
@@ -121,6 +135,7 @@ impl<'a> Pipeline<'a> {
             sample: plans.sample,
             suite,
             security,
+            joint_part_bytes,
         })
     }
 
@@ -151,9 +166,10 @@ impl<'a> Pipeline<'a> {
 
     /// Estimates the number of bytes in the coordinator's store when the registration ends.
     pub fn store_bytes(&self) -> u64 {
-        (0..self.plan().segments())
-            .map(|segment| self.plan().segment_bytes(segment) + self.stream_bytes())
-            .sum()
+        let part_bytes = self.joint_part_bytes.unwrap_or(0);
+        let segment_bytes =
+            |segment| self.plan().segment_bytes(segment) + self.stream_bytes() + part_bytes;
+        (0..self.plan().segments()).map(segment_bytes).sum::<u64>() + TREE_PARTS * part_bytes
     }
 
     /// Returns the memory and disk space that a node needs for the largest task.
@@ -168,8 +184,12 @@ impl<'a> Pipeline<'a> {
                 .sum();
             let weights = plan.segment_bytes(segment);
             // `weights` is in bytes, and each 16-bit weight takes two.
-            let committed =
-                committed_bytes_of(plan.layout(), Codewords::Recomputed, (weights / 2) as usize);
+            let committed = match self.joint_part_bytes {
+                Some(bytes) => bytes * TREE_PARTS.max(plan.segments().div_ceil(RANGES) as u64 + 1),
+                None => {
+                    committed_bytes_of(plan.layout(), Codewords::Recomputed, (weights / 2) as usize)
+                }
+            };
             // The tensor cache takes up to half of a node's disk, and the task's files need the
             // other half.
             2 * tensors.max(weights + committed + 2 * self.stream_bytes())
@@ -227,20 +247,40 @@ impl<'a> Pipeline<'a> {
                 "{low_fidelity}. To publish it anyway, run this again with --accept-low-fidelity"
             )));
         }
-        let roots = download(driver, &quantised, ROOT_OUTPUT)?
-            .into_iter()
-            .map(Digest::try_from)
-            .collect::<Result<Vec<_>, _>>();
-        let roots = roots.map_err(|_| invalid_output("a root"))?;
-        let mut model = self.assemble(&checkpoint, assembled, &roots)?;
-        let weights = quantised.iter().enumerate();
+        let weights: Vec<Blob> = quantised
+            .iter()
+            .map(|outputs| outputs[WEIGHTS_OUTPUT])
+            .collect();
+        let stored_file = |name, blob: Blob| ModelFile {
+            name,
+            blob: blob.into(),
+        };
+        let mut model = if self.joint_part_bytes.is_some() {
+            let layers = assembled.descriptor.layer_count();
+            assembled.descriptor =
+                joint_tree::with_joint_rows(assembled.descriptor, layers, self.security)?;
+            let tree = joint_tree::build(driver, self.suite, &assembled.descriptor, &weights)?;
+            let mut model = self.assemble(
+                &checkpoint,
+                assembled,
+                &tree.segment_digests,
+                Some(tree.root),
+            )?;
+            let file = stored_file(WEIGHT_TREE_FILE.to_owned(), tree.file);
+            model.manifest.files.push(file);
+            model
+        } else {
+            let roots = quantised
+                .iter()
+                .map(|outputs| download_digest(driver, outputs[ROOT_OUTPUT]))
+                .collect::<Result<Vec<_>, _>>()?;
+            self.assemble(&checkpoint, assembled, &roots, None)?
+        };
+        let segment_files = (0..).map(segment_file).zip(weights);
         model
             .manifest
             .files
-            .extend(weights.map(|(segment, outputs)| ModelFile {
-                name: segment_file(segment),
-                blob: outputs[WEIGHTS_OUTPUT].into(),
-            }));
+            .extend(segment_files.map(|(name, blob)| stored_file(name, blob)));
         model.manifest.files.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(model)
     }
@@ -304,6 +344,10 @@ impl<'a> Pipeline<'a> {
     ) -> Result<Vec<Vec<Blob>>, Failure> {
         let empty = driver.add_input(Vec::new());
         let mut streams = empty;
+        let quantise = match self.joint_part_bytes {
+            Some(_) => Step::QuantiseOnly,
+            None => Step::Quantise { suite: self.suite },
+        };
         let mut jobs = Vec::new();
         for (segment, settings) in settings.into_iter().enumerate() {
             // Only a layer is quantised with a stream: the output of the previous segment's scan.
@@ -317,7 +361,7 @@ impl<'a> Pipeline<'a> {
             jobs.push(self.step_job(
                 self.plan(),
                 common,
-                Step::Quantise { suite: self.suite },
+                quantise,
                 segment,
                 &[driver.add_input(settings), stream],
             )?);
@@ -388,6 +432,7 @@ impl<'a> Pipeline<'a> {
         let (verb, output_count, large_output_bytes) = match step {
             Step::Scan => ("calibrating", 2, self.stream_bytes()),
             Step::Quantise { .. } => ("quantising", 3, plan.segment_bytes(segment)),
+            Step::QuantiseOnly => ("quantising", 2, plan.segment_bytes(segment)),
             Step::Measure => ("measuring", 2, self.stream_bytes()),
         };
         let spec = TaskSpec::Step {
@@ -407,12 +452,13 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Writes the auxiliary files that a local registration would write next to the segments, and
-    /// lists them as `model push` does.
+    /// lists them as `model push` does. With a `joint_root`, `roots` are the segments' digests.
     fn assemble(
         &self,
         checkpoint: &Checkpoint,
         assembled: AssembleOutput,
         roots: &[Digest],
+        joint_root: Option<Digest>,
     ) -> Result<AssembledModel, Failure> {
         let mut manifest_entries = Vec::new();
         for (file, digests) in checkpoint {
@@ -445,6 +491,12 @@ impl<'a> Pipeline<'a> {
         registered.security = self
             .security
             .parameters(&registered.descriptor, self.suite)?;
+        if let Some(root) = joint_root {
+            let digests = roots.iter().copied().map(Some).collect();
+            registered = registered
+                .with_joint_root(root)
+                .with_segment_digests(digests);
+        }
         std::fs::write(dest.join(REGISTERED_FILE), registered.write())?;
         let (manifest, files) = ModelManifest::from_folder(&ModelFolder::open_any(dest)?)?;
         let small_files = files
@@ -469,6 +521,11 @@ fn download(
         .iter()
         .map(|outputs| driver.download(outputs[index]))
         .collect()
+}
+
+/// Downloads an output that is one digest.
+pub(super) fn download_digest(driver: &mut Driver<'_>, output: Blob) -> Result<Digest, Failure> {
+    Digest::try_from(driver.download(output)?).map_err(|_| invalid_output("a root"))
 }
 
 /// The names of the files in a folder, sorted.
@@ -521,6 +578,7 @@ mod tests {
         let steps = [
             (Step::Scan, r#""scan""#),
             (Step::Quantise { suite: 1 }, r#"{"quantise":{"suite":1}}"#),
+            (Step::QuantiseOnly, r#""quantise_only""#),
             (Step::Measure, r#""measure""#),
         ];
         for (kind, text) in steps {
