@@ -16,7 +16,7 @@ use obelysk_protocol::verifier::aggregate::VerifiedFork;
 use obelysk_protocol::verifier::joint;
 use obelysk_protocol::verifier::opening::{ReducedOracle, TreeOpening};
 use obelysk_shard::job::Backend;
-use obelysk_shard::prover::aggregate::checks::{verify_weighted_symbols, weighted_symbols};
+use obelysk_shard::prover::aggregate::checks::{combine_opened_symbols, verify_weighted_symbols};
 use obelysk_shard::prover::joint_tree::{JointTree, JointTreeBuilder};
 
 use super::joint::{into_openings, oracle_rows, require};
@@ -80,7 +80,7 @@ impl Answers {
         theta: &[QM31],
         positions: &[usize],
     ) -> Result<Vec<QM31>, Verdict> {
-        let symbols = weighted_symbols(oracles, theta, positions, &self.openings)
+        let symbols = combine_opened_symbols(oracles, theta, positions, &self.openings)
             .ok_or_else(|| reject("the opened symbols do not fit the segment's oracles"))?;
         let params = job.model.opening();
         for (index, (oracle, opening)) in oracles.iter().zip(&self.openings).enumerate() {
