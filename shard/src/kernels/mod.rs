@@ -62,6 +62,14 @@ impl CodeShape {
     }
 }
 
+/// Turns the coefficients of rows of values into those of the rows of their base-256 digits.
+fn digit_coefficients(digits: usize, coefficients: &[QM31]) -> Vec<QM31> {
+    let weights = (0..digits).map(|d| signed(1 << (8 * d)));
+    weights
+        .flat_map(|w| coefficients.iter().map(move |&c| c * w))
+        .collect()
+}
+
 /// The kernels of the polynomial commitment scheme.
 ///
 /// Buffers are opaque, so that they can be stored on a GPU. The caller must pass consistent
@@ -270,6 +278,16 @@ pub trait CommitKernels: Send + Sync {
     fn combine_base(&self, rows: &Self::Base, h: u32, coefficients: &[QM31]) -> Self::Ext;
     /// Like [`Self::combine_base`], for int8 rows.
     fn combine_int8(&self, rows: &Self::Int8, h: u32, coefficients: &[QM31]) -> Self::Ext;
+    /// Like [`Self::combine_int8`], for values of `digits` digits; see [`Self::encode_int8`].
+    fn combine_digits(
+        &self,
+        rows: &Self::Int8,
+        digits: usize,
+        h: u32,
+        coefficients: &[QM31],
+    ) -> Self::Ext {
+        self.combine_int8(rows, h, &digit_coefficients(digits, coefficients))
+    }
     /// Splits each row into `2^s` slots (equal consecutive parts) and evaluates every slot at
     /// `point`. The result `A` has `A[row·2^s + slot] = <rows[row][slot·2^(h-s)..],
     /// eq(point)>`, with `h - s = point.len()`.

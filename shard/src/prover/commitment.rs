@@ -824,11 +824,7 @@ impl<B: CommitKernels> Oracle<B> for RegisteredOracle<B> {
 
     fn combine(&self, backend: &B, coefficients: &[QM31]) -> B::Ext {
         let _span = tracing::info_span!("open.combine").entered();
-        let weights = (0..self.digits).map(|d| signed(1 << (8 * d)));
-        let coefficients: Vec<QM31> = weights
-            .flat_map(|w| coefficients.iter().map(move |&c| c * w))
-            .collect();
-        backend.combine_int8(&self.values, self.file.code.h, &coefficients)
+        backend.combine_digits(&self.values, self.digits, self.file.code.h, coefficients)
     }
 
     fn tail(&self, backend: &B, coefficients: &[QM31]) -> Vec<QM31> {

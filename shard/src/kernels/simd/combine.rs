@@ -86,6 +86,34 @@ pub(super) fn combine_base_rows(
     combination(registers, 1 << h, &terms)
 }
 
+/// The most rows of small integers that are combined as field elements. With so few, an int8 kernel
+/// spends most of its time on reducing its sums.
+pub(super) const MAX_WIDENED_ROWS: usize = 16;
+
+/// Like [`combine_base_rows`], for rows that `fill` writes piece by piece. It is given the index of
+/// its first cell in the stack of all rows.
+pub(super) fn combine_widened_rows(
+    registers: Registers,
+    fill: &(dyn Fn(usize, &mut [M31]) + Sync),
+    h: u32,
+    coefficients: &[QM31],
+) -> SimdExt {
+    let mut out = SimdExt::zeros(1 << h);
+    let buffer = || crate::zeroed::vec::<PackedM31>(coefficients.len() * PACKS_PER_TASK);
+    let tasks = out.packs.par_chunks_mut(PACKS_PER_TASK).enumerate();
+    tasks.for_each_init(buffer, |buffer, (task, out)| {
+        let first_column = task * PACKS_PER_TASK * N_LANES;
+        for (row, piece) in buffer.chunks_exact_mut(PACKS_PER_TASK).enumerate() {
+            let piece = bytemuck::cast_slice_mut(&mut piece[..out.len()]);
+            fill((row << h) + first_column, piece);
+        }
+        let pieces = buffer.chunks_exact(PACKS_PER_TASK).zip(coefficients);
+        let terms = pieces.map(|(piece, &weight)| Term::new(weight, piece));
+        add_combination(registers, out, &terms.collect::<Vec<_>>());
+    });
+    out
+}
+
 /// Returns `<slot, eq(point)>` for every slot of the rows. The slot length must be a multiple
 /// of 16.
 pub(super) fn evaluate_slots(

@@ -3,14 +3,16 @@
 
 use super::encode::{
     aligned_zeros, encode_at, encode_part, encode_row, encode_tailed, is_small, pack_count,
-    symbols_at,
 };
 use super::hash;
 use super::joint::Rows;
 use super::shared::StackedRows;
+use super::sparse_encode::{self, SparseEncoder};
 use super::{Simd, SimdExt, combine, ext, int8};
 use crate::kernels::reference::{Reference, code};
-use crate::kernels::{CodeShape, CommitKernels, Hasher, HostTree, LeafParts, Masks};
+use crate::kernels::{
+    CodeShape, CommitKernels, Hasher, HostTree, LeafParts, Masks, digit_coefficients,
+};
 use crate::packed::fft::PositionFilter;
 use crate::packed::{N_LANES, PackedM31};
 use bytemuck::{cast_slice, cast_slice_mut};
@@ -43,9 +45,18 @@ pub(super) fn join_row_digits(
     row: usize,
     out: &mut [M31],
 ) {
+    join_digits(rows, digits, row_count * out.len(), row * out.len(), out);
+}
+
+/// Combines the base-256 digits of consecutive values into `out`, starting at value `first`. A
+/// plane holds one digit of all `plane_len` values.
+fn join_digits(planes: &[i8], digits: usize, plane_len: usize, first: usize, out: &mut [M31]) {
     let size = out.len();
-    let digit = |d: usize| &rows[(d * row_count + row) * size..][..size];
+    let digit = |d: usize| &planes[d * plane_len + first..][..size];
     match digits {
+        1 => wide!(for (out, &value) in out.iter_mut().zip(digit(0)) {
+            *out = from_small_int(value.into());
+        }),
         2 => wide!(
             for ((out, &low), &high) in out.iter_mut().zip(digit(0)).zip(digit(1)) {
                 *out = from_small_int(i32::from(low) + 256 * i32::from(high));
@@ -72,7 +83,7 @@ fn from_small_int(v: i32) -> M31 {
 
 impl Simd {
     /// Returns the codeword symbols at `positions`, one leaf after another, for the rows that
-    /// `fill` writes.
+    /// `fill` writes. It is given the index of its first cell in the stack of all rows.
     fn encode_at_positions(
         &self,
         rows: usize,
@@ -84,18 +95,17 @@ impl Simd {
         let tables = self.twiddle_tables(shape.log_n());
         let mut sorted = positions.to_vec();
         sorted.sort_unstable();
-        // Without tails, the parts of a codeword take turns in one buffer, which stays in the cache.
-        let is_by_parts = masks.is_none() && !is_small(shape);
-        let buffer_log = if is_by_parts { shape.h } else { shape.log_n() };
-        let buffers = || (aligned_zeros(1 << shape.h), aligned_zeros(1 << buffer_log));
+        let buffers = || {
+            (
+                aligned_zeros(1 << shape.h),
+                aligned_zeros(1 << shape.log_n()),
+            )
+        };
         // Only the requested positions are encoded. With masks, each row first gets its random
         // tail, and each leaf ends with its salts.
         let symbols_of_row = |(src, codeword): &mut (Vec<PackedM31>, Vec<PackedM31>),
                               row: usize| {
-            fill(row, &mut cast_slice_mut(src)[..1 << shape.h]);
-            if is_by_parts {
-                return symbols_at(self.registers, &tables, shape, src, codeword, positions);
-            }
+            fill(row << shape.h, &mut cast_slice_mut(src)[..1 << shape.h]);
             match masks {
                 Some(masks) => encode_tailed(
                     self.registers,
@@ -111,10 +121,18 @@ impl Simd {
             let codeword: &[M31] = cast_slice(codeword);
             positions.iter().map(|&i| codeword[i]).collect::<Vec<M31>>()
         };
-        let by_row: Vec<Vec<M31>> = (0..rows)
-            .into_par_iter()
-            .map_init(buffers, symbols_of_row)
-            .collect();
+        let tasks = (0..rows).into_par_iter();
+        let by_row: Vec<Vec<M31>> = if masks.is_none() && shape.h >= sparse_encode::MIN_ROW_LOG {
+            let encoder = SparseEncoder::new(self.registers, &tables, shape, positions);
+            let symbols_of_row = |buffers: &mut sparse_encode::Buffers, row: usize| {
+                encoder.symbols(buffers, &|column, out| fill((row << shape.h) + column, out))
+            };
+            tasks
+                .map_init(|| encoder.buffers(), symbols_of_row)
+                .collect()
+        } else {
+            tasks.map_init(buffers, symbols_of_row).collect()
+        };
         let salts = |&position: &usize| {
             masks.into_iter().flat_map(move |m| {
                 (0..m.salt).map(move |i| m.key.symbol(Stream::Salt(i), position as u64))
@@ -318,8 +336,8 @@ impl CommitKernels for Simd {
 
     fn symbols_base(&self, rows: &StackedRows, shape: CodeShape, positions: &[usize]) -> Vec<M31> {
         let size = 1usize << shape.h;
-        self.encode_at_positions(rows.len() / size, shape, positions, None, |row, out| {
-            out.copy_from_slice(&rows[row * size..][..size])
+        self.encode_at_positions(rows.len() / size, shape, positions, None, |first, out| {
+            out.copy_from_slice(&rows[first..][..out.len()])
         })
     }
 
@@ -331,7 +349,7 @@ impl CommitKernels for Simd {
         positions: &[usize],
     ) -> Vec<M31> {
         let size = 1usize << shape.h;
-        let fill = |row: usize, out: &mut [M31]| out.copy_from_slice(&rows[row * size..][..size]);
+        let fill = |first: usize, out: &mut [M31]| out.copy_from_slice(&rows[first..][..out.len()]);
         self.encode_at_positions(rows.len() / size, shape, positions, Some(masks), fill)
     }
 
@@ -357,8 +375,8 @@ impl CommitKernels for Simd {
         positions: &[usize],
     ) -> Vec<M31> {
         let row_count = (rows.len() / digits) >> shape.h;
-        self.encode_at_positions(row_count, shape, positions, None, |row, out| {
-            join_row_digits(rows, digits, row_count, row, out)
+        self.encode_at_positions(row_count, shape, positions, None, |first, out| {
+            join_digits(rows, digits, row_count << shape.h, first, out)
         })
     }
 
@@ -371,8 +389,8 @@ impl CommitKernels for Simd {
         positions: &[usize],
     ) -> Vec<M31> {
         let row_count = (rows.len() / digits) >> shape.h;
-        self.encode_at_positions(row_count, shape, positions, Some(masks), |row, out| {
-            join_row_digits(rows, digits, row_count, row, out)
+        self.encode_at_positions(row_count, shape, positions, Some(masks), |first, out| {
+            join_digits(rows, digits, row_count << shape.h, first, out)
         })
     }
 
@@ -397,6 +415,21 @@ impl CommitKernels for Simd {
 
     fn combine_int8(&self, rows: &Vec<i8>, h: u32, coefficients: &[QM31]) -> SimdExt {
         int8::combine(int8::Path::best(), rows, 1 << h, coefficients)
+    }
+
+    fn combine_digits(
+        &self,
+        rows: &Vec<i8>,
+        digits: usize,
+        h: u32,
+        coefficients: &[QM31],
+    ) -> SimdExt {
+        if coefficients.len() > combine::MAX_WIDENED_ROWS || 1 << h < N_LANES {
+            return self.combine_int8(rows, h, &digit_coefficients(digits, coefficients));
+        }
+        let plane_len = rows.len() / digits;
+        let fill = |first, out: &mut [M31]| join_digits(rows, digits, plane_len, first, out);
+        combine::combine_widened_rows(self.registers, &fill, h, coefficients)
     }
 
     fn partials_base(&self, rows: &StackedRows, point: &[QM31]) -> Vec<QM31> {

@@ -43,6 +43,11 @@ impl TwiddleTables {
             inverse,
         }
     }
+
+    /// Returns the twiddle of one block of a layer.
+    pub(super) fn twiddle(&self, layer: usize, block: usize) -> M31 {
+        M31::from_u32_unchecked(self.doubled[layer][block] / 2)
+    }
 }
 
 /// Returns the number of packs needed for `len` base elements.
@@ -103,36 +108,6 @@ pub(super) fn encode_at(
             fft::PositionFilter(positions_in_part(positions, h, part).as_deref()),
         );
     }
-}
-
-/// Returns the codeword's symbols at `positions`, which may be in any order. `scratch` has room for
-/// one part. The code must not be small.
-pub(super) fn symbols_at(
-    registers: Registers,
-    tables: &TwiddleTables,
-    shape: CodeShape,
-    src: &[PackedM31],
-    scratch: &mut [PackedM31],
-    positions: &[usize],
-) -> Vec<M31> {
-    let h = shape.h as usize;
-    let mut symbols = vec![M31::from_u32_unchecked(0); positions.len()];
-    for part in 0..1 << shape.blowup_log {
-        let mut wanted = positions_in_part(Some(positions), h, part).unwrap_or_default();
-        if wanted.is_empty() {
-            continue;
-        }
-        wanted.sort_unstable();
-        let filter = fft::PositionFilter(Some(&wanted));
-        encode_part(registers, tables, h, src, scratch, part, filter);
-        let encoded: &[M31] = cast_slice(scratch);
-        for (symbol, &position) in symbols.iter_mut().zip(positions) {
-            if position >> h == part {
-                *symbol = encoded[position % (1 << h)];
-            }
-        }
-    }
-    symbols
 }
 
 /// Returns the positions that fall into one part, relative to the start of that part.

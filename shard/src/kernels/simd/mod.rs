@@ -23,6 +23,7 @@ mod products;
 mod proof;
 mod shared;
 mod siblings;
+mod sparse_encode;
 #[cfg(test)]
 mod tests;
 mod trees;

@@ -22,7 +22,7 @@ use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::opening::{
     CombinedProof, OpeningError, OpeningParams, ReducedOracle, TreeOpening,
 };
-use part::{JointPart, PartRounds};
+use part::{FoldedPart, JointPart, PartRounds};
 
 /// One segment, ready for the joint opening.
 pub struct Segment<B: CommitKernels> {
@@ -110,9 +110,17 @@ fn run_until_queries<'a, S: HashSuite, B: CommitKernels>(
 
     // Step 3: the combined row `G = sum_{l, o} eq(θ, (l, o)) F_{l,o}`, for a new random point `θ`.
     let mut joint = joint.values(aggregator, &values)?;
-    for (segment, (part, backend)) in parts.into_iter().zip(&backends).enumerate() {
-        let share = part.fold(*backend, joint.theta(segment));
-        joint.share(aggregator, segment, &transfer(*backend, aggregator, share))?;
+    if aggregator.own_memory().is_none() {
+        // In host memory, one pass sums all rows. There is no device to blame for a wrong share,
+        // and the queries still check the sum.
+        let all_rows = FoldedPart::joined(parts);
+        let sum = all_rows.fold(aggregator, joint.thetas());
+        joint.summed_shares(sum);
+    } else {
+        for (segment, (part, backend)) in parts.into_iter().zip(&backends).enumerate() {
+            let share = part.fold(*backend, joint.theta(segment));
+            joint.share(aggregator, segment, &transfer(*backend, aggregator, share))?;
+        }
     }
 
     // Step 4: folds of G at ζ.

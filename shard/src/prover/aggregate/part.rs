@@ -223,6 +223,16 @@ impl<B: CommitKernels> FoldedPart<B> {
         Self { folded_rows }
     }
 
+    /// Joins the rows of segments that are on one backend.
+    pub(super) fn joined(parts: Vec<Self>) -> Self {
+        Self::new(
+            parts
+                .into_iter()
+                .flat_map(|part| part.folded_rows)
+                .collect(),
+        )
+    }
+
     /// Computes the segment's share of the combined row (`2^h` elements), given the coefficient of
     /// each of its oracles.
     pub fn fold(self, backend: &B, theta: &[QM31]) -> B::Ext {
