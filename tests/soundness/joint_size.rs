@@ -41,7 +41,7 @@ fn statement(model: &Registered, tokens: usize, mode: u8) -> LazyStatement {
 fn chosen_rows_give_small_proofs_of_100_bits() {
     for (name, row_log, tokens, max_bytes) in [
         ("smollm2", 19, 64, 1_200_000),
-        ("llama3-70b", 24, 1024, 12_000_000),
+        ("llama3-70b", 22, 1024, 21_000_000),
     ] {
         let model = registration(name);
         assert_eq!(model.descriptor.row_log(), row_log, "{name}");

@@ -368,6 +368,10 @@ pub enum ModelCommand {
         /// model.
         #[arg(long, value_enum)]
         trees: Option<super::register::Trees>,
+        /// Give joint trees rows of 2^N cells. Longer rows make the proofs of large models smaller,
+        /// and take more memory [default: chosen from the model's shape, at most 22].
+        #[arg(long, value_name = "N", conflicts_with = "coordinator", value_parser = clap::value_parser!(u8).range(2..=24))]
+        row_log: Option<u8>,
         /// The device that encodes and hashes the weights.
         #[command(flatten)]
         encoder: super::register::EncoderArgs,

@@ -75,6 +75,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             format,
             security,
             trees,
+            row_log,
             encoder,
             cluster,
         } => {
@@ -111,7 +112,8 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .test_text(test_text)
                 .format(format)
                 .security(security)
-                .trees(trees);
+                .trees(trees)
+                .row_log(row_log);
             let model = register::fetch_and_register(out, home, &source, &name, &options)?;
             print_registered(out, &name, &model);
             Ok(())

@@ -281,6 +281,11 @@ fn print_estimates(out: &Out, estimate: &ResourceEstimate, costs: Option<&Costs>
         "proving rate",
         format_args!("{rate} (pass the rate that `bench` measures with --rate)"),
     );
+    out.field(
+        "joint trees",
+        "not counted: their longer rows take more memory, about 1 GB at 135M weights and 14 GB at \
+         70B",
+    );
     for segment in estimate.segments.iter().filter(|_| out.verbose()) {
         let text = format!(
             "{:>3} x {:>11} memory, {:>11} weights, {:>11} encoded, 2^{} leaves",

@@ -38,6 +38,12 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
         let sizes = json(&format!("inspect p.obk --model {trees}"));
         assert_eq!(sizes["joint_opening_bytes"].is_u64(), trees == "joint");
     }
+    let chosen = json("model register integer --name rows --trees joint --row-log 10");
+    assert_eq!(json("model show rows")["row_log"], 10);
+    assert_eq!(
+        json("model register integer --name rows")["model_id"],
+        chosen["model_id"]
+    );
     let cached = "model register integer --name cached --trees joint --codewords cached";
     assert!(
         run(&sandbox, cached)

@@ -29,8 +29,9 @@ const REFERENCE_TOKENS: usize = 64;
 const SIZE_TOLERANCE: f64 = 1.2;
 /// Shorter rows would be too short to encode efficiently.
 const MIN_ROW_LOG: u8 = 12;
-/// log2 of the longest codeword that is chosen. The combined word then takes 1 GiB.
-const MAX_CODEWORD_LOG: u8 = 26;
+/// log2 of the longest codeword that is chosen. Longer ones give the largest models smaller proofs,
+/// but take tens of gigabytes of the prover's memory.
+const MAX_CODEWORD_LOG: u8 = 24;
 /// The longest rows that an opening supports.
 const MAX_ROW_LOG: u8 = 24;
 
@@ -202,7 +203,7 @@ pub fn expected_bytes(
 }
 
 /// Returns log2 of the row length for a registration with joint trees: the shortest at which a
-/// proof of 64 tokens is within 20 % of its smallest size.
+/// proof of 64 tokens is within 20 % of its smallest size, up to codewords of 2^24 symbols.
 ///
 /// The model has `layers` layers like the descriptor's first, so an outline with one layer is
 /// enough. Rows of hidden weights are never shortened, because their length limits the number of
@@ -218,7 +219,7 @@ pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, Buil
     } else {
         MIN_ROW_LOG.max(descriptor.tile_k_log() + descriptor.tile_n_log())
     };
-    let longest = shortest.max(MAX_ROW_LOG.min(MAX_CODEWORD_LOG - blowup_log));
+    let longest = shortest.max(MAX_CODEWORD_LOG - blowup_log);
     let size = |row_log: u8| {
         let params = OpeningParams {
             h: row_log.into(),
@@ -231,7 +232,9 @@ pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, Buil
         };
         body_bytes(&params, &segments, true, false)
     };
-    let smallest = (shortest..=longest).map(size).fold(f64::INFINITY, f64::min);
+    let smallest = (shortest..=MAX_ROW_LOG)
+        .map(size)
+        .fold(f64::INFINITY, f64::min);
     let is_good_enough = |row_log: &u8| size(*row_log) <= SIZE_TOLERANCE * smallest;
     Ok((shortest..longest).find(is_good_enough).unwrap_or(longest))
 }

@@ -425,6 +425,17 @@ pub enum RegistrationError {
          separate"
     )]
     JointCodewords,
+    /// A row length was requested for separate trees.
+    #[error("--row-log applies only to joint trees: add --trees joint, or remove it")]
+    RowLogNeedsJointTrees,
+    /// The requested row length does not suit the model.
+    #[error("for this model, --row-log must be between {min} and {max}")]
+    RowLogRange {
+        /// log2 of the shortest rows.
+        min: u8,
+        /// log2 of the longest rows.
+        max: u8,
+    },
     /// The model's files do not fit on the disk.
     #[error("{what} need {} of disk, and {} are free at {}: free some space, use another disk (--home, or --out of `model quantise`), or do not pass --codewords cached", format_bytes(*needed), format_bytes(*free), folder.display())]
     DiskFull {

@@ -17,7 +17,6 @@ use obelysk_node::traffic::frames;
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::aggregate::verify_registered;
-use obelysk_protocol::verifier::proof::MODE_FORKED;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
@@ -148,8 +147,7 @@ fn measure(
         let sequences = input.sequences.clone();
         let spec = JobSpec {
             model: folder.id,
-            // This is mode 1, in which each segment opens its own commitments.
-            mode: MODE_FORKED,
+            mode: folder.registered.default_mode() as u8,
             ids,
             sequences,
             permit: None,

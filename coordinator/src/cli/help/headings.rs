@@ -115,7 +115,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &["model register"],
         &[
             ("Quantisation", "weights accept-low-fidelity test-text"),
-            ("Commitment", "codewords suite hidden format security trees"),
+            (
+                "Commitment",
+                "codewords suite hidden format security trees row-log",
+            ),
             DEVICE,
         ],
     ),

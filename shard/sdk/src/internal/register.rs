@@ -56,7 +56,7 @@ pub struct CommitOptions {
     /// The level that every proof must reach. It does not change the committed weights.
     security: Security,
     trees: Trees,
-    /// log2 of the row length of joint trees, if it must be that of an existing registration.
+    /// log2 of the row length of joint trees, unless it follows from the model's shape.
     joint_row_log: Option<u8>,
 }
 
@@ -163,10 +163,7 @@ pub fn register_with_encoder(
         codewords,
         security,
         trees,
-        joint_row_log: ModelFolder::open_any(source)
-            .ok()
-            .filter(|model| model.registered.suite() == suite.id())
-            .and_then(|model| trees::joint_row_log(&model.registered)),
+        joint_row_log: trees::prescribed_row_log(options, trees, source, &home.model(name)?)?,
     };
     // A level that is out of reach is refused before anything is quantised or copied.
     if security != Security::default() {
@@ -506,7 +503,7 @@ fn commit_integer_model(
         joint_row_log,
     } = commit_options;
     // At 128 bits, the grinding of folds doubles with the row length, so rows stay short.
-    if trees == Trees::Joint && security != Security::Bits128 {
+    if trees == Trees::Joint && (security != Security::Bits128 || joint_row_log.is_some()) {
         trees::set_joint_row_log(dest, joint_row_log)?;
     }
     let model = &StoredModel::open(dest, 0)?;

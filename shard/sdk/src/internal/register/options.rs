@@ -59,6 +59,7 @@ pub struct RegisterOptions {
     pub(super) format: Option<Format>,
     pub(super) security: Security,
     pub(super) trees: Option<Trees>,
+    pub(super) row_log: Option<u8>,
     /// The index of the GPU that encodes and hashes the weights.
     pub(super) gpu: Option<usize>,
     pub(super) gpu_only: bool,
@@ -77,6 +78,7 @@ impl Default for RegisterOptions {
             format: None,
             security: Security::default(),
             trees: None,
+            row_log: None,
             gpu: None,
             gpu_only: false,
         }
@@ -159,6 +161,15 @@ impl RegisterOptions {
     #[must_use]
     pub fn trees(mut self, trees: impl Into<Option<Trees>>) -> Self {
         self.trees = trees.into();
+        self
+    }
+
+    /// Gives joint trees rows of `2^row_log` cells, instead of a length that follows from the
+    /// model's shape. Longer rows make the proofs of large models smaller, and take more memory. It
+    /// is part of the model id.
+    #[must_use]
+    pub fn row_log(mut self, row_log: impl Into<Option<u8>>) -> Self {
+        self.row_log = row_log.into();
         self
     }
 

@@ -4,13 +4,17 @@ use super::{RegisterOptions, Suite};
 use crate::error::{Error, RegistrationError};
 use crate::internal::model_folder::ModelFolder;
 use obelysk_model::{StoredModel, WeightSource as _, store};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::choose_row_log;
 use obelysk_shard::registration::{Codewords, RegisterError};
+use std::ops::RangeInclusive;
 use std::path::Path;
 
-/// log2 of the most leaves in a joint tree that is recomputed. Such a tree takes 4 GiB.
-const MAX_CODEWORD_LOG: u32 = 26;
+/// log2 of the most leaves in a joint tree that is built or recomputed. Such a tree takes 4 GiB.
+const MAX_CODEWORD_LOG: u8 = 26;
+/// log2 of the longest rows that an opening supports.
+const MAX_ROW_LOG: u8 = 24;
 
 /// The Merkle trees of a model's weights and of its proofs. The choice is part of the model id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,21 +89,63 @@ impl RegisterOptions {
     }
 }
 
-/// Returns log2 of a joint registration's row length, unless its tree would be larger than any that
-/// this release builds. The registration may be untrusted.
+/// Returns log2 of the row length that the options or an existing registration prescribe. An
+/// existing one counts under the same rules as in [`choose`].
+pub(super) fn prescribed_row_log(
+    options: &RegisterOptions,
+    trees: Trees,
+    source: &Path,
+    target: &Path,
+) -> Result<Option<u8>, Error> {
+    if options.row_log.is_some() && trees != Trees::Joint {
+        return Err(RegistrationError::RowLogNeedsJointTrees.into());
+    }
+    let registered_in = |folder: &Path| {
+        let registered = ModelFolder::open_any(folder).ok()?.registered;
+        joint_row_log(&registered).filter(|_| registered.suite() == options.suite.id())
+    };
+    Ok(options
+        .row_log
+        .or_else(|| registered_in(target).filter(|_| !options.replace))
+        .or_else(|| registered_in(source)))
+}
+
+/// Returns log2 of the row lengths that a joint registration of this model may have.
+fn supported_row_logs(descriptor: &Descriptor) -> RangeInclusive<u8> {
+    let tile_log = descriptor
+        .tile_k_log()
+        .saturating_add(descriptor.tile_n_log());
+    // Shorter rows of hidden weights would allow fewer proofs.
+    let is_hidden = descriptor.int16().is_some_and(|d| d.hidden_weights);
+    let shortest = if is_hidden {
+        descriptor.row_log()
+    } else {
+        tile_log
+    };
+    shortest..=MAX_ROW_LOG.min(MAX_CODEWORD_LOG.saturating_sub(descriptor.blowup_log()))
+}
+
+/// Returns log2 of a joint registration's row length, if this release supports it. The registration
+/// may be untrusted.
 pub(super) fn joint_row_log(registered: &Registered) -> Option<u8> {
-    let is_usable = registered.is_joint() && registered.opening().log_n() <= MAX_CODEWORD_LOG;
-    is_usable.then(|| registered.descriptor.row_log())
+    let row_log = registered.descriptor.row_log();
+    let is_supported = supported_row_logs(&registered.descriptor).contains(&row_log);
+    (registered.is_joint() && is_supported).then_some(row_log)
 }
 
 /// Sets the row length of the integer model in `folder`: to `2^row_log` if that is given, and
 /// otherwise to the length that suits joint trees.
 pub fn set_joint_row_log(folder: &Path, row_log: Option<u8>) -> Result<(), Error> {
+    let model = StoredModel::open(folder, 0)?;
+    let descriptor = model.descriptor();
+    let supported = supported_row_logs(descriptor);
     let row_log = match row_log {
-        Some(row_log) => row_log,
+        Some(row_log) if supported.contains(&row_log) => row_log,
+        Some(_) => {
+            let (min, max) = supported.into_inner();
+            return Err(RegistrationError::RowLogRange { min, max }.into());
+        }
         None => {
-            let model = StoredModel::open(folder, 0)?;
-            let descriptor = model.descriptor();
             choose_row_log(descriptor, descriptor.layer_count()).map_err(RegisterError::from)?
         }
     };
