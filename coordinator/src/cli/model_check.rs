@@ -149,11 +149,12 @@ fn check_parameters(registered: &Registered) -> Check {
         MODE_FORKED,
     ) {
         Ok(statement) => {
-            let bits = soundness::minimum(&soundness::budget(
-                registered,
-                Mode::Forked,
-                &statement.circuits,
-            ));
+            let mut budget = soundness::budget(registered, Mode::Forked, &statement.circuits);
+            // With joint trees, the queries belong to the opening of all segments.
+            if registered.is_joint() {
+                budget.extend(soundness::joint_budget(registered));
+            }
+            let bits = soundness::minimum(&budget);
             let outcome = if soundness::is_sufficient(bits) {
                 Outcome::Passed
             } else {
