@@ -377,14 +377,17 @@ fn find_file(folder: &Path, bytes: &[u8]) -> PathBuf {
 /// The link file, which proves that `hidden` has the same weights as `hidden-before`.
 const LINK: &str = "link.obl";
 /// Registration arguments that keep the files small.
-const SMALL: [&str; 2] = ["--codewords", "recomputed"];
+const SMALL: [&str; 4] = ["--codewords", "recomputed", "--trees", "separate"];
 /// The models to register, as (name, extra arguments). `drawn` is used for sampling at a
 /// temperature, `contract` for Starknet, and `sections` for format 3.
 const MODELS: [(&str, &[&str]); 7] = [
     ("encoder", &SMALL),
     ("decoder", &SMALL),
     ("drawn", &SMALL),
-    ("contract", &["--suite", "poseidon252", SMALL[0], SMALL[1]]),
+    (
+        "contract",
+        &["--suite", "poseidon252", "--trees", "separate"],
+    ),
     ("hidden", &["--hidden"]),
     ("biased", &["--hidden"]),
     ("sections", &SMALL),

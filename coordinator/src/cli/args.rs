@@ -365,7 +365,8 @@ pub enum ModelCommand {
         security: super::register::Security,
         /// Merkle trees of the weights and of proofs. They are part of the model id. A registered
         /// name keeps its trees unless you pass `--replace`, as does a source that is a registered
-        /// model.
+        /// model [default: joint; separate with `--hidden`, `--suite poseidon252` or `--codewords
+        /// cached`].
         #[arg(long, value_enum)]
         trees: Option<super::register::Trees>,
         /// Give joint trees rows of 2^N cells. Longer rows make the proofs of large models smaller,

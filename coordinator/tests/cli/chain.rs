@@ -55,6 +55,7 @@ fn a_model_for_a_contract_is_registered_proved_and_verified() {
         poseidon_model["joint_security_bits"].as_f64() >= Some(100.0),
         "{poseidon_model}"
     );
+    assert_eq!(poseidon_model["trees"], "separate");
     let blake_model = sandbox
         .run(&["model", "show", "toy", "--tokens", "4", "--json"])
         .expect(0)

@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 
 const HUB_SOURCE: &str = "hf:org/tiny";
 /// Number of tasks for the checkpoint: two files are hashed, three segments are calibrated, and
-/// four segments are quantised and measured.
-const TASK_COUNT: u64 = 2 + 3 + 2 * 4;
+/// four segments are quantised, measured and encoded. Then 16 ranges of the joint tree's leaves are
+/// hashed, and its inner nodes.
+const TASK_COUNT: u64 = 2 + 3 + 3 * 4 + 16 + 1;
 /// Number of tensor requests after which two nodes have calibrated the embedding and the first
 /// layer.
 const REQUESTS_FOR_TWO_SEGMENTS: usize = 2 * (1 + 9);
@@ -262,11 +263,12 @@ fn assert_stderr_contains(output: &RunOutput, phrases: &[&str]) {
 fn nodes_register_in_either_format() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);
-    for format in ["2", "3"] {
+    for (format, trees) in [("2", "separate"), ("3", "joint")] {
+        let flags = ["--format", format, "--trees", trees];
         let result = cluster
             .register(
                 &cluster.folder_url(),
-                &["--trust-nodes", "--replace", "--format", format],
+                &[&["--trust-nodes", "--replace"], &flags[..]].concat(),
             )
             .expect(0)
             .json();
@@ -279,9 +281,8 @@ fn nodes_register_in_either_format() {
             "the nodes checked the bounds, not this machine"
         );
         let source = format!("buckets/{BUCKET}/tiny");
-        let local = cluster.sandbox.run(&[
-            "model", "register", &source, "--name", format, "--format", format, "--json",
-        ]);
+        let local = ["model", "register", &source, "--name", format, "--json"];
+        let local = cluster.sandbox.run(&[&local[..], &flags].concat());
         assert_eq!(
             result["model_id"],
             local.expect(0).json()["model_id"],

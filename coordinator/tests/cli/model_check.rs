@@ -1,7 +1,9 @@
 //! Tests that `model check` confirms genuine registrations, including those of earlier releases,
 //! and reports which part of a forged registration differs.
 
-use crate::registering::{model_id, overwrite_tensor, register, write_checkpoint};
+use crate::registering::{
+    RELEASED_OPTIONS, model_id, overwrite_tensor, register, write_checkpoint,
+};
 use crate::toy::TestHome;
 use obelysk_model::tiny::{Family, Options, WeightFormat};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
@@ -140,7 +142,7 @@ const ALL_PASSED: [&str; 0] = [];
 fn registrations_of_earlier_releases_are_confirmed() {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, Family::Llama, &Options::for_family(Family::Llama));
-    let released = ReceivedRegistration::register(&sandbox, &["--format", "2"]);
+    let released = ReceivedRegistration::register(&sandbox, &RELEASED_OPTIONS);
     assert_eq!(
         data_encoding::HEXLOWER.encode(&released.registered.id()),
         RELEASED_ID
@@ -241,8 +243,12 @@ fn a_forged_registration_fails_at_the_forged_part() {
         rescaled_logits.check(&sandbox, "float"),
         ["descriptor failed"]
     );
+    let mut other_root = genuine.clone();
+    other_root.registered.roots[..3].fill(Some([7; 32]));
+    assert_eq!(other_root.check(&sandbox, "float"), ["weights failed"]);
+    // The digests of the three segments follow their roots.
     let mut swapped = genuine.clone();
-    swapped.registered.roots.swap(0, 2);
+    swapped.registered.roots.swap(3, 5);
     assert_eq!(swapped.check(&sandbox, "float"), ["weights failed"]);
     for name in ["tokenizer.json", "tokenizer_config.json"] {
         let position = |manifest: &Value| {

@@ -11,6 +11,10 @@ use std::time::Duration;
 
 /// The folder in which the registration of the model `m` saves its progress.
 const PROGRESS_FOLDER: &str = "home/models/.unfinished-m";
+/// With separate trees, each segment is committed as soon as it is quantised, to a file of its own.
+const SEPARATE: [&str; 2] = ["--trees", "separate"];
+/// The options that give a 16-bit decoder the id of earlier releases.
+pub const RELEASED_OPTIONS: [&str; 4] = ["--format", "2", "--trees", "separate"];
 
 /// Writes a checkpoint with short calibration and test texts into the folder `float`.
 pub fn write_checkpoint(sandbox: &TestHome, family: Family, options: &Options) {
@@ -78,7 +82,7 @@ fn streaming_registration_gives_the_released_model_ids() {
         let sandbox = TestHome::empty();
         write_checkpoint(&sandbox, family, &Options::for_family(family));
         assert_eq!(
-            model_id(&register(&sandbox, "m", &["--format", "2"]).expect(0)),
+            model_id(&register(&sandbox, "m", &RELEASED_OPTIONS).expect(0)),
             expected,
             "{family:?}"
         );
@@ -105,7 +109,7 @@ fn new_registrations_have_a_unique_output_and_existing_names_keep_their_format()
             .json()["one_answer"],
         true
     );
-    let old_format_id = model_id(&register(&sandbox, "m", &["--format", "2"]).expect(0));
+    let old_format_id = model_id(&register(&sandbox, "m", &RELEASED_OPTIONS).expect(0));
     let again = register(&sandbox, "m", &[]).expect(0);
     assert!(
         model_id(&again) == old_format_id
@@ -133,6 +137,7 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
     );
     let mut command = sandbox.command(&["model", "register", "float", "--name", "m"]);
     let mut child = command
+        .args(SEPARATE)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
@@ -165,7 +170,7 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
     };
     let files = ["segment-0002.bin", "oracle-002.obw"];
     let before = files.map(|file| file_identity(format!("{PROGRESS_FOLDER}/{file}")));
-    let resumed = register(&sandbox, "m", &[]).expect(0);
+    let resumed = register(&sandbox, "m", &SEPARATE).expect(0);
     assert!(
         resumed
             .stderr
@@ -178,7 +183,7 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
         before
     );
     assert!(!sandbox.path(PROGRESS_FOLDER).exists());
-    register(&sandbox, "whole", &[]).expect(0);
+    register(&sandbox, "whole", &SEPARATE).expect(0);
     assert!(
         folder_contents(&sandbox.path("home/models/m"))
             == folder_contents(&sandbox.path("home/models/whole"))
@@ -196,8 +201,10 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
             ..Options::for_family(Family::Llama)
         },
     );
-    let expected = model_id(&register(&sandbox, "whole", &[]).expect(0));
-    // A name that is already taken makes the run fail at the very end, with all progress saved.
+    let expected = model_id(&register(&sandbox, "whole", &SEPARATE).expect(0));
+    let replace = [&SEPARATE[..], &["--replace"]].concat();
+    // A name that is already taken makes the run fail at the very end, with all progress saved. The
+    // run keeps the separate trees of that name.
     let register_until_failure = |extra_args: &[&str]| {
         sandbox.register_toy("m", 5);
         let stderr = register(&sandbox, "m", extra_args).expect(2).stderr;
@@ -245,7 +252,7 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
         sandbox.write(&format!("{PROGRESS_FOLDER}/{damaged}"), &bytes);
     }
     assert_eq!(
-        model_id(&register(&sandbox, "m", &["--replace"]).expect(0)),
+        model_id(&register(&sandbox, "m", &replace).expect(0)),
         expected
     );
     assert!(
@@ -255,7 +262,7 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
 
     register_until_failure(&[]);
     overwrite_tensor(&sandbox, "model.layers.0.mlp.up_proj.weight", &[0.25]);
-    let changed = register(&sandbox, "m", &["--replace"]).expect(0);
+    let changed = register(&sandbox, "m", &replace).expect(0);
     assert!(
         changed.stderr.contains("starting from the beginning"),
         "{}",
@@ -263,7 +270,7 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
     );
     assert_eq!(
         model_id(&changed),
-        model_id(&register(&sandbox, "changed", &[]).expect(0))
+        model_id(&register(&sandbox, "changed", &SEPARATE).expect(0))
     );
     assert_ne!(model_id(&changed), expected);
 }

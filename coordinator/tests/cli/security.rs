@@ -45,7 +45,7 @@ fn register(sandbox: &TestHome, extra_args: &[&str]) -> crate::toy::RunOutput {
     )
 }
 
-fn home_with_toy(level: &str) -> TestHome {
+fn home_with_toy(level: &str, trees: &str) -> TestHome {
     let sandbox = TestHome::empty();
     // Longer rows than the toy's usual ones keep the stored proof small.
     let shape = toy::Shape {
@@ -55,7 +55,7 @@ fn home_with_toy(level: &str) -> TestHome {
     };
     let model = toy::model_with_shape(5, shape);
     model.save(&sandbox.path("source"), None).unwrap();
-    register(&sandbox, &["--security", level]).expect(0);
+    register(&sandbox, &["--security", level, "--trees", trees]).expect(0);
     sandbox
 }
 
@@ -66,7 +66,7 @@ fn verified_bits(sandbox: &TestHome) -> f64 {
 
 #[test]
 fn proofs_reach_110_bits_in_every_mode() {
-    let sandbox = home_with_toy("110");
+    let sandbox = home_with_toy("110", "joint");
     for mode in ["0", "1", "2"] {
         sandbox.prove(&["--ids", "1,2,3", "--mode", mode], "p.obk");
         assert!((110.0..111.0).contains(&verified_bits(&sandbox)), "{mode}");
@@ -75,7 +75,8 @@ fn proofs_reach_110_bits_in_every_mode() {
 
 #[test]
 fn proofs_reach_128_bits_with_the_same_bytes_on_a_cluster() {
-    let sandbox = home_with_toy("128");
+    // The stored proof has separate trees.
+    let sandbox = home_with_toy("128", "separate");
     let (_coordinator, address) = coordinator_with(&sandbox, &["--model", "toy"]);
     let _node = node(&sandbox, &token(&sandbox), &["--model", "toy"]);
     for mode in ["1", "2"] {

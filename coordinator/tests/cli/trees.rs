@@ -44,6 +44,8 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
         json("model register integer --name rows")["model_id"],
         chosen["model_id"]
     );
+    json("model register integer --name default");
+    assert_eq!(json("model show default")["trees"], "joint");
     let cached = "model register integer --name cached --trees joint --codewords cached";
     assert!(
         run(&sandbox, cached)

@@ -7,7 +7,6 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables, segment_count};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::hidden::hidden_len;
 use obelysk_shard::job::{JobError, LoadedModel};
@@ -136,9 +135,8 @@ pub struct GpuCounts {
     pub segments: Vec<Counts>,
 }
 
-/// Proves in mode 1 (`Mode::Forked`, one opening per segment) and returns the counts per segment,
-/// summed over all devices. Twiddle factors and the proof of work for the proof's seed are
-/// attributed to the first segment.
+/// Proves in the model's default mode and returns the counts per segment, summed over all devices.
+/// Twiddle factors and the proof of work for the proof's seed are attributed to the first segment.
 ///
 /// # Errors
 /// [`JobError`] if the input cannot be proved with this model. A device failure aborts the step
@@ -245,7 +243,8 @@ fn prove_and_count(
         }
         after_step(done - 1);
     };
-    let (proof, _) = prove_with_mode(backend, model, input, Mode::Forked, &progress)?;
+    let mode = model.registered.default_mode();
+    let (proof, _) = prove_with_mode(backend, model, input, mode, &progress)?;
     let per_device = per_device
         .into_inner()
         .unwrap_or_else(PoisonError::into_inner)

@@ -147,6 +147,7 @@ fn measure(
         let sequences = input.sequences.clone();
         let spec = JobSpec {
             model: folder.id,
+            // The single process proves in this mode too.
             mode: folder.registered.default_mode() as u8,
             ids,
             sequences,

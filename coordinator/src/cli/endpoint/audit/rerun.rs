@@ -81,8 +81,10 @@ impl<'a> ModelAnswers<'a> {
         } else {
             self.pending.len()
         };
-        // The joint opening, which hidden weights cannot use, about halves a proof.
-        let divisor = if self.model.registered.epoch.is_some() {
+        // The joint opening about halves a proof. Hidden weights cannot use it, and the estimate
+        // for joint trees already includes it.
+        let registered = &self.model.registered;
+        let divisor = if registered.epoch.is_some() || registered.is_joint() {
             1
         } else {
             2

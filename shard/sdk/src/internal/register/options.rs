@@ -157,7 +157,8 @@ impl RegisterOptions {
 
     /// Sets whether all segments share their Merkle trees. It is part of the model id. Without this
     /// option, a name that is already registered keeps its trees, as does a source that is a
-    /// registered model.
+    /// registered model. Otherwise they are joint, except with hidden weights, the Poseidon252
+    /// suite or stored codewords.
     #[must_use]
     pub fn trees(mut self, trees: impl Into<Option<Trees>>) -> Self {
         self.trees = trees.into();

@@ -5,6 +5,7 @@ use crate::error::{Error, RegistrationError};
 use crate::internal::model_folder::ModelFolder;
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::transcript::{Blake2s, HashSuite as _};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::choose_row_log;
 use obelysk_shard::registration::{Codewords, RegisterError};
@@ -48,16 +49,24 @@ impl Default for Trees {
 }
 
 /// Returns the trees of a new registration for which the user chose none.
+///
+/// Nodes cannot prove hidden weights with joint trees, and contracts of earlier releases refuse
+/// such proofs.
 #[must_use]
-pub fn default_trees(_suite: Suite, _hidden: bool) -> Trees {
-    Trees::Separate
+pub fn default_trees(suite: Suite, hidden: bool) -> Trees {
+    if suite.id() == Blake2s::ID && !hidden {
+        Trees::Joint
+    } else {
+        Trees::Separate
+    }
 }
 
 /// Returns the trees with which `source` is registered in the folder `target`.
 ///
 /// Unless the options choose, a name that is not being replaced keeps its trees, and so does a
 /// source that is itself a registered model. Services register their models on every start, and
-/// must get the same id after an upgrade.
+/// must get the same id after an upgrade. Joint trees do not carry over to another suite, whose
+/// verifiers may refuse them.
 pub(super) fn choose(
     options: &RegisterOptions,
     source: &Path,
@@ -65,7 +74,9 @@ pub(super) fn choose(
 ) -> Result<Trees, Error> {
     let registered_in = |folder: &Path| {
         let model = ModelFolder::open_any(folder).ok()?;
-        Some(Trees::of(&model.registered))
+        let trees = Trees::of(&model.registered);
+        let is_same_suite = model.registered.suite() == options.suite.id();
+        (is_same_suite || trees == Trees::Separate).then_some(trees)
     };
     let existing = registered_in(target).filter(|_| !options.replace);
     options.chosen_trees(existing.or_else(|| registered_in(source)))
