@@ -439,6 +439,11 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let _ = next.send(next_start(mode, start, closing));
             assigned.weight_codewords = weight_codewords;
             committed.drop_columns();
+            // The folded rows take the place of the tiles, which are quick to lay out again for the
+            // queries.
+            if self.joint_root.is_some() && backend.own_memory().is_none() {
+                model.evict_segment(current);
+            }
             assigned.cached = Some(CachedSegment::Ready(committed));
             self.evict_to_budget(index);
             progress.segment_done();
