@@ -35,7 +35,8 @@ pub struct Entry {
 pub const JOINT: &str = "all segments";
 
 /// Lists every challenge in the segments' own transcripts (forks) for a proof over these circuits.
-/// A proof with a joint opening also has the challenges of [`joint_budget`].
+/// For a joint registration, it also lists those of [`joint_budget`]. A mode 2 proof of another
+/// registration has these too, and the caller must add them.
 #[must_use]
 pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry> {
     let security = &model.security;
@@ -129,6 +130,11 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
         for (name, bits, grinding) in opening {
             add_entry(name, bits, grinding);
         }
+    }
+    // Joint trees are opened together in every mode, so a caller that asks for mode 1 must not get
+    // a list without the queries.
+    if model.is_joint() && !circuits.is_empty() {
+        entries.extend(joint_budget(model));
     }
     entries
 }
