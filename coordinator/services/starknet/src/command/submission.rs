@@ -8,7 +8,7 @@ use crate::chain::{Chain, LandedTransaction};
 use crate::origin::{self, Role};
 use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
-use crate::submit::{ChainModel, EVENT, Submission, resolve_verifier_for};
+use crate::submit::{ChainModel, EVENT, Submission, resolve_verifier, resolve_verifier_for};
 use crate::{Account, ChainError, Felt};
 use obelysk_protocol::verifier::registered::Registered;
 use serde_json::{Value, json};
@@ -51,8 +51,10 @@ pub async fn register(
     let chain_model = ChainModel::new(model, proof)?;
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
+    // Anyone can register a model with an earlier verifier, so that must not keep it from being
+    // registered with the current one.
     let args = &SubmitArgs {
-        contract: resolve_verifier_for(&chain, args.contract, &chain_model, |_| false).await?,
+        contract: resolve_verifier(&chain, args.contract, |_| false).await?,
         ..args.clone()
     };
     check_verifier(&chain, &chain_model, args.contract, &account, home).await?;
