@@ -95,8 +95,8 @@ class Configuration:
 
     @property
     def mode(self) -> int:
-        """The proof mode with the smallest proofs. Hidden weights do not support mode 2."""
-        return 1 if self.hidden else 2
+        """The proof mode with the smallest proofs."""
+        return 2
 
     def register_options(self) -> list[str]:
         """Returns the options of `obelysk model register`."""
