@@ -10,6 +10,7 @@ use crate::packed::blake2s::{Word, compress};
 use crate::packed::{N_LANES, PackedM31, Registers, cast_packs, cast_packs_mut, vectorised};
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
+use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
 use obelysk_protocol::verifier::segment::registered_rows;
 use std::hint::black_box;
 use std::ops::AddAssign;
@@ -58,6 +59,8 @@ const DEGREE: f64 = 4.0;
 const CELL_BYTES: f64 = 4.0;
 /// Bytes that one Blake2s compression absorbs.
 const BLOCK_BYTES: f64 = 64.0;
+/// Bytes that a segment adds to a leaf of a joint tree.
+const PART_BYTES: f64 = 32.0;
 /// Symbols in a leaf of a folded word.
 const FOLD_ARITY: f64 = 8.0;
 
@@ -109,6 +112,43 @@ pub fn count(
         extension_products: positions,
         compressions: tree(positions / FOLD_ARITY, FOLD_ARITY * DEGREE * CELL_BYTES),
         bytes: weight_bytes + cells * CELL_BYTES,
+    };
+    [encoding, lookups, matrix_products, final_sumcheck, opening]
+}
+
+/// Like [`count`], for one of `segments` segments with joint trees. They share the inner nodes of
+/// one tree and the folding of one word.
+#[must_use]
+pub fn count_joint(
+    circuit: &Circuit,
+    row_log: usize,
+    blowup_log: usize,
+    bytes_per_weight: usize,
+    segments: usize,
+) -> [Operations; 5] {
+    let [_, lookups, matrix_products, final_sumcheck, opening] =
+        count(circuit, row_log, blowup_log, bytes_per_weight);
+    let share = 1.0 / segments as f64;
+    let size = |log: usize| (1u64 << log) as f64;
+    let positions = size(row_log + blowup_log);
+    let cells: f64 = circuit.columns.iter().map(|c| size(c.log_size)).sum();
+    let rows = value_rows(circuit, row_log);
+    let part_compressions = if rows <= MAX_PACKED_ROWS {
+        0.0
+    } else {
+        (rows as f64 * CELL_BYTES / BLOCK_BYTES).ceil()
+    };
+    // The zeros that pad the last row are not counted, because the encoder skips some of them.
+    let encoding = Operations {
+        base_products: cells * size(blowup_log) * row_log as f64 / 2.0,
+        compressions: positions * (part_compressions + PART_BYTES / BLOCK_BYTES + share),
+        ..Operations::default()
+    };
+    let opening = Operations {
+        base_products: DEGREE * (cells + share * positions * row_log as f64 / 2.0),
+        extension_products: share * opening.extension_products,
+        compressions: share * opening.compressions,
+        ..opening
     };
     [encoding, lookups, matrix_products, final_sumcheck, opening]
 }

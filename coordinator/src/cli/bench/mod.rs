@@ -255,14 +255,17 @@ fn work_by_phase(model: &Model, input: &PublicInput) -> Result<Vec<Operations>, 
     let descriptor = &model.registered.descriptor;
     let exponential_tables = exp_tables();
     let mut sums = vec![Operations::default(); PHASES.len()];
-    for segment in 0..segment_count(descriptor) {
+    let segments = segment_count(descriptor);
+    let row_log = usize::from(descriptor.row_log());
+    let blowup_log = usize::from(descriptor.blowup_log());
+    let weight_bytes = bytes_per_weight(descriptor);
+    for segment in 0..segments {
         let circuit = build(descriptor, &exponential_tables, input, segment)?;
-        let counts = peak::count(
-            &circuit,
-            usize::from(descriptor.row_log()),
-            usize::from(descriptor.blowup_log()),
-            bytes_per_weight(descriptor),
-        );
+        let counts = if model.registered.is_joint() {
+            peak::count_joint(&circuit, row_log, blowup_log, weight_bytes, segments)
+        } else {
+            peak::count(&circuit, row_log, blowup_log, weight_bytes)
+        };
         for (sum, count) in sums.iter_mut().zip(counts) {
             *sum += count;
         }
