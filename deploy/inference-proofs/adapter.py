@@ -94,14 +94,19 @@ class Configuration:
         return {"OBELYSK_WEIGHTS": visibility, "OBELYSK_SECURITY": str(self.security), "OBELYSK_DEVICE": self.device}
 
     @property
+    def trees(self) -> str:
+        """The Merkle trees of the registration. Joint trees give the smallest proofs."""
+        return "separate" if self.hidden else "joint"
+
+    @property
     def mode(self) -> int:
-        """The proof mode with the smallest proofs. Hidden weights do not support mode 2."""
-        return 1 if self.hidden else 2
+        """The proof mode that suits the trees."""
+        return 2 if self.trees == "joint" else 1
 
     def register_options(self) -> list[str]:
         """Returns the options of `obelysk model register`."""
         level = [] if self.security == SECURITY_LEVELS[0] else ["--security", str(self.security)]
-        return [*(["--hidden"] if self.hidden else []), *level, "--device", self.device]
+        return [*(["--hidden"] if self.hidden else []), "--trees", self.trees, *level, "--device", self.device]
 
     def prove_options(self) -> list[str]:
         """Returns the options of `obelysk prove`."""

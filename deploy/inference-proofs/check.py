@@ -37,7 +37,7 @@ TIMEOUT_S: Final = 5400
 # More proofs than any registration of hidden weights allows.
 TOO_MANY_PROOFS: Final = 10_000
 # File extensions of published, quantised and encoded weights.
-WEIGHTS: Final = (".safetensors", ".obw", ".bin")
+WEIGHTS: Final = (".safetensors", ".obw", ".obt", ".bin")
 
 Document = dict[str, Any]
 
@@ -200,9 +200,9 @@ def check_run(harness: Harness, models: Path, prompts: list[list[int]], sessions
     # Hidden weights are masked anew in each session.
     ids, expected = {claim.commitment.id for claim in claims}, sessions if harness.configuration.hidden else 1
     require(len(ids) == expected, f"{sessions} sessions have {len(ids)} commitments; expected {expected}")
-    mode = ["--mode", str(harness.configuration.mode)]
     logged = [json.loads(line)["argv"] for line in (io / "commands.jsonl").read_text(encoding="utf-8").splitlines()]
-    require(any(argv[at : at + 2] == mode for argv in logged for at in range(len(argv))), f"no logged command has {mode}")
+    for option in (["--trees", harness.configuration.trees], ["--mode", str(harness.configuration.mode)]):
+        require(any(argv[at : at + 2] == option for argv in logged for at in range(len(argv))), f"no logged command has {option}")
     return claims
 
 
