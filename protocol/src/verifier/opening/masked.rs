@@ -18,9 +18,9 @@
 
 use super::combined::{WeightedTree, verify_fold_sumcheck, verify_queries_in};
 use super::proof::{CombinedProof, OpeningLengths};
-use super::shape::{MAX_ORACLES, OpeningParams, ReducedOracle, label, row_vars};
-use super::{OpeningError, draw_with_pow};
-use crate::field::{ONE, QM31, eq_eval, eq_vector};
+use super::shape::{MAX_ORACLES, OpeningParams, ReducedOracle, label};
+use super::{Field, OpeningError, draw_with_pow};
+use crate::field::{ONE, QM31, ZERO, eq_eval, eq_vector, inner};
 use crate::transcript::{HashSuite, Transcript};
 use crate::verifier::affine::Affine;
 use crate::verifier::joint::TreeLayout;
@@ -30,6 +30,8 @@ use crate::verifier::value::Form as _;
 /// Number of extra rows in the fresh tree, which no circuit claim covers: the pad row and the four
 /// coordinate rows of the random vector.
 pub const FRESH_ROWS: usize = 5;
+/// Number of a segment's vectors besides those of its oracles: the pad row and the random vector.
+pub(super) const EXTRA_VECTORS: usize = 2;
 /// The basis of QM31 over M31, which turns four coordinates into an element.
 const BASIS: [QM31; 4] = [
     QM31::from_u32_unchecked(1, 0, 0, 0),
@@ -154,6 +156,145 @@ pub fn fresh_coefficients(rows: &[QM31], [stack, pads, random]: [QM31; 3]) -> Ve
         .collect()
 }
 
+/// One segment's claims, batched into one claim whose value is public.
+///
+/// The segment's *vectors* are, in this order: the combined row of each oracle, the pad row and the
+/// random vector.
+#[derive(Clone, Debug)]
+pub struct BatchedSegment {
+    oracles: Vec<ReducedOracle<Affine>>,
+    batch: BatchedClaim,
+    value: QM31,
+}
+
+impl BatchedSegment {
+    /// Batches the claims as [`BatchedClaim::draw`] does. Shared with the prover.
+    ///
+    /// # Errors
+    /// [`OpeningError`] if the parameters have no tails, or a claim does not fit them.
+    ///
+    /// # Soundness
+    /// The error is `(oracles + zeros)/q` for τ and `1/q` for ε. The claims must be fixed by what
+    /// the transcript has absorbed, and the pads by a root absorbed before its first challenge.
+    pub fn draw<S: HashSuite>(
+        transcript: &mut Transcript<S>,
+        params: &OpeningParams,
+        claims: &MaskedClaims<'_>,
+        sigma: impl FnOnce(&[QM31]) -> QM31,
+    ) -> Result<Self, OpeningError> {
+        check_claims(params, claims)?;
+        let (batch, value) = BatchedClaim::draw(transcript, params, claims, sigma);
+        Ok(Self {
+            oracles: claims.oracles.to_vec(),
+            batch,
+            value,
+        })
+    }
+
+    /// Returns the claims on the segment's oracles, of which the fresh tree is the last.
+    #[must_use]
+    pub fn oracles(&self) -> &[ReducedOracle<Affine>] {
+        &self.oracles
+    }
+
+    /// Returns the weights of the claims and the kernel of the pad row.
+    #[must_use]
+    pub const fn batch(&self) -> &BatchedClaim {
+        &self.batch
+    }
+
+    /// Returns the claimed sum of the inner products of all vectors with their kernels.
+    #[must_use]
+    pub const fn value(&self) -> QM31 {
+        self.value
+    }
+
+    /// Returns the number of vectors.
+    #[must_use]
+    pub fn vector_count(&self) -> usize {
+        self.oracles.len() + EXTRA_VECTORS
+    }
+
+    /// Returns the number of committed rows of each oracle.
+    #[must_use]
+    pub fn row_counts(&self) -> Vec<usize> {
+        let rows = |o: &ReducedOracle<Affine>| o.residual.coefficients.len();
+        let mut counts: Vec<usize> = self.oracles.iter().map(rows).collect();
+        if let Some(fresh) = counts.last_mut() {
+            *fresh += FRESH_ROWS;
+        }
+        counts
+    }
+
+    /// Evaluates each vector's kernel at `zeta`. No claim covers the random vector, so its kernel
+    /// is 0.
+    fn kernels_at(&self, zeta: &[QM31]) -> impl Iterator<Item = QM31> {
+        let oracles = self.oracles.iter().zip(&self.batch.weights);
+        oracles
+            .map(|(oracle, &weight)| weight * oracle.residual.kernel_at(zeta))
+            .chain([self.batch.pad_kernel_at(zeta), ZERO])
+    }
+
+    /// Returns, for each oracle, the coefficients of its committed rows in the sum of the vectors
+    /// with these weights, one per vector.
+    #[must_use]
+    pub fn row_coefficients(&self, weights: &[QM31]) -> Vec<Vec<QM31>> {
+        let weight = |i: usize| weights.get(i).copied().unwrap_or_default();
+        let coefficients = |(i, oracle): (usize, &ReducedOracle<Affine>)| {
+            let rows = &oracle.residual.coefficients;
+            if i + 1 == self.oracles.len() {
+                fresh_coefficients(rows, [i, i + 1, i + 2].map(weight))
+            } else {
+                rows.iter().map(|&c| weight(i) * c).collect()
+            }
+        };
+        self.oracles.iter().enumerate().map(coefficients).collect()
+    }
+}
+
+/// Returns the weight of every vector of every segment in the combination that is opened: its
+/// kernel at `zeta`, times its segment's weight in `delta`, plus χ times its weight in `theta`.
+/// Shared with the prover.
+#[must_use]
+pub fn vector_weights(
+    segments: &[BatchedSegment],
+    delta: &[QM31],
+    zeta: &[QM31],
+    chi: QM31,
+    theta: &[QM31],
+) -> Vec<Vec<QM31>> {
+    let mut theta = theta.iter();
+    let weights = |(segment, &delta): (&BatchedSegment, &QM31)| {
+        let terms = segment.kernels_at(zeta).zip(&mut theta);
+        terms
+            .map(|(kernel, &theta)| delta * kernel + chi * theta)
+            .collect()
+    };
+    segments.iter().zip(delta).map(weights).collect()
+}
+
+/// Checks that the parameters have tails and that the claims fit them.
+fn check_claims(params: &OpeningParams, claims: &MaskedClaims<'_>) -> Result<(), OpeningError> {
+    params.validate()?;
+    let oracles = claims.oracles.len();
+    if params.tail == 0 || oracles == 0 || oracles + EXTRA_VECTORS > MAX_ORACLES {
+        return Err(OpeningError::Params);
+    }
+    // A pad takes four cells, so a row of `2^h` cells holds `2^(h - 2)` pads.
+    let pads_in_range = |form: &Affine| form.pads.keys().all(|&pad| pad < 1 << (params.h - 2));
+    let fits =
+        |o: &ReducedOracle<Affine>| o.residual.fits(params) && pads_in_range(&o.residual.value);
+    if let Some(oracle) = claims.oracles.iter().position(|o| !fits(o)) {
+        return Err(OpeningError::Claim { oracle });
+    }
+    if !claims.zeros.iter().all(pads_in_range) {
+        return Err(OpeningError::Claim {
+            oracle: oracles - 1,
+        });
+    }
+    Ok(())
+}
+
 /// Verifies a masked opening of the claims.
 ///
 /// `proof.values` holds the pad row's value at its random point, and then the value at ζ of the
@@ -174,35 +315,36 @@ pub fn verify_masked<S: HashSuite>(
     claims: &MaskedClaims<'_>,
     proof: &CombinedProof,
 ) -> Result<(), OpeningError> {
-    params.validate()?;
-    // The combination also includes the pad row and the random vector.
-    let vector_count = claims.oracles.len() + 2;
-    let Some((fresh, registered)) = claims.oracles.split_last() else {
-        return Err(OpeningError::Params);
-    };
-    if params.tail == 0 || vector_count > MAX_ORACLES {
-        return Err(OpeningError::Params);
-    }
-    // A pad takes four cells, so a row of `2^h` cells holds `2^(h - 2)` pads.
-    let pads_in_range = |form: &Affine| form.pads.keys().all(|&pad| pad < 1 << (params.h - 2));
-    let fits =
-        |o: &ReducedOracle<Affine>| o.residual.fits(params) && pads_in_range(&o.residual.value);
-    if let Some(oracle) = claims.oracles.iter().position(|o| !fits(o)) {
-        return Err(OpeningError::Claim { oracle });
-    }
-    if !claims.zeros.iter().all(pads_in_range) {
-        return Err(OpeningError::Claim {
-            oracle: registered.len(),
-        });
-    }
+    check_claims(params, claims)?;
     proof.check_lengths(
         params,
         claims.oracles.len(),
         OpeningLengths::masked(claims.oracles.len()),
     )?;
+    let segment = BatchedSegment::draw(transcript, params, claims, |_| proof.values[0])?;
+    verify_batched(transcript, params, &[segment], &[ONE], proof)
+}
 
-    // Step 2: batch all claims and run the joint sumcheck, which ends at ζ.
-    let (batched, mut claim) = BatchedClaim::draw(transcript, params, claims, |_| proof.values[0]);
+/// Verifies the sum of the segments' claims under the weights `delta`. The caller must have checked
+/// the proof's lengths. The last of `proof.values` is the θ-weighted sum of all vectors at ζ.
+pub(super) fn verify_batched<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    params: &OpeningParams,
+    segments: &[BatchedSegment],
+    delta: &[QM31],
+    proof: &CombinedProof,
+) -> Result<(), OpeningError> {
+    let (Some(&at_zeta), Some((&chi_nonce, theta_nonces))) =
+        (proof.values.last(), proof.theta_nonces.split_last())
+    else {
+        return Err(OpeningError::ProofShape {
+            field: Field::Values,
+        });
+    };
+
+    // Step 2: the joint sumcheck, which ends at ζ.
+    let values: Vec<QM31> = segments.iter().map(BatchedSegment::value).collect();
+    let mut claim = inner(&values, delta);
     let mut zeta = Vec::with_capacity(proof.joint.len());
     for poly in &proof.joint {
         transcript.absorb_felts(label::JOINT_POLY, &poly.0);
@@ -211,62 +353,35 @@ pub fn verify_masked<S: HashSuite>(
         zeta.push(z);
     }
 
-    // Step 3: combine all vectors, weighting each by its batched kernel at ζ plus χ times its θ
-    // weight. The kernel terms add up to the sumcheck's final `claim`, and the θ terms to χ times
-    // `proof.values[1]`, so no single vector's value is revealed.
-    let mut challenges = Vec::new();
-    let theta_vars = row_vars(vector_count) as usize;
-    let theta_bits = params.theta_grinding(transcript, theta_vars);
-    for (i, nonce) in proof.theta_nonces.iter().enumerate() {
-        let is_chi = i == theta_vars;
-        if is_chi {
-            transcript.absorb_felts(label::VALUES, &proof.values[1..]);
-        }
-        challenges.push(draw_with_pow(
-            transcript,
-            if is_chi { params.g_fold } else { theta_bits },
-            *nonce,
-            if is_chi { label::CHI } else { label::THETA },
-        )?);
+    // Step 3: combine all vectors. The kernel terms of their weights add up to the sumcheck's final
+    // `claim`, and the θ terms to χ times `at_zeta`, so no single vector's value is revealed.
+    let theta_bits = params.theta_grinding(transcript, theta_nonces.len());
+    let mut theta = Vec::with_capacity(theta_nonces.len());
+    for &nonce in theta_nonces {
+        theta.push(draw_with_pow(transcript, theta_bits, nonce, label::THETA)?);
     }
-    let chi = challenges.pop().unwrap_or(ONE);
-    let theta: Vec<QM31> = eq_vector(&challenges)
-        .into_iter()
-        .map(|weight| chi * weight)
-        .collect();
-    let weight =
-        |i: usize| batched.weights[i] * claims.oracles[i].residual.kernel_at(&zeta) + theta[i];
+    transcript.absorb_felts(label::VALUES, &[at_zeta]);
+    let chi = draw_with_pow(transcript, params.g_fold, chi_nonce, label::CHI)?;
+    let weights = vector_weights(segments, delta, &zeta, chi, &eq_vector(&theta));
 
     // Step 4: folds of the combination at ζ.
-    let alphas = verify_fold_sumcheck(
-        transcript,
-        params,
-        &zeta,
-        claim + chi * proof.values[1],
-        proof,
-    )?;
+    let alphas = verify_fold_sumcheck(transcript, params, &zeta, claim + chi * at_zeta, proof)?;
 
     // Step 5: queries.
-    let fresh_index = registered.len();
-    // The weights of the fresh tree's claimed rows, its pad row and its random vector. No claim
-    // covers the random vector, so it has no kernel term.
-    let fresh_rows = [
-        weight(fresh_index),
-        batched.pad_kernel_at(&zeta) + theta[fresh_index + 1],
-        theta[fresh_index + 2],
-    ];
-    let fresh_rows = fresh_coefficients(&fresh.residual.coefficients, fresh_rows);
-    let registered_trees = registered.iter().enumerate().map(|(i, o)| WeightedTree {
-        root: &o.root,
-        coefficients: &o.residual.coefficients,
-        weight: weight(i),
-    });
-    let trees: Vec<WeightedTree<'_>> = registered_trees
-        .chain([WeightedTree {
-            root: &fresh.root,
-            coefficients: &fresh_rows,
+    let coefficients: Vec<Vec<QM31>> = segments
+        .iter()
+        .zip(&weights)
+        .flat_map(|(segment, weights)| segment.row_coefficients(weights))
+        .collect();
+    let trees: Vec<WeightedTree<'_>> = segments
+        .iter()
+        .flat_map(BatchedSegment::oracles)
+        .zip(&coefficients)
+        .map(|(oracle, coefficients)| WeightedTree {
+            root: &oracle.root,
+            coefficients,
             weight: ONE,
-        }])
+        })
         .collect();
     verify_queries_in(
         transcript,

@@ -1,0 +1,82 @@
+//! Verifies one zero-knowledge opening of all segments (`docs/zero-knowledge.md`, "One opening of
+//! all segments").
+//!
+//! Each segment has batched its claims, which are forms in its own pads, into one claim with a
+//! public value. A challenge δ adds these claims up, and the steps of `masked` then run once, on
+//! the vectors of all segments.
+
+use super::OpeningError;
+use super::masked::{BatchedSegment, verify_batched};
+use super::proof::{CombinedProof, OpeningLengths};
+use super::shape::{MAX_ORACLES, OpeningParams, absorb_all, label, row_vars};
+use crate::field::{QM31, eq_vector};
+use crate::transcript::{HashSuite, Transcript};
+use crate::verifier::bytes::{BytesError, Reader};
+
+/// Starts the opening of all segments and returns the weight of each segment's claim. The
+/// transcript must have absorbed every closing digest. Shared with the prover.
+///
+/// # Errors
+/// [`OpeningError::Params`] if there are no segments, or more vectors than an opening supports.
+pub fn draw_segment_weights<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    params: &OpeningParams,
+    segments: &[BatchedSegment],
+) -> Result<Vec<QM31>, OpeningError> {
+    let vectors = vector_count(segments);
+    if !(1..=MAX_ORACLES).contains(&vectors) {
+        return Err(OpeningError::Params);
+    }
+    absorb_all(transcript, params, vectors);
+    let vars = row_vars(segments.len()) as usize;
+    let mut delta = eq_vector(&transcript.draw_many(label::DELTA, vars));
+    delta.truncate(segments.len());
+    Ok(delta)
+}
+
+/// Verifies the batched claims of all segments, which must have been drawn for these parameters.
+///
+/// `proof.values` holds only the value at ζ of the θ-weighted sum of all vectors.
+///
+/// # Errors
+/// [`OpeningError`] with the first check that fails.
+///
+/// # Soundness
+/// The errors are those of `masked_all_bits`. The transcript must have absorbed the closing digest
+/// of every transcript that drew one of `segments`.
+pub fn verify_masked_all<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    params: &OpeningParams,
+    segments: &[BatchedSegment],
+    proof: &CombinedProof,
+) -> Result<(), OpeningError> {
+    params.validate()?;
+    let delta = draw_segment_weights(transcript, params, segments)?;
+    let oracles = segments.iter().map(|s| s.oracles().len()).sum();
+    proof.check_lengths(params, oracles, lengths(segments))?;
+    verify_batched(transcript, params, segments, &delta, proof)
+}
+
+/// Reads the opening of these segments, as encoded by [`CombinedProof::write`].
+///
+/// # Errors
+/// [`BytesError`]; memory use stays proportional to the bytes given.
+pub fn read_masked_all(
+    reader: &mut Reader<'_>,
+    params: &OpeningParams,
+    segments: &[BatchedSegment],
+) -> Result<CombinedProof, BytesError> {
+    let rows: Vec<usize> = segments
+        .iter()
+        .flat_map(BatchedSegment::row_counts)
+        .collect();
+    CombinedProof::read_lengths(reader, params, &rows, lengths(segments))
+}
+
+fn vector_count(segments: &[BatchedSegment]) -> usize {
+    segments.iter().map(BatchedSegment::vector_count).sum()
+}
+
+fn lengths(segments: &[BatchedSegment]) -> OpeningLengths {
+    OpeningLengths::masked_all(vector_count(segments))
+}
