@@ -19,7 +19,7 @@ pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use super::joint::{self, read_compact_segment};
 use super::mode::Mode;
 use super::opening::{
-    self, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim, ReducedOracle, absorb_all,
+    self, BatchedSegment, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim, ReducedOracle, absorb_all,
     verify_combined_in,
 };
 use super::proof::{Header, Proof, SegmentProof, read_segment};
@@ -336,7 +336,8 @@ pub struct VerifiedFork {
 /// Verifies one segment in its transcript fork.
 ///
 /// # Errors
-/// [`VerifyError`] if the segment's claims or their opening do not verify.
+/// [`VerifyError`] if the segment's claims or their opening do not verify. A segment with hidden
+/// weights must have its own opening; [`hiding::verify_batched_fork`] verifies the others.
 ///
 /// # Soundness
 /// Unless [`Registered::opens_each`], the segment is valid only if [`verify_joint`] accepts the
@@ -603,6 +604,45 @@ pub fn verify<S: HashSuite>(model: &Registered, proof: &Proof) -> Result<Accepte
     .and_then(reject_lists)
 }
 
+/// The claims that the forks leave to the joint opening.
+#[derive(Default)]
+struct JointClaims {
+    /// With public weights: one claim per oracle.
+    reduced: Vec<ReducedOracle>,
+    /// With hidden weights: one claim per segment.
+    batched: Vec<BatchedSegment>,
+}
+
+impl JointClaims {
+    fn read_opening(
+        &self,
+        reader: &mut Reader<'_>,
+        model: &Registered,
+    ) -> Result<CombinedProof, VerifyError> {
+        let params = model.opening();
+        if model.epoch.is_some() {
+            return opening::read_masked_all(reader, &params, &self.batched).map_err(malformed);
+        }
+        let rows = |oracle: &ReducedOracle| oracle.residual.coefficients.len();
+        let rows: Vec<usize> = self.reduced.iter().map(rows).collect();
+        CombinedProof::read(reader, &params, &rows).map_err(malformed)
+    }
+
+    fn verify<S: HashSuite>(
+        &self,
+        transcript: &mut Transcript<S>,
+        model: &Registered,
+        proof: &CombinedProof,
+    ) -> Result<(), VerifyError> {
+        if model.epoch.is_none() {
+            return verify_joint(transcript, model, &self.reduced, proof);
+        }
+        let layout = model.tree_layout();
+        opening::verify_masked_all(transcript, &model.opening(), layout, &self.batched, proof)
+            .map_err(|e| VerifyError::Opening(e.to_string()))
+    }
+}
+
 /// Supplies the parts of a proof in order, so that the verifier needs only one segment in memory at
 /// a time.
 trait ProofSource<'a> {
@@ -618,11 +658,10 @@ trait ProofSource<'a> {
     }
     /// Receives each segment back once it is complete and verified.
     fn retain(&mut self, _segment: Cow<'a, SegmentProof>) {}
-    /// Returns the joint opening that follows the last segment, if the proof has one. `rows` is the
-    /// row count of each oracle.
+    /// Returns the joint opening that follows the last segment, if the proof has one.
     fn joint(
         &mut self,
-        rows: &[usize],
+        claims: &JointClaims,
         mode: Mode,
     ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError>;
 }
@@ -648,7 +687,7 @@ impl<'a> ProofSource<'a> for MemorySource<'a> {
 
     fn joint(
         &mut self,
-        _: &[usize],
+        _: &JointClaims,
         _: Mode,
     ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError> {
         Ok(self.proof.opening.as_ref().map(Cow::Borrowed))
@@ -690,14 +729,13 @@ impl<'a> ProofSource<'a> for ByteSource<'_, '_> {
 
     fn joint(
         &mut self,
-        rows: &[usize],
+        claims: &JointClaims,
         mode: Mode,
     ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError> {
         if self.model.opens_each(mode) {
             return Ok(None);
         }
-        let opening =
-            CombinedProof::read(self.reader, &self.model.opening(), rows).map_err(malformed)?;
+        let opening = claims.read_opening(self.reader, self.model)?;
         if let Some(proof) = &mut self.parsed {
             proof.opening = Some(opening.clone());
         }
@@ -720,7 +758,7 @@ fn verify_parts<'a, S: HashSuite>(
 ) -> Result<Accepted, VerifyError> {
     let mode = statement.mode;
     let mut start = seed;
-    let mut reduced = Vec::new();
+    let mut claims = JointClaims::default();
     let mut security_bits = f64::INFINITY;
     for index in 0..segment_count(&model.descriptor) {
         let root = header.value_root(index).ok_or(VerifyError::Count {
@@ -740,6 +778,15 @@ fn verify_parts<'a, S: HashSuite>(
         let verified = if parts.is_compact() {
             let segment = segment.to_mut();
             verify_compact_segment::<S>(model, &statement, seeds, instance, boundaries, segment)
+        } else if model.epoch.is_some() && !model.opens_each(mode) {
+            hiding::verify_batched_fork::<S>(model, &statement, seeds, instance, boundaries, &segment)
+                .map(|fork| {
+                    claims.batched.push(fork.segment);
+                    VerifiedFork {
+                        digest: fork.digest,
+                        reduced: Vec::new(),
+                    }
+                })
         } else {
             verify_segment::<S>(model, &statement, seeds, instance, boundaries, &segment)
         };
@@ -750,17 +797,13 @@ fn verify_parts<'a, S: HashSuite>(
         parts.retain(segment);
         absorb_closing(&mut transcript, &verified.digest);
         start = next_start(mode, start, verified.digest);
-        reduced.extend(verified.reduced);
+        claims.reduced.extend(verified.reduced);
         let budget = soundness::budget(model, mode, std::slice::from_ref(&*circuit));
         security_bits = soundness::weaker(security_bits, soundness::minimum(&budget));
     }
-    let rows: Vec<usize> = reduced
-        .iter()
-        .map(|o| o.residual.coefficients.len())
-        .collect();
-    match parts.joint(&rows, mode)? {
+    match parts.joint(&claims, mode)? {
         Some(opening) if !model.opens_each(mode) => {
-            verify_joint(&mut transcript, model, &reduced, &opening)?;
+            claims.verify(&mut transcript, model, &opening)?;
             security_bits = soundness::weaker(
                 security_bits,
                 soundness::minimum(&soundness::joint_budget(model)),

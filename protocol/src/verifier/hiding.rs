@@ -14,8 +14,12 @@
 //! 3. The masks of values that occur in products.
 //! 4. The three pads of the line proof's coefficients.
 //!
-//! The verifier rejects rows that are too short for the pads, and mode 2. It also rejects models
-//! other than int16 decoders, because their descriptors reveal too much about the weights.
+//! The verifier rejects rows that are too short for the pads. It also rejects models other than
+//! int16 decoders, because their descriptors reveal too much about the weights.
+
+mod aggregated;
+
+pub use aggregated::{BatchedFork, verify_batched_fork};
 
 use super::affine::{Affine, Equations, MAX_FACTORS, Padded, padded};
 use super::aggregate::{self, SegmentBoundaries, check_registered, oracle_claims};
@@ -46,7 +50,7 @@ pub use crate::compat::verifier_hiding::*;
 pub struct PadsProof {
     /// The inverse of the lookups' common denominator, minus its pad.
     pub inverse: QM31,
-    /// The proof of the equations between padded values.
+    /// The proof of the equations between padded values. See also [`Self::push_sigma`].
     pub line: LineProof,
 }
 
@@ -280,7 +284,7 @@ pub fn check_pad_capacity(
 ///
 /// # Errors
 /// Any [`VerifyError`] of the steps, and [`VerifyError::Input`] for a model or mode that does not
-/// support pads.
+/// support pads, or whose segments share one opening.
 ///
 /// # Soundness
 /// The errors are listed in `soundness::budget`. The root must have been absorbed before the seed,
@@ -295,6 +299,11 @@ pub fn verify_padded<S: HashSuite>(
     proof: &SegmentProof,
 ) -> Result<(), VerifyError> {
     check_supported(model, mode)?;
+    if !Mode::from_id(mode).is_some_and(|mode| model.opens_each(mode)) {
+        return Err(VerifyError::Input(
+            "in mode 2 or with joint trees, a segment has no opening of its own".to_owned(),
+        ));
+    }
     super::stretching::check_transcript(model, transcript)?;
     let (Some(pads), Some(combined)) = (&proof.pads, &proof.opening.combined) else {
         return Err(VerifyError::Count {
@@ -331,8 +340,8 @@ pub fn verify_padded<S: HashSuite>(
 /// Checks that proofs of this model in this mode can use pads.
 ///
 /// # Errors
-/// [`VerifyError::Input`] for mode 2 or an unknown mode, or unless the model is an int16 decoder
-/// with hidden weights and without committed function tables.
+/// [`VerifyError::Input`] for an unknown mode, or unless the model is an int16 decoder with hidden
+/// weights and without committed function tables.
 pub fn check_supported(model: &Registered, mode: u8) -> Result<(), VerifyError> {
     let reject = |reason: &str| Err(VerifyError::Input(reason.to_owned()));
     if !model
@@ -346,10 +355,9 @@ pub fn check_supported(model: &Registered, mode: u8) -> Result<(), VerifyError> 
              without them",
         );
     }
-    if Mode::from_id(mode).is_some_and(Mode::opens_each) {
-        Ok(())
-    } else {
-        reject("hidden weights are proved in mode 1 or 0 only")
+    match Mode::from_id(mode) {
+        Some(_) => Ok(()),
+        None => reject(&format!("there is no mode {mode}")),
     }
 }
 

@@ -11,11 +11,12 @@ use super::affine::{Affine, Padded};
 use super::bytes::{BytesError, Reader, put_felts};
 use super::error::VerifyError;
 use super::hiding::check_supported;
+use super::joint;
 use super::mode::MODE_FORKED;
 use super::opening::{
     Claim, CombinedProof, Form, MaskedClaims, OpeningError, OpeningProof, OpeningShape,
     OracleClaim, OracleShape, ReducedOracle, absorb_statement, masked_bits, reduce_rows, row_vars,
-    stretched_bits, verify_masked,
+    stretched_bits, verify_masked_in,
 };
 use super::registered::Registered;
 use super::segment::registered_rows;
@@ -71,6 +72,9 @@ impl<'a> Link<'a> {
                 "the registrations differ in more than the roots of their weights: they describe \
                  different models",
             );
+        }
+        if old.is_joint() && old.joint_root() == new.joint_root() {
+            return reject("the registrations have the same root, so they need no link");
         }
         let descriptor = &new.descriptor;
         let row_log = usize::from(new.descriptor.row_log());
@@ -278,6 +282,10 @@ pub fn verify<S: HashSuite>(
 ) -> Result<f64, VerifyError> {
     let link = Link::new(old, new)?;
     let proof = LinkProof::read(&link, bytes)?;
+    // The opening tells joint trees apart by their roots.
+    for model in [old, new] {
+        joint::check_roots(model, &[proof.root])?;
+    }
     let params = new.opening();
     let mut transcript = link.transcript::<S>(&proof.root);
     let mut nonces = proof.nonces.iter();
@@ -286,9 +294,10 @@ pub fn verify<S: HashSuite>(
         _ => Err(VerifyError::Grinding("a row coordinate")),
     })?;
     let reduced = link.reduced(&mut transcript, &link.claims(proof.root, &r, &proof.values))?;
-    verify_masked(
+    verify_masked_in(
         &mut transcript,
         &params,
+        new.tree_layout(),
         &MaskedClaims {
             oracles: &reduced,
             zeros: &[],

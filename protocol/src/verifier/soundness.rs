@@ -5,7 +5,7 @@
 use super::aggregate::MINIMUM_SECURITY_BITS;
 use super::hiding::{equation_count, max_pads};
 use super::mode::Mode;
-use super::opening::{combined_bits, masked_bits, opening_bits, row_bits, stretched_bits};
+use super::opening::{combined_bits, masked_all_bits, masked_bits, masked_fork_bits, opening_bits, row_bits, stretched_bits};
 use super::plan::item_count;
 use super::proof::opening_shape;
 use super::registered::Registered;
@@ -120,8 +120,11 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
         }
         let shape = opening_shape(circuit, &model.opening());
         let opening = match model.opens_each(mode) {
-            _ if model.epoch.is_some() => {
+            true if model.epoch.is_some() => {
                 masked_bits(&shape, equation_count(circuit), max_pads(&shape.params))
+            }
+            false if model.epoch.is_some() => {
+                masked_fork_bits(&shape, equation_count(circuit), max_pads(&shape.params))
             }
             true => opening_bits(&shape),
             false => row_bits(&shape),
@@ -167,6 +170,8 @@ pub fn joint_budget(model: &Registered) -> Vec<Entry> {
     };
     let challenges = if model.security.is_stretched() {
         stretched_bits(&model.opening())
+    } else if model.epoch.is_some() {
+        masked_all_bits(&model.opening(), roots.len(), oracles)
     } else {
         combined_bits(&model.opening(), oracles)
     };

@@ -9,6 +9,7 @@
 //! size `q`, BCIKS20, Thm 4.1) carries over to the subcode: if two combinations of a line lie in a
 //! linear subcode, so do the two words that span it.
 
+use super::masked::EXTRA_VECTORS;
 use super::shape::{OpeningParams, OpeningShape, STEP};
 use crate::transcript::HASHES_PER_DEGREE;
 
@@ -96,13 +97,22 @@ pub fn combined_bits(params: &OpeningParams, oracles: usize) -> Vec<ChallengeBit
 /// is an upper bound on the number of pads.
 #[must_use]
 pub fn masked_bits(shape: &OpeningShape, equations: usize, pads: usize) -> Vec<ChallengeBits> {
-    let params = &shape.params;
+    let mut challenges = masked_fork_bits(shape, equations, pads);
+    challenges.extend(masked_all_bits(&shape.params, 1, shape.oracles.len()));
+    challenges
+}
+
+/// Like [`masked_bits`], but only up to the segment's batched claim.
+pub(in crate::verifier) fn masked_fork_bits(
+    shape: &OpeningShape,
+    equations: usize,
+    pads: usize,
+) -> Vec<ChallengeBits> {
     let log_q = field_bits();
     let oracles = shape.oracles.len();
-    let codeword_len = (params.log_n() as f64).exp2();
     let mut challenges = row_bits(shape);
     // Eta batches the equations and the line's delta checks their products. Tau batches the claims,
-    // epsilon adds the pad row's value to them, and chi weights the theta combination.
+    // epsilon adds the pad row's value to them.
     challenges.push((
         "line eta: equations/q".to_owned(),
         log_q - (equations.max(1) as f64).log2(),
@@ -117,13 +127,32 @@ pub fn masked_bits(shape: &OpeningShape, equations: usize, pads: usize) -> Vec<C
         0,
     ));
     challenges.push(("epsilon: 1/q".to_owned(), log_q, 0));
+    challenges
+}
+
+/// Returns the security of the challenges of a masked opening that follow the batched claims of
+/// `segments` segments, which have `oracles` oracles in all.
+pub(in crate::verifier) fn masked_all_bits(
+    params: &OpeningParams,
+    segments: usize,
+    oracles: usize,
+) -> Vec<ChallengeBits> {
+    let log_q = field_bits();
+    let codeword_len = f64::from(params.log_n()).exp2();
+    let mut challenges = Vec::new();
+    // Delta weights the segments' claims, and chi the theta combination.
+    let vars = f64::from(super::row_vars(segments));
+    if vars > 0.0 {
+        challenges.push(("delta: log2(segments)/q".to_owned(), log_q - vars.log2(), 0));
+    }
     challenges.push((
         "chi: (n+2)/q".to_owned(),
         log_q - (codeword_len + 2.0).log2(),
         params.g_fold,
     ));
-    // The combination also includes the pad row and the random vector.
-    challenges.extend(post_batching_bits(params, oracles + 2));
+    // The combination also includes each segment's pad row and random vector.
+    let vectors = oracles + EXTRA_VECTORS * segments;
+    challenges.extend(post_batching_bits(params, vectors));
     challenges
 }
 

@@ -315,6 +315,17 @@ pub fn verify_masked<S: HashSuite>(
     claims: &MaskedClaims<'_>,
     proof: &CombinedProof,
 ) -> Result<(), OpeningError> {
+    verify_masked_in(transcript, params, TreeLayout::Separate, claims, proof)
+}
+
+/// Like [`verify_masked`], for oracles whose trees have this layout.
+pub(in crate::verifier) fn verify_masked_in<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    params: &OpeningParams,
+    layout: TreeLayout,
+    claims: &MaskedClaims<'_>,
+    proof: &CombinedProof,
+) -> Result<(), OpeningError> {
     check_claims(params, claims)?;
     proof.check_lengths(
         params,
@@ -322,7 +333,7 @@ pub fn verify_masked<S: HashSuite>(
         OpeningLengths::masked(claims.oracles.len()),
     )?;
     let segment = BatchedSegment::draw(transcript, params, claims, |_| proof.values[0])?;
-    verify_batched(transcript, params, &[segment], &[ONE], proof)
+    verify_batched(transcript, params, layout, &[segment], &[ONE], proof)
 }
 
 /// Verifies the sum of the segments' claims under the weights `delta`. The caller must have checked
@@ -330,6 +341,7 @@ pub fn verify_masked<S: HashSuite>(
 pub(super) fn verify_batched<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
+    layout: TreeLayout,
     segments: &[BatchedSegment],
     delta: &[QM31],
     proof: &CombinedProof,
@@ -383,12 +395,5 @@ pub(super) fn verify_batched<S: HashSuite>(
             weight: ONE,
         })
         .collect();
-    verify_queries_in(
-        transcript,
-        params,
-        TreeLayout::Separate,
-        &trees,
-        &alphas,
-        proof,
-    )
+    verify_queries_in(transcript, params, layout, &trees, &alphas, proof)
 }

@@ -12,6 +12,7 @@ use super::shape::{MAX_ORACLES, OpeningParams, absorb_all, label, row_vars};
 use crate::field::{QM31, eq_vector};
 use crate::transcript::{HashSuite, Transcript};
 use crate::verifier::bytes::{BytesError, Reader};
+use crate::verifier::joint::TreeLayout;
 
 /// Starts the opening of all segments and returns the weight of each segment's claim. The
 /// transcript must have absorbed every closing digest. Shared with the prover.
@@ -43,10 +44,11 @@ pub fn draw_segment_weights<S: HashSuite>(
 ///
 /// # Soundness
 /// The errors are those of `masked_all_bits`. The transcript must have absorbed the closing digest
-/// of every transcript that drew one of `segments`.
+/// of every transcript that drew one of `segments`, and the layout must be the registration's.
 pub fn verify_masked_all<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
+    layout: TreeLayout,
     segments: &[BatchedSegment],
     proof: &CombinedProof,
 ) -> Result<(), OpeningError> {
@@ -54,14 +56,11 @@ pub fn verify_masked_all<S: HashSuite>(
     let delta = draw_segment_weights(transcript, params, segments)?;
     let oracles = segments.iter().map(|s| s.oracles().len()).sum();
     proof.check_lengths(params, oracles, lengths(segments))?;
-    verify_batched(transcript, params, segments, &delta, proof)
+    verify_batched(transcript, params, layout, segments, &delta, proof)
 }
 
 /// Reads the opening of these segments, as encoded by [`CombinedProof::write`].
-///
-/// # Errors
-/// [`BytesError`]; memory use stays proportional to the bytes given.
-pub fn read_masked_all(
+pub(in crate::verifier) fn read_masked_all(
     reader: &mut Reader<'_>,
     params: &OpeningParams,
     segments: &[BatchedSegment],

@@ -186,6 +186,15 @@ impl OpeningLengths {
             nonces: row_vars(oracles + 2) + 1,
         }
     }
+
+    /// A masked opening of all segments sends one value, because the segments have sent those of
+    /// their pad rows. Its θ covers `vectors` vectors.
+    pub(super) fn masked_all(vectors: usize) -> Self {
+        Self {
+            values: 1,
+            nonces: row_vars(vectors) + 1,
+        }
+    }
 }
 
 impl CombinedProof {
@@ -260,7 +269,7 @@ impl CombinedProof {
     }
 
     /// Like [`Self::read`], with explicit lengths as in [`Self::check_lengths`].
-    fn read_lengths(
+    pub(super) fn read_lengths(
         reader: &mut Reader<'_>,
         params: &OpeningParams,
         rows: &[usize],
