@@ -12,12 +12,18 @@
 //! The caller must count the proofs made for each registration and generate a fresh random key for
 //! each proof.
 
+mod aggregated;
+mod commitments;
 mod keys;
 mod link;
 mod pad_capacity;
 mod weights;
 mod witness;
 
+#[doc(hidden)]
+pub use aggregated::Recommit;
+#[doc(hidden)]
+pub use commitments::{Commitments, CommitmentsBuilder};
 pub use keys::{EdgeKeys, ProofKeys, Secret, SegmentKeys, SegmentSecret, SharedKeys};
 pub use link::link;
 pub use weights::{commit_weights, register_hidden};
@@ -35,15 +41,14 @@ use crate::prover::{line, segment};
 use crate::registration::{code_shape, matrix_rows};
 use keys::{padded_boundary, qm31_from_cells};
 use obelysk_model::WeightSource;
-use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::{Circuit, PublicInput, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
-use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
+use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, LazyStatement, SegmentBoundaries, SegmentInstance, StatementView, input_digest,
-    input_for_segment, next_start, segment_before, segment_fork, verify_segment,
+    input_for_segment, next_start, read_proof, segment_before, segment_fork, verify_segment,
 };
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::hiding::{
@@ -52,7 +57,7 @@ use obelysk_protocol::verifier::hiding::{
 use obelysk_protocol::verifier::line as lines;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
-    Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningProof,
+    Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningParams, OpeningProof,
 };
 use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
@@ -82,6 +87,17 @@ pub struct HidingProver<'a, B: Backend, K: Secret = Key> {
 /// The masked values of the boundaries before and after a segment, one per limb.
 pub type BoundaryValues = (Vec<QM31>, Vec<QM31>);
 
+/// A segment's fork, which ends with its own opening or with its batched claim.
+struct Fork<T> {
+    /// The segment's proof, with only the row step of its opening.
+    proof: SegmentProof,
+    boundary_values: BoundaryValues,
+    /// The closing digest of the fork's transcript.
+    closing: Digest,
+    /// The opening, or the batched claim.
+    result: T,
+}
+
 /// A segment's witness, committed together with random rows.
 pub struct MaskedSegment<B: Backend> {
     columns: Vec<<B as ProofKernels>::Base>,
@@ -93,7 +109,7 @@ pub struct MaskedSegment<B: Backend> {
 }
 
 impl<B: Backend> MaskedSegment<B> {
-    /// Returns the Merkle root of the commitment.
+    /// Returns the Merkle root of the commitment. With joint trees, a segment has no root of its own.
     #[must_use]
     pub fn root(&self) -> Digest {
         self.values.root()
@@ -264,19 +280,30 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         } = self.backend.laid(columns, &offsets, rows << code.h);
         // Of the random rows, only the first is a column of the circuit.
         columns.drain(mask_column + 1..=mask_column + FRESH_ROWS);
-        let values = CommittedValues::with_masks::<S>(
-            self.backend,
-            code,
-            stacked,
-            rows,
-            Some(self.masks(key.clone())),
-        );
+        let values = self.commit_rows::<S>(stacked, rows, key);
         MaskedSegment {
             columns,
             values,
             pads,
             input_state,
             output_state,
+        }
+    }
+
+    /// Commits to the rows of a fresh tree under the masks of `key`. With joint trees, they are
+    /// encoded only when they are added to one.
+    fn commit_rows<S: HashSuite>(
+        &self,
+        stacked: <B as CommitKernels>::Base,
+        rows: usize,
+        key: &Key,
+    ) -> CommittedValues<B> {
+        let code = code_shape(&self.registered.descriptor);
+        let masks = Some(self.masks(key.clone()));
+        if self.registered.is_joint() {
+            CommittedValues::in_joint_tree(code, stacked, rows, masks)
+        } else {
+            CommittedValues::with_masks::<S>(self.backend, code, stacked, rows, masks)
         }
     }
 
@@ -304,8 +331,8 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     /// Consumes `committed`, because a second proof would reuse the same one-time pads.
     ///
     /// # Errors
-    /// Fails if the weights cannot be read, the witness does not satisfy the claims, or too few
-    /// pads remain.
+    /// Fails if the weights cannot be read, the witness does not satisfy the claims, too few pads
+    /// remain, or the segments of this statement share one opening.
     pub fn prove_segment<S: HashSuite>(
         &self,
         statement: &impl StatementView,
@@ -313,7 +340,11 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         segment: usize,
         committed: MaskedSegment<B>,
     ) -> Result<(SegmentProof, BoundaryValues), JobError> {
-        self.prove_fork::<S>(statement, ForkSeeds::new(*seed), segment, committed)
+        if !Mode::from_id(statement.mode()).is_some_and(|mode| self.registered.opens_each(mode)) {
+            let reason = "in mode 2 or with joint trees, hidden weights are proved in one process";
+            return Err(VerifyError::Input(reason.to_owned()).into());
+        }
+        self.prove_fork::<S>(statement, ForkSeeds::new(*seed), segment, &committed)
     }
 
     /// Like [`Self::prove_segment`], for a transcript fork that need not start from the seed.
@@ -322,14 +353,34 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         statement: &impl StatementView,
         seeds: ForkSeeds,
         segment: usize,
-        committed: MaskedSegment<B>,
+        committed: &MaskedSegment<B>,
     ) -> Result<(SegmentProof, BoundaryValues), JobError> {
+        let mut fork = self.run_fork::<S, _>(statement, seeds, segment, committed, prove_masked)?;
+        fork.proof.opening.combined = Some(fork.result);
+        Ok((fork.proof, fork.boundary_values))
+    }
+
+    /// Runs a segment's fork, and passes the claims that remain on its oracles to `open`.
+    fn run_fork<S: HashSuite, T>(
+        &self,
+        statement: &impl StatementView,
+        seeds: ForkSeeds,
+        segment: usize,
+        committed: &MaskedSegment<B>,
+        open: impl FnOnce(
+            &B,
+            &mut Transcript<S>,
+            &OpeningParams,
+            &[&dyn Oracle<B>],
+            &MaskedClaims<'_>,
+        ) -> Result<T, OpeningError>,
+    ) -> Result<Fork<T>, JobError> {
         let ForkSeeds { seed, start, .. } = &seeds;
         let backend = self.backend;
         let registered = self.registered;
         let pads = &committed.pads[..];
         let circuit = statement.circuit(registered, segment)?;
-        let boundary_values = self.boundaries::<S>(statement, seed, segment, &committed);
+        let boundary_values = self.boundaries::<S>(statement, seed, segment, committed);
         let padded_input = hiding::padded_input::<S>(
             registered,
             statement,
@@ -457,30 +508,26 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             pending_claims.free,
             &line,
         )?;
-        let opening_error = |e: OpeningError| JobError::Opening(e.to_string());
-        let combined = prove_masked(
-            backend,
-            &mut transcript,
-            &params,
-            &oracles,
-            &MaskedClaims {
-                oracles: &reduced,
-                zeros: &zeros,
-            },
-        )
-        .map_err(opening_error)?;
+        let masked_claims = MaskedClaims {
+            oracles: &reduced,
+            zeros: &zeros,
+        };
+        let result = open(backend, &mut transcript, &params, &oracles, &masked_claims)
+            .map_err(|e| JobError::Opening(e.to_string()))?;
         let opening = OpeningProof {
             rows,
-            combined: Some(combined),
+            combined: None,
         };
-        Ok((
-            SegmentProof {
+        Ok(Fork {
+            proof: SegmentProof {
                 claims,
                 pads: Some(PadsProof { inverse, line }),
                 opening,
             },
             boundary_values,
-        ))
+            closing: transcript.digest(),
+            result,
+        })
     }
 
     /// Proves inference on a public input, one segment at a time.
@@ -498,13 +545,13 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         job_key: &Key,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        self.prove_with_mode::<S>(input, Mode::Forked, job_key, progress)
+        self.prove_with_mode::<S>(input, self.registered.default_mode(), job_key, progress)
     }
 
-    /// Like [`Self::prove`], in the given mode (0, sequential, or 1, forked).
+    /// Like [`Self::prove`], in the given mode.
     ///
     /// # Errors
-    /// As for [`Self::prove`], or if the mode does not support hidden weights.
+    /// As for [`Self::prove`].
     pub fn prove_with_mode<S: HashSuite>(
         &self,
         input: &PublicInput,
@@ -532,10 +579,10 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         keys: &ProofKeys,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        self.prove_with_keys_and_mode::<S>(input, Mode::Forked, keys, progress)
+        self.prove_with_keys_and_mode::<S>(input, self.registered.default_mode(), keys, progress)
     }
 
-    /// Like [`Self::prove_with_keys`], in the given mode (0, sequential, or 1, forked).
+    /// Like [`Self::prove_with_keys`], in the given mode.
     ///
     /// # Errors
     /// As for [`Self::prove_with_mode`].
@@ -564,92 +611,106 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let commit = |segment: usize, input_state: &[i32]| {
             self.commit_with_keys::<S>(input, segment, input_state, keys)
         };
+        // A missing file is reported before any work is done.
+        self.weight_tree()?;
         let mut phases = Phases::default();
-        let mut committed = Vec::with_capacity(segments);
-        let mut roots = Vec::new();
         let mut states = vec![Vec::new()];
-        let mut committed_bytes = 0;
-        // Segments that exceed the memory budget are dropped and later recomputed from the same
-        // keys.
-        let memory_budget = witness_cache_bytes(self.backend);
+        let mut builder = CommitmentsBuilder::new::<S>(registered, witness_cache_bytes(self.backend));
         for segment in 0..segments {
-            let commitment = phases.time("commit", || commit(segment, &states[segment]))?;
-            roots.push(commitment.root());
-            states.push(commitment.output_state.clone());
-            committed_bytes += commitment.bytes(code_shape(descriptor));
-            committed.push(Some(commitment).filter(|_| committed_bytes <= memory_budget));
+            let committed = phases.time("commit", || commit(segment, &states[segment]))?;
+            states.push(committed.output_state.clone());
+            phases.time("commit", || builder.push::<S>(self.backend, committed));
             progress("commit", segment + 1, segments);
         }
-        roots.extend(keys.shared.text.as_ref().map(TextOpening::root));
-        let (seed, seed_nonce) = draw_seed::<S, B>(self.backend, registered, &statement, &roots);
+        let commitments = phases.time("commit", || builder.finish());
+        let text_root = keys.shared.text.as_ref().map(TextOpening::root);
+        let recommit = &|segment: usize| commit(segment, &states[segment]);
+        // Both paths verify before releasing the proof. If an invalid proof were released, a
+        // corrected second proof would reuse its pads.
+        let proof = if registered.opens_each(mode) {
+            self.prove_each::<S>(&statement, commitments, text_root, recommit, progress, &mut phases)?
+        } else {
+            let proof = self.prove_aggregated::<S>(&statement, commitments, text_root, recommit, progress, &mut phases)?;
+            phases.time("verify", || read_proof::<S>(registered, &proof.write()))?;
+            proof
+        };
+        Ok((proof, phases))
+    }
+
+    /// Proves and verifies committed segments, each with its own opening.
+    fn prove_each<S: HashSuite>(
+        &self,
+        statement: &LazyStatement,
+        commitments: Commitments<B>,
+        text_root: Option<Digest>,
+        recommit: Recommit<'_, B>,
+        progress: &Progress<'_>,
+        phases: &mut Phases,
+    ) -> Result<Proof, JobError> {
+        let registered = self.registered;
+        let Commitments {
+            cached, mut roots, ..
+        } = commitments;
+        roots.extend(text_root);
+        let (seed, seed_nonce) = draw_seed::<S, B>(self.backend, registered, statement, &roots);
+        let mut header = header::<S>(registered, statement, roots, seed_nonce);
+        let segments = cached.len();
         let mut proofs = Vec::with_capacity(segments);
-        let mut boundaries = Vec::new();
         let mut fork_start = seed;
-        for (segment, (cached, &root)) in committed.iter_mut().zip(&roots).enumerate() {
-            let committed = match cached.take() {
+        for (segment, cached) in cached.into_iter().enumerate() {
+            let committed = match cached {
                 Some(committed) => committed,
-                None => phases.time("commit again", || commit(segment, &states[segment]))?,
+                None => phases.time("commit again", || recommit(segment))?,
             };
+            let seeds = ForkSeeds::new(seed).with_start(fork_start);
             let (proof, (before, after)) = phases.time("prove", || {
-                self.prove_fork::<S>(
-                    &statement,
-                    ForkSeeds::new(seed).with_start(fork_start),
-                    segment,
-                    committed,
-                )
+                self.prove_fork::<S>(statement, seeds, segment, &committed)
             })?;
-            // Verify before releasing the proof. If an invalid proof were released, a corrected
-            // second proof would reuse its pads.
             let circuit = statement.circuit(registered, segment)?;
             let verify_proof = || {
                 verify_segment::<S>(
                     registered,
-                    &statement,
-                    ForkSeeds::new(seed).with_start(fork_start),
-                    SegmentInstance::new(segment, &circuit, root),
+                    statement,
+                    seeds,
+                    SegmentInstance::new(segment, &circuit, header.roots[segment]),
                     SegmentBoundaries::default()
                         .with_incoming(&before)
                         .with_outgoing(&after),
                     &proof,
                 )
             };
-            fork_start = next_start(
-                mode,
-                fork_start,
-                phases.time("verify", verify_proof)?.digest,
-            );
+            let closing = phases.time("verify", verify_proof)?.digest;
+            fork_start = next_start(statement.mode, fork_start, closing);
             proofs.push(proof);
-            boundaries.extend(after);
+            header.boundaries.extend(after);
             progress("prove", segment + 1, segments);
         }
-        let PublicInput {
-            ids,
-            sequences,
-            output,
-        } = statement.input;
-        let version = PROTOCOL_VERSION;
-        let suite = S::ID;
-        let model_id = statement.model_id;
-        let header = Header {
-            version,
-            suite,
-            mode: mode as u8,
-            model_id,
-            ids,
-            sequences,
-            output,
-            roots,
-            seed_nonce,
-            boundaries,
-        };
-        Ok((
-            Proof {
-                header,
-                segments: proofs,
-                opening: None,
-            },
-            phases,
-        ))
+        Ok(Proof {
+            header,
+            segments: proofs,
+            opening: None,
+        })
+    }
+}
+
+/// Returns a proof's header without its boundary values.
+fn header<S: HashSuite>(
+    registered: &Registered,
+    statement: &LazyStatement,
+    roots: Vec<Digest>,
+    seed_nonce: u64,
+) -> Header {
+    Header {
+        version: registered.proof_version(),
+        suite: S::ID,
+        mode: statement.mode as u8,
+        model_id: statement.model_id,
+        ids: statement.input.ids.clone(),
+        sequences: statement.input.sequences.clone(),
+        output: statement.input.output.clone(),
+        roots,
+        seed_nonce,
+        boundaries: Vec::new(),
     }
 }
 

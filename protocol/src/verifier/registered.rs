@@ -125,9 +125,9 @@ const OPTIONAL_DIGEST_BYTES: usize = 1 + size_of::<Digest>();
 const EPOCH_BYTES: usize = 1 + size_of::<Epoch>();
 /// A row's random tail is `2^-TAIL_LOG` times as long as the row, which is more positions than one
 /// proof opens.
-const TAIL_LOG: u32 = 4;
+pub(super) const TAIL_LOG: u32 = 4;
 /// Number of symbols in a salt, 31 bits each.
-const SALT_SYMBOLS: u32 = 5;
+pub(super) const SALT_SYMBOLS: u32 = 5;
 /// Maximum size of an encoded descriptor in bytes. Activation tables take 128 KiB per layer.
 const MAX_DESCRIPTOR_BYTES: usize = 1 << 28;
 

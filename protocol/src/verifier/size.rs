@@ -7,7 +7,7 @@
 use super::error::VerifyError;
 use super::mode::Mode;
 use super::opening::{FRESH_ROWS, OpeningParams, STEP, row_vars};
-use super::registered::{Registered, SecurityParams};
+use super::registered::{Registered, SALT_SYMBOLS, SecurityParams, TAIL_LOG};
 use super::statement::StatementView;
 use super::{aggregate, segment};
 use crate::circuit::descriptor::Descriptor;
@@ -214,7 +214,8 @@ pub fn expected_bytes(
 pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, BuildError> {
     let segments = typical_segments(descriptor, layers)?;
     let blowup_log = descriptor.blowup_log();
-    let shortest = if descriptor.int16().is_some_and(|model| model.hidden_weights) {
+    let is_hidden = descriptor.int16().is_some_and(|model| model.hidden_weights);
+    let shortest = if is_hidden {
         descriptor.row_log()
     } else {
         MIN_ROW_LOG.max(descriptor.tile_k_log() + descriptor.tile_n_log())
@@ -224,8 +225,8 @@ pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, Buil
         let params = OpeningParams {
             h: row_log.into(),
             blowup_log: blowup_log.into(),
-            tail: 0,
-            salt: 0,
+            tail: u32::from(is_hidden) * (1 << row_log >> TAIL_LOG),
+            salt: u32::from(is_hidden) * SALT_SYMBOLS,
             queries: SecurityParams::standard(blowup_log).queries.into(),
             g_fold: 0,
             g_query: 0,

@@ -5,8 +5,9 @@ use super::pad_capacity::SPARE_PADS;
 use super::{HidingProver, random_rows};
 use crate::job::Backend;
 use crate::job::JobError;
-use crate::prover::commitment::{CommittedValues, Oracle, RegisteredOracle};
-use crate::prover::masked::prove_masked;
+use crate::prover::commitment::{Oracle, RegisteredOracle};
+use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
+use crate::prover::masked::open_masked;
 use crate::prover::opening::grind;
 use crate::registration::code_shape;
 use obelysk_protocol::field::{M31, QM31, eq_vector, mle_eval};
@@ -44,13 +45,17 @@ pub fn link<S: HashSuite, B: Backend>(
     let qm31_from_cells =
         |cells: &[M31]| QM31::from_m31_array([cells[0], cells[1], cells[2], cells[3]]);
     let pads: Vec<QM31> = random[1].chunks_exact(4).map(qm31_from_cells).collect();
-    let random_commitment = CommittedValues::with_masks::<S>(
-        backend,
-        code,
-        backend.base(random.concat()),
-        1 + FRESH_ROWS,
-        Some(new.masks(key)),
-    );
+    let mut random_commitment =
+        new.commit_rows::<S>(backend.base(random.concat()), 1 + FRESH_ROWS, &key);
+    let mut joint_trees: Vec<JointTree> = old.weight_tree()?.into_iter().collect();
+    joint_trees.extend(new.weight_tree()?);
+    if new.registered.is_joint() {
+        let mut builder = JointTreeBuilder::new::<S>(code.log_n(), 1);
+        builder.push(random_commitment.leaf_parts::<S>(backend));
+        let fresh_tree = builder.finish();
+        random_commitment.set_joint_root(fresh_tree.root());
+        joint_trees.push(fresh_tree);
+    }
 
     let mut transcript = link.transcript::<S>(&random_commitment.root());
     let mut nonces = Vec::new();
@@ -113,8 +118,13 @@ pub fn link<S: HashSuite, B: Backend>(
         oracles: &reduced,
         zeros: &[],
     };
-    let opening = prove_masked(backend, &mut transcript, &params, &oracles, &claims)
-        .map_err(opening_error)?;
+    let (mut opening, positions) =
+        open_masked(backend, &mut transcript, &params, &oracles, &claims).map_err(opening_error)?;
+    if new.registered.is_joint() {
+        let trees: Vec<&JointTree> = joint_trees.iter().collect();
+        let roots: Vec<_> = oracles.iter().map(|oracle| oracle.root()).collect();
+        new.attach_joint_paths::<S>(&trees, &roots, &positions, &mut opening.oracles)?;
+    }
     let bytes = LinkProof {
         root: random_commitment.root(),
         nonces,

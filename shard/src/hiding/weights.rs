@@ -6,12 +6,14 @@ use super::{HidingProver, Secret, pad_capacity};
 use crate::job::Backend;
 use crate::kernels::Masks;
 use crate::prover::commitment::{ByteRows, RegisteredOracle};
+use crate::prover::joint_tree::JointTreeBuilder;
 use crate::registration::{
     EncodeTask, OracleFile, RegisterError, WeightEncoder, check_provable, code_shape, oracle_path,
-    weight_stack,
+    weight_stack, weight_tree_path,
 };
 use obelysk_model::WeightSource;
 use obelysk_model::check::{Checker, check_segment_weights};
+use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::masks::Key;
@@ -23,7 +25,7 @@ use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use std::path::Path;
 
 /// Registers a model with hidden weights and writes the masked weight commitments to files in
-/// `dir`.
+/// `dir`. `security` says whether the trees are joint.
 ///
 /// `progress` is called with the number of completed segments. The same secret and weights always
 /// give the same registration.
@@ -88,8 +90,8 @@ fn registration_without_roots(
     Ok(registered)
 }
 
-/// Commits to the weights of every segment and returns the Merkle roots. The registration must be
-/// complete except for its roots.
+/// Commits to the weights of every segment and returns [`Registered::roots`]. The registration
+/// must be complete except for those.
 ///
 /// # Errors
 /// Fails if a segment's weights or key are unavailable, or its commitment file cannot be written.
@@ -116,6 +118,9 @@ fn commit_all<S: HashSuite, E: WeightEncoder>(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Vec<Option<Digest>>, E::Error> {
+    if registered.is_joint() {
+        return commit_joint::<S, E>(encoder, registered, model, secret, dir, progress);
+    }
     let code = code_shape(&registered.descriptor);
     let mut roots = Vec::new();
     for segment in 0..segment_count(&registered.descriptor) {
@@ -130,6 +135,41 @@ fn commit_all<S: HashSuite, E: WeightEncoder>(
         progress(segment + 1);
     }
     Ok(roots)
+}
+
+/// Like [`commit_all`], with one tree over the salted leaves of all segments.
+fn commit_joint<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
+    registered: &Registered,
+    model: &dyn WeightSource,
+    secret: &Key,
+    dir: &Path,
+    progress: &dyn Fn(usize),
+) -> Result<Vec<Option<Digest>>, E::Error> {
+    let descriptor = &registered.descriptor;
+    let code = code_shape(descriptor);
+    let segments = segment_count(descriptor);
+    let has_weights = |segment: &usize| !segment_shapes(descriptor, *segment).is_empty();
+    let part_count = (0..segments).filter(has_weights).count();
+    let mut builder = JointTreeBuilder::new::<S>(code.log_n(), part_count);
+    let mut digests = vec![None; segments];
+    for (segment, digest) in digests.iter_mut().enumerate() {
+        if let Some(rows) = masked_rows(registered, model, secret, segment)? {
+            let parts = encoder.weight_parts::<S>(EncodeTask::new(rows, code))?;
+            *digest = Some(parts.digest());
+            builder.push(parts);
+        }
+        progress(segment + 1);
+    }
+    let tree = builder.finish();
+    tree.write(&weight_tree_path(dir))
+        .map_err(|source| RegisterError::Oracle { segment: 0, source })?;
+    let committed = Registered {
+        roots: digests.clone(),
+        ..registered.clone()
+    };
+    let committed = committed.with_joint_root(tree.root());
+    Ok(committed.with_segment_digests(digests).roots)
 }
 
 /// Returns the tails and salts that `key` generates, at this registration's lengths.
@@ -172,14 +212,19 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             return Ok(None);
         };
         let code = code_shape(&self.registered.descriptor);
-        let path = oracle_path(self.dir, segment);
-        let tree = RegisteredOracle::open::<S>(self.backend, code, rows, &path, &root);
+        let tree = if self.registered.is_joint() {
+            RegisteredOracle::in_joint_tree::<S>(self.backend, code, rows, &root)
+        } else {
+            let path = oracle_path(self.dir, segment);
+            RegisteredOracle::open::<S>(self.backend, code, rows, &path, &root)
+        };
         tree.map(Some)
             .map_err(|source| RegisterError::Oracle { segment, source })
     }
 
     /// Rebuilds a segment's commitment file from untrusted weights. The file is written atomically,
-    /// and only if the weights match the registration.
+    /// and only if the weights match the registration. With joint trees, a segment has no file, and
+    /// its weights are only checked.
     ///
     /// # Errors
     /// Returns [`RegisterError::Weights`] if the weights or the secret do not match the
@@ -210,11 +255,20 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
                 Err(RegisterError::Weights { segment }.into())
             };
         };
+        let task = EncodeTask::new(rows, code_shape(descriptor));
+        if self.registered.is_joint() {
+            let digest = encoder.weight_parts::<S>(task)?.digest();
+            return if self.registered.segment_digest(segment) == Some(digest) {
+                Ok(())
+            } else {
+                Err(RegisterError::Weights { segment }.into())
+            };
+        }
         let file = OracleFile {
             path: &oracle_path(self.dir, segment),
             segment,
             stores_codewords: false,
         };
-        file.rebuild::<S, E>(encoder, EncodeTask::new(rows, code_shape(descriptor)), root)
+        file.rebuild::<S, E>(encoder, task, root)
     }
 }

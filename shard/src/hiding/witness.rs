@@ -5,7 +5,6 @@ use super::keys::qm31_from_cells;
 use super::{HidingProver, MaskedSegment, Secret, SegmentKeys, pad_row, random_rows};
 use crate::job::{Backend, CpuWitness, JobError, SegmentRun};
 use crate::kernels::layer::{LayerValues, NoWitness, RandomRows};
-use crate::prover::commitment::CommittedValues;
 use crate::registration::{code_shape, weight_stack};
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::transcript::HashSuite;
@@ -47,17 +46,10 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             match self.compute_on_backend(run, &circuit, Some(RandomRows { key, shared_pads }))? {
                 Ok(witness) => {
                     let rows = value_rows(&circuit, code.h as usize) + FRESH_ROWS;
-                    let masks = Some(self.masks(key.clone()));
                     let pads = pad_row(backend, key, code.h, shared_pads);
                     return Ok(MaskedSegment {
                         columns: witness.columns,
-                        values: CommittedValues::with_masks::<S>(
-                            backend,
-                            code,
-                            witness.stacked,
-                            rows,
-                            masks,
-                        ),
+                        values: self.commit_rows::<S>(witness.stacked, rows, key),
                         pads: pads.chunks_exact(4).map(qm31_from_cells).collect(),
                         input_state: input_state(),
                         output_state: witness.x.unwrap_or_else(|| edges.text_state()),

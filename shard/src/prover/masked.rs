@@ -31,6 +31,17 @@ pub fn prove_masked<S: HashSuite, B: CommitKernels>(
     oracles: &[&dyn Oracle<B>],
     claims: &MaskedClaims<'_>,
 ) -> Result<CombinedProof, OpeningError> {
+    open_masked(backend, transcript, params, oracles, claims).map(|(proof, _)| proof)
+}
+
+/// Like [`prove_masked`], but also returns the sorted query positions.
+pub(crate) fn open_masked<S: HashSuite, B: CommitKernels>(
+    backend: &B,
+    transcript: &mut Transcript<S>,
+    params: &OpeningParams,
+    oracles: &[&dyn Oracle<B>],
+    claims: &MaskedClaims<'_>,
+) -> Result<(CombinedProof, Vec<usize>), OpeningError> {
     let (segment, part) = MaskedPart::batch(backend, transcript, params, oracles, claims)?;
     let sigma = part.sigma;
     let (mut proof, positions) =
@@ -40,7 +51,7 @@ pub fn prove_masked<S: HashSuite, B: CommitKernels>(
         .iter()
         .map(|oracle| open_oracle(backend, params, *oracle, &positions))
         .collect();
-    Ok(proof)
+    Ok((proof, positions))
 }
 
 /// Proves the batched claims of all segments in one opening. `transcript` must have absorbed every
