@@ -675,12 +675,10 @@ fn models_with_an_epoch_need_the_hiding_prover() {
         result,
         Err(JobError::Verify(VerifyError::Input(_)))
     ));
-    for mode in [2, 3] {
-        assert!(matches!(
-            hiding::check_supported(&CASE.registered, mode),
-            Err(VerifyError::Input(_))
-        ));
-    }
+    assert!(matches!(
+        hiding::check_supported(&CASE.registered, 3),
+        Err(VerifyError::Input(_))
+    ));
     let encoder = toy::model(0);
     let result = register_hidden::<Blake2s, _>(
         backend,

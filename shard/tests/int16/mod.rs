@@ -3,6 +3,7 @@
 
 mod biases;
 mod end_to_end;
+mod hidden_aggregated;
 mod hidden_text;
 mod hiding;
 mod leakage;

@@ -11,15 +11,15 @@ use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables};
 use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::masks::Key;
-use obelysk_protocol::transcript::HashSuite;
+use obelysk_protocol::transcript::{Blake2s, HashSuite};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, segment_before};
-use obelysk_protocol::verifier::mode::MODE_FORKED;
+use obelysk_protocol::verifier::mode::{MODE_AGGREGATED, MODE_FORKED};
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::TextOpening;
-use obelysk_shard::hiding::{HidingProver, SharedKeys, commit_weights, random_rows};
+use obelysk_shard::hiding::{CommitmentsBuilder, HidingProver, MaskedSegment, SharedKeys, commit_weights, random_rows};
 use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::local::draw_seed;
+use obelysk_shard::local::{Phases, draw_seed};
 use obelysk_shard::witness::int16::{Trace, columns_without_multiplicities};
 use obelysk_shard::witness::{centred, count};
 use tempfile::TempDir;
@@ -66,13 +66,17 @@ pub type Tamper<'a> = &'a dyn Fn(usize, &mut [Vec<M31>]);
 
 impl Registrar {
     pub fn new<S: HashSuite>(model: IntegerModel, secret: Key) -> Self {
-        let descriptor = model.descriptor.clone();
         let security = SecurityParams {
             queries: 12,
             g_seed: 0,
             g_fold: 0,
             g_query: 0,
         };
+        Self::with_security::<S>(model, secret, security)
+    }
+
+    pub fn with_security<S: HashSuite>(model: IntegerModel, secret: Key, security: SecurityParams) -> Self {
+        let descriptor = model.descriptor.clone();
         let registered = Registered {
             descriptor,
             roots: Vec::new(),
@@ -90,6 +94,10 @@ impl Registrar {
         };
         registrar.registered.roots = commit_weights::<S, _>(&registrar.prover(), &|_| ()).unwrap();
         registrar
+    }
+
+    pub fn security(&self) -> SecurityParams {
+        self.registered.security
     }
 
     pub fn prover(&self) -> HidingProver<'_, Simd> {
@@ -114,6 +122,71 @@ impl Registrar {
         self.prove_up_to::<S>(HEAD, witness, key, text, tamper)
     }
 
+    /// Commits to segment `l` of a witness.
+    fn commit<S: HashSuite>(
+        &self,
+        l: usize,
+        witness: &Witness,
+        key: &Key,
+        text: &TextOpening,
+        tamper: Tamper<'_>,
+    ) -> MaskedSegment<Simd> {
+        let model = &self.registered;
+        let shared_keys = SharedKeys {
+            key: key.clone(),
+            text: Some(text.clone()),
+        };
+        let states = [
+            witness.get(EMBED, "text"),
+            witness.streams[0].clone(),
+            witness.streams[1].clone(),
+            witness.get(HEAD, "text"),
+        ];
+        let segment_key = key.segment(l as u32);
+        let pads = [segment_before(model, l), l]
+            .map(|l| shared_keys.pads(model, witness.public_input.tokens(), l));
+        let mut random = random_rows(
+            &self.backend,
+            &segment_key,
+            model.descriptor.row_log().into(),
+            &pads.concat(),
+        );
+        tamper(l, &mut random);
+        self.prover().commit_columns::<S>(
+            witness.circuits[l].clone(),
+            witness.columns[l].clone(),
+            &segment_key,
+            random,
+            states[l].clone(),
+            states[l + 1].clone(),
+        )
+    }
+
+    /// Like [`Self::prove`], in mode 2. Witnesses beyond `memory_budget` bytes are recomputed.
+    pub fn prove_aggregated(
+        &self,
+        witness: &Witness,
+        key: &Key,
+        text: &TextOpening,
+        memory_budget: usize,
+    ) -> Proof {
+        let model = &self.registered;
+        let commit = |l| self.commit::<Blake2s>(l, witness, key, text, &|_, _| ());
+        let mut builder = CommitmentsBuilder::new::<Blake2s>(model, memory_budget);
+        (EMBED..=HEAD).for_each(|l| builder.push::<Blake2s>(&self.backend, commit(l)));
+        let input = witness.public_input.clone();
+        let statement = LazyStatement::new::<Blake2s>(model, input, MODE_AGGREGATED).unwrap();
+        let proof = self.prover().prove_aggregated::<Blake2s>(
+            &statement,
+            builder.finish(),
+            Some(text.root()),
+            &|l| Ok(commit(l)),
+            &|_, _, _| (),
+            &mut Phases::default(),
+        );
+        proof.unwrap()
+    }
+
     /// Like [`Self::prove`], without the segments after `last`.
     pub fn prove_up_to<S: HashSuite>(
         &self,
@@ -125,36 +198,7 @@ impl Registrar {
     ) -> Proof {
         let model = &self.registered;
         let prover = self.prover();
-        let shared_keys = SharedKeys {
-            key: key.clone(),
-            text: Some(text.clone()),
-        };
-        let states = [
-            witness.get(EMBED, "text"),
-            witness.streams[0].clone(),
-            witness.streams[1].clone(),
-            witness.get(HEAD, "text"),
-        ];
-        let commit = |l: usize| {
-            let segment_key = key.segment(l as u32);
-            let pads = [segment_before(model, l), l]
-                .map(|l| shared_keys.pads(model, witness.public_input.tokens(), l));
-            let mut random = random_rows(
-                &self.backend,
-                &segment_key,
-                model.descriptor.row_log().into(),
-                &pads.concat(),
-            );
-            tamper(l, &mut random);
-            prover.commit_columns::<S>(
-                witness.circuits[l].clone(),
-                witness.columns[l].clone(),
-                &segment_key,
-                random,
-                states[l].clone(),
-                states[l + 1].clone(),
-            )
-        };
+        let commit = |l| self.commit::<S>(l, witness, key, text, tamper);
         let committed: Vec<_> = (0..=last_segment).map(commit).collect();
         let roots: Vec<_> = committed
             .iter()

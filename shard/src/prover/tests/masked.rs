@@ -22,11 +22,11 @@ use obelysk_protocol::verifier::opening::{
 };
 
 /// log2 of the row length.
-const ROW_LOG: u32 = 5;
+pub(super) const ROW_LOG: u32 = 5;
 /// Number of rows that the claims are about: one of data, and one of random cells that nothing
 /// reads.
-const STACK_ROWS: usize = 2;
-const PARAMS: OpeningParams = OpeningParams {
+pub(super) const STACK_ROWS: usize = 2;
+pub(super) const PARAMS: OpeningParams = OpeningParams {
     h: ROW_LOG,
     blowup_log: 2,
     tail: 8,
@@ -39,11 +39,22 @@ const PARAMS: OpeningParams = OpeningParams {
 /// The claims that a segment would produce: a value of the stack (the witness rows) and a value of
 /// the registered rows, sent under pads 0 and 1, and the point `mask + delta * value` on the line
 /// through the first value, whose mask is pad 2.
-struct SegmentClaims {
-    oracles: Vec<ReducedOracle<Affine>>,
+pub(super) struct SegmentClaims {
+    pub oracles: Vec<ReducedOracle<Affine>>,
     /// Affine forms that must equal zero.
-    zeros: Vec<Affine>,
-    sent: Vec<QM31>,
+    pub zeros: Vec<Affine>,
+    pub sent: Vec<QM31>,
+    /// The values of the three pads.
+    pub pads: [QM31; 3],
+}
+
+impl SegmentClaims {
+    pub fn masked(&self) -> MaskedClaims<'_> {
+        MaskedClaims {
+            oracles: &self.oracles,
+            zeros: &self.zeros,
+        }
+    }
 }
 
 fn segment_claims(
@@ -81,25 +92,30 @@ fn segment_claims(
         oracles: vec![weights, values],
         zeros: vec![line],
         sent,
+        pads: [0, 1, 2].map(pad),
     }
 }
 
 /// Committed rows with their claims.
-struct Case<B: CommitKernels> {
-    params: OpeningParams,
+pub(super) struct Case<B: CommitKernels> {
+    pub params: OpeningParams,
     trees: [CommittedValues<B>; 2],
-    segment_claims: SegmentClaims,
+    pub segment_claims: SegmentClaims,
 }
 
 impl<B: CommitKernels> Case<B> {
     fn new<S: HashSuite>(backend: &B) -> Self {
+        Self::with_seed::<S>(backend, 12)
+    }
+
+    pub fn with_seed<S: HashSuite>(backend: &B, seed: u64) -> Self {
         let params = OpeningParams {
             salt: 5,
             g_fold: 2,
             g_query: 3,
             ..PARAMS
         };
-        let mut rng = Rng::new(12);
+        let mut rng = Rng::new(seed);
         let fresh = rng.rows(STACK_ROWS + FRESH_ROWS, ROW_LOG);
         let weights = rng.rows(1, ROW_LOG);
         let tree = |rows: &[M31], key| {
@@ -136,20 +152,20 @@ impl<B: CommitKernels> Case<B> {
         }
     }
 
-    fn claims(&self) -> MaskedClaims<'_> {
-        MaskedClaims {
-            oracles: &self.segment_claims.oracles,
-            zeros: &self.segment_claims.zeros,
-        }
+    pub fn claims(&self) -> MaskedClaims<'_> {
+        self.segment_claims.masked()
+    }
+
+    pub fn oracles(&self) -> [&dyn Oracle<B>; 2] {
+        [&self.trees[0], &self.trees[1]]
     }
 
     fn prove<S: HashSuite>(&self, backend: &B) -> CombinedProof {
-        let oracles: [&dyn Oracle<B>; 2] = [&self.trees[0], &self.trees[1]];
         prove_masked(
             backend,
             &mut Transcript::<S>::new("test"),
             &self.params,
-            &oracles,
+            &self.oracles(),
             &self.claims(),
         )
         .unwrap()
@@ -284,10 +300,10 @@ fn the_combination_value_is_absorbed_before_its_weight_is_drawn() {
 }
 
 /// An oracle whose rows and tails are given cell by cell, without a Merkle tree.
-struct CellOracle<'a>(&'a [M31]);
+pub(super) struct CellOracle<'a>(pub &'a [M31]);
 
 /// Number of cells in a row, including its tail.
-const CELLS_PER_ROW: usize = (1 << ROW_LOG) + PARAMS.tail as usize;
+pub(super) const CELLS_PER_ROW: usize = (1 << ROW_LOG) + PARAMS.tail as usize;
 
 impl CellOracle<'_> {
     fn combined(&self, coefficients: &[QM31]) -> Vec<QM31> {
@@ -344,6 +360,15 @@ fn view(cells: &[M31]) -> Vec<M31> {
 fn view_with_challenges(challenges: usize, cells: &[M31]) -> Vec<M31> {
     let mut transcript = Transcript::<FixedChallenges>::new("view");
     (0..challenges).for_each(|_| transcript.absorb_felts("other", &[]));
+    let (weights, fresh) = cells.split_at(CELLS_PER_ROW);
+    let claimed = claims_on_cells(cells);
+    let oracles: [&dyn Oracle<Reference>; 2] = [&CellOracle(weights), &CellOracle(fresh)];
+    let proof = prove_masked(&Reference, &mut transcript, &PARAMS, &oracles, &claimed.masked());
+    sent_symbols(claimed.sent, proof.unwrap())
+}
+
+/// Returns the claims on these cells of the registered row and the fresh tree.
+pub(super) fn claims_on_cells(cells: &[M31]) -> SegmentClaims {
     let messages = |rows: &[M31]| {
         rows.chunks_exact(CELLS_PER_ROW)
             .flat_map(|row| row[..1 << ROW_LOG].to_vec())
@@ -351,25 +376,22 @@ fn view_with_challenges(challenges: usize, cells: &[M31]) -> Vec<M31> {
     };
     let (weights, fresh) = cells.split_at(CELLS_PER_ROW);
     let (stack, mask_rows) = fresh.split_at(STACK_ROWS * CELLS_PER_ROW);
-    let claimed = segment_claims(
+    segment_claims(
         &messages(stack),
         &messages(mask_rows),
         &messages(weights),
         [[0; 32]; 2],
-    );
-    let oracles: [&dyn Oracle<Reference>; 2] = [&CellOracle(weights), &CellOracle(fresh)];
-    let claims = MaskedClaims {
-        oracles: &claimed.oracles,
-        zeros: &claimed.zeros,
-    };
-    let proof = prove_masked(&Reference, &mut transcript, &PARAMS, &oracles, &claims).unwrap();
+    )
+}
+
+/// Returns the symbols of the values sent before an opening, and all symbols of that opening.
+pub(super) fn sent_symbols(sent: Vec<QM31>, proof: CombinedProof) -> Vec<M31> {
     let rounds = proof
         .joint
         .iter()
         .chain(proof.folds.iter().map(|round| &round.poly))
         .flat_map(|poly| poly.0);
-    let felts = claimed
-        .sent
+    let felts = sent
         .into_iter()
         .chain(proof.values)
         .chain(rounds)
@@ -439,9 +461,8 @@ fn the_proof_is_independent_of_the_data() {
     );
 }
 
-/// Returns the number of dimensions of the `data` cells that leak through a view which is affine in
-/// `cells` cells. All other cells are random.
-fn leakage(cells: usize, view: impl Fn(&[M31]) -> Vec<M31>, data: impl Fn(usize) -> bool) -> usize {
+/// Returns the matrix of a view that is affine in `cells` cells, with one column per cell.
+pub(super) fn view_columns(cells: usize, view: impl Fn(&[M31]) -> Vec<M31>) -> Vec<Vec<M31>> {
     let unit = |cell: usize| {
         (0..cells)
             .map(|i| M31::from_u32_unchecked((i == cell).into()))
@@ -455,7 +476,13 @@ fn leakage(cells: usize, view: impl Fn(&[M31]) -> Vec<M31>, data: impl Fn(usize)
             .map(|(&a, &b)| a - b)
             .collect::<Vec<M31>>()
     };
-    let columns: Vec<Vec<M31>> = (0..cells).map(view_delta).collect();
+    (0..cells).map(view_delta).collect()
+}
+
+/// Returns the number of dimensions of the `data` cells that leak through a view which is affine in
+/// `cells` cells. All other cells are random.
+fn leakage(cells: usize, view: impl Fn(&[M31]) -> Vec<M31>, data: impl Fn(usize) -> bool) -> usize {
+    let columns = view_columns(cells, view);
     let random = columns
         .iter()
         .enumerate()

@@ -4,6 +4,7 @@ mod aggregate;
 mod cheating;
 mod forging;
 mod masked;
+mod masked_all;
 mod registered;
 mod round_trip;
 mod rounds;
