@@ -100,8 +100,8 @@ class Configuration:
 
     @property
     def mode(self) -> int:
-        """The proof mode that suits the trees."""
-        return 2 if self.trees == "joint" else 1
+        """The proof mode with the smallest proofs."""
+        return 2
 
     def register_options(self) -> list[str]:
         """Returns the options of `obelysk model register`."""

@@ -615,7 +615,8 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         self.weight_tree()?;
         let mut phases = Phases::default();
         let mut states = vec![Vec::new()];
-        let mut builder = CommitmentsBuilder::new::<S>(registered, witness_cache_bytes(self.backend));
+        let mut builder =
+            CommitmentsBuilder::new::<S>(registered, witness_cache_bytes(self.backend));
         for segment in 0..segments {
             let committed = phases.time("commit", || commit(segment, &states[segment]))?;
             states.push(committed.output_state.clone());
@@ -628,9 +629,23 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         // Both paths verify before releasing the proof. If an invalid proof were released, a
         // corrected second proof would reuse its pads.
         let proof = if registered.opens_each(mode) {
-            self.prove_each::<S>(&statement, commitments, text_root, recommit, progress, &mut phases)?
+            self.prove_each::<S>(
+                &statement,
+                commitments,
+                text_root,
+                recommit,
+                progress,
+                &mut phases,
+            )?
         } else {
-            let proof = self.prove_aggregated::<S>(&statement, commitments, text_root, recommit, progress, &mut phases)?;
+            let proof = self.prove_aggregated::<S>(
+                &statement,
+                commitments,
+                text_root,
+                recommit,
+                progress,
+                &mut phases,
+            )?;
             phases.time("verify", || read_proof::<S>(registered, &proof.write()))?;
             proof
         };

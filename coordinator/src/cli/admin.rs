@@ -534,6 +534,7 @@ pub fn drain_or_evict(
 
 /// Runs `model push`.
 pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
+    super::prove::check_provable_on_nodes(model)?;
     // Only registrations with hidden weights have an epoch.
     if model.registered.epoch.is_some() {
         out.note(

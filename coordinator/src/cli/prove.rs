@@ -62,7 +62,10 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         .sampling
         .temperature
         .is_some_and(|temperature| temperature > 0);
-    prove::check_hiding(&model, mode, hide, is_sampled)?;
+    prove::check_hiding(&model, hide, is_sampled)?;
+    if !in_process {
+        prove::check_nodes_can_prove(&model.registered, mode)?;
+    }
     let Completions {
         batch: generated,
         lists,
@@ -195,7 +198,16 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
 
 /// Counts a proof with hidden weights, and adds its permit to the job. Other models need no permit.
 pub fn permit(model: &ModelFolder, spec: &mut JobSpec) -> Result<(), Failure> {
+    check_provable_on_nodes(model)?;
     Ok(prove::attach_permit(model, spec, None)?)
+}
+
+/// Refuses a model that nodes cannot prove in any mode.
+pub fn check_provable_on_nodes(model: &ModelFolder) -> Result<(), Failure> {
+    Ok(prove::check_nodes_can_prove(
+        &model.registered,
+        Mode::Forked,
+    )?)
 }
 
 /// Returns the mode with this number, if the user gave one. A cluster cannot prove in mode 0, where

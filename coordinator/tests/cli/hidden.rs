@@ -112,10 +112,16 @@ fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
         .run(&["verify", "p.obk", "--model", "mine.obr"])
         .expect(1);
 
-    // Mode 2 does not mask the values that it sends, so it would leak weights. A coordinator does
-    // not load hidden weights unless they are named explicitly.
-    let refused = prove(&["--mode", "2", "--out", "r.obk"]).expect(2);
+    // Only one process can prove mode 2, and a refusal costs no proof.
+    let refused = prove(&["--mode", "2", "--nodes", "2", "--out", "r.obk"]).expect(2);
     assert!(refused.stderr.contains("mode 1"), "{}", refused.stderr);
+    let aggregated = prove(&["--mode", "2", "--out", "r.obk", "--json"]).expect(0);
+    assert_eq!(aggregated.json()["proofs_left"], initial_permits - 4);
+    sandbox
+        .run(&["verify", "r.obk", "--model", "mine"])
+        .expect(0);
+
+    // A coordinator does not load hidden weights unless they are named explicitly.
     let refused = sandbox
         .run(&["coordinator", "serve", "--listen", "127.0.0.1:0"])
         .expect(2);

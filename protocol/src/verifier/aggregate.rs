@@ -19,8 +19,8 @@ pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use super::joint::{self, read_compact_segment};
 use super::mode::Mode;
 use super::opening::{
-    self, BatchedSegment, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim, ReducedOracle, absorb_all,
-    verify_combined_in,
+    self, BatchedSegment, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim,
+    ReducedOracle, absorb_all, verify_combined_in,
 };
 use super::proof::{Header, Proof, SegmentProof, read_segment};
 use super::registered::Registered;
@@ -621,7 +621,12 @@ impl JointClaims {
     ) -> Result<CombinedProof, VerifyError> {
         let params = model.opening();
         if model.epoch.is_some() {
-            return opening::read_masked_all(reader, &params, &self.batched).map_err(malformed);
+            let rows: Vec<_> = self
+                .batched
+                .iter()
+                .map(BatchedSegment::row_counts)
+                .collect();
+            return opening::read_masked_all(reader, &params, &rows).map_err(malformed);
         }
         let rows = |oracle: &ReducedOracle| oracle.residual.coefficients.len();
         let rows: Vec<usize> = self.reduced.iter().map(rows).collect();
@@ -779,14 +784,16 @@ fn verify_parts<'a, S: HashSuite>(
             let segment = segment.to_mut();
             verify_compact_segment::<S>(model, &statement, seeds, instance, boundaries, segment)
         } else if model.epoch.is_some() && !model.opens_each(mode) {
-            hiding::verify_batched_fork::<S>(model, &statement, seeds, instance, boundaries, &segment)
-                .map(|fork| {
-                    claims.batched.push(fork.segment);
-                    VerifiedFork {
-                        digest: fork.digest,
-                        reduced: Vec::new(),
-                    }
-                })
+            hiding::verify_batched_fork::<S>(
+                model, &statement, seeds, instance, boundaries, &segment,
+            )
+            .map(|fork| {
+                claims.batched.push(fork.segment);
+                VerifiedFork {
+                    digest: fork.digest,
+                    reduced: Vec::new(),
+                }
+            })
         } else {
             verify_segment::<S>(model, &statement, seeds, instance, boundaries, &segment)
         };

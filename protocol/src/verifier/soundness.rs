@@ -5,7 +5,10 @@
 use super::aggregate::MINIMUM_SECURITY_BITS;
 use super::hiding::{equation_count, max_pads};
 use super::mode::Mode;
-use super::opening::{combined_bits, masked_all_bits, masked_bits, masked_fork_bits, opening_bits, row_bits, stretched_bits};
+use super::opening::{
+    combined_bits, masked_all_bits, masked_bits, masked_fork_bits, opening_bits, row_bits,
+    stretched_bits,
+};
 use super::plan::item_count;
 use super::proof::opening_shape;
 use super::registered::Registered;

@@ -3,7 +3,7 @@
 use crate::error::{ClusterError, RequestError};
 use crate::internal::cluster::{Client, block_on, find_credential};
 use crate::internal::home::HomeFolder;
-use crate::internal::prove::accept_from_cluster;
+use crate::internal::prove::{accept_from_cluster, check_nodes_can_prove};
 use crate::internal::remote::{ClusterClient, GenerateOn};
 use crate::{Error, Event, Inference, Mode, Model, Proof, ProveOptions, Request};
 use obelysk_net::CoordinatorAddress;
@@ -88,6 +88,11 @@ impl Cluster {
         if options.mode == Some(Mode::Sequential) {
             return Err(RequestError::SequentialOnCluster.into());
         }
+        let registered = &model.folder.registered;
+        check_nodes_can_prove(
+            registered,
+            options.mode.unwrap_or(registered.default_mode()),
+        )?;
         let spec = model
             .job(inference, options)?
             .into_permitted_spec(&model.folder)?;

@@ -329,8 +329,11 @@ pub enum RequestError {
          --coordinator, or choose one of those modes"
     )]
     SequentialOnCluster,
-    /// Mode 2, which opens all segments' commitments together, was requested for hidden weights.
-    #[error("hidden weights are proved in mode 1 or 0 only: remove --mode")]
+    /// A cluster was asked to prove hidden weights with one opening of all segments.
+    #[error(
+        "nodes prove hidden weights only in mode 1 with separate trees: use `obelysk prove` \
+         without --nodes and --coordinator, or mode 1 of a model registered with `--trees separate`"
+    )]
     AggregatedHidden,
     /// Text cannot be hidden unless the weights are.
     #[error(

@@ -300,7 +300,7 @@ impl Model {
         let mode = options
             .mode
             .unwrap_or(self.folder.registered.default_mode());
-        prove::check_hiding(&self.folder, mode, options.hide, is_sampled)?;
+        prove::check_hiding(&self.folder, options.hide, is_sampled)?;
         let lists = &inference.measured.lists;
         PendingJob::with_lists(&self.folder, tokens, lists, mode, options.hide)
     }

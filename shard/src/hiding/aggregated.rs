@@ -108,7 +108,12 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         if let (Some(weights), Some(values)) = (&weight_tree, &value_tree) {
             let oracles = claims.iter().flat_map(BatchedSegment::oracles);
             let roots: Vec<Digest> = oracles.map(|oracle| oracle.root).collect();
-            self.attach_joint_paths::<S>(&[weights, values], &roots, &positions, &mut opening.oracles)?;
+            self.attach_joint_paths::<S>(
+                &[weights, values],
+                &roots,
+                &positions,
+                &mut opening.oracles,
+            )?;
         }
         proof.opening = Some(opening);
         Ok(proof)

@@ -70,7 +70,8 @@ fn proof_keys(registrar: &Registrar) -> ProofKeys {
 fn prove<S: HashSuite>(registrar: &Registrar, mode: Mode) -> Proof {
     let input = &CASE.witness.public_input;
     let prover = registrar.prover();
-    let proved = prover.prove_with_keys_and_mode::<S>(input, mode, &proof_keys(registrar), &|_, _, _| ());
+    let proved =
+        prover.prove_with_keys_and_mode::<S>(input, mode, &proof_keys(registrar), &|_, _, _| ());
     proved.unwrap().0
 }
 
@@ -95,7 +96,10 @@ fn one_opening_proves_hidden_weights_and_a_hidden_prompt() {
     assert!(sizes[0] > sizes[1] && sizes[1] > sizes[2], "{sizes:?}");
     for mode in [Mode::Sequential, Mode::Forked] {
         let mut proof = prove::<Blake2s>(joint, mode);
-        assert_eq!(verify::<Blake2s>(&joint.registered, &proof).unwrap().mode, mode);
+        assert_eq!(
+            verify::<Blake2s>(&joint.registered, &proof).unwrap().mode,
+            mode
+        );
         proof.header.mode = Mode::Aggregated as u8;
         assert!(verify::<Blake2s>(&joint.registered, &proof).is_err());
     }
@@ -155,7 +159,10 @@ fn a_false_witness_in_any_segment_fails_the_shared_opening() {
         let multiplicities = forged.circuits[segment].columns.len() - 1;
         forged.columns[segment][multiplicities][0] += signed(1);
         let verdict = verify::<Blake2s>(&registrar.registered, &prove(&forged, usize::MAX));
-        assert!(matches!(verdict, Err(VerifyError::Opening(_))), "{segment}: {verdict:?}");
+        assert!(
+            matches!(verdict, Err(VerifyError::Opening(_))),
+            "{segment}: {verdict:?}"
+        );
     }
 }
 
@@ -181,7 +188,13 @@ fn a_shared_opening_reveals_each_oracle_at_the_queried_positions_only() {
         let params = registrar.registered.opening();
         let oracles = &proof.opening.as_ref().unwrap().oracles;
         assert_eq!(oracles.len(), 2 * proof.segments.len());
-        for (weights, opened) in registrar.model.weights.segments.iter().zip(oracles.chunks(2)) {
+        for (weights, opened) in registrar
+            .model
+            .weights
+            .segments
+            .iter()
+            .zip(oracles.chunks(2))
+        {
             let stack = weight_stack(&registrar.model.descriptor, &weights.matrices);
             let width = stack.rows(params.h).unwrap() + params.salt as usize;
             assert_eq!(opened[0].symbols.len(), params.queries * width);
@@ -198,9 +211,16 @@ fn joint_trees_are_renewed_and_linked() {
     };
     let [old, new, other] = [(0, 1), (0, 2), (1, 2)].map(|(seed, secret)| registrar(seed, secret));
     let old_digests = &old.registered.roots;
-    assert!(new.registered.roots.iter().all(|digest| !old_digests.contains(digest)));
+    assert!(
+        new.registered
+            .roots
+            .iter()
+            .all(|digest| !old_digests.contains(digest))
+    );
     let bytes = hiding::link::<Blake2s, _>(&old.prover(), &new.prover()).unwrap();
-    let verdict = |new: &Registrar, bytes: &[u8]| link::verify::<Blake2s>(&old.registered, &new.registered, bytes);
+    let verdict = |new: &Registrar, bytes: &[u8]| {
+        link::verify::<Blake2s>(&old.registered, &new.registered, bytes)
+    };
     assert!(verdict(&new, &bytes).unwrap() >= 100.0);
     assert!(verdict(&other, &bytes).is_err() && verdict(&old, &bytes).is_err());
     let forged = hiding::link::<Blake2s, _>(&old.prover(), &other.prover()).unwrap_err();
@@ -213,7 +233,9 @@ fn a_joint_prover_needs_its_own_weights_and_their_tree() {
     let security = PROVED[1].0.security();
     let mut registrar = Registrar::with_security::<Blake2s>(model(0), key(1), security);
     let error = |registrar: &Registrar| {
-        let proved = registrar.prover().prove::<Blake2s>(&CASE.input, &key(5), &|_, _, _| ());
+        let proved = registrar
+            .prover()
+            .prove::<Blake2s>(&CASE.input, &key(5), &|_, _, _| ());
         proved.map(|_| ()).unwrap_err().to_string()
     };
     registrar.prover().commit_segment::<Blake2s>(1).unwrap();
@@ -235,7 +257,10 @@ fn golden_proofs_with_a_shared_masked_opening_verify() {
     for (trees, version) in [("separate", 2), ("joint", 3)] {
         let model = registered(&format!("{trees}.obr"));
         let mut bytes = read(&format!("{trees}-2.obk"));
-        assert_eq!(Header::read(&mut Reader::new(&bytes)).unwrap().version, version);
+        assert_eq!(
+            Header::read(&mut Reader::new(&bytes)).unwrap().version,
+            version
+        );
         assert!(text::verify(&model, &bytes).unwrap().security_bits >= 100.0);
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -253,11 +278,19 @@ fn write_golden_proofs_with_a_shared_masked_opening() {
     let write = |name: &str, bytes: Vec<u8>| fs::write(dir.join(name), bytes).unwrap();
     let security = SecurityParams::with_tails(2);
     let [separate, joint, renewed] = [(1, security), (1, security.joint()), (2, security.joint())]
-        .map(|(secret, security)| Registrar::with_security::<Blake2s>(model(0), key(secret), security));
+        .map(|(secret, security)| {
+            Registrar::with_security::<Blake2s>(model(0), key(secret), security)
+        });
     for (name, registrar) in [("separate", &separate), ("joint", &joint)] {
         write(&format!("{name}.obr"), registrar.registered.write());
-        write(&format!("{name}-2.obk"), prove::<Blake2s>(registrar, Mode::Aggregated).write());
+        write(
+            &format!("{name}-2.obk"),
+            prove::<Blake2s>(registrar, Mode::Aggregated).write(),
+        );
     }
     write("renewed.obr", renewed.registered.write());
-    write("link.obl", hiding::link::<Blake2s, _>(&joint.prover(), &renewed.prover()).unwrap());
+    write(
+        "link.obl",
+        hiding::link::<Blake2s, _>(&joint.prover(), &renewed.prover()).unwrap(),
+    );
 }

@@ -17,7 +17,9 @@ use obelysk_protocol::verifier::mode::{MODE_AGGREGATED, MODE_FORKED};
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::TextOpening;
-use obelysk_shard::hiding::{CommitmentsBuilder, HidingProver, MaskedSegment, SharedKeys, commit_weights, random_rows};
+use obelysk_shard::hiding::{
+    CommitmentsBuilder, HidingProver, MaskedSegment, SharedKeys, commit_weights, random_rows,
+};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{Phases, draw_seed};
 use obelysk_shard::witness::int16::{Trace, columns_without_multiplicities};
@@ -75,7 +77,11 @@ impl Registrar {
         Self::with_security::<S>(model, secret, security)
     }
 
-    pub fn with_security<S: HashSuite>(model: IntegerModel, secret: Key, security: SecurityParams) -> Self {
+    pub fn with_security<S: HashSuite>(
+        model: IntegerModel,
+        secret: Key,
+        security: SecurityParams,
+    ) -> Self {
         let descriptor = model.descriptor.clone();
         let registered = Registered {
             descriptor,

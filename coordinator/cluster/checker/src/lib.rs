@@ -721,6 +721,9 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         if self.calibration_model == Some(job.spec.model) {
             return spec_error("the calibration model takes no jobs");
         }
+        if job.model.epoch.is_some() && (job.model.is_joint() || job.spec.mode != MODE_FORKED) {
+            return spec_error("nodes prove hidden weights only in mode 1 with separate trees");
+        }
         checked_permit(&job.model, &job.spec).or_else(spec_error)?;
         admit_with_circuits::<S>(&job.model, &job.spec, &|statement, segment| {
             self.circuit(&job, statement, segment)

@@ -90,6 +90,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let mut options = EndpointOptions::default();
     for name in &config.models {
         let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
+        super::prove::check_provable_on_nodes(&model)?;
         if upstream_options.is_some() && model.registered.descriptor.generates() {
             upstream::check_supported(&model)?;
         }

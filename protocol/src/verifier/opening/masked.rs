@@ -215,15 +215,11 @@ impl BatchedSegment {
         self.oracles.len() + EXTRA_VECTORS
     }
 
-    /// Returns the number of committed rows of each oracle.
+    /// Returns the number of rows that each oracle's claim covers.
     #[must_use]
     pub fn row_counts(&self) -> Vec<usize> {
         let rows = |o: &ReducedOracle<Affine>| o.residual.coefficients.len();
-        let mut counts: Vec<usize> = self.oracles.iter().map(rows).collect();
-        if let Some(fresh) = counts.last_mut() {
-            *fresh += FRESH_ROWS;
-        }
-        counts
+        self.oracles.iter().map(rows).collect()
     }
 
     /// Evaluates each vector's kernel at `zeta`. No claim covers the random vector, so its kernel

@@ -6,7 +6,7 @@
 //! the vectors of all segments.
 
 use super::OpeningError;
-use super::masked::{BatchedSegment, verify_batched};
+use super::masked::{BatchedSegment, EXTRA_VECTORS, FRESH_ROWS, verify_batched};
 use super::proof::{CombinedProof, OpeningLengths};
 use super::shape::{MAX_ORACLES, OpeningParams, absorb_all, label, row_vars};
 use crate::field::{QM31, eq_vector};
@@ -24,7 +24,7 @@ pub fn draw_segment_weights<S: HashSuite>(
     params: &OpeningParams,
     segments: &[BatchedSegment],
 ) -> Result<Vec<QM31>, OpeningError> {
-    let vectors = vector_count(segments);
+    let vectors = segments.iter().map(BatchedSegment::vector_count).sum();
     if !(1..=MAX_ORACLES).contains(&vectors) {
         return Err(OpeningError::Params);
     }
@@ -55,27 +55,29 @@ pub fn verify_masked_all<S: HashSuite>(
     params.validate()?;
     let delta = draw_segment_weights(transcript, params, segments)?;
     let oracles = segments.iter().map(|s| s.oracles().len()).sum();
-    proof.check_lengths(params, oracles, lengths(segments))?;
+    proof.check_lengths(params, oracles, lengths(segments.len(), oracles))?;
     verify_batched(transcript, params, layout, segments, &delta, proof)
 }
 
-/// Reads the opening of these segments, as encoded by [`CombinedProof::write`].
-pub(in crate::verifier) fn read_masked_all(
+/// Reads an opening of all segments, as encoded by [`CombinedProof::write`]. `row_counts` has, for
+/// each segment, the number of rows that each oracle's claim covers.
+///
+/// # Errors
+/// [`BytesError`]; memory use stays proportional to the bytes given.
+pub fn read_masked_all(
     reader: &mut Reader<'_>,
     params: &OpeningParams,
-    segments: &[BatchedSegment],
+    row_counts: &[Vec<usize>],
 ) -> Result<CombinedProof, BytesError> {
-    let rows: Vec<usize> = segments
-        .iter()
-        .flat_map(BatchedSegment::row_counts)
-        .collect();
-    CombinedProof::read_lengths(reader, params, &rows, lengths(segments))
+    let mut committed_rows = Vec::new();
+    for (fresh, registered) in row_counts.iter().filter_map(|rows| rows.split_last()) {
+        committed_rows.extend(registered);
+        committed_rows.push(fresh.saturating_add(FRESH_ROWS));
+    }
+    let lengths = lengths(row_counts.len(), committed_rows.len());
+    CombinedProof::read_lengths(reader, params, &committed_rows, lengths)
 }
 
-fn vector_count(segments: &[BatchedSegment]) -> usize {
-    segments.iter().map(BatchedSegment::vector_count).sum()
-}
-
-fn lengths(segments: &[BatchedSegment]) -> OpeningLengths {
-    OpeningLengths::masked_all(vector_count(segments))
+fn lengths(segments: usize, oracles: usize) -> OpeningLengths {
+    OpeningLengths::masked_all(oracles + EXTRA_VECTORS * segments)
 }

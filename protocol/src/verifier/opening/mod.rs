@@ -25,9 +25,11 @@ pub use bits::{combined_bits, masked_bits, opening_bits, row_bits};
 pub(super) use bits::{masked_all_bits, masked_fork_bits, query_bits, stretched_bits};
 pub use combined::{verify_combined, verify_combined_in};
 pub(super) use masked::verify_masked_in;
-pub use masked::{BatchedClaim, BatchedSegment, FRESH_ROWS, MaskedClaims, fresh_coefficients, vector_weights, verify_masked};
-pub(super) use masked_all::read_masked_all;
-pub use masked_all::{draw_segment_weights, verify_masked_all};
+pub use masked::{
+    BatchedClaim, BatchedSegment, FRESH_ROWS, MaskedClaims, fresh_coefficients, vector_weights,
+    verify_masked,
+};
+pub use masked_all::{draw_segment_weights, read_masked_all, verify_masked_all};
 pub use proof::{CombinedProof, GrindingRound, OpeningProof, TreeOpening};
 pub use shape::{
     CLEAR_LOG, Claim, Form, MAX_ORACLES, MAX_POW, MAX_QUERIES, MAX_ROWS, OpeningParams,

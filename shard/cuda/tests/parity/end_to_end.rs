@@ -248,7 +248,7 @@ fn format_3_layers_run_on_the_device_and_match_the_cpu() {
 }
 
 /// Asserts that a proof with hidden weights equals the CPU's, including its random masking symbols.
-fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>) {
+fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security: SecurityParams) {
     let mut model = toy::int16(&Int16Toy {
         layers: 1,
         hidden_weights: true,
@@ -266,7 +266,7 @@ fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>) {
         descriptor,
         roots: Vec::new(),
         tables: None,
-        security: TOY_SECURITY,
+        security,
         manifest: [7; 32],
         epoch: Some([5; 16]),
     };
@@ -313,7 +313,9 @@ fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>) {
 fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
     if let Some(host) = host() {
         let backend = CudaBackend::new(host.with_thread_order(3));
-        assert_hidden_weights_match_cpu(&backend);
+        for security in [TOY_SECURITY, TOY_SECURITY.joint()] {
+            assert_hidden_weights_match_cpu(&backend, security);
+        }
         assert_no_cpu_columns(backend.device());
     }
 }
@@ -321,7 +323,10 @@ fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
 #[test]
 fn proofs_with_hidden_weights_on_a_gpu_are_equal() {
     if let Some(gpu) = gpu() {
-        assert_hidden_weights_match_cpu(&CudaBackend::new(gpu));
+        let backend = CudaBackend::new(gpu);
+        for security in [TOY_SECURITY, TOY_SECURITY.joint()] {
+            assert_hidden_weights_match_cpu(&backend, security);
+        }
     }
 }
 

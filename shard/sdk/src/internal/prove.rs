@@ -23,6 +23,7 @@ use obelysk_net::usage;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_protocol::verifier::{self, CompletionScore, VerifyOptions};
 use serde::Serialize;
@@ -146,19 +147,26 @@ pub fn attach_permit(
 /// proof is counted.
 pub fn check_hiding(
     model: &ModelFolder,
-    mode: Mode,
     hidden_parts: Option<HiddenParts>,
     is_sampled: bool,
 ) -> Result<(), RequestError> {
     let has_hidden_weights = model.registered.epoch.is_some();
     match hidden_parts {
-        _ if has_hidden_weights && mode == Mode::Aggregated => Err(RequestError::AggregatedHidden),
         Some(_) if !has_hidden_weights => Err(RequestError::HideWithPublicWeights),
         Some(HiddenParts { prompt: true, .. }) if is_sampled => {
             Err(RequestError::HideSampledPrompt)
         }
         _ => Ok(()),
     }
+}
+
+/// Refuses hidden weights with one opening of all segments, which only one process can prove. Call
+/// this before a proof on nodes is counted.
+pub fn check_nodes_can_prove(registered: &Registered, mode: Mode) -> Result<(), RequestError> {
+    if registered.epoch.is_some() && !registered.opens_each(mode) {
+        return Err(RequestError::AggregatedHidden);
+    }
+    Ok(())
 }
 
 /// Tokenises an encoder's input with the model's own tokenizer.

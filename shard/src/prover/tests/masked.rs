@@ -363,7 +363,13 @@ fn view_with_challenges(challenges: usize, cells: &[M31]) -> Vec<M31> {
     let (weights, fresh) = cells.split_at(CELLS_PER_ROW);
     let claimed = claims_on_cells(cells);
     let oracles: [&dyn Oracle<Reference>; 2] = [&CellOracle(weights), &CellOracle(fresh)];
-    let proof = prove_masked(&Reference, &mut transcript, &PARAMS, &oracles, &claimed.masked());
+    let proof = prove_masked(
+        &Reference,
+        &mut transcript,
+        &PARAMS,
+        &oracles,
+        &claimed.masked(),
+    );
     sent_symbols(claimed.sent, proof.unwrap())
 }
 

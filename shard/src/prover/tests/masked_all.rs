@@ -97,7 +97,13 @@ fn verify<S: HashSuite>(
 ) -> Result<(), OpeningError> {
     let (mut main, batched) = join::<S>(cases, &proof.sigmas);
     let params = &cases[0].params;
-    verify_masked_all(&mut main, params, TreeLayout::Separate, &batched, &proof.opening)
+    verify_masked_all(
+        &mut main,
+        params,
+        TreeLayout::Separate,
+        &batched,
+        &proof.opening,
+    )
 }
 
 #[test]
@@ -168,7 +174,10 @@ fn segments_have_different_weights() {
     let mut proof = prove_cases::<FixedChallenges, _>(&Reference, &honest);
     proof.sigmas[0] += ONE;
     proof.sigmas[1] -= ONE;
-    assert_eq!(verify::<FixedChallenges>(&honest, &proof), Err(OpeningError::Fold));
+    assert_eq!(
+        verify::<FixedChallenges>(&honest, &proof),
+        Err(OpeningError::Fold)
+    );
     proof.opening.values.push(ZERO);
     let verdict = verify::<FixedChallenges>(&honest, &proof);
     assert!(matches!(verdict, Err(OpeningError::ProofShape { .. })));
@@ -230,11 +239,18 @@ fn the_opening_of_all_segments_is_independent_of_the_data() {
         "without mask columns"
     );
     assert!(
-        leaked_dimensions(&|segment, row, cell| segment == 1 && row == 3 && is_message(cell) && cell >= 12) > 0,
+        leaked_dimensions(&|segment, row, cell| segment == 1
+            && row == 3
+            && is_message(cell)
+            && cell >= 12)
+            > 0,
         "with zeros after one segment's pads"
     );
     assert!(
-        leaked_dimensions(&|segment, row, cell| segment == 1 && row == 0 && cell >= CELLS_PER_ROW - 3) > 0,
+        leaked_dimensions(&|segment, row, cell| segment == 1
+            && row == 0
+            && cell >= CELLS_PER_ROW - 3)
+            > 0,
         "with one tail that is shorter than the number of positions"
     );
 }

@@ -278,7 +278,7 @@ impl<'a> ModelAnswers<'a> {
                 .iter()
                 .flat_map(|(_, _, body)| body.ids.clone())
                 .collect();
-            // Only registrations with hidden weights have an epoch. They cannot use the joint
+            // Only registrations with hidden weights have an epoch. Nodes cannot prove their joint
             // opening, so they are proved in mode 1.
             let mode = if self.model.registered.epoch.is_some() {
                 MODE_FORKED
