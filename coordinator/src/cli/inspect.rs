@@ -15,7 +15,7 @@ use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::joint::read_compact_segment;
-use obelysk_protocol::verifier::opening::CombinedProof;
+use obelysk_protocol::verifier::opening::{CombinedProof, read_masked_all};
 use obelysk_protocol::verifier::proof::{
     Header, opening_shape, read_segment, write_claims, write_segment,
 };
@@ -222,7 +222,7 @@ fn segment_sizes(
         let mut full_encoding = Vec::new();
         write_segment(&proof, &mut full_encoding);
         let opening = full_encoding.len() - claims.len();
-        row_counts.extend(opening_shape(circuit, &params).row_counts());
+        row_counts.push(opening_shape(circuit, &params).row_counts());
         sizes.push(SegmentSizes {
             name: circuit.name.clone(),
             claims: remaining_before - reader.remaining() - opening,
@@ -232,7 +232,10 @@ fn segment_sizes(
     }
     let remaining_after_segments = reader.remaining();
     let joint_opening = (!model.registered.opens_each(statement.mode))
-        .then(|| CombinedProof::read(reader, &params, &row_counts))
+        .then(|| match model.registered.epoch {
+            Some(_) => read_masked_all(reader, &params, &row_counts),
+            None => CombinedProof::read(reader, &params, &row_counts.concat()),
+        })
         .transpose()?;
     match reader.remaining() {
         0 => Ok((sizes, joint_opening.map(|_| remaining_after_segments))),

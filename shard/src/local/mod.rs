@@ -295,15 +295,15 @@ pub fn draw_seed<S: HashSuite, B: Backend>(
 }
 
 /// The main transcript just after the seed was drawn.
-struct SeededTranscript<S: HashSuite> {
-    transcript: Transcript<S>,
-    seed: Seed,
+pub(crate) struct SeededTranscript<S: HashSuite> {
+    pub transcript: Transcript<S>,
+    pub seed: Seed,
     /// The proof of work that precedes the seed.
-    nonce: u64,
+    pub nonce: u64,
 }
 
 /// Runs the main transcript up to the seed.
-fn transcript_up_to_seed<S: HashSuite, B: Backend>(
+pub(crate) fn transcript_up_to_seed<S: HashSuite, B: Backend>(
     backend: &B,
     model: &Registered,
     statement: &impl StatementView,
