@@ -239,12 +239,8 @@ fn the_opening_of_all_segments_is_independent_of_the_data() {
         "without mask columns"
     );
     assert!(
-        leaked_dimensions(&|segment, row, cell| segment == 1
-            && row == 3
-            && is_message(cell)
-            && cell >= 12)
-            > 0,
-        "with zeros after one segment's pads"
+        leaked_dimensions(&|_, row, cell| row == 3 && is_message(cell) && cell >= 12) > 0,
+        "with zeros after the pads"
     );
     assert!(
         leaked_dimensions(&|segment, row, cell| segment == 1
