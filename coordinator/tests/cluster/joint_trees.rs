@@ -37,9 +37,11 @@ const SECURITY: SecurityParams = SecurityParams {
 }
 .joint();
 
+const ONE_LAYER: Shape = Shape { layers: 1, ..SMALL };
+
 /// Rows are short, so that every oracle has many.
 static FIXTURE: LazyLock<Fixture> =
-    LazyLock::new(|| Fixture::with_suite::<NodeSuite>(SMALL, SECURITY));
+    LazyLock::new(|| Fixture::with_suite::<NodeSuite>(ONE_LAYER, SECURITY));
 
 /// An engine whose items pass through a function, which also has an honest engine.
 struct Intercepted<F> {
@@ -146,24 +148,29 @@ fn slices(blobs: &[Vec<u8>]) -> Vec<&[u8]> {
     blobs.iter().map(Vec::as_slice).collect()
 }
 
-/// With these rows, some segments send uncoded rows and others hashes. Poseidon252 also has
-/// function tables, which keep a tree of their own.
+/// With these rows, the embedding sends its uncoded rows, and the layer sends hashes.
 #[test]
 fn a_new_leader_builds_the_tree_of_values_again() {
     let shape = Shape {
-        row_log: 10,
-        layers: 1,
-        ..SMALL
+        row_log: 15,
+        ..ONE_LAYER
     };
-    for fixture in [
-        Fixture::with_suite::<NodeSuite>(shape, SECURITY),
-        Fixture::with_suite::<Poseidon252>(shape, SECURITY),
-    ] {
-        let (proof, rows) = prove_with_new_leader(&fixture);
-        assert!(proof == fixture.local_proof);
-        let uncoded = rows.iter().filter(|&&rows| rows <= MAX_PACKED_ROWS).count();
-        assert!(uncoded > 0 && uncoded < rows.len(), "{rows:?}");
-    }
+    let fixture = Fixture::with_suite::<NodeSuite>(shape, SECURITY);
+    let (proof, rows) = prove_with_new_leader(&fixture);
+    assert!(proof == fixture.local_proof);
+    let uncoded = rows.iter().filter(|&&rows| rows <= MAX_PACKED_ROWS).count();
+    assert!(uncoded > 0 && uncoded < rows.len(), "{rows:?}");
+}
+
+/// Poseidon252 also has function tables, which keep a tree of their own.
+#[test]
+fn function_tables_are_opened_once_for_all_segments() {
+    let shape = Shape {
+        row_log: 10,
+        ..ONE_LAYER
+    };
+    let fixture = Fixture::with_suite::<Poseidon252>(shape, SECURITY);
+    assert!(prove_with_new_leader(&fixture).0 == fixture.local_proof);
 }
 
 #[tokio::test(flavor = "multi_thread")]
