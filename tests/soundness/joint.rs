@@ -184,7 +184,8 @@ fn a_part_of_the_wrong_kind_or_with_padding_is_rejected() {
         part[31] |= u8::from(symbols.len() < 8);
         part
     };
-    let parts: [&dyn Fn(&[M31]) -> Digest; 3] = [&Blake2s::leaf, &packed, &nonzero_padding];
+    type MakePart<'a> = &'a dyn Fn(&[M31]) -> Digest;
+    let parts: [MakePart<'_>; 3] = [&Blake2s::leaf, &packed, &nonzero_padding];
     for part in parts {
         assert_eq!(
             attempt_with_part(part),
