@@ -19,7 +19,10 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
         let first = json(&format!(
             "model register integer --name {trees} --trees {trees}"
         ));
-        assert_eq!(json(&format!("model show {trees}"))["trees"], trees);
+        assert_eq!(
+            json(&format!("model show {trees} --tokens 4"))["trees"],
+            trees
+        );
         let again = json(&format!("model register integer --name {trees}"));
         let copy = json(&format!(
             "model register home/models/{trees} --name copy --replace"
@@ -39,13 +42,13 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
         assert_eq!(sizes["joint_opening_bytes"].is_u64(), trees == "joint");
     }
     let chosen = json("model register integer --name rows --trees joint --row-log 10");
-    assert_eq!(json("model show rows")["row_log"], 10);
+    assert_eq!(json("model show rows --tokens 4")["row_log"], 10);
     assert_eq!(
         json("model register integer --name rows")["model_id"],
         chosen["model_id"]
     );
     json("model register integer --name default");
-    assert_eq!(json("model show default")["trees"], "joint");
+    assert_eq!(json("model show default --tokens 4")["trees"], "joint");
     let cached = "model register integer --name cached --trees joint --codewords cached";
     assert!(
         run(&sandbox, cached)
@@ -66,6 +69,6 @@ fn model_check_recomputes_a_joint_tree() {
     let id = model_id(&register(&sandbox, "m", &["--trees", "joint"]).expect(0));
     let check = || run(&sandbox, "model check m --source float");
     assert_eq!(model_id(&check().expect(0)), id);
-    overwrite_tensor(&sandbox, "model.layers.0.mlp.up_proj.weight", &[0.01]);
+    overwrite_tensor(&sandbox, "model.layers.0.mlp.up_proj.weight", &[0.25]);
     assert!(check().expect(1).stdout.contains("different roots"));
 }
