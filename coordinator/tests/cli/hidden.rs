@@ -115,10 +115,10 @@ fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
     // Only one process can prove mode 2, and a refusal costs no proof.
     let refused = prove(&["--mode", "2", "--nodes", "2", "--out", "r.obk"]).expect(2);
     assert!(refused.stderr.contains("mode 1"), "{}", refused.stderr);
-    let aggregated = prove(&["--mode", "2", "--out", "r.obk", "--json"]).expect(0);
+    let aggregated = prove(&["--mode", "2", "--out", "one.obk", "--json"]).expect(0);
     assert_eq!(aggregated.json()["proofs_left"], initial_permits - 4);
     sandbox
-        .run(&["verify", "r.obk", "--model", "mine"])
+        .run(&["verify", "one.obk", "--model", "mine"])
         .expect(0);
 
     // A coordinator does not load hidden weights unless they are named explicitly.
