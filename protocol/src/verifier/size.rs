@@ -35,7 +35,7 @@ const MAX_CODEWORD_LOG: u8 = 24;
 /// The longest rows that an opening supports.
 const MAX_ROW_LOG: u8 = 24;
 
-/// What the size of a segment's proof depends on, apart from the opening's parameters.
+/// The counts that determine the size of a segment's proof, given the opening's parameters.
 #[derive(Clone, Copy, Debug)]
 struct SegmentSize {
     logup_rounds: usize,

@@ -19,7 +19,7 @@ const TREES_CALL_FELTS: usize = 8;
 /// Felts of a segment within its call besides program and data: index, start and two lengths.
 const SEGMENT_FELTS: usize = 4;
 
-/// What a call does.
+/// The part of the verification that one call performs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Work {
@@ -46,7 +46,7 @@ pub enum Work {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PlannedCall {
-    /// What the call does.
+    /// The part of the verification that this call performs.
     pub work: Work,
     /// Human-readable name.
     pub label: String,
@@ -119,7 +119,7 @@ struct Planner<'a> {
     layers: Vec<TreeShape>,
     limits: Limits,
     evaluations: Vec<Evaluation>,
-    /// What each segment adds to a `joint_segments` call.
+    /// The load that each segment adds to a `joint_segments` call.
     segments: Vec<Load>,
     /// A `joint_segments` call without any segment.
     empty_batch: Load,

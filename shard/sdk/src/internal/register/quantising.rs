@@ -74,7 +74,7 @@ pub struct QuantiseOutput {
     pub report: Value,
     /// The descriptor and the segment roots, if the segments have already been committed.
     pub committed: Option<(Descriptor, Vec<Digest>)>,
-    /// Where committing the weights may save its progress, if the model was streamed.
+    /// The checkpoint path for resuming the weights' commitment, if the model was streamed.
     pub checkpoint: Option<PathBuf>,
 }
 
