@@ -412,9 +412,10 @@ pub enum ModelCommand {
     Show {
         /// Registered name or folder. Omit it to list the registered models.
         model: Option<String>,
-        /// Token count for which the security table is computed.
-        #[arg(long, default_value_t = 128)]
-        tokens: usize,
+        /// Token count for which the security table is computed. The default is 128, or the
+        /// model's context length if that is shorter.
+        #[arg(long)]
+        tokens: Option<usize>,
     },
 }
 

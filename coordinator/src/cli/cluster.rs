@@ -16,6 +16,7 @@ use obelysk_coordinator::{
 };
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::{CoordinatorAddress, ModelFolder, Token, usage};
+use obelysk_protocol::wire::WorkKind;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -355,8 +356,9 @@ pub struct StepCounter(BTreeMap<String, u32>);
 impl StepCounter {
     /// Records a phase's progress and returns the total number of completed steps.
     fn record(&mut self, phase: &str, done: u32, total: u32) -> u64 {
-        // Deriving the challenge and stitching are single steps, which are not counted.
-        if total > 1 {
+        // Only work items count. Deriving the challenge and stitching are single steps, and the
+        // number of joint steps is not known in advance.
+        if total > 1 && phase != WorkKind::Joint.name() {
             self.0.insert(phase.to_owned(), done);
         }
         self.0.values().map(|&n| u64::from(n)).sum()
@@ -386,5 +388,19 @@ impl JobBar {
         if should_print_text {
             self.0.suspend(|| eprintln!("{}", text.trim()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joint_steps_do_not_count_as_work_items() {
+        let mut steps = StepCounter::default();
+        assert_eq!(steps.record("forward", 6, 6), 6);
+        assert_eq!(steps.record("commit", 2, 6), 8);
+        assert_eq!(steps.record("challenge", 1, 1), 8);
+        assert_eq!(steps.record("joint", 15, 16), 8);
     }
 }

@@ -385,11 +385,16 @@ fn list_registered(out: &Out, home: &Home) -> Result<Value, Failure> {
     Ok(json!({ "home": home.root(), "models": entries }))
 }
 
+/// Token count for which `model show` computes security bits, unless the context is shorter.
+const DEFAULT_SHOWN_TOKENS: usize = 128;
+
 /// Prints a model's dimensions, commitment parameters, fidelity, and security bits for a proof of
 /// `tokens` tokens.
-fn show(out: &Out, model: &ModelFolder, tokens: usize) -> Result<(), Failure> {
+fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Failure> {
     let registered = &model.registered;
     let descriptor = &model.registered.descriptor;
+    let tokens =
+        tokens.unwrap_or_else(|| DEFAULT_SHOWN_TOKENS.min(descriptor.positions() as usize));
     let name = name_of(model);
     let proofs_left = ProofCounter::for_model(model).and_then(|counter| counter.remaining().ok());
     // A folder from an earlier release has only the secret, which must not be copied to nodes.

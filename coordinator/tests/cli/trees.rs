@@ -49,6 +49,8 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
     );
     json("model register integer --name default");
     assert_eq!(json("model show default --tokens 4")["trees"], "joint");
+    let shown = json("model show default");
+    assert_eq!(shown["tokens"], shown["positions"]);
     let cached = "model register integer --name cached --trees joint --codewords cached";
     assert!(
         run(&sandbox, cached)
