@@ -4,11 +4,27 @@
 use crate::stand_in::stand_in;
 use crate::toy::{RunOutput, TestHome};
 use obelysk_cuda::gpu::probe;
+use obelysk_model::toy;
 use obelysk_test_driver::{LinkFault, Setting, StandIn};
 
 const INPUT: [&str; 2] = ["--ids", "1,2"];
 const PROOF_FILE: &str = "p.obk";
 const FALLBACK_NOTE: &str = "proving on the CPU";
+
+/// Returns a home folder with a toy encoder whose proofs are cheap on the stand-in.
+fn home_with_cheap_toy(layers: usize) -> TestHome {
+    let home = TestHome::empty();
+    home.register_shaped_toy(
+        "toy",
+        5,
+        toy::Shape {
+            layers,
+            ..toy::SMALL
+        },
+    );
+    home.reduce_grinding("toy");
+    home
+}
 
 fn prove_args<'a>(more: &[&'a str]) -> Vec<&'a str> {
     [
@@ -111,7 +127,8 @@ fn an_unusable_machine_is_refused_by_prove_and_by_the_doctor() {
 #[test]
 fn a_gpu_that_fails_during_a_proof_gives_an_error_or_the_cpus_proof() {
     let Some(healthy) = stand_in() else { return };
-    let home = TestHome::with_toy();
+    // The embedding alone goes through every phase of a proof.
+    let home = home_with_cheap_toy(0);
     let expected = home.prove(&INPUT, "cpu.obk");
     let gpu_only = prove_args(&["--device", "cuda:0", "--gpu-only"]);
     let (output, counts) = home.run_counted(&healthy, &gpu_only);
@@ -168,7 +185,7 @@ fn a_gpu_that_fails_during_a_proof_gives_an_error_or_the_cpus_proof() {
 fn a_hung_peer_gives_a_warning_and_copies_through_the_host() {
     let Some(healthy) = stand_in() else { return };
     let two_gpus = healthy.with(Setting::Gpus, 2);
-    let home = TestHome::with_toy();
+    let home = home_with_cheap_toy(1);
     home.share_kernel_cache();
     let expected = home.prove(&INPUT, "cpu.obk");
     let never_connects = two_gpus.with(Setting::LinkFault, LinkFault::HungCreation);

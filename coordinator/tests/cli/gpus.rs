@@ -195,12 +195,15 @@ fn the_shim_device_counts_gpu_operations_without_a_gpu() {
 #[test]
 fn bench_layer_estimates_a_named_gpu() {
     let sandbox = TestHome::empty();
+    sandbox.share_kernel_cache();
     let estimate = |gpu, extra_args: &[&str]| {
         let args = [
             "bench",
             "layer",
             "--shape",
-            "128,4,2,32,320",
+            "32,2,1,16,32",
+            "--vocab",
+            "16",
             "--weights",
             "int16",
             "--tokens",

@@ -2,6 +2,7 @@
 
 use crate::toy::{RunOutput, TestHome};
 use obelysk_cuda::gpu::compile;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_test_driver::{Counts, StandIn};
 
 /// Returns a machine with one healthy GPU. Without NVRTC, it prints a skip notice and returns
@@ -31,12 +32,25 @@ impl TestHome {
         (output.into(), counts)
     }
 
+    /// Trades a registered model's grinding for more queries, which changes its id. The standard
+    /// grinding takes seconds for each segment on the stand-in.
+    pub fn reduce_grinding(&self, model: &str) {
+        let file = format!("home/models/{model}/registered.obr");
+        let mut registered = Registered::read(&self.read(&file)).expect("a registration");
+        // This is the least grinding that runs on the GPU.
+        registered.security.g_query = 9;
+        registered.security.queries += 20;
+        self.write(&file, &registered.write());
+    }
+
     /// Makes this home folder use the kernels that other tests have compiled.
     pub fn share_kernel_cache(&self) {
-        let cache = self.path("home/cache/cuda");
-        if !cache.exists() {
-            std::fs::create_dir_all(self.path("home/cache")).expect("a folder");
-            std::os::unix::fs::symlink(env!("CARGO_TARGET_TMPDIR"), cache).expect("a link");
+        for name in ["home/cache/cuda", "home/cache/shim"] {
+            let cache = self.path(name);
+            if !cache.exists() {
+                std::fs::create_dir_all(self.path("home/cache")).expect("a folder");
+                std::os::unix::fs::symlink(env!("CARGO_TARGET_TMPDIR"), cache).expect("a link");
+            }
         }
     }
 }

@@ -365,27 +365,63 @@ fn print_row(out: &Out, row: &Row) {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use obelysk_cuda::host::Host;
-    use obelysk_node::calibration;
+    use obelysk_model::toy::{self, Int16Toy};
+    use obelysk_node::{NodeBackend, NodeSuite};
+    use obelysk_protocol::verifier::registered::SecurityParams;
+    use obelysk_shard::registration::register;
+    use std::path::Path;
 
-    /// Running the kernels on the CPU gives no meaningful timings, but exercises the whole command.
-    #[test]
-    fn phases_are_measured_on_any_device() {
-        let dir = tempfile::tempdir().unwrap();
-        let device = match Host::new(dir.path(), 0) {
-            Ok(device) => device,
+    /// Few queries and little grinding, which takes seconds on an emulated GPU.
+    pub const TOY_SECURITY: SecurityParams = SecurityParams {
+        queries: 12,
+        g_seed: 3,
+        g_fold: 2,
+        g_query: 4,
+    };
+
+    /// Returns an emulated GPU. Without NVRTC, it prints a skip notice and returns `None`, or
+    /// panics if `REQUIRE_KERNELS` is `1`.
+    pub fn emulated_gpu() -> Option<Host> {
+        // Integration tests cache their kernels in `CARGO_TARGET_TMPDIR`, which cargo does not set
+        // for unit tests. It is `target/tmp`, and this program is in `target/PROFILE/deps`.
+        let program = std::env::current_exe().unwrap();
+        let cache = program.ancestors().nth(3).unwrap().join("tmp");
+        match Host::new(&cache, 0) {
+            Ok(device) => Some(device),
             Err(error) => {
                 assert!(
                     std::env::var("REQUIRE_KERNELS").as_deref() != Ok("1"),
                     "REQUIRE_KERNELS=1, and {error}"
                 );
                 println!("SKIPPED, nothing was measured: {error}");
-                return;
+                None
             }
-        };
-        let folder = calibration::open_or_create(&dir.path().join("model")).unwrap();
+        }
+    }
+
+    /// Registers a decoder without layers. Its head goes through every phase of a proof.
+    fn register_toy(folder: &Path) -> ModelFolder {
+        let model = toy::int16(&Int16Toy {
+            layers: 0,
+            ..Int16Toy::default()
+        });
+        model.save(folder, None).unwrap();
+        let backend = NodeBackend::default();
+        let registered =
+            register::<NodeSuite, _>(&backend, &model, TOY_SECURITY, [0; 32], folder, &|_| ());
+        std::fs::write(folder.join("registered.obr"), registered.unwrap().write()).unwrap();
+        ModelFolder::open::<NodeSuite>(folder).unwrap()
+    }
+
+    /// Running the kernels on the CPU gives no meaningful timings, but exercises the whole command.
+    #[test]
+    fn phases_are_measured_on_any_device() {
+        let Some(device) = emulated_gpu() else { return };
+        let dir = tempfile::tempdir().unwrap();
+        let folder = register_toy(dir.path());
         let benchmark_size = BenchmarkSize {
             bytes: 1 << 12,
             blocks: 1,

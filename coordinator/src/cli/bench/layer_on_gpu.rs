@@ -175,34 +175,26 @@ impl<D: Device> LayerOnGpu<D> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_cuda::host::Host;
+    use crate::cli::bench::gpu::tests::{TOY_SECURITY, emulated_gpu};
 
     #[test]
     fn phases_of_a_layer_are_measured_on_any_device() {
         let folder = tempfile::tempdir().unwrap();
-        let device = match Host::new(folder.path(), 0) {
-            Ok(device) => device,
-            Err(error) => {
-                assert!(
-                    std::env::var("REQUIRE_KERNELS").as_deref() != Ok("1"),
-                    "REQUIRE_KERNELS=1, and {error}"
-                );
-                println!("SKIPPED, nothing was measured: {error}");
-                return;
-            }
-        };
+        let Some(device) = emulated_gpu() else { return };
         let shape = obelysk_model::random_model::Shape {
             layers: 1,
             vocab: 16,
-            .."64,2,1,32,64".parse().unwrap()
+            .."32,2,1,16,32".parse().unwrap()
         };
-        let layer = LayerOnGpu::register(
+        let mut layer = LayerOnGpu::register(
             device,
-            &RandomModel::new(&shape, 1),
+            &RandomModel::int16(&shape, 1),
             Codewords::Recomputed,
             folder,
         )
         .unwrap();
+        layer.model.registered.security = TOY_SECURITY;
+        layer.model.id = layer.model.registered.id();
         let measured = layer.measure(2).unwrap();
         for phase in super::super::PHASES.map(|phase| measured.phase(phase)) {
             assert!(
