@@ -14,10 +14,9 @@ use obelysk_model::{IntegerModel, StoredModel, infer};
 use obelysk_node::engine::{
     CheckError, Checker, Engine, EngineError, JoinOutcome, Pieces, Verdict, WorkKind, WorkRequest,
 };
-use obelysk_node::hidden;
 use obelysk_node::job_bytes::{JobSpec, Permit};
 use obelysk_node::joint_bytes::{JointRecord, JointStep};
-use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, SuiteEngine};
+use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, SuiteEngine, hidden, local_prover};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::field::{ONE, QM31};
@@ -27,8 +26,8 @@ use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::{MODE_AGGREGATED, MODE_FORKED};
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::local;
-use obelysk_shard::registration::register;
+use obelysk_shard::registration::Codewords;
+use std::sync::LazyLock;
 use tempfile::TempDir;
 
 /// A registered model with a node's engine and the coordinator's checker for it.
@@ -50,15 +49,9 @@ impl Fixture {
     fn for_suite<S: HashSuite>(model: &IntegerModel, security: SecurityParams) -> Self {
         let dir = tempfile::tempdir().unwrap();
         model.save(dir.path(), None).unwrap();
-        let registered = register::<S, _>(
-            &NodeBackend::default(),
-            model,
-            security,
-            [7; 32],
-            dir.path(),
-            &|_| (),
-        )
-        .unwrap();
+        let output = (dir.path(), Codewords::default());
+        let registered =
+            local_prover::register(S::ID, model, security, [7; 32], output, &|_| ()).unwrap();
         std::fs::write(dir.path().join("registered.obr"), registered.write()).unwrap();
         let folder = ModelFolder::open::<S>(dir.path()).unwrap();
         let engine = engine(&folder);
@@ -337,19 +330,19 @@ impl Job {
         )
     }
 
-    /// Runs all joint steps and returns the proof. `engine(step, segment)` selects the engine for
-    /// each part. `inspect` is called for every step with the previous parts and the new parts.
+    /// Runs all joint steps, and asserts that the checker accepts each part.
+    /// `engine(step, segment)` selects the engine for each part.
     fn aggregate<'a>(
         &self,
         fixture: &'a Fixture,
         engine: impl Fn(usize, usize) -> &'a SuiteEngine,
-        mut inspect: impl FnMut(&JointRecord, &[u8], &[Vec<u8>], &[Vec<u8>]),
-    ) -> Vec<u8> {
+    ) -> Aggregation {
+        let mut steps = Vec::new();
         let mut previous_parts = self.opens.clone();
         let mut outcome = self.join(fixture, &[], &[]).unwrap();
         for number in 0.. {
             let step = match outcome {
-                JoinOutcome::Proof(proof) => return proof,
+                JoinOutcome::Proof(proof) => return Aggregation { steps, proof },
                 JoinOutcome::Step(step) => step,
             };
             let part = |segment: usize| {
@@ -370,18 +363,64 @@ impl Job {
                 part
             };
             let parts: Vec<Vec<u8>> = (0..self.proves.len()).map(part).collect();
-            inspect(
-                &JointRecord::decode(&step).unwrap(),
-                &step,
-                &previous_parts,
-                &parts,
-            );
             outcome = self.join(fixture, &step, &parts).unwrap();
-            previous_parts = parts;
+            steps.push(FinishedStep {
+                record: JointRecord::decode(&step).unwrap(),
+                step,
+                previous_parts: std::mem::replace(&mut previous_parts, parts.clone()),
+                parts,
+            });
         }
         unreachable!("steps end with a proof")
     }
 }
+
+/// A joint step, with the parts of all segments before it and in it.
+struct FinishedStep {
+    record: JointRecord,
+    /// The encoded record.
+    step: Vec<u8>,
+    previous_parts: Vec<Vec<u8>>,
+    parts: Vec<Vec<u8>>,
+}
+
+/// The joint steps of a job, and the proof that they end with.
+struct Aggregation {
+    steps: Vec<FinishedStep>,
+    proof: Vec<u8>,
+}
+
+/// A job in aggregated mode, all of whose items ran on the fixture's engine.
+struct AggregatedJob {
+    fixture: Fixture,
+    job: Job,
+    aggregation: Aggregation,
+}
+
+impl AggregatedJob {
+    fn run(fixture: Fixture, spec: JobSpec) -> Self {
+        let job = Job::run(
+            &fixture,
+            JobSpec {
+                mode: MODE_AGGREGATED,
+                ..spec
+            },
+        );
+        let aggregation = job.aggregate(&fixture, |_, _| &fixture.engine);
+        Self {
+            fixture,
+            job,
+            aggregation,
+        }
+    }
+}
+
+/// The decoder's job, which several tests examine. Its engine keeps state between items, so only
+/// `a_used_engine_answers_new_query_positions_like_a_fresh_one` runs further items on it.
+static DECODER_JOB: LazyLock<AggregatedJob> = LazyLock::new(|| {
+    let (fixture, spec) = decoder_fixture();
+    AggregatedJob::run(fixture, spec)
+});
 
 /// Asserts that the job's proof is identical to the single-process proof, and that it verifies.
 fn assert_matches_local_proof(fixture: &Fixture, job: &Job) {
@@ -399,28 +438,9 @@ fn assert_matches_local_proof(fixture: &Fixture, job: &Job) {
 }
 
 fn prove_locally(fixture: &Fixture, spec: &JobSpec, mode: Mode) -> Vec<u8> {
-    match fixture.folder.registered.suite() {
-        Poseidon252::ID => prove_locally_with_suite::<Poseidon252>(fixture, spec, mode),
-        _ => prove_locally_with_suite::<NodeSuite>(fixture, spec, mode),
-    }
-}
-
-fn prove_locally_with_suite<S: HashSuite>(
-    fixture: &Fixture,
-    spec: &JobSpec,
-    mode: Mode,
-) -> Vec<u8> {
-    let loaded = fixture.folder.load::<S, NodeBackend>().unwrap();
-    local::prove_with_mode(
-        &NodeBackend::default(),
-        &loaded,
-        &spec.input(),
-        mode,
-        &|_, _, _| (),
-    )
-    .unwrap()
-    .0
-    .write()
+    let prover = local_prover::load(&fixture.folder, Vec::new()).unwrap();
+    let (proof, _) = prover.prove(&spec.input(), mode, &|_, _, _| ()).unwrap();
+    proof.write()
 }
 
 fn decoder_fixture() -> (Fixture, JobSpec) {
@@ -432,7 +452,9 @@ fn decoder_fixture() -> (Fixture, JobSpec) {
         accumulators: 2,
         ..DecoderToy::default()
     };
-    let model = toy::decoder(&toy);
+    let mut model = toy::decoder(&toy);
+    // Each query opens a cell of every committed row, so longer rows make the openings smaller.
+    toy::decoder_mut(&mut model).row_log = 9;
     let decoder = toy::decoder_of(&model);
     let with_completion = |prompt: &[u32], n: usize| {
         [
@@ -626,17 +648,15 @@ fn a_poseidon_job_matches_the_single_process_proof_on_any_engines() {
         },
     );
     let other = engine(&fixture.folder);
-    let proof = job.aggregate(
-        &fixture,
-        |step, segment| {
+    let proof = job
+        .aggregate(&fixture, |step, segment| {
             if (step + segment) % 2 == 0 {
                 &fixture.engine
             } else {
                 &other
             }
-        },
-        |_, _, _, _| (),
-    );
+        })
+        .proof;
     assert!(
         proof == prove_locally(&fixture, &job.spec, Mode::Aggregated),
         "alternating engines must give the same proof"
@@ -786,47 +806,44 @@ fn a_node_refuses_a_completion_that_the_model_did_not_generate() {
 
 #[test]
 fn an_aggregated_job_matches_the_single_process_proof_on_any_engines() {
-    for (fixture, spec) in [decoder_fixture(), encoder_fixture()] {
-        let job = Job::run(
-            &fixture,
-            JobSpec {
-                mode: MODE_AGGREGATED,
-                ..spec
-            },
-        );
-        let local_proof = prove_locally(&fixture, &job.spec, Mode::Aggregated);
+    let (fixture, spec) = encoder_fixture();
+    let encoder_job = AggregatedJob::run(fixture, spec);
+    for AggregatedJob {
+        fixture,
+        job,
+        aggregation,
+    } in [&*DECODER_JOB, &encoder_job]
+    {
+        let local_proof = prove_locally(fixture, &job.spec, Mode::Aggregated);
         let fresh_engines: Vec<SuiteEngine> = (0..3).map(|_| engine(&fixture.folder)).collect();
-        let mut steps = 0;
-        let proof = job.aggregate(&fixture, |_, _| &fixture.engine, |_, _, _, _| steps += 1);
         assert!(
-            proof == local_proof,
+            aggregation.proof == local_proof,
             "the engine that ran all earlier items must give the same proof"
         );
         let row_log = usize::from(fixture.folder.registered.descriptor.row_log());
         // After one step per sumcheck round come the values, the combined row and the query
         // answers.
-        assert_eq!(steps, row_log + 3);
+        assert_eq!(aggregation.steps.len(), row_log + 3);
         // Every segment moves to another engine at every step. That engine has either no state for
         // the segment, or the state of an earlier step.
-        let proof = job.aggregate(
-            &fixture,
-            |step, segment| &fresh_engines[(step + segment) % 3],
-            |_, _, _, _| (),
-        );
+        let proof = job
+            .aggregate(fixture, |step, segment| {
+                &fresh_engines[(step + segment) % 3]
+            })
+            .proof;
         assert!(
             proof == local_proof,
             "alternating engines must give the same proof"
         );
         // Repeat from the first step, on engines that have already run the steps.
         assert!(
-            job.aggregate(
-                &fixture,
-                |step, segment| &fresh_engines[(step * segment) % 3],
-                |_, _, _, _| ()
-            ) == local_proof
+            job.aggregate(fixture, |step, segment| &fresh_engines
+                [(step * segment) % 3])
+                .proof
+                == local_proof
         );
         verify_registered(&fixture.folder.registered, &proof).unwrap();
-        assert!(matches!(job.finish(&fixture), Err(CheckError::Pieces(_))));
+        assert!(matches!(job.finish(fixture), Err(CheckError::Pieces(_))));
     }
 }
 
@@ -834,14 +851,11 @@ fn an_aggregated_job_matches_the_single_process_proof_on_any_engines() {
 /// recomputed, the positions change while everything else stays the same.
 #[test]
 fn a_used_engine_answers_new_query_positions_like_a_fresh_one() {
-    let (fixture, spec) = decoder_fixture();
-    let job = Job::run(
-        &fixture,
-        JobSpec {
-            mode: MODE_AGGREGATED,
-            ..spec
-        },
-    );
+    let AggregatedJob {
+        fixture,
+        job,
+        aggregation,
+    } = &*DECODER_JOB;
     let row_log = usize::from(fixture.folder.registered.descriptor.row_log());
     let mut answered = 0;
     let answer = |engine: &SuiteEngine, step: &[u8]| {
@@ -854,7 +868,13 @@ fn a_used_engine_answers_new_query_positions_like_a_fresh_one() {
         )
         .unwrap()
     };
-    let inspect = |record: &JointRecord, step: &[u8], _: &[Vec<u8>], parts: &[Vec<u8>]| {
+    for FinishedStep {
+        record,
+        step,
+        parts,
+        ..
+    } in &aggregation.steps
+    {
         if record.step(row_log) == JointStep::Answers {
             let other = JointRecord {
                 positions: record.positions[1..].to_vec(),
@@ -876,8 +896,7 @@ fn a_used_engine_answers_new_query_positions_like_a_fresh_one() {
             );
             answered += 1;
         }
-    };
-    job.aggregate(&fixture, |_, _| &fixture.engine, inspect);
+    }
     assert_eq!(answered, 1);
 }
 
@@ -908,62 +927,61 @@ fn increment_felt(part: &[u8], offset: usize) -> Vec<u8> {
 
 #[test]
 fn a_wrong_part_is_rejected_at_its_step_and_a_different_history_is_a_dispute() {
-    let (fixture, spec) = decoder_fixture();
-    let job = Job::run(
-        &fixture,
-        JobSpec {
-            mode: MODE_AGGREGATED,
-            ..spec
-        },
-    );
+    let AggregatedJob {
+        fixture,
+        job,
+        aggregation,
+    } = &*DECODER_JOB;
     let row_log = usize::from(fixture.folder.registered.descriptor.row_log());
     let mut reasons = Vec::new();
-    job.aggregate(
-        &fixture,
-        |_, _| &fixture.engine,
-        |record, step, previous_parts, parts| {
-            for segment in [0, parts.len() - 1] {
-                let rejection_reason = |part: &[u8]| match job.check_joint(
-                    &fixture,
+    for FinishedStep {
+        record,
+        step,
+        previous_parts,
+        parts,
+    } in &aggregation.steps
+    {
+        for segment in [0, parts.len() - 1] {
+            let rejection_reason = |part: &[u8]| match job.check_joint(
+                fixture,
+                segment,
+                step,
+                (&previous_parts[segment], part),
+            ) {
+                Verdict::Reject(reason) => reason,
+                other => panic!("{:?} of segment {segment}: {other:?}", record.step(row_log)),
+            };
+            let bad = match record.step(row_log) {
+                JointStep::Answers => {
+                    let mut bad = parts[segment].clone();
+                    let last = bad.len() - 1;
+                    bad[last] ^= 1;
+                    bad
+                }
+                _ => increment_felt(&parts[segment], 0),
+            };
+            reasons.push(rejection_reason(&bad));
+            rejection_reason(&parts[segment][..parts[segment].len() - 1]);
+            rejection_reason(&[&parts[segment][..], &[0]].concat());
+            // The part refers to a different history than the accepted one. One of the two is
+            // wrong, and this check cannot determine which.
+            let mut other = parts[segment].clone();
+            other[0] ^= 1;
+            assert!(matches!(
+                job.check_joint(fixture, segment, step, (&previous_parts[segment], &other)),
+                Verdict::Dispute(_)
+            ));
+            assert!(matches!(
+                job.check_joint(
+                    fixture,
                     segment,
                     step,
-                    (&previous_parts[segment], part),
-                ) {
-                    Verdict::Reject(reason) => reason,
-                    other => panic!("{:?} of segment {segment}: {other:?}", record.step(row_log)),
-                };
-                let bad = match record.step(row_log) {
-                    JointStep::Answers => {
-                        let mut bad = parts[segment].clone();
-                        let last = bad.len() - 1;
-                        bad[last] ^= 1;
-                        bad
-                    }
-                    _ => increment_felt(&parts[segment], 0),
-                };
-                reasons.push(rejection_reason(&bad));
-                rejection_reason(&parts[segment][..parts[segment].len() - 1]);
-                rejection_reason(&[&parts[segment][..], &[0]].concat());
-                // The part refers to a different history than the accepted one. One of the two is
-                // wrong, and this check cannot determine which.
-                let mut other = parts[segment].clone();
-                other[0] ^= 1;
-                assert!(matches!(
-                    job.check_joint(&fixture, segment, step, (&previous_parts[segment], &other)),
-                    Verdict::Dispute(_)
-                ));
-                assert!(matches!(
-                    job.check_joint(
-                        &fixture,
-                        segment,
-                        step,
-                        (&job.proves[segment], &parts[segment])
-                    ),
-                    Verdict::Dispute(_)
-                ));
-            }
-        },
-    );
+                    (&job.proves[segment], &parts[segment])
+                ),
+                Verdict::Dispute(_)
+            ));
+        }
+    }
     for expected_reason in [
         "round contradicts the segment's claim",
         "values at the joint point",
@@ -981,21 +999,22 @@ fn a_wrong_part_is_rejected_at_its_step_and_a_different_history_is_a_dispute() {
 
 #[test]
 fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
-    let (fixture, spec) = decoder_fixture();
-    let job = Job::run(
-        &fixture,
-        JobSpec {
-            mode: MODE_AGGREGATED,
-            ..spec
-        },
-    );
+    let AggregatedJob {
+        fixture,
+        job,
+        aggregation,
+    } = &*DECODER_JOB;
     let row_log = usize::from(fixture.folder.registered.descriptor.row_log());
     let segment = 1;
     let mut forged = None;
-    job.aggregate(
-        &fixture,
-        |_, _| &fixture.engine,
-        |record, step, previous_parts, parts| match record.step(row_log) {
+    for FinishedStep {
+        record,
+        step,
+        previous_parts,
+        parts,
+    } in &aggregation.steps
+    {
+        match record.step(row_log) {
             JointStep::Fold => {
                 // Shift the row in a direction that preserves its value at the joint point `zeta`.
                 // The weights of the first two entries differ only in a factor, `1 - z` for the
@@ -1006,7 +1025,7 @@ fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
                 row[1] += z - ONE;
                 let part = [&parts[segment][..32], &encode_felts(&row)].concat();
                 assert_eq!(
-                    job.check_joint(&fixture, segment, step, (&previous_parts[segment], &part)),
+                    job.check_joint(fixture, segment, step, (&previous_parts[segment], &part)),
                     Verdict::Accept
                 );
                 forged = Some(part);
@@ -1017,20 +1036,20 @@ fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
                 let forged = forged.as_ref().unwrap();
                 let answers = [blake3::hash(forged).as_bytes(), &parts[segment][32..]].concat();
                 let Verdict::Reject(reason) =
-                    job.check_joint(&fixture, segment, step, (forged, &answers))
+                    job.check_joint(fixture, segment, step, (forged, &answers))
                 else {
                     panic!("accepted")
                 };
                 assert!(reason.contains("other data"), "{reason}");
                 // The answers of an honest node that takes over do not validate it either.
                 assert!(matches!(
-                    job.check_joint(&fixture, segment, step, (forged, &parts[segment])),
+                    job.check_joint(fixture, segment, step, (forged, &parts[segment])),
                     Verdict::Dispute(_)
                 ));
             }
             _ => {}
-        },
-    );
+        }
+    }
 }
 
 fn decode_felts(data: &[u8]) -> Vec<QM31> {
@@ -1051,20 +1070,13 @@ fn encode_felts(values: &[QM31]) -> Vec<u8> {
 /// from them.
 #[test]
 fn a_node_refuses_to_continue_from_claims_that_contradict_its_values() {
-    let (fixture, spec) = decoder_fixture();
-    let job = Job::run(
-        &fixture,
-        JobSpec {
-            mode: MODE_AGGREGATED,
-            ..spec
-        },
-    );
+    let AggregatedJob { fixture, job, .. } = &*DECODER_JOB;
     let mut altered_challenge = job.challenge.clone();
     // Change the root of segment 1, as a liar's commit would. This changes the seed, and with it
     // the forked transcript.
     let root_offset = altered_challenge.len() - 8 - 32 * (job.commits.len() - 1);
     altered_challenge[root_offset] ^= 1;
-    let step = match job.join(&fixture, &[], &[]).unwrap() {
+    let step = match job.join(fixture, &[], &[]).unwrap() {
         JoinOutcome::Step(step) => step,
         JoinOutcome::Proof(_) => panic!("no step"),
     };
