@@ -22,6 +22,7 @@ fn the_adapter_passes_the_checks_of_its_benchmark() {
     command
         .arg("-B")
         .arg(check_script)
+        .args(["--sessions", "2"])
         .env("OBELYSK", env!("CARGO_BIN_EXE_obelysk"))
         .env_remove("OBELYSK_DEVICE");
     let output = command.output().expect("runs");

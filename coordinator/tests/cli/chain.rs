@@ -3,6 +3,7 @@
 
 use crate::toy::{TestHome, assert_has_keys};
 use obelysk_model::toy::{Int16Toy, SMALL, Shape, int16, model_with_shape};
+use obelysk_protocol::verifier::registered::Registered;
 use serde_json::json;
 
 #[test]
@@ -65,6 +66,8 @@ fn a_model_for_a_contract_is_registered_proved_and_verified() {
         (&1.into(), &serde_json::Value::Null)
     );
     assert_ne!(blake_model["model_id"], poseidon_model["model_id"]);
+    assert_eq!(poseidon_model["model_id"], registration["model_id"]);
+    let model_id = replace_grinding_with_queries(&sandbox);
     let prove = [
         "prove", "--model", "chain", "--ids", "1,2,3", "--out", "p.obk",
     ];
@@ -85,7 +88,7 @@ fn a_model_for_a_contract_is_registered_proved_and_verified() {
         .json();
     assert_eq!(
         (&verified["accepted"], &verified["model_id"]),
-        (&true.into(), &registration["model_id"])
+        (&true.into(), &model_id.into())
     );
     let inspected = sandbox
         .run(&["inspect", "p.obk", "--model", "chain", "--json"])
@@ -104,6 +107,17 @@ fn a_model_for_a_contract_is_registered_proved_and_verified() {
         wrong_model.stdout
     );
     assert_invalid_proofs_are_not_submitted(&sandbox);
+}
+
+/// Trades ten bits of grinding (proof of work), which is slow with Poseidon, for more queries in
+/// the registration of the model `chain`. Returns the model's new id.
+fn replace_grinding_with_queries(sandbox: &TestHome) -> String {
+    let file = "home/models/chain/registered.obr";
+    let mut registered = Registered::read(&sandbox.read(file)).expect("a registration");
+    registered.security.g_query -= 10;
+    registered.security.queries += 11;
+    sandbox.write(file, &registered.write());
+    hex::encode(registered.id())
 }
 
 /// Checks that a proof that the contract would reject fails with an explanation, before any

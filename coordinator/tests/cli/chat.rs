@@ -17,6 +17,7 @@ fn register_tiny_model() -> TestHome {
         ..Options::for_family(Family::Llama)
     };
     tiny::write(Family::Llama, &sandbox.path("source"), 1, &options).unwrap();
+    sandbox.write_short_texts("source");
     sandbox
         .run(&["model", "register", "source", "--name", "tiny"])
         .expect(0);

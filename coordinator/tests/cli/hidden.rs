@@ -26,6 +26,7 @@ fn write_checkpoint(sandbox: &TestHome, name: &str, family: Family) {
         ..Options::for_family(family)
     };
     tiny::write(family, &sandbox.path(name), 1, &options).unwrap();
+    sandbox.write_short_texts(name);
 }
 
 fn register_hidden_model() -> TestHome {

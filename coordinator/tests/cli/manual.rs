@@ -1,14 +1,19 @@
 //! Tests that the shell completions and manual pages cover every command and option in `--help`.
 
 use crate::toy::{TestHome, folder_contents};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
 const SHELLS: [&str; 5] = ["bash", "elvish", "fish", "powershell", "zsh"];
 
+/// The result of [`commands`], which starts the binary once per command.
+pub static COMMANDS: LazyLock<BTreeMap<String, String>> =
+    LazyLock::new(|| commands(&TestHome::empty()));
+
 /// Returns the help text of every command that `--help` lists, by command name. The top-level
 /// command has the empty name.
-pub fn commands(sandbox: &TestHome) -> BTreeMap<String, String> {
+fn commands(sandbox: &TestHome) -> BTreeMap<String, String> {
     let mut help_texts = BTreeMap::new();
     let mut pending = vec![String::new()];
     while let Some(name) = pending.pop() {
@@ -71,7 +76,7 @@ fn every_command_has_a_page_with_all_its_options() {
         result["pages"].as_array().expect("a list").len(),
         pages.len()
     );
-    let all_commands = commands(&sandbox);
+    let all_commands = &*COMMANDS;
     assert_eq!(pages.len(), all_commands.len(), "{:?}", pages.keys());
     for (name, help) in all_commands {
         let file = format!("obelysk {name}").trim().replace(' ', "-") + ".1";
@@ -103,7 +108,7 @@ fn every_command_has_a_page_with_all_its_options() {
             help.contains("\nExamples:\n"),
             "{file}"
         );
-        let missing: Vec<&str> = options(&help)
+        let missing: Vec<&str> = options(help)
             .into_iter()
             .filter(|option| !page.contains(option))
             .collect();
@@ -114,21 +119,22 @@ fn every_command_has_a_page_with_all_its_options() {
 #[test]
 fn every_shell_completes_every_command_and_option() {
     let sandbox = TestHome::empty();
-    let all_commands = commands(&sandbox);
+    // Most options belong to several commands, and a script is searched only once for each.
+    let all_options: BTreeSet<&str> = COMMANDS.values().flat_map(|help| options(help)).collect();
     for shell in SHELLS {
         let script = sandbox.run(&["completions", shell]).expect(0).stdout;
-        for (name, help) in &all_commands {
+        for name in COMMANDS.keys() {
             let last_word = name.rsplit(' ').next().unwrap_or_default();
             assert!(script.contains(last_word), "{shell}: {name}");
+        }
+        for option in &all_options {
             // Fish writes options without their hyphens.
-            let missing = options(help).into_iter().find(|option| {
-                !script.contains(if shell == "fish" {
-                    &option[2..]
-                } else {
-                    option
-                })
-            });
-            assert_eq!(missing, None, "{shell}: {name}");
+            let written = if shell == "fish" {
+                &option[2..]
+            } else {
+                option
+            };
+            assert!(script.contains(written), "{shell}: {option}");
         }
         assert_eq!(
             sandbox

@@ -111,7 +111,10 @@ impl TestChain {
 /// grinding (proof of work), which is slow.
 fn register_decoder(sandbox: &TestHome, manifest: [u8; 32]) -> Registered {
     let folder = sandbox.path("home/models/chain");
-    let mut model = toy::decoder(&DecoderToy::default());
+    let mut model = toy::decoder(&DecoderToy {
+        layers: 1,
+        ..DecoderToy::default()
+    });
     // This is the log2 of the row length of the committed matrices.
     toy::decoder_mut(&mut model).row_log = 12;
     model.save(&folder, None).expect("saved");
@@ -223,6 +226,10 @@ fn a_proof_is_verified_on_chain_despite_a_coordinator_crash() {
     drop((first_coordinator, worker));
 
     let (_second, _) = coordinator_with(&sandbox, &submit_args);
+    // The nonce is far cheaper to poll than the job's status, which takes two commands.
+    wait_until("all transactions are sent", || {
+        test_chain.transactions_sent() > transactions_before + steps
+    });
     wait_until("the contract verifies the proof", || {
         on_chain_status(&sandbox)["event"] == "verified"
     });

@@ -3,10 +3,12 @@
 
 use crate::toy::{RunOutput, TestHome};
 use crate::verdicts::shared_decoder_home;
+use obelysk_model::tiny::{self, Family, Options};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -74,11 +76,48 @@ fn spawn_until_step(command: &mut Command, step: &str) -> Child {
     child
 }
 
+/// Returns a home folder with a checkpoint in the folder `tiny`, which is not registered yet.
+fn home_with_checkpoint() -> TestHome {
+    let sandbox = TestHome::empty();
+    std::fs::create_dir(sandbox.path("tiny")).unwrap();
+    let options = Options::for_family(Family::Llama);
+    tiny::write(Family::Llama, &sandbox.path("tiny"), 1, &options).unwrap();
+    sandbox.write_short_texts("tiny");
+    sandbox
+}
+
+/// The run is stopped at its registration, which is slow and which the demo of `.ci/run` completes.
+#[test]
+fn the_built_in_model_is_unpacked_and_validated_for_a_registration_with_int8_weights() {
+    let sandbox = TestHome::empty();
+    let mut child = sandbox
+        .command(&["run", "--verbose", "--model", "pocket"])
+        .process_group(0)
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("starts");
+    let registration = BufReader::new(child.stdout.as_mut().expect("piped"))
+        .lines()
+        .map(|line| line.expect("text"))
+        .find(|line| line.contains("$ obelysk") && line.contains("model register"));
+    // Killing the group also ends the command that the run has started.
+    let group = rustix::process::Pid::from_child(&child);
+    let killed = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
+    child.wait().expect("ends");
+    let registration = registration.expect("the run reaches the registration");
+    killed.expect("killed");
+    assert!(
+        registration.contains("cache/pocket")
+            && registration.contains("--name pocket --weights int8"),
+        "{registration}"
+    );
+}
+
 #[test]
 fn a_run_killed_in_every_step_produces_the_same_proof() {
-    let uninterrupted = TestHome::empty();
-    let killed = TestHome::empty();
-    let args = [&RUN_ARGS[..], &["--model", "pocket", "--out", "r"]].concat();
+    let uninterrupted = home_with_checkpoint();
+    let killed = home_with_checkpoint();
+    let args = [&RUN_ARGS[..], &["./tiny", "--out", "r"]].concat();
     let first = uninterrupted.run(&args).expect(0);
     assert_eq!(finished_steps(&first.stdout), expected_steps(&["done"; 8]));
     for (index, step) in STEPS.iter().enumerate() {
@@ -122,7 +161,7 @@ fn a_run_killed_in_every_step_produces_the_same_proof() {
         "check",
         "r/audit/report.json",
         "--model",
-        "pocket",
+        "tiny",
         "--root",
         &root,
         "--randomness",

@@ -106,6 +106,11 @@ fn a_file_round_trips_only_with_the_right_passphrase() {
             .as_bytes(),
         ENV_FILE
     );
+    // Deriving a key at the command's work factor takes seconds, so continue with a weaker file.
+    let mut recipient = age::scrypt::Recipient::new("horse".into());
+    recipient.set_work_factor(10);
+    let weaker = age::encrypt_and_armor(&recipient, ENV_FILE).expect("encrypts");
+    home.write(".env.age", weaker.as_bytes());
     assert_eq!(
         run_secrets(&home, "horse", &["names", ".env.age"])
             .expect(0)

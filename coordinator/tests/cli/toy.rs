@@ -6,6 +6,7 @@ use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::registration::register;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use tempfile::TempDir;
@@ -143,6 +144,19 @@ impl TestHome {
         model
     }
 
+    /// Writes short calibration and test texts into a checkpoint's folder. They make its
+    /// registration several times faster than the built-in texts do.
+    pub fn write_short_texts(&self, folder: &str) {
+        self.write(
+            &format!("{folder}/calibration.txt"),
+            b"Once upon a time there was a small model, which told a story.",
+        );
+        self.write(
+            &format!("{folder}/eval.txt"),
+            b"The story was short, and it was about a small model.",
+        );
+    }
+
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
@@ -180,6 +194,40 @@ impl TestHome {
 
     pub fn write(&self, name: &str, bytes: &[u8]) {
         std::fs::write(self.path(name), bytes).expect("written");
+    }
+}
+
+/// The files of a test home, held in memory, from which further homes are made without repeating
+/// a registration.
+pub struct Snapshot(BTreeMap<PathBuf, Vec<u8>>);
+
+impl Snapshot {
+    pub fn of(home: &TestHome) -> Self {
+        let mut files = BTreeMap::new();
+        let mut folders = vec![PathBuf::new()];
+        while let Some(folder) = folders.pop() {
+            for entry in std::fs::read_dir(home.0.path().join(&folder)).expect("folder") {
+                let entry = entry.expect("entry");
+                let path = folder.join(entry.file_name());
+                if entry.path().is_dir() {
+                    folders.push(path);
+                } else {
+                    files.insert(path, std::fs::read(entry.path()).expect("file"));
+                }
+            }
+        }
+        Self(files)
+    }
+
+    /// Creates a home with these files.
+    pub fn restore(&self) -> TestHome {
+        let home = TestHome::empty();
+        for (path, bytes) in &self.0 {
+            let path = home.0.path().join(path);
+            std::fs::create_dir_all(path.parent().expect("a folder")).expect("created");
+            std::fs::write(path, bytes).expect("written");
+        }
+        home
     }
 }
 

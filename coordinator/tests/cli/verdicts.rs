@@ -2,42 +2,46 @@
 //! genuine registration, prompts with invisible special tokens, and completions that are cut off or
 //! continue after an end-of-sequence token.
 
-use crate::toy::{RunOutput, TestHome};
+use crate::toy::{RunOutput, Snapshot, TestHome};
 use obelysk_model::import::TextTokenizer;
 use obelysk_model::tiny::{self, Family, Options};
 use serde_json::{Value, json};
 use std::path::Path;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 
 const MODEL_FOLDER: &str = "home/models/tiny";
 /// Id of the special token `<|user|>` in the tiny tokenizer.
 const USER_TOKEN_ID: u32 = 2;
 
-/// Returns a home folder with a tiny decoder registered through the CLI, shared by all tests that
-/// run concurrently. Every third token id is an end-of-sequence token, which only `config.json`
-/// specifies.
+/// A home folder with a tiny decoder registered through the CLI. Every third token id is an
+/// end-of-sequence token, which only `config.json` specifies.
+static DECODER_HOME: LazyLock<Snapshot> = LazyLock::new(|| {
+    let home = TestHome::empty();
+    let source = home.path("source");
+    std::fs::create_dir(&source).unwrap();
+    let options = Options {
+        layers: 1,
+        positions: 128,
+        ..Options::for_family(Family::Llama)
+    };
+    tiny::write(Family::Llama, &source, 1, &options).unwrap();
+    std::fs::remove_file(source.join("generation_config.json")).unwrap();
+    edit_json(&source.join("config.json"), |config| {
+        config["eos_token_id"] = (0..320).step_by(3).collect()
+    });
+    home.run(&["model", "register", "source", "--name", "tiny"])
+        .expect(0);
+    Snapshot::of(&home)
+});
+
+/// Returns a copy of [`DECODER_HOME`], shared by all tests that run concurrently.
 pub fn shared_decoder_home() -> Arc<TestHome> {
     static SHARED: Mutex<Weak<TestHome>> = Mutex::new(Weak::new());
     let mut shared = SHARED
         .lock()
         .unwrap_or_else(std::sync::PoisonError::into_inner);
     shared.upgrade().unwrap_or_else(|| {
-        let home = TestHome::empty();
-        let source = home.path("source");
-        std::fs::create_dir(&source).unwrap();
-        let options = Options {
-            layers: 1,
-            positions: 128,
-            ..Options::for_family(Family::Llama)
-        };
-        tiny::write(Family::Llama, &source, 1, &options).unwrap();
-        std::fs::remove_file(source.join("generation_config.json")).unwrap();
-        edit_json(&source.join("config.json"), |config| {
-            config["eos_token_id"] = (0..320).step_by(3).collect()
-        });
-        home.run(&["model", "register", "source", "--name", "tiny"])
-            .expect(0);
-        let home = Arc::new(home);
+        let home = Arc::new(DECODER_HOME.restore());
         *shared = Arc::downgrade(&home);
         home
     })

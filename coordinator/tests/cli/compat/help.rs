@@ -136,10 +136,10 @@ fn old_spellings_are_accepted_but_not_listed() {
 #[test]
 fn commands_and_flags_are_backward_compatible() {
     let mut current_surface = Surface::default();
-    for (name, help) in crate::manual::commands(&TestHome::empty()) {
+    for (name, help) in &*crate::manual::COMMANDS {
         let command = format!("obelysk {name}").trim().to_owned();
-        add_requirements(&mut current_surface, &command, &help);
-        add_arguments(&mut current_surface, &command, &help);
+        add_requirements(&mut current_surface, &command, help);
+        add_arguments(&mut current_surface, &command, help);
         current_surface.add(command);
     }
     let lines = current_surface.text();
