@@ -29,6 +29,10 @@ const SHAPES: [(CodeShape, usize); 8] = [
     (code(15, 1), 1),
 ];
 
+/// The most threads in a launch. One row beyond this makes threads loop, so no outer product needs
+/// to be longer.
+const MAX_LAUNCH_THREADS: usize = 1 << 22;
+
 fn tree_nodes(tree: &HostTree) -> Vec<Digest> {
     tree.flat().to_vec()
 }
@@ -258,6 +262,7 @@ pub fn extension_vectors<D: Device>(backend: &CudaBackend<D>) {
         );
         for cut in [1, 3.min(f.len() - 1), f.len() / 2] {
             let (low, high) = f.split_at(cut);
+            let high = &high[..high.len().min(MAX_LAUNCH_THREADS / cut + 1)];
             assert_eq!(
                 backend.to_host(&backend.outer(low, high)),
                 Reference.outer(low, high)

@@ -1,7 +1,7 @@
 //! Provides the devices on which the tests run. A test without its device is skipped, unless an
 //! environment variable requires that device.
 
-use obelysk_cuda::gpu::Gpu;
+use obelysk_cuda::gpu::{Gpu, probe};
 use obelysk_cuda::groups::form_groups;
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, DeviceError, source};
@@ -81,4 +81,11 @@ pub fn host_with_source(needed: &BTreeSet<&str>, text: &str, order: u64) -> Host
 /// Returns the first GPU. Without one, the calling test runs on the stand-in driver instead.
 pub fn gpu() -> Option<Gpu> {
     crate::stand_in::real_or_stand_in().map(|[gpu]| gpu)
+}
+
+/// Returns the first GPU, and never the stand-in driver. This is for long tests whose PTX the
+/// emulator has interpreted already: the toy proofs cover what the stand-in adds, the driver's
+/// calls.
+pub fn real_gpu() -> Option<Gpu> {
+    probe::gpus().ok().and_then(|_| gpu())
 }

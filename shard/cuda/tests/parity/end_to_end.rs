@@ -1,5 +1,8 @@
 //! End-to-end tests: on every device and in every mode, a complete proof must equal the CPU
 //! backend's byte for byte.
+//!
+//! Interpreting a layer's proof takes seconds, so the emulator and the stand-in driver, which run
+//! the same PTX, share out the models, modes and groups. A real GPU proves the longer lists.
 
 use crate::circuits::{
     decoders, default_input, input_with_lengths, int16_decoders, with_long_rows,
@@ -22,6 +25,7 @@ use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove_across_devices, prove_with_mode};
 use obelysk_shard::registration::{Codewords, register_with_codewords};
+use obelysk_test_driver::is_active as is_stand_in;
 
 /// Few queries and proof-of-work bits (`g_*`), so that toy proofs are fast. Not secure.
 pub const TOY_SECURITY: SecurityParams = SecurityParams {
@@ -76,46 +80,88 @@ const SEQUENCE_LENGTHS: (u32, u32) = (15, 2);
 /// then.
 const FAILING_COPY: usize = 25;
 
-/// Returns groups of one to four devices: with a working link, without a link, and with a link that
-/// fails. The first and the third pool their memory, as GPUs do.
-fn groups(host: &Host) -> Vec<CudaBackend<Host>> {
-    let groups = [
-        (2, LINK_NEVER_FAILS),
-        (3, 0),
-        (1, 0),
-        (4, FAILING_COPY),
-        (3, LINK_NEVER_FAILS),
-        (4, 0),
-    ];
-    let groups =
-        groups.map(|(count, failing_copy)| group(&host.with_thread_order(3), count, failing_copy));
-    groups[0].enable_memory_pool();
-    groups[2].enable_memory_pool();
-    groups.into()
+const MODES: [Mode; 3] = [Mode::Sequential, Mode::Forked, Mode::Aggregated];
+
+/// Returns a toy encoder with short commitment rows.
+fn encoder(layers: usize) -> IntegerModel {
+    toy::model_with_shape(
+        5,
+        toy::Shape {
+            layers,
+            ..toy::SMALL
+        },
+    )
 }
 
-/// Asserts that the link of the fourth of [`groups`] failed in the middle of the proof, and that
-/// all devices did work.
-fn assert_links_and_devices_used(groups: &[CudaBackend<Host>], kernel: &str) {
-    let sends = |backend: &CudaBackend<Host>| {
-        backend
-            .devices()
-            .map(|device| device.take_counts().sends)
-            .sum::<usize>()
-    };
-    assert_eq!(
-        [sends(&groups[1]), sends(&groups[3])],
-        [0, FAILING_COPY - 1]
-    );
+/// A toy model with long commitment rows, and what to prove with it.
+struct Job {
+    model: IntegerModel,
+    input: PublicInput,
+    codewords: Codewords,
+}
+
+impl Job {
+    fn encoder(layers: usize) -> Self {
+        Self {
+            model: with_long_rows(encoder(layers)),
+            input: PublicInput::text(vec![1, 2, 3]),
+            codewords: Codewords::Kept,
+        }
+    }
+
+    fn decoder(model: IntegerModel) -> Self {
+        let model = with_long_rows(model);
+        Self {
+            input: input_with_lengths(&model, &[SEQUENCE_LENGTHS]),
+            model,
+            codewords: Codewords::Recomputed,
+        }
+    }
+
+    fn prove<B: Backend>(&self, backend: &B, mode: Mode) -> Vec<u8> {
+        prove_toy::<Blake2s, B>(backend, &self.model, &self.input, mode, self.codewords)
+    }
+
+    #[track_caller]
+    fn assert_matches_cpu<D: Device>(&self, backend: &CudaBackend<D>, mode: Mode) {
+        assert!(
+            self.prove(backend, mode) == self.prove(&Simd::default(), mode),
+            "{mode:?}"
+        );
+    }
+}
+
+fn int8_jobs() -> [Job; 2] {
+    decoders().map(|config| Job::decoder(toy::decoder(&config)))
+}
+
+fn int16_jobs() -> [Job; 2] {
+    int16_decoders().map(|config| Job::decoder(toy::int16(&config)))
+}
+
+/// Returns a group of devices with shuffled warps.
+fn shuffled_group(host: &Host, count: usize, failing_copy: usize) -> CudaBackend<Host> {
+    group(&host.with_thread_order(3), count, failing_copy)
+}
+
+/// Returns the number of copies that the group's link has carried.
+fn sends(group: &CudaBackend<Host>) -> usize {
+    group
+        .devices()
+        .map(|device| device.take_counts().sends)
+        .sum()
+}
+
+/// Asserts that the layers ran on the first device, as `layer_kernel` shows, and that all devices
+/// did work.
+#[track_caller]
+fn assert_devices_used(group: &CudaBackend<Host>, layer_kernel: &str) {
     assert!(
-        sends(&groups[0]) > FAILING_COPY && groups[3].device().launched().contains(kernel),
-        "the link should carry copies, and layers should run on the device"
+        group.device().launched().contains(layer_kernel),
+        "layers should run on the device"
     );
-    groups
-        .iter()
-        .flat_map(CudaBackend::devices)
-        .for_each(assert_no_cpu_columns);
-    for device in groups[3..5].iter().flat_map(CudaBackend::devices) {
+    for device in group.devices() {
+        assert_no_cpu_columns(device);
         let main_kernels = [
             "multiply_each",
             "absorb_rows",
@@ -134,81 +180,20 @@ fn assert_links_and_devices_used(groups: &[CudaBackend<Host>], kernel: &str) {
     }
 }
 
-/// Asserts that proofs of toy models equal the CPU's. Each proof uses the next of `backends` in
-/// turn.
-fn assert_toys_match_cpu<D: Device>(backends: &[CudaBackend<D>]) {
-    let mut backends = backends.iter().cycle();
-    let mut next_backend = || backends.next().unwrap();
-    let encoder = with_long_rows(toy::model(5));
-    let ids = PublicInput::text(vec![1, 2, 3]);
-    for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
-        let expected =
-            prove_toy::<Blake2s, _>(&Simd::default(), &encoder, &ids, mode, Codewords::Kept);
-        assert!(
-            prove_toy::<Blake2s, _>(next_backend(), &encoder, &ids, mode, Codewords::Kept)
-                == expected,
-            "{mode:?}"
-        );
-    }
-    for config in decoders() {
-        let model = with_long_rows(toy::decoder(&config));
-        let input = input_with_lengths(&model, &[SEQUENCE_LENGTHS]);
-        let expected = prove_toy::<Blake2s, _>(
-            &Simd::default(),
-            &model,
-            &input,
-            Mode::Forked,
-            Codewords::Recomputed,
-        );
-        assert!(
-            prove_toy::<Blake2s, _>(
-                next_backend(),
-                &model,
-                &input,
-                Mode::Forked,
-                Codewords::Recomputed
-            ) == expected,
-            "{config:?}"
-        );
-    }
-}
-
-/// The same check for int16 decoders.
-fn assert_int16_decoders_match_cpu<D: Device>(backends: &[CudaBackend<D>]) {
-    let mut backends = backends.iter().cycle();
-    let mut next_backend = || backends.next().unwrap();
-    for toy in int16_decoders() {
-        let model = with_long_rows(toy::int16(&toy));
-        let input = input_with_lengths(&model, &[SEQUENCE_LENGTHS]);
-        for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
-            let expected = prove_toy::<Blake2s, _>(
-                &Simd::default(),
-                &model,
-                &input,
-                mode,
-                Codewords::Recomputed,
-            );
-            assert!(
-                prove_toy::<Blake2s, _>(
-                    next_backend(),
-                    &model,
-                    &input,
-                    mode,
-                    Codewords::Recomputed
-                ) == expected,
-                "{toy:?} {mode:?}"
-            );
-        }
-    }
-}
-
 #[test]
 fn int16_decoder_proofs_on_the_emulator_match_the_cpu() {
-    if let Some(host) = host() {
-        let groups = groups(&host);
-        assert_int16_decoders_match_cpu(&groups);
-        assert_links_and_devices_used(&groups, "block_softmax");
-    }
+    let Some(host) = host() else { return };
+    let [sampled, greedy] = int16_jobs();
+
+    let linked = shuffled_group(&host, 3, LINK_NEVER_FAILS);
+    sampled.assert_matches_cpu(&linked, Mode::Aggregated);
+    assert!(sends(&linked) > FAILING_COPY);
+    assert_devices_used(&linked, "block_softmax");
+
+    let failing = shuffled_group(&host, 4, FAILING_COPY);
+    greedy.assert_matches_cpu(&failing, Mode::Sequential);
+    assert_eq!(sends(&failing), FAILING_COPY - 1);
+    assert_devices_used(&failing, "block_softmax");
 }
 
 #[test]
@@ -313,9 +298,8 @@ fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security
 fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
     if let Some(host) = host() {
         let backend = CudaBackend::new(host.with_thread_order(3));
-        for security in [TOY_SECURITY, TOY_SECURITY.joint()] {
-            assert_hidden_weights_match_cpu(&backend, security);
-        }
+        // The next test and the proof of hidden text have separate trees.
+        assert_hidden_weights_match_cpu(&backend, TOY_SECURITY.joint());
         assert_no_cpu_columns(backend.device());
     }
 }
@@ -324,38 +308,56 @@ fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
 fn proofs_with_hidden_weights_on_a_gpu_are_equal() {
     if let Some(gpu) = gpu() {
         let backend = CudaBackend::new(gpu);
-        for security in [TOY_SECURITY, TOY_SECURITY.joint()] {
-            assert_hidden_weights_match_cpu(&backend, security);
+        assert_hidden_weights_match_cpu(&backend, TOY_SECURITY);
+        if !is_stand_in() {
+            assert_hidden_weights_match_cpu(&backend, TOY_SECURITY.joint());
         }
     }
 }
 
 #[test]
 fn int16_decoder_proofs_on_a_gpu_match_the_cpu() {
-    if let Some(gpu) = gpu() {
-        assert_int16_decoders_match_cpu(&[CudaBackend::new(gpu)]);
+    let Some(gpu) = gpu() else { return };
+    let backend = CudaBackend::new(gpu);
+    let jobs = int16_jobs();
+    if is_stand_in() {
+        jobs[0].assert_matches_cpu(&backend, Mode::Forked);
+        return;
+    }
+    for job in &jobs {
+        for mode in MODES {
+            job.assert_matches_cpu(&backend, mode);
+        }
     }
 }
 
 #[test]
 fn toy_proofs_on_the_emulator_match_the_cpu() {
-    if let Some(host) = host() {
-        let groups = groups(&host);
-        assert_toys_match_cpu(&groups);
-        assert_links_and_devices_used(&groups, "softmax");
-    }
+    let Some(host) = host() else { return };
+    let [first, second] = int8_jobs();
+
+    let pooled = shuffled_group(&host, 2, LINK_NEVER_FAILS);
+    pooled.enable_memory_pool();
+    Job::encoder(1).assert_matches_cpu(&pooled, Mode::Aggregated);
+    assert!(sends(&pooled) > FAILING_COPY);
+    pooled.devices().for_each(assert_no_cpu_columns);
+
+    let failing = shuffled_group(&host, 4, FAILING_COPY);
+    first.assert_matches_cpu(&failing, Mode::Forked);
+    assert_eq!(sends(&failing), FAILING_COPY - 1);
+    assert_devices_used(&failing, "softmax");
+
+    let unlinked = shuffled_group(&host, 3, 0);
+    second.assert_matches_cpu(&unlinked, Mode::Forked);
+    assert_eq!(sends(&unlinked), 0);
+    assert_devices_used(&unlinked, "softmax");
 }
 
 /// Asserts that a registration with joint trees, and its proof, equal the CPU's. The model has
 /// oracles whose parts are packed symbols, and oracles whose parts are hashes.
 fn assert_joint_trees_match_cpu<D: Device>(backend: &CudaBackend<D>) {
     fn proof<B: Backend>(backend: &B) -> Vec<u8> {
-        let shape = toy::Shape {
-            layers: 1,
-            row_log: 10,
-            ..toy::SMALL
-        };
-        let model = toy::model_with_shape(5, shape);
+        let model = with_long_rows(encoder(1));
         let input = PublicInput::text(vec![1, 2, 3]);
         let security = TOY_SECURITY.joint();
         let codewords = Codewords::Recomputed;
@@ -373,9 +375,11 @@ fn assert_joint_trees_match_cpu<D: Device>(backend: &CudaBackend<D>) {
 
 #[test]
 fn joint_trees_match_the_cpu() {
-    if let Some(host) = host() {
+    // The stand-in's child process need not repeat the parent's part.
+    if !is_stand_in()
+        && let Some(host) = host()
+    {
         assert_joint_trees_match_cpu(&group(&host, 2, LINK_NEVER_FAILS));
-        assert_joint_trees_match_cpu(&CudaBackend::new(host));
     }
     if let Some(gpu) = gpu() {
         assert_joint_trees_match_cpu(&CudaBackend::new(gpu));
@@ -384,15 +388,26 @@ fn joint_trees_match_the_cpu() {
 
 #[test]
 fn toy_proofs_on_a_gpu_match_the_cpu() {
-    if let Some(gpu) = gpu() {
-        assert_toys_match_cpu(&[CudaBackend::new(gpu)]);
+    let Some(gpu) = gpu() else { return };
+    let backend = CudaBackend::new(gpu);
+    if is_stand_in() {
+        // The tests of NCCL prove int8 decoders on the stand-in.
+        Job::encoder(1).assert_matches_cpu(&backend, Mode::Sequential);
+        return;
+    }
+    for mode in MODES {
+        Job::encoder(2).assert_matches_cpu(&backend, mode);
+    }
+    for job in int8_jobs() {
+        job.assert_matches_cpu(&backend, Mode::Forked);
     }
 }
 
 #[test]
 fn poseidon_proof_matches_the_cpu() {
     let Some(host) = host() else { return };
-    let model = with_long_rows(toy::model(5));
+    // The embedding has weights, columns and tables to hash. A layer only has more of each.
+    let model = with_long_rows(encoder(0));
     let ids = PublicInput::text(vec![1, 2]);
     let expected = prove_toy::<Poseidon252, _>(
         &Simd::default(),
@@ -416,7 +431,7 @@ fn poseidon_proof_matches_the_cpu() {
 #[test]
 fn two_parallel_devices_match_the_cpu_or_return_a_device_error() {
     let Some(first) = host() else { return };
-    let model = toy::model(5);
+    let model = encoder(1);
     let input = PublicInput::text(vec![1, 2, 3]);
     let mode = Mode::Aggregated;
     let expected = prove_toy::<Blake2s, _>(&Simd::default(), &model, &input, mode, Codewords::Kept);
@@ -467,7 +482,7 @@ const TREE_BYTES_PER_LEAF: usize = 52;
 #[test]
 fn a_gpu_too_small_for_a_whole_segment_proves_it_in_tiles() {
     let Some(host) = host() else { return };
-    let model = toy::model(5);
+    let model = encoder(1);
     let ids = PublicInput::text(vec![1, 2, 3]);
     let statement = PublicInput {
         output: infer::run(&model, &ids.ids).unwrap().pooled,

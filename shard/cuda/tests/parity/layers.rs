@@ -85,21 +85,17 @@ pub fn int8_layers<D: Device>(backend: &CudaBackend<D>) {
     // Counts the random states that have a witness, and those that do not.
     let mut rng = Rng::new(21);
     let mut outcomes = [0, 0];
-    for model in models() {
+    let [short @ .., longest] = SEQUENCE_LENGTHS;
+    for (model, short_lengths) in models().into_iter().zip(short.into_iter().cycle()) {
         let descriptor = toy::decoder_of(&model);
-        let lengths = if descriptor.width > 1000 {
-            &SEQUENCE_LENGTHS[..1]
+        // The models take turns with the short inputs. For the longest input, also test random
+        // states: small values, large values, and values that no layer can output.
+        let cases = if descriptor.width > 1000 {
+            vec![(short[0], &[][..])]
         } else {
-            &SEQUENCE_LENGTHS
+            vec![(short_lengths, &[][..]), (longest, &[6, 20, 31][..])]
         };
-        for (i, lengths) in lengths.iter().enumerate() {
-            // For the longest input, also test random states: small values, large values, and
-            // values that no layer can output.
-            let random_bits = if i + 1 == SEQUENCE_LENGTHS.len() {
-                &[6, 20, 31][..]
-            } else {
-                &[]
-            };
+        for (lengths, random_bits) in cases {
             let input = input_with_lengths(&model, lengths);
             let trace = run(&model, &input).unwrap();
             for segment in 1..=descriptor.layers.len() {
@@ -138,8 +134,14 @@ pub fn int8_layers<D: Device>(backend: &CudaBackend<D>) {
 pub fn encoders<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(22);
     let tables = exp_tables();
-    for (seed, tokens) in [(5, 1), (5, 3), (6, 8)] {
-        let model = toy::model(seed);
+    for (seed, tokens, layers) in [(5, 1, 1), (5, 3, 1), (6, 8, 2)] {
+        let model = toy::model_with_shape(
+            seed,
+            toy::Shape {
+                layers,
+                ..toy::SMALL
+            },
+        );
         let ids = (1..=tokens).collect::<Vec<u32>>();
         let Descriptor::Encoder(descriptor) = &model.descriptor else {
             panic!("a toy encoder")

@@ -1,6 +1,6 @@
 //! Parity tests: every kernel must return the same bytes on a device as the reference backend. The
 //! tests always run on the CPU emulator, with several thread orders and split over several devices.
-//! They also run on a GPU if there is one, and on the stand-in driver if not.
+//! They also run on a GPU if there is one. If not, all but the longest run on the stand-in driver.
 //!
 //! With `REQUIRE_KERNELS=1`, a missing NVRTC fails the tests instead of skipping them.
 //! `REQUIRE_GPU=1` does the same for a missing GPU.
@@ -39,8 +39,14 @@ mod tiles;
 mod weights;
 
 /// Defines two tests for each check: one on the CPU emulator and one on a GPU.
+///
+/// The checks after `long` do not run on the stand-in driver, so `parity_tests_launch_every_kernel`
+/// must run them: it interprets the same PTX.
 macro_rules! checks {
-    ($module:ident: $($name:ident),+ $(,)?) => {
+    ($module:ident: $($name:ident),+ $(; long: $($long:ident),+)?) => {
+        checks!(@define $module: $($name on gpu,)+ $($($long on real_gpu,)+)?);
+    };
+    (@define $module:ident: $($name:ident on $open:ident,)+) => {
         mod $module {
             mod on_the_host {
                 $(#[test]
@@ -55,7 +61,7 @@ macro_rules! checks {
             mod on_a_gpu {
                 $(#[test]
                 fn $name() {
-                    if let Some(gpu) = crate::devices::gpu() {
+                    if let Some(gpu) = crate::devices::$open() {
                         crate::$module::$name(&obelysk_cuda::CudaBackend::new(gpu));
                     }
                 })+
@@ -75,7 +81,7 @@ mod kernel_parity {
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(encoding: long_rows);
-    checks!(layers: int8_layers, encoders, int16_layers, compressed_upload);
+    checks!(layers: compressed_upload; long: int8_layers, encoders, int16_layers);
     checks!(tiles: weight_products, weight_symbols);
-    checks!(proof: layouts, vectors, products, matrices, forwards, lookups, chips, claims);
+    checks!(proof: layouts, vectors, products, matrices, forwards, chips, claims; long: lookups);
 }

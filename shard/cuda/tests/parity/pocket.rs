@@ -1,10 +1,9 @@
 //! Proves the pocket decoder (the small built-in model), quantised from its published weights, at
-//! full security. The proof must equal the CPU's byte for byte, both on a GPU and when split over
-//! two emulated devices.
+//! full security. The proof must equal the CPU's byte for byte, both on a GPU and, cut to one
+//! layer, when split over two emulated devices.
 
-use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
+use crate::devices::{LINK_NEVER_FAILS, group, host, real_gpu};
 use crate::end_to_end::prove_and_verify;
-use obelysk_cuda::gpu::probe;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::graph::decoder::DecoderGraph;
@@ -12,7 +11,7 @@ use obelysk_model::import::import;
 use obelysk_model::infer::decoder::generate;
 
 use obelysk_model::quantise::{QuantiseOptions, quantise_decoder};
-use obelysk_model::toy::decoder_of;
+use obelysk_model::toy::{decoder_mut, decoder_of};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::mode::Mode;
@@ -26,7 +25,8 @@ const CALIBRATION_TOKENS: usize = 256;
 const PROMPT: &str = "In the";
 const COMPLETION_TOKENS: usize = 4;
 
-fn pocket() -> (IntegerModel, PublicInput) {
+/// Returns the model without the layers after the first `max_layers`, and an input for it.
+fn pocket(max_layers: usize) -> (IntegerModel, PublicInput) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../configs/pocket");
     let imported = import(&folder).unwrap();
     let graph = DecoderGraph::build(&imported).unwrap();
@@ -40,9 +40,14 @@ fn pocket() -> (IntegerModel, PublicInput) {
         .take(1)
         .map(<[u32]>::to_vec)
         .collect();
-    let model = quantise_decoder(&graph, &chunks, &QuantiseOptions::default(), &|_, _| ())
+    let mut model = quantise_decoder(&graph, &chunks, &QuantiseOptions::default(), &|_, _| ())
         .unwrap()
         .model;
+    let layers = &mut decoder_mut(&mut model).layers;
+    layers.truncate(max_layers);
+    let first_cut_segment = 1 + layers.len();
+    let segments = &mut model.weights.segments;
+    segments.drain(first_cut_segment..segments.len() - 1);
     let mut ids = imported.tokenizer.encode(PROMPT).unwrap();
     let prompt = ids.len() as u32;
     let completion_ids = generate(
@@ -65,8 +70,8 @@ fn pocket() -> (IntegerModel, PublicInput) {
     )
 }
 
-fn assert_matches_cpu<D: Device>(backend: &CudaBackend<D>) {
-    let (model, input) = pocket();
+fn assert_matches_cpu<D: Device>(backend: &CudaBackend<D>, max_layers: usize) {
+    let (model, input) = pocket(max_layers);
     let security = SecurityParams::standard(model.descriptor.blowup_log());
     let mode = Mode::Forked;
     let codewords = Codewords::Recomputed;
@@ -81,17 +86,16 @@ fn assert_matches_cpu<D: Device>(backend: &CudaBackend<D>) {
 #[test]
 fn pocket_decoder_proof_on_the_emulator_matches_the_cpu() {
     if let Some(host) = host() {
-        assert_matches_cpu(&group(&host, 2, LINK_NEVER_FAILS).with_shard_threshold(11));
+        assert_matches_cpu(
+            &group(&host, 2, LINK_NEVER_FAILS).with_shard_threshold(11),
+            1,
+        );
     }
 }
 
 #[test]
 fn pocket_decoder_proof_on_a_gpu_matches_the_cpu() {
-    // The stand-in would interpret the same PTX as the test above, and the toy proofs cover what it
-    // adds: the driver's calls. So only a real GPU repeats this long proof.
-    if probe::gpus().is_ok()
-        && let Some(gpu) = gpu()
-    {
-        assert_matches_cpu(&CudaBackend::new(gpu));
+    if let Some(gpu) = real_gpu() {
+        assert_matches_cpu(&CudaBackend::new(gpu), usize::MAX);
     }
 }
