@@ -287,7 +287,7 @@ async fn one_cluster_proves_models_of_both_suites() {
         .await
         .expect("submitted");
     // Poseidon hashing is slow on a machine that is busy with other tests.
-    let (result, ()) = tokio::join!(tokio::time::timeout(TIMEOUT * 5, job.result()), killer);
+    let (result, ()) = tokio::join!(tokio::time::timeout(TIMEOUT * 2, job.result()), killer);
     assert!(
         result.expect("in time").expect("proved").proof == POSEIDON_FIXTURE.local_proof,
         "the proof differs from the single-process proof"

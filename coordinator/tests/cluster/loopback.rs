@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 
 /// Longer than any of these jobs takes on a loaded machine. A test that reaches this timeout has
 /// hung.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 pub fn config() -> CoordinatorConfig {
     CoordinatorConfig {

@@ -123,7 +123,7 @@ pub(super) async fn check_collection<F: Future<Output = Result<(), BlobError>>>(
     let live = blobs.put(test_bytes(1000, 1)).await.expect("put");
     let unreferenced = blobs.put(test_bytes(1000, 2)).await.expect("put");
     let long_grace_stats = blobs
-        .collect(|blob| *blob == live, Duration::from_secs(60))
+        .collect(|blob| *blob == live, Duration::from_secs(3600))
         .await
         .expect("collects");
     assert_eq!(

@@ -15,7 +15,10 @@ use super::*;
 const CACHE_BYTES: u64 = 64 << 20;
 
 fn test_bytes(length: usize, salt: u8) -> Vec<u8> {
-    (0..length).map(|i| (i % 251) as u8 ^ salt).collect()
+    let period: Vec<u8> = (0..251).map(|byte| byte ^ salt).collect();
+    let mut bytes = period.repeat(length.div_ceil(period.len()));
+    bytes.truncate(length);
+    bytes
 }
 
 fn blob_path(folder: &Path, blob: BlobRef) -> PathBuf {
