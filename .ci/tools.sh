@@ -1,4 +1,4 @@
-# Finds or installs the tools and models that `.ci/run` needs, and caches compiled dependencies between runs.
+# Finds or installs the tools and models that `.ci/run` needs, and caches compiled libraries between runs.
 # shellcheck shell=bash disable=SC2154
 
 # The commit that `obelysk demo --model minilm` uses. The digests are in .ci/minilm.sha256.
@@ -24,21 +24,24 @@ tools() {
     cargo fetch --locked
 }
 
-# Restores compiled dependencies. Cargo ignores those built for another Cargo.lock, compiler or CPU.
+# Restores compiled libraries and GPU kernels. Cargo ignores libraries that were built from other sources, or for
+# another Cargo.lock, compiler or CPU. A kernel file is named after the digest of its source and options.
 restore_cache() {
-    [[ -n $cache && -d $cache/debug && ! -d target/debug ]] || { echo "nothing to restore"; return 0; }
-    cp -a "$cache/debug" target/debug || rm -rf target/debug
+    [[ -n $cache && -f $cache/sources.json && ! -d target/debug ]] || { echo "nothing to restore"; return 0; }
+    cp -a "$cache/target/." target && python3 .ci/source_times.py restore "$cache/sources.json" || rm -rf target/debug
 }
 
-# Caches compiled dependencies, without the workspace's crates. They are copied, not linked, because cargo modifies some
-# files in place.
+# Caches compiled libraries and GPU kernels. Programs are left out, because tests contain the path of their clone. The
+# files are copied, not linked, because cargo modifies some in place.
 save_cache() {
     local free
     free=$(df -Pk . | awk 'NR == 2 { print int($4 / 1048576) }')
     [[ -n $cache ]] && ((free >= 20)) || { echo "not cached: that needs a cache folder and 20 GiB of free disk ($free GiB are free)"; return 0; }
-    rm -rf "$cache" && mkdir -p "$cache/new" && cp -a target/debug/{.fingerprint,build,deps} "$cache/new" || { rm -rf "$cache"; return 0; }
-    find "$cache/new" -mindepth 2 -maxdepth 2 \( -name 'obelysk*' -o -name 'libobelysk*' -o -type f -executable ! -name 'lib*' \) -exec rm -rf {} +
-    mv "$cache/new" "$cache/debug" && du -sh "$cache"
+    # sources.json is written last, and marks the cache as complete.
+    rm -rf "$cache" && mkdir -p "$cache/target" &&
+        (cd target && cp -a --parents debug/{.fingerprint,build,deps} tmp/*.ptx "$cache/target") &&
+        find "$cache/target/debug/deps" -type f -executable ! -name 'lib*' -delete &&
+        python3 .ci/source_times.py save "$cache/sources.json" && du -sh "$cache" || rm -rf "$cache"
 }
 
 # Downloads MiniLM for the tests and the encoder demo. Some hub mirrors serve only the main branch, which is accepted if

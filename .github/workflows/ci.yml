@@ -39,7 +39,7 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/obelysk-ci
-          key: obelysk-ci-${{ runner.os }}-${{ runner.arch }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.toml', 'Cargo.lock') }}
+          key: obelysk-ci-${{ runner.os }}-${{ runner.arch }}-${{ github.sha }}
           restore-keys: obelysk-ci-${{ runner.os }}-${{ runner.arch }}-
 
       - run: .ci/run
