@@ -1,4 +1,4 @@
-# Finds or installs the tools and models that `.ci/run` needs, and caches compiled libraries between runs.
+# Finds or installs the tools and models that `.ci/run` needs, and caches the build between runs.
 # shellcheck shell=bash disable=SC2154
 
 # The commit that `obelysk demo --model minilm` uses. The digests are in .ci/minilm.sha256.
@@ -24,23 +24,29 @@ tools() {
     cargo fetch --locked
 }
 
-# Restores compiled libraries and GPU kernels. Cargo ignores libraries that were built from other sources, or for
+# Restores the build and the GPU kernels of an earlier run. Cargo ignores what was built from other sources, or for
 # another Cargo.lock, compiler or CPU. A kernel file is named after the digest of its source and options.
 restore_cache() {
     [[ -n $cache && -f $cache/sources.json && ! -d target/debug ]] || { echo "nothing to restore"; return 0; }
     cp -a "$cache/target/." target && python3 .ci/source_times.py restore "$cache/sources.json" || rm -rf target/debug
 }
 
-# Caches compiled libraries and GPU kernels. Programs are left out, because tests contain the path of their clone. The
-# files are copied, not linked, because cargo modifies some in place.
+# Deletes the test programs in a folder that contain paths of this clone. Cargo would not rebuild them in another one.
+delete_programs_with_paths() {
+    local inputs
+    grep --files-with-matches -E '^# env-dep:CARGO_(MANIFEST_DIR|TARGET_TMPDIR|BIN_EXE_)' "$1"/*.d |
+        while read -r inputs; do rm -f "${inputs%.d}"; done
+}
+
+# Caches the build and the GPU kernels. The files are copied, not linked, because cargo modifies some in place.
 save_cache() {
     local free
     free=$(df -Pk . | awk 'NR == 2 { print int($4 / 1048576) }')
     [[ -n $cache ]] && ((free >= 20)) || { echo "not cached: that needs a cache folder and 20 GiB of free disk ($free GiB are free)"; return 0; }
     # sources.json is written last, and marks the cache as complete.
     rm -rf "$cache" && mkdir -p "$cache/target" &&
-        (cd target && cp -a --parents debug/{.fingerprint,build,deps} tmp/*.ptx "$cache/target") &&
-        find "$cache/target/debug/deps" -type f -executable ! -name 'lib*' -delete &&
+        (cd target && cp -a --parents debug/{.fingerprint,build,deps,examples} tmp/*.ptx "$cache/target") &&
+        delete_programs_with_paths "$cache/target/debug/deps" &&
         python3 .ci/source_times.py save "$cache/sources.json" && du -sh "$cache" || rm -rf "$cache"
 }
 
