@@ -12,10 +12,13 @@ use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{Sequence, segment_count};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::local::draw_seed;
 use obelysk_shard::registration::{Codewords, register_with_codewords};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Few queries and bits of grinding, so that the emulated devices finish quickly.
 const SECURITY: SecurityParams = SecurityParams {
@@ -28,6 +31,13 @@ const SECURITY: SecurityParams = SecurityParams {
 const LAYER: u32 = 1;
 
 type TestEngine = DeviceEngine<NodeSuite, Host>;
+
+/// Returns the folder in which the integration tests cache compiled kernels. Cargo does not set
+/// `CARGO_TARGET_TMPDIR` for unit tests, whose program is in `target/PROFILE/deps`.
+fn kernel_cache() -> PathBuf {
+    let program = std::env::current_exe().unwrap();
+    program.ancestors().nth(3).unwrap().join("tmp")
+}
 
 /// Returns an engine on these devices that shards everything, or on the CPU if there are none.
 fn engine(devices: Vec<Host>, models: &[ModelFolder]) -> TestEngine {
@@ -89,10 +99,12 @@ fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8
         challenge.output = commit.output;
         state = vec![run(WorkKind::Forward)];
     }
-    while (challenge.open::<NodeSuite>(&model.registered, spec)).is_err() {
-        challenge.seed_nonce += 1;
-        assert!(challenge.seed_nonce < 100_000, "the statement is invalid");
-    }
+    let registered = &model.registered;
+    let input = spec.input_with_output(&challenge.output);
+    let statement = LazyStatement::new::<NodeSuite>(registered, input, spec.mode).unwrap();
+    (_, challenge.seed_nonce) =
+        draw_seed::<NodeSuite, _>(&Simd::default(), registered, &statement, &challenge.roots);
+    challenge.open::<NodeSuite>(registered, spec).unwrap();
     challenge.encode()
 }
 
@@ -184,8 +196,8 @@ fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
 
 #[test]
 fn a_group_gives_the_outputs_of_the_cpu() {
-    let [kernels, public, hidden] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let Some(device) = emulated_device(kernels.path(), obelysk_cuda::source::text()) else {
+    let [public, hidden] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let Some(device) = emulated_device(&kernel_cache(), obelysk_cuda::source::text()) else {
         return;
     };
     let group = engine(device.linked_devices(2, usize::MAX), &[]);
@@ -221,7 +233,7 @@ fn a_full_gpu_suggests_a_split_and_a_lost_member_loses_the_group() {
 /// the node.
 #[test]
 fn an_invalid_proof_of_hidden_weights_never_leaves_the_node() {
-    let [kernels, dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
     // With this bug, commitments are right and the sumcheck of the lookups is wrong.
     let sound = obelysk_cuda::source::text();
     let faulty = sound.replace(
@@ -229,7 +241,7 @@ fn an_invalid_proof_of_hidden_weights_never_leaves_the_node() {
         "add_node(sums[0], weight, at1);",
     );
     assert_ne!(faulty, sound);
-    let Some(device) = emulated_device(kernels.path(), &faulty) else {
+    let Some(device) = emulated_device(&kernel_cache(), &faulty) else {
         return;
     };
     let (folder, spec) = hidden_job(dir.path());
