@@ -3,6 +3,7 @@
 use crate::decoder::fixture::ModelFixture;
 use crate::equations;
 use obelysk_model::IntegerModel;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::field::{M31, QM31};
@@ -150,6 +151,23 @@ pub fn assert_segment_verifies(
     .unwrap();
     let verified = verifier::verify(&mut Transcript::<Blake2s>::new("t"), segment_input, &proof);
     assert_eq!(verified.as_ref(), Ok(&claims.claims), "{label}");
+}
+
+/// Returns the model with rows of `2^row_log` cells and a code of rate 1/2. That is half as much to
+/// encode and hash as at the usual rate of 1/4.
+pub fn at_half_rate(mut model: IntegerModel, row_log: u8) -> IntegerModel {
+    match &mut model.descriptor {
+        Descriptor::Encoder(d) => (d.row_log, d.blowup_log) = (row_log, 1),
+        Descriptor::Decoder(d) => (d.row_log, d.blowup_log) = (row_log, 1),
+        Descriptor::Language(d) => (d.row_log, d.blowup_log) = (row_log, 1),
+    }
+    model
+}
+
+/// Returns the model with a code that is cheap to commit to and to open. Each query opens a cell of
+/// every row, so the rows are longer than those of the toy models.
+pub fn with_cheap_code(model: IntegerModel) -> IntegerModel {
+    at_half_rate(model, 10)
 }
 
 /// Runs `work` in a pool of `threads` threads.

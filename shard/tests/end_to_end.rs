@@ -1,7 +1,7 @@
 //! End-to-end tests in one process: a toy model is registered and proved, and the proof is
 //! serialised, parsed and verified.
 
-use crate::common::with_threads;
+use crate::common::{with_cheap_code, with_threads};
 use obelysk_model::{IntegerModel, StoredModel, toy};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
@@ -29,6 +29,21 @@ fn forked_proof<S: HashSuite, B: Backend>(backend: &B, ids: &[u32]) -> Vec<u8> {
 
 fn proof_in_mode<S: HashSuite, B: Backend>(backend: &B, ids: &[u32], mode: Mode) -> Vec<u8> {
     verified_proofs::<S, B>(backend, toy::model(5), ids, &[mode]).remove(0)
+}
+
+/// Returns a model for the tests on the slow reference backend.
+fn one_layer_model() -> IntegerModel {
+    toy::model_with_shape(
+        5,
+        toy::Shape {
+            layers: 1,
+            ..toy::SMALL
+        },
+    )
+}
+
+fn one_layer_proof<B: Backend>(backend: &B, ids: &[u32], mode: Mode) -> Vec<u8> {
+    verified_proofs::<Blake2s, B>(backend, one_layer_model(), ids, &[mode]).remove(0)
 }
 
 /// Registers the model once, then proves and verifies it in each of `modes`. Returns the serialised
@@ -161,12 +176,10 @@ fn every_mode_proves_and_all_differ() {
 #[test]
 fn aggregated_proof_is_identical_for_any_backend_and_thread_count() {
     let ids = &[5, 6, 7];
-    let reference = proof_in_mode::<Blake2s, _>(&Reference, ids, Mode::Aggregated);
+    let reference = one_layer_proof(&Reference, ids, Mode::Aggregated);
     for simd in Simd::all() {
         for threads in [1, 2, 3] {
-            let proof = with_threads(threads, || {
-                proof_in_mode::<Blake2s, _>(&simd, ids, Mode::Aggregated)
-            });
+            let proof = with_threads(threads, || one_layer_proof(&simd, ids, Mode::Aggregated));
             assert!(proof == reference, "{simd:?}, {threads} threads");
         }
     }
@@ -174,18 +187,9 @@ fn aggregated_proof_is_identical_for_any_backend_and_thread_count() {
 
 #[test]
 fn a_toy_proof_verifies_under_poseidon() {
-    // Poseidon is slow and each query opens a cell of every row, so use one layer and long rows.
-    let model = toy::model_with_shape(
-        5,
-        toy::Shape {
-            layers: 1,
-            row_log: 10,
-            ..toy::SMALL
-        },
-    );
     verified_proofs::<Poseidon252, _>(
         &Reference,
-        model,
+        with_cheap_code(one_layer_model()),
         &[1, 2, 3],
         &[Mode::Forked, Mode::Aggregated],
     );
@@ -200,8 +204,8 @@ fn both_backends_write_the_same_proof() {
         &[1, 2, 3, 4, 5, 6, 7, 8],
     ] {
         assert!(
-            forked_proof::<Blake2s, _>(&Reference, ids)
-                == forked_proof::<Blake2s, _>(&Simd::default(), ids),
+            one_layer_proof(&Reference, ids, Mode::Forked)
+                == one_layer_proof(&Simd::default(), ids, Mode::Forked),
             "{} tokens",
             ids.len()
         );

@@ -1,6 +1,6 @@
 //! Registers toy models with joint trees, and proves them in one process.
 
-use crate::common::with_threads;
+use crate::common::{at_half_rate, with_cheap_code, with_threads};
 use crate::decoder::fixture::TOY_SECURITY;
 use crate::{decoder, int16};
 use obelysk_model::{IntegerModel, toy};
@@ -80,7 +80,7 @@ fn encoder(row_log: u8) -> (IntegerModel, PublicInput) {
 
 #[test]
 fn every_kind_of_model_proves_in_every_mode_on_any_number_of_devices() {
-    let int8 = toy::decoder(&decoder::toys::toys()[0]);
+    let int8 = with_cheap_code(toy::decoder(&decoder::toys::toys()[0]));
     let int8_input = decoder::toys::input(&int8, &[(2, 2)], 0);
     let int16 = toy::int16(&int16::toys::toys()[0]);
     let int16_input = int16::toys::input(&int16, &[(2, 2)], 0);
@@ -162,7 +162,7 @@ fn other_weights_or_a_damaged_tree_give_no_proof() {
 
 fn assert_resumes_from_every_checkpoint<S: HashSuite>() {
     let backend = Simd::default();
-    let model = toy::model(5);
+    let model = at_half_rate(toy::model(5), toy::SMALL.row_log);
     let expected = JointModel::new::<S, _>(&backend, &model);
     let mut registrar = JointRegistrar::<S>::new(&model).unwrap();
     let mut checkpoints = Vec::new();

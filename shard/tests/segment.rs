@@ -8,13 +8,21 @@ use obelysk_protocol::field::{QM31, mle_eval_base};
 use obelysk_protocol::transcript::{Blake2s, Transcript};
 use obelysk_protocol::verifier::final_sumcheck::RowShape;
 use obelysk_protocol::verifier::segment::{self as verifier, Boundary, SegmentInput};
+use obelysk_shard::job::Backend;
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::reference::Reference;
+use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::prover::segment as prover;
 use obelysk_shard::witness::encoder::{self, Trace};
 
-fn prove_and_verify_segments(ids: &[u32]) {
-    let model = toy::model(3);
+fn prove_and_verify_segments<B: Backend>(backend: &B, layers: usize, ids: &[u32]) {
+    let model = toy::model_with_shape(
+        3,
+        toy::Shape {
+            layers,
+            ..toy::SMALL
+        },
+    );
     let descriptor = toy::encoder(&model);
     let trace = infer::run(&model, ids).unwrap();
     let input = PublicInput {
@@ -73,8 +81,10 @@ fn prove_and_verify_segments(ids: &[u32]) {
                 g_fold: 2,
             },
         };
-        let backend = Reference;
-        let base_columns: Vec<_> = columns.iter().map(|v| backend.column(v)).collect();
+        let base_columns: Vec<_> = columns
+            .iter()
+            .map(|v| ProofKernels::column(backend, v))
+            .collect();
         let matrices: Vec<&[i8]> = model.weights.segments[segment_index]
             .matrices
             .iter()
@@ -82,7 +92,7 @@ fn prove_and_verify_segments(ids: &[u32]) {
             .collect();
         let (proof, claims) = prover::prove(
             &mut Transcript::<Blake2s>::new("t"),
-            &backend,
+            backend,
             &segment_input,
             &base_columns,
             &matrices,
@@ -102,13 +112,11 @@ fn prove_and_verify_segments(ids: &[u32]) {
 
 #[test]
 fn toy_segments_verify() {
-    for ids in [
-        &[1u32, 2, 3][..],
-        &[4, 5, 6, 7],
-        &[9],
-        &[1, 2],
-        &[3, 1, 4, 1, 5],
-    ] {
-        prove_and_verify_segments(ids);
+    // The end-to-end tests compare both backends at these lengths.
+    for ids in [&[1u32, 2, 3][..], &[4, 5, 6, 7], &[9]] {
+        prove_and_verify_segments(&Simd::default(), 2, ids);
+    }
+    for ids in [&[1u32, 2][..], &[3, 1, 4, 1, 5]] {
+        prove_and_verify_segments(&Reference, 1, ids);
     }
 }

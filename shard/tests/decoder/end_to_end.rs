@@ -5,8 +5,9 @@ use super::fixture::ModelFixture;
 use super::toys::{SEQUENCE_LENGTHS, input, toys};
 use crate::common::{
     assert_false_completion_is_refused, assert_proof_is_deterministic, verified_proof,
+    with_cheap_code,
 };
-use obelysk_model::toy;
+use obelysk_model::toy::{self, DecoderToy};
 use obelysk_protocol::circuit::functions::FunctionLayout;
 use obelysk_protocol::circuit::{build, exp_tables, segment_count};
 use obelysk_protocol::transcript::{Blake2s, Poseidon252};
@@ -34,18 +35,21 @@ fn proofs_verify_for_every_sequence_layout() {
 fn a_proof_under_poseidon_verifies() {
     // Function tables are opened in this suite; a sliding window and a soft cap add their own
     // tables.
-    for (toy, lengths) in [
-        (toys()[0], SEQUENCE_LENGTHS[2]),
-        (toys()[2], SEQUENCE_LENGTHS[3]),
+    let every_mode = [Mode::Sequential, Mode::Forked, Mode::Aggregated];
+    for (toy, lengths, modes) in [
+        (toys()[0], SEQUENCE_LENGTHS[2], &every_mode[..]),
+        (toys()[2], SEQUENCE_LENGTHS[3], &[Mode::Aggregated]),
     ] {
         let backend = Simd::default();
-        let model = toy::decoder(&toy);
+        let model = with_cheap_code(toy::decoder(&toy));
         let input = input(&model, lengths, toy.seed);
         let fixture = ModelFixture::<Poseidon252, _>::new(&backend, model);
         assert!(fixture.registered.tables.is_some());
-        let proofs = [Mode::Sequential, Mode::Forked, Mode::Aggregated]
-            .map(|mode| fixture.prove_and_verify_in(&backend, &input, mode));
-        assert!(proofs[0] != proofs[1] && proofs[1] != proofs[2]);
+        let proofs: Vec<_> = modes
+            .iter()
+            .map(|&mode| fixture.prove_and_verify_in(&backend, &input, mode))
+            .collect();
+        assert!(proofs.windows(2).all(|pair| pair[0] != pair[1]));
     }
 }
 
@@ -73,9 +77,17 @@ fn the_function_table_layout_does_not_depend_on_the_input() {
 fn both_backends_and_any_number_of_threads_write_the_same_proof() {
     for (toy, lengths) in [
         (toys()[1], SEQUENCE_LENGTHS[3]),
-        (toys()[2], SEQUENCE_LENGTHS[0]),
+        (
+            DecoderToy {
+                layers: 1,
+                ..toys()[2]
+            },
+            SEQUENCE_LENGTHS[0],
+        ),
     ] {
-        let model = toy::decoder(&toy);
+        let mut model = with_cheap_code(toy::decoder(&toy));
+        // A toy has its window only on odd layers.
+        toy::decoder_mut(&mut model).layers[0].window = toy.window;
         let input = input(&model, lengths, toy.seed);
         assert_proof_is_deterministic(&model, &input, &format!("{toy:?}"));
     }

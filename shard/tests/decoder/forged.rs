@@ -5,8 +5,9 @@
 use super::fixture::ModelFixture;
 use super::forger::Forger;
 use super::toys::{SEQUENCE_LENGTHS, input, toys};
+use crate::common::with_cheap_code;
 use obelysk_model::IntegerModel;
-use obelysk_model::toy;
+use obelysk_model::toy::{self, DecoderToy};
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::verify;
@@ -41,7 +42,12 @@ fn an_untampered_proof_from_the_forger_is_accepted() {
 
 #[test]
 fn no_other_last_token_is_accepted() {
-    let fixture = registered_toy(|_| ());
+    // Every token takes a whole proof, in which only the head is forged.
+    let model = toy::decoder(&DecoderToy {
+        layers: 1,
+        ..toys()[5]
+    });
+    let fixture = ModelFixture::new(&Simd::default(), with_cheap_code(model));
     let input = input(&fixture.model, SEQUENCE_LENGTHS[2], 1);
     let best = *input.ids.last().unwrap();
     for id in (0..21).filter(|&id| id != best) {

@@ -6,7 +6,7 @@
 use super::fixture::ModelFixture;
 use super::forger::segment_trace;
 use super::toys::{SEQUENCE_LENGTHS, input, toys};
-use crate::common::SimdGrinder;
+use crate::common::{SimdGrinder, with_cheap_code};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{DecoderTrace, run};
 use obelysk_model::toy::{self, decoder_mut, decoder_of};
@@ -52,7 +52,7 @@ use obelysk_shard::prover::opening::{
 use obelysk_shard::prover::{logup, product};
 use obelysk_shard::registration::{self, code_shape};
 use obelysk_shard::witness::decoder;
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, OnceLock};
 
 type Suite = Poseidon252;
 
@@ -62,7 +62,29 @@ const LAYER: usize = 1;
 /// Returns the registered model.
 fn fixture() -> &'static ModelFixture<Suite, Simd> {
     static FIXTURE: OnceLock<ModelFixture<Suite, Simd>> = OnceLock::new();
-    FIXTURE.get_or_init(|| ModelFixture::new(&Simd::default(), toy::decoder(&toys()[0])))
+    FIXTURE.get_or_init(|| {
+        ModelFixture::new(&Simd::default(), with_cheap_code(toy::decoder(&toys()[0])))
+    })
+}
+
+type Commitment = Arc<CommittedValues<Simd>>;
+
+/// Commits to a stack of cells with the registered model's code. Poseidon is slow and the forgers
+/// have most stacks in common, so each is committed once.
+fn commit_once(stack: Vec<M31>) -> Commitment {
+    static CACHE: Mutex<Vec<(Vec<M31>, Commitment)>> = Mutex::new(Vec::new());
+    let code = code_shape(&fixture().model.descriptor);
+    let mut cache = CACHE.lock().unwrap();
+    if let Some((_, commitment)) = cache.iter().find(|(cells, _)| *cells == stack) {
+        return Arc::clone(commitment);
+    }
+    let commitment = Arc::new(CommittedValues::commit::<Suite>(
+        &Simd::default(),
+        code,
+        stack.clone(),
+    ));
+    cache.push((stack, Arc::clone(&commitment)));
+    commitment
 }
 
 /// Returns the same model with a different activation table, which has the same entries in a
@@ -77,7 +99,7 @@ fn other_model() -> IntegerModel {
 
 /// The committed function tables of a model, which report either their real root or a false one.
 struct FunctionTables {
-    oracle: CommittedValues<Simd>,
+    oracle: Commitment,
     claimed_root: Option<Digest>,
 }
 
@@ -90,11 +112,7 @@ impl FunctionTables {
             .map(|d| signed(d.into()))
             .collect();
         Self {
-            oracle: CommittedValues::commit::<Suite>(
-                &Simd::default(),
-                code_shape(&model.descriptor),
-                digits,
-            ),
+            oracle: commit_once(digits),
             claimed_root,
         }
     }
@@ -145,7 +163,7 @@ struct Forger {
 /// The oracles of a segment: its weights and its witness values.
 struct Oracles {
     weights: Option<RegisteredOracle<Simd>>,
-    values: CommittedValues<Simd>,
+    values: Commitment,
 }
 
 /// An oracle's folded row (a combination of its rows), and the residual claim about that row.
@@ -212,7 +230,7 @@ impl Forger {
         }
         Oracles {
             weights: weights.unwrap(),
-            values: CommittedValues::commit::<Suite>(&backend, code, stack),
+            values: commit_once(stack),
         }
     }
 
@@ -397,7 +415,7 @@ impl Forger {
         let input = |o: OracleClaim| {
             let oracle: &dyn Oracle<Simd> = match &o.claim {
                 Claim::Tiles { .. } => tiles.next().unwrap(),
-                Claim::Point { .. } => &oracles.values,
+                Claim::Point { .. } => &*oracles.values,
             };
             OpeningInput {
                 oracle,
@@ -683,8 +701,10 @@ fn too_few_or_too_many_values_are_rejected() {
 
 #[test]
 fn a_registration_is_valid_for_only_one_suite() {
-    let model = &fixture().model;
-    let with_tables = registered();
+    // The check of truncated files depends on this model's root of tables: a root that starts with
+    // the version of the hiding scheme, cut to the length of an epoch, is read as an epoch.
+    let model = &toy::decoder(&toys()[0]);
+    let with_tables = ModelFixture::<Suite, _>::new(&Simd::default(), model.clone()).registered;
     let without_tables = Registered {
         tables: None,
         ..with_tables.clone()

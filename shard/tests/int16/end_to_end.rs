@@ -16,15 +16,20 @@ use obelysk_shard::local::{draw_seed, prove};
 #[test]
 fn proofs_verify_for_every_option_and_row_count() {
     let backend = Simd::default();
-    for toy in toys() {
+    for (index, toy) in toys().into_iter().enumerate() {
         let fixture = ModelFixture::<Blake2s, _>::new(&backend, toy::int16(&toy));
-        let forked_proofs = SEQUENCE_LENGTHS.map(|lengths| {
-            fixture.prove_and_verify(&backend, &input(&fixture.model, lengths, toy.seed))
-        });
-        let input = input(&fixture.model, SEQUENCE_LENGTHS[4], toy.seed);
+        let [one, three, five, block, seventy, several_blocks] = SEQUENCE_LENGTHS;
+        // `segments_verify_for_every_number_of_rows` proves toys 1 and 2 at every row count.
+        if !matches!(index, 1 | 2) {
+            for lengths in [one, three, five, block, several_blocks] {
+                fixture.prove_and_verify(&backend, &input(&fixture.model, lengths, toy.seed));
+            }
+        }
+        let input = input(&fixture.model, seventy, toy.seed);
+        let forked_proof = fixture.prove_and_verify(&backend, &input);
         for mode in [Mode::Sequential, Mode::Aggregated] {
             assert!(
-                fixture.prove_and_verify_in(&backend, &input, mode) != forked_proofs[4],
+                fixture.prove_and_verify_in(&backend, &input, mode) != forked_proof,
                 "{mode:?}"
             );
         }

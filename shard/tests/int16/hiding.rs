@@ -6,6 +6,7 @@
 //! have tails (appended random coefficients), and its Merkle leaves have salts. Each segment
 //! commits to two random rows: row 0 is the mask column, and row 1 holds the pads.
 
+use crate::common::at_half_rate;
 use crate::view::{FixedChallenges, rank};
 use obelysk_model::infer::generate_batch;
 use obelysk_model::infer::int16::{Int16Trace, normalised_stream, padded_rows, run};
@@ -465,10 +466,7 @@ fn values_sent_for_the_pad_row_are_uniform() {
     // This text is short, so the rows can be short too. A real registration would require enough
     // space for the longest text.
     let row_log = 14usize;
-    let mut model = CASE.model.clone();
-    if let Descriptor::Language(descriptor) = &mut model.descriptor {
-        descriptor.row_log = row_log as u8;
-    }
+    let model = at_half_rate(CASE.model.clone(), row_log as u8);
     let mut registered = Registered {
         descriptor: model.descriptor.clone(),
         roots: Vec::new(),

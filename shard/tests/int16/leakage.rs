@@ -4,6 +4,7 @@
 
 use super::padded_prover::{EMBED, HEAD, Registrar, Tamper, Witness, model};
 use super::toys::input;
+use crate::common::at_half_rate;
 use crate::view::FixedChallenges;
 use obelysk_protocol::field::signed;
 use obelysk_protocol::masks::Key;
@@ -34,6 +35,8 @@ fn histogram(
     tamper: Tamper<'_>,
 ) -> Vec<[u32; 4]> {
     let model = model(witness_seed.into());
+    let row_log = model.descriptor.row_log();
+    let model = at_half_rate(model, row_log);
     let input = input(&model, &[(2, 1)], witness_seed.into());
     let mut public_input = input.clone();
     let text = TextOpening::take(
