@@ -27,12 +27,18 @@ fn rejected_field(proof: &Proof) -> &'static str {
 
 #[test]
 fn forging_the_version_is_rejected() {
-    let proof = tampered(|p| p.header.version += 1);
-    assert_eq!(rejected_field(&proof), "protocol version");
-    assert!(matches!(
-        verify_reduced::<Blake2s>(&toy().registered, &proof.write()),
-        Err(VerifyError::Malformed(_))
-    ));
+    for version in [1, 3, 4] {
+        let proof = tampered(|p| p.header.version = version);
+        assert_eq!(rejected_field(&proof), "protocol version");
+        // Version 3 exists, but only for registrations with joint trees.
+        match verify_reduced::<Blake2s>(&toy().registered, &proof.write()) {
+            Err(VerifyError::Statement { field, .. }) if version == 3 => {
+                assert_eq!(field, "protocol version");
+            }
+            Err(VerifyError::Malformed(_)) if version != 3 => {}
+            other => panic!("version {version}: {:?}", other.err()),
+        }
+    }
 }
 
 #[test]
