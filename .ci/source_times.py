@@ -20,8 +20,8 @@ def digests() -> dict[str, str]:
 
 def save(record: Path) -> None:
     files = digests()
-    times = {name: os.stat(name).st_mtime_ns for name in files}
-    record.write_text(json.dumps({"folder": os.getcwd(), "digests": files, "times_ns": times}))
+    times = {name: Path(name).stat().st_mtime_ns for name in files}
+    record.write_text(json.dumps({"folder": str(Path.cwd()), "digests": files, "times_ns": times}))
 
 
 def restore(record: Path) -> None:
@@ -29,7 +29,7 @@ def restore(record: Path) -> None:
     saved = json.loads(record.read_text())
     files = digests()
     # Cargo records an included file outside its crate by absolute path, and would miss a change in another clone.
-    is_usable = saved["folder"] == os.getcwd() or saved["digests"] == files
+    is_usable = saved["folder"] == str(Path.cwd()) or saved["digests"] == files
     for name, digest in files.items():
         if is_usable and saved["digests"].get(name) == digest:
             os.utime(name, ns=(saved["times_ns"][name], saved["times_ns"][name]))
