@@ -10,6 +10,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+# Exists if target/ has outputs that were compiled in another folder.
+MOVED_MARKER = Path("target/debug/.moved")
+
 
 def digests() -> dict[str, str]:
     """Returns the SHA-256 of every file that git does not ignore."""
@@ -21,7 +24,8 @@ def digests() -> dict[str, str]:
 def save(record: Path) -> None:
     files = digests()
     times = {name: Path(name).stat().st_mtime_ns for name in files}
-    record.write_text(json.dumps({"folder": str(Path.cwd()), "digests": files, "times_ns": times}))
+    folder = None if MOVED_MARKER.exists() else str(Path.cwd())
+    record.write_text(json.dumps({"folder": folder, "digests": files, "times_ns": times}))
 
 
 def restore(record: Path) -> None:
@@ -29,7 +33,10 @@ def restore(record: Path) -> None:
     saved = json.loads(record.read_text())
     files = digests()
     # Cargo records an included file outside its crate by absolute path, and would miss a change in another clone.
-    is_usable = saved["folder"] == str(Path.cwd()) or saved["digests"] == files
+    is_same_folder = saved["folder"] == str(Path.cwd())
+    is_usable = is_same_folder or saved["digests"] == files
+    if is_usable and not is_same_folder:
+        MOVED_MARKER.touch()
     for name, digest in files.items():
         if is_usable and saved["digests"].get(name) == digest:
             os.utime(name, ns=(saved["times_ns"][name], saved["times_ns"][name]))
