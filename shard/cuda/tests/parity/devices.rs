@@ -87,5 +87,9 @@ pub fn gpu() -> Option<Gpu> {
 /// emulator has interpreted already: the toy proofs cover what the stand-in adds, the driver's
 /// calls.
 pub fn real_gpu() -> Option<Gpu> {
-    probe::gpus().ok().and_then(|_| gpu())
+    if probe::gpus().is_err() {
+        println!("SKIPPED: the long comparisons on a GPU need a real one");
+        return None;
+    }
+    gpu()
 }
