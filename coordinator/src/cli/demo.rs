@@ -30,7 +30,7 @@ const CHAT_PROMPT: &str = "Which planet is known as the red planet?";
 /// Default prompt for published models without a chat template.
 const COMPLETION_PROMPT: &str = "Neil Armstrong was the first person to";
 /// Default sentence for MiniLM to embed.
-const DEFAULT_SENTENCE: &str = "A proof is worth more than a promise.";
+pub const DEFAULT_SENTENCE: &str = "A proof is worth more than a promise.";
 /// Default number of node processes.
 const DEFAULT_NODES: u32 = 3;
 /// Earlier releases downloaded MiniLM from these. They are never fetched, but a model that was
@@ -57,11 +57,11 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
         (name, Some(source)) => {
             // Check the name before the download.
             home.model(name)?;
-            let folder = register::local_folder(out, home, source)?;
+            let source = register::LocalSource::open(out, home, source)?;
             let options = register::RegisterOptions::default()
                 .replace(true)
                 .test_text(args.test_text);
-            register::register_with(out, home, &folder, name, &options)?
+            register::register_with(out, home, source.folder(), name, &options)?
         }
     };
     if model.registered.descriptor.generates() {

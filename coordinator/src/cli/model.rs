@@ -145,6 +145,12 @@ fn fetch(
     source_args: &SourceArgs,
     dest: Option<&Path>,
 ) -> Result<(), Failure> {
+    let text = source_args.source.as_deref();
+    if let Some(file) = text.filter(|text| register::is_model_file(text)) {
+        return Err(Failure::input(format!(
+            "`{file}` is already on this machine: pass it to `obelysk model register`"
+        )));
+    }
     let (source, preset) = register::parse_source(source_args)?;
     if let Some(preset) = preset.as_ref().filter(|preset| preset.gated) {
         out.note(&format!(
@@ -186,7 +192,7 @@ fn quantise(
             dest.display()
         )));
     }
-    let source = register::local_folder(out, home, source_arg)?;
+    let source = register::LocalSource::open(out, home, source_arg)?;
     let parent = dest
         .parent()
         .filter(|p| !p.as_os_str().is_empty())
@@ -200,7 +206,7 @@ fn quantise(
         "{UNFINISHED_PREFIX}{}",
         dest.file_name().unwrap_or_default().display()
     ));
-    let mut quantiser = Quantiser::new(out, &source, resume_folder);
+    let mut quantiser = Quantiser::new(out, source.folder(), resume_folder);
     let quantised = quantiser
         .quantise(request, &staged_model)
         .and_then(|quantised| Ok(std::fs::rename(&staged_model, dest).map(|()| quantised)?));
@@ -558,6 +564,15 @@ pub fn print_fidelity(out: &Out, report: &Value) {
             .unwrap_or(f64::NAN)
     };
     out.heading("Fidelity to the float model");
+    if let Some(format) = report["dequantised_from"].as_str() {
+        out.field(
+            "float model",
+            format_args!(
+                "the weights dequantised from {}, not the original checkpoint",
+                format.escape_debug()
+            ),
+        );
+    }
     let is_decoder = report.get("top1_agreement").is_some();
     if is_decoder {
         print_decoder_fidelity(out, &number);

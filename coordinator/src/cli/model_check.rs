@@ -11,7 +11,7 @@ use super::model_files::{
     GENERATION_FILES, ModelFileError, ModelFiles, SENTENCE_FILE, TOKENIZER_FILE,
 };
 use super::output::{Out, hex};
-use super::register::{self, RecomputedRegistration, TestTextGuess};
+use super::register::{self, LocalSource, RecomputedRegistration, TestTextGuess};
 use obelysk_model::import::TextTokenizer;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -23,7 +23,7 @@ use obelysk_protocol::verifier::soundness;
 use obelysk_protocol::verifier::statement::Statement;
 use obelysk_shard::registration::{Codewords, Committer, RegisterError, blank_input};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The check result for a tokenizer file that equals the published file, although the source's
 /// other tokenizer files should have modified it.
@@ -36,9 +36,9 @@ const INCOMPLETE_TOKENIZER: &str = "NOT confirmed: it lacks the additions from t
 pub struct CheckArgs {
     /// Registration to check: a registered model's name, its folder, or its registered.obr file.
     registration: String,
-    /// Published model to compare with: a preset, a folder with a float or integer model, or any
-    /// source that `model fetch` accepts. If omitted, the command checks only that the registration
-    /// guarantees one answer per prompt, which requires format 3.
+    /// Published model to compare with: a preset, a folder with a float or integer model, a GGUF
+    /// or ONNX file, or any source that `model fetch` accepts. If omitted, the command checks only
+    /// that the registration guarantees one answer per prompt, which requires format 3.
     #[arg(long)]
     source: Option<String>,
 }
@@ -191,11 +191,13 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
              cannot be compared with a source; it guarantees one answer per prompt without a check",
         ));
     }
-    let folder = args
+    let source = args
         .source
         .as_ref()
-        .map(|source| source_folder(out, home, source))
+        .map(|source| open_source(out, home, source))
         .transpose()?;
+    let folder = source.as_ref().map(LocalSource::folder);
+    let source_path = source.as_ref().map(LocalSource::path);
     let mut checks = vec![check_parameters(&model.registered)];
     if all_passed(&checks) {
         checks.extend(match &folder {
@@ -211,7 +213,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         home.record_checked(&model)?;
     }
     out.json(&serde_json::json!({
-        "passed": passed, "model_id": hex(&model.id), "source": args.source, "source_folder": folder, "source_kind": kind,
+        "passed": passed, "model_id": hex(&model.id), "source": args.source, "source_folder": source_path, "source_kind": kind,
         "checks": checks,
     }));
     let verdict = if passed {
@@ -224,9 +226,9 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         verdict.bold(),
         verdict_text(args.source.as_deref().zip(kind), &checks)
     ));
-    folder
+    source_path
         .iter()
-        .for_each(|folder| out.field("source", folder.display()));
+        .for_each(|path| out.field("source", path.display()));
     out.field("model id", hex(&model.id));
     for Check {
         name,
@@ -251,7 +253,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     }
 }
 
-fn source_folder(out: &Out, home: &Home, source: &str) -> Result<PathBuf, Failure> {
+fn open_source(out: &Out, home: &Home, source: &str) -> Result<LocalSource, Failure> {
     // A folder supplied by the registrar must not shadow the published model of the same name.
     if Path::new(source).exists()
         && (source.starts_with("hf:") || register::default_name(source).is_some())
@@ -261,14 +263,15 @@ fn source_folder(out: &Out, home: &Home, source: &str) -> Result<PathBuf, Failur
              folder, or run this in another folder"
         )));
     }
-    let folder = register::local_folder(out, home, source)?;
+    let source = LocalSource::open(out, home, source)?;
+    let folder = source.folder();
     let is_float_file = |entry: std::fs::DirEntry| {
         entry
             .path()
             .extension()
             .is_some_and(|extension| extension == "safetensors")
     };
-    if is_integer_model(&folder) && std::fs::read_dir(&folder)?.flatten().any(is_float_file) {
+    if is_integer_model(folder) && std::fs::read_dir(folder)?.flatten().any(is_float_file) {
         return Err(Failure::input(format!(
             "{} holds both a float and an integer model, and only one can be compared: remove \
              descriptor.bin or the safetensors files",
@@ -279,7 +282,7 @@ fn source_folder(out: &Out, home: &Home, source: &str) -> Result<PathBuf, Failur
         .iter()
         .any(|name| folder.join(name).is_file())
     {
-        return Ok(folder);
+        return Ok(source);
     }
     Err(Failure::input(format!(
         "{} holds no model: it has neither config.json nor descriptor.bin",

@@ -6,8 +6,10 @@ use super::exit::Failure;
 use super::home::Home;
 use super::output::Out;
 use obelysk_model::fetch::Source;
+use obelysk_model::import::file::FileFormat;
 use obelysk_model::preset::{self, Preset};
 use obelysk_node::ModelFolder;
+pub use obelysk_sdk::internal::local_source::LocalSource;
 pub use obelysk_sdk::internal::register::{
     Format, Plans, QuantiseRequest, Quantiser, RecomputedRegistration, RegisterOptions,
     SAMPLE_NOT_CONCLUSIVE, Security, TestText, TestTextGuess, Trees, folder_bytes,
@@ -53,6 +55,11 @@ pub fn options_on(args: &DeviceArgs) -> Result<RegisterOptions, Failure> {
         .gpu_only(args.gpu_only))
 }
 
+/// Returns whether `model register` would read the source as a GGUF or ONNX file.
+pub fn is_model_file(source: &str) -> bool {
+    FileFormat::of(Path::new(source)).is_some() && default_name(source).is_none()
+}
+
 /// Parses the source arguments. Also returns the preset if the source was given with `--preset`.
 pub fn parse_source(source_args: &SourceArgs) -> Result<(Source, Option<Preset>), Failure> {
     if let Some(name) = &source_args.preset {
@@ -68,7 +75,7 @@ pub fn parse_source(source_args: &SourceArgs) -> Result<(Source, Option<Preset>)
 /// Opens the model of a `--model` option: a registered name, a folder, a `registered.obr` file, a
 /// preset or an `hf:` name. The last two are downloaded and registered on first use.
 pub fn open(out: &Out, home: &Home, model: &str) -> Result<ModelFolder, Failure> {
-    Ok(resolve::open(out, home, model)?)
+    open_with(out, home, model, RegisterOptions::default())
 }
 
 /// Like [`open`], but a first use registers the model on the device that `options` select.
@@ -78,6 +85,11 @@ pub fn open_with(
     model: &str,
     options: RegisterOptions,
 ) -> Result<ModelFolder, Failure> {
+    if is_model_file(model) && !home.names().iter().any(|name| name == model) {
+        return Err(Failure::input(format!(
+            "`{model}` must be registered first: run `obelysk model register {model} --name NAME`"
+        )));
+    }
     Ok(resolve::open_with(out, home, model, options)?)
 }
 

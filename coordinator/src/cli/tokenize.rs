@@ -9,7 +9,7 @@ use super::manifest::{self, MANIFEST_FILE};
 use super::model_files::{ModelFiles, TOKENIZER_FILE};
 use super::output::Out;
 use super::prompts::{PromptEncoder, SkippedLine};
-use super::register;
+use super::register::{self, LocalSource};
 use clap::{ArgGroup, Args};
 use obelysk_model::import::TextTokenizer;
 use obelysk_model::manifest::write_generation_files;
@@ -21,7 +21,8 @@ use std::path::{Path, PathBuf};
 #[command(group(ArgGroup::new("input").required(true).args(["prompt", "batch"])))]
 pub struct TokenizeArgs {
     /// A registered model's name or folder, a folder with the tokenizer files of a published
-    /// checkpoint, or a preset or hf:OWNER/NAME, which is registered on first use.
+    /// checkpoint, a GGUF or ONNX file, or a preset or hf:OWNER/NAME, which is registered on first
+    /// use.
     #[arg(long)]
     model: String,
     /// The text to tokenize.
@@ -36,9 +37,14 @@ pub struct TokenizeArgs {
 
 /// Runs `tokenize`.
 pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
-    let folder = Path::new(&args.model);
-    let is_registered =
-        home.names().contains(&args.model) || folder.join(REGISTERED_FILE).is_file();
+    let path = Path::new(&args.model);
+    let is_registered = home.names().contains(&args.model) || path.join(REGISTERED_FILE).is_file();
+    let model_file = if is_registered {
+        None
+    } else {
+        LocalSource::open_if_file(out, &args.model)?
+    };
+    let folder = model_file.as_ref().map_or(path, LocalSource::folder);
     let staging = tempfile::tempdir()?;
     let files = if !is_registered && folder.join(TOKENIZER_FILE).is_file() {
         stage_tokenizer_files(folder, staging.path())?

@@ -5,7 +5,7 @@ use super::args::SourceArgs;
 use super::exit::{Code, Failure};
 use super::home::Home;
 use super::output::{Out, format_size};
-use super::register;
+use super::register::{self, LocalSource};
 use obelysk_model::fetch::{Source, space};
 use obelysk_model::preset::Preset;
 use obelysk_model::validate::{
@@ -28,7 +28,11 @@ pub fn run(
     tokens: usize,
     rate: Option<f64>,
 ) -> Result<(), Failure> {
-    let (source, preset) = resolve(out, home, source_args)?;
+    let file = open_model_file(out, &source_args)?;
+    let (source, preset) = match &file {
+        Some(file) => (Source::Folder(file.folder().to_owned()), None),
+        None => resolve(out, home, source_args)?,
+    };
     let workload = EstimateOptions {
         tokens,
         rate: rate.map_or(DEFAULT_RATE, |millions| millions * 1e6),
@@ -87,15 +91,28 @@ pub fn run(
             ),
         );
     }
-    print_report(out, &source, &folder, &validation, costs.as_ref());
+    let path = file.as_ref().map_or(&*folder, LocalSource::path);
+    let label = match &file {
+        Some(_) => format!("file {}", path.file_name().unwrap_or_default().display()),
+        None => source.label(),
+    };
+    print_report(out, &label, path, &validation, costs.as_ref());
     if validation.passed() {
         return Ok(());
     }
-    let error = anyhow::anyhow!("{} failed validation", source.label());
+    let error = anyhow::anyhow!("{label} failed validation");
     Err(Failure {
         code: Code::Rejected,
         error,
     })
+}
+
+/// Opens the source if it is a GGUF or ONNX file.
+fn open_model_file(out: &Out, args: &SourceArgs) -> Result<Option<LocalSource>, Failure> {
+    match &args.source {
+        Some(source) => Ok(LocalSource::open_if_file(out, source)?),
+        None => Ok(None),
+    }
 }
 
 /// Resolves the model to validate. A preset that is not registered is not looked up, because that
@@ -181,18 +198,17 @@ fn check_disk_space(home: &Home, bytes: u64) -> Result<String, String> {
 
 fn print_report(
     out: &Out,
-    source: &Source,
+    label: &str,
     folder: &Path,
     validation: &Validation,
     costs: Option<&Costs>,
 ) {
     out.json(&json!({
-        "source": source.label(), "folder": folder, "passed": validation.passed(), "checks": validation.checks, "estimates": validation.needs,
+        "source": label, "folder": folder, "passed": validation.passed(), "checks": validation.checks, "estimates": validation.needs,
         "costs": costs,
     }));
     out.heading(&format!(
-        "{}: {}",
-        source.label(),
+        "{label}: {}",
         if validation.passed() {
             "passed"
         } else {

@@ -40,6 +40,7 @@ mod joining;
 mod live_audit;
 mod manual;
 mod model_check;
+mod model_formats;
 mod models;
 mod nodes;
 mod observe;

@@ -34,6 +34,7 @@ pub fn is_tokenizer_or_generation_file(name: &str) -> bool {
 pub fn is_listed(name: &str) -> bool {
     ["modules.json", "1_Pooling/config.json"].contains(&name)
         || name.ends_with(".safetensors")
+        || crate::import::file::is_link(name)
         || is_tokenizer_or_generation_file(name)
 }
 

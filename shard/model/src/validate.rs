@@ -19,7 +19,7 @@ use crate::chat::{ChatTemplate, Message};
 use crate::fetch::{self, Record};
 use crate::graph::Graph;
 use crate::graph::decoder::DecoderGraph;
-use crate::import::{Config, DecoderConfig, Imported, import};
+use crate::import::{Config, DecoderConfig, Imported, file, import};
 use crate::preset::{Preset, PresetError};
 use crate::source::{StoredModel, WeightSource as _};
 use crate::steps::{layer_weights, table_weights};
@@ -258,7 +258,13 @@ fn check_integer_model(
 }
 
 fn check_files(folder: &Path) -> Result<String, fetch::FetchError> {
-    let files = fetch::selected_files(folder)?;
+    let files = match (fetch::selected_files(folder), file::find_link(folder)) {
+        (Err(_), Some((_, link))) => {
+            let bytes = link.metadata().map_or(0, |metadata| metadata.len());
+            return Ok(format!("one model file of {bytes} bytes"));
+        }
+        (files, _) => files?,
+    };
     let bytes: u64 = files
         .iter()
         .filter_map(|name| folder.join(name).metadata().ok())

@@ -9,6 +9,7 @@ mod jobs;
 mod joining;
 mod joint;
 mod log;
+mod model_files;
 mod proofs;
 mod wire;
 
@@ -16,6 +17,7 @@ pub use jobs::{DECODER, ENCODER, JobFixture, jobs, results};
 pub use joining::{certificates, state, tokens};
 pub use joint::{JOINT, joint};
 pub use log::log;
+pub use model_files::model_files;
 pub use proofs::{JOINT_CHOICE, MODES, honest_header, proof, registered};
 pub use wire::{frames, messages};
 
@@ -23,7 +25,7 @@ pub use wire::{frames, messages};
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     ("tokens", tokens),
     ("certificates", certificates),
     ("state", state),
@@ -35,4 +37,5 @@ pub const TARGETS: [Target; 11] = [
     ("joint", joint),
     ("registered", registered),
     ("proof", proof),
+    ("model_files", model_files),
 ];

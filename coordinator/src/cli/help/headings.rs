@@ -66,7 +66,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["run"],
         &[
-            ("Model", "model preset hf-model name"),
+            ("Model", "model preset hf-model onnx name"),
             INPUT,
             GENERATION,
             DEVICE,

@@ -2,18 +2,30 @@
 
 use super::legacy::LegacyArgs;
 use crate::cli::args::SamplingArgs;
+use crate::cli::demo::DEFAULT_SENTENCE;
 use crate::cli::encryption::parse_recipient;
 use crate::cli::endpoint::args::StoreArgs;
 use clap::{ArgGroup, Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
+/// The options that apply only to generated answers and their audit.
+const DECODER_FLAGS: [&str; 7] = [
+    "prompt",
+    "chat",
+    "max_tokens",
+    "temperature",
+    "benchmark",
+    "recipient",
+    "store",
+];
+
 /// Arguments of `run`.
 #[derive(Clone, Debug, Args)]
-#[command(group(ArgGroup::new("what").required(true).args(["source", "model", "preset", "hf_model"])))]
+#[command(group(ArgGroup::new("what").required(true).args(["source", "model", "preset", "hf_model", "onnx"])))]
 pub struct RunArgs {
-    /// Published model to run: a preset, a folder, hf:OWNER/NAME, hf:OWNER/NAME@REVISION or
-    /// pypi:PACKAGE.
+    /// Published model to run: a preset, a folder, a GGUF or ONNX file, hf:OWNER/NAME,
+    /// hf:OWNER/NAME@REVISION or pypi:PACKAGE.
     pub source: Option<String>,
     /// Model to run: a registered model's name or folder, the built-in `pocket` model, a preset, or
     /// hf:OWNER/NAME. See `model list`.
@@ -25,6 +37,13 @@ pub struct RunArgs {
     /// Model to run, by its repository name on Hugging Face.
     #[arg(long, value_name = "OWNER/NAME")]
     pub hf_model: Option<String>,
+    /// Embedding model to run, as an ONNX file with its tokenizer.json beside it.
+    #[arg(long, value_name = "FILE", conflicts_with_all = DECODER_FLAGS)]
+    pub onnx: Option<String>,
+    /// Text to embed, for an embedding model. Such a run has no log and no audit [default with
+    /// --onnx: the text that `demo` uses].
+    #[arg(long, conflicts_with_all = DECODER_FLAGS)]
+    pub text: Option<String>,
     /// Name to register the model under [default: derived from the source].
     #[arg(long)]
     pub name: Option<String>,
@@ -105,9 +124,18 @@ impl RunArgs {
             .collect()
     }
 
+    /// Returns the text to embed, if this is the run of an embedding model.
+    pub fn text_to_embed(&self) -> Option<&str> {
+        let default = self.onnx.is_some().then_some(DEFAULT_SENTENCE);
+        self.text.as_deref().or(default)
+    }
+
     /// Returns whether the run includes this step.
-    pub const fn includes(&self, step: Step) -> bool {
+    pub fn includes(&self, step: Step) -> bool {
         match step {
+            Step::Inference | Step::Capture | Step::Audit if self.text_to_embed().is_some() => {
+                false
+            }
             Step::Setup => !self.skip_setup,
             Step::Audit => !self.no_audit,
             Step::Submit => self.sending.submit,

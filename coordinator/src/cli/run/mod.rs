@@ -147,6 +147,9 @@ fn run_identity(model: &ModelSpec, args: &RunArgs) -> Value {
         "model": model.label(), "name": model.name, "prompt": args.prompt, "chat": args.chat, "system": args.system,
         "max_tokens": args.max_tokens,
     });
+    if let Some(text) = args.text_to_embed() {
+        identity["text"] = json!(text);
+    }
     // These keys are added only when sampling, so that runs of earlier releases, which lack them,
     // can still resume.
     if let Some(temperature) = args

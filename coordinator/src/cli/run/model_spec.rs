@@ -6,8 +6,9 @@ use crate::cli::exit::Failure;
 use crate::cli::home::Home;
 use crate::cli::output::Out;
 use crate::cli::pocket::{self, POCKET};
-use crate::cli::register::{self, cache_folder, find_preset};
+use crate::cli::register::{self, cache_folder, find_preset, is_model_file};
 use obelysk_model::fetch::Source;
+use obelysk_model::import::file::FileFormat;
 use obelysk_model::preset::{self, Preset};
 use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -26,7 +27,7 @@ pub enum Origin {
     Pocket,
     /// A model on the hub with built-in settings.
     Preset(Preset),
-    /// A folder, the hub or PyPI.
+    /// A folder, a model file, the hub or PyPI.
     Source(String),
 }
 
@@ -48,8 +49,15 @@ impl ModelSpec {
     /// Fails if the name is unknown, or if `--submit` is used with a registered model whose proofs
     /// a contract cannot verify.
     pub fn from_args(out: &Out, home: &Home, args: &RunArgs) -> Result<Self, Failure> {
-        let (default_name, origin) = match (&args.preset, &args.hf_model, &args.model, &args.source)
+        if let Some(file) = &args.onnx
+            && FileFormat::of(Path::new(file)) != Some(FileFormat::Onnx)
         {
+            return Err(Failure::input(format!(
+                "--onnx: `{file}` is not an existing file whose name ends in .onnx"
+            )));
+        }
+        let source = args.source.clone().or_else(|| args.onnx.clone());
+        let (default_name, origin) = match (&args.preset, &args.hf_model, &args.model, &source) {
             (Some(name), ..) => resolve_preset(preset::named(name)?),
             (_, Some(name), ..) => resolve_hub(name)?,
             (.., Some(name), _) if home.names().contains(name) => {
@@ -116,6 +124,7 @@ impl ModelSpec {
     pub fn fetch_args(&self, home: &Home) -> Result<Option<[OsString; 2]>, Failure> {
         let (source, arguments) = match &self.origin {
             Origin::Registered | Origin::Pocket => return Ok(None),
+            Origin::Source(text) if is_model_file(text) => return Ok(None),
             Origin::Preset(preset) => {
                 let revision = Some(preset.revision.clone()).filter(|revision| revision != "main");
                 (
@@ -189,6 +198,9 @@ fn resolve_source(
         let (name, text) = name_and_canonical_path(path)?;
         return Ok((sanitise_name(&name), Origin::Source(text)));
     }
+    if is_model_file(text) {
+        return resolve_file(path);
+    }
     match (find_preset(text), text.split_once(':')) {
         _ if text == POCKET => Ok((text.to_owned(), Origin::Pocket)),
         (Some(preset), _) => Ok(resolve_preset(preset)),
@@ -201,6 +213,18 @@ fn resolve_source(
         _ => register::open_with(out, home, text, args.register_options()?)
             .map(|_| (text.to_owned(), Origin::Registered)),
     }
+}
+
+/// Resolves a model file. A symbolic link is not followed, because its name gives the format and
+/// its folder holds the tokenizer.
+fn resolve_file(path: &Path) -> Result<(String, Origin), Failure> {
+    let absolute = std::path::absolute(path)?;
+    let (_, folder) = name_and_canonical_path(absolute.parent().unwrap_or(Path::new("/")))?;
+    let file = Path::new(&folder).join(path.file_name().unwrap_or_default());
+    // The extension stays in the name, so that `gpt2.gguf` does not take a preset's name.
+    let file_name = file.file_name().unwrap_or_default().to_string_lossy();
+    let name = sanitise_name(&file_name.replace('.', "-"));
+    Ok((name, Origin::Source(file.to_string_lossy().into_owned())))
 }
 
 /// Returns the final component and the canonical form of a path, even of `.`, so that both are the

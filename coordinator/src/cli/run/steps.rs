@@ -14,6 +14,7 @@ use crate::cli::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::home::{Home, name_of};
 use crate::cli::model_files::ModelFiles;
 use crate::cli::output::{Out, format_size, hex};
+use crate::cli::register::LocalSource;
 use crate::cli::{demo, doctor, stores, token_ids};
 use clap::Parser as _;
 use obelysk_node::identity::write_private;
@@ -66,16 +67,17 @@ pub struct Run<'a> {
     pub commands: Vec<String>,
 }
 
-/// Fails if the model is an encoder.
-fn require_decoder(model: &ModelFolder) -> Result<(), Failure> {
-    if model.registered.descriptor.generates() {
-        return Ok(());
-    }
-    let remedy = "use `obelysk prove --text` to prove an embedding";
-    Err(Failure::input(format!(
-        "{} is an encoder, which cannot generate text: {remedy}",
-        name_of(model)
-    )))
+/// Fails unless the model is an encoder exactly if the run has a text to embed.
+fn check_kind(model: &ModelFolder, args: &RunArgs) -> Result<(), Failure> {
+    let generates = model.registered.descriptor.generates();
+    let problem = match args.text_to_embed() {
+        None if !generates => {
+            "is an encoder, which cannot generate text: pass --text to prove an embedding"
+        }
+        Some(_) if generates => "is not an embedding model: pass --prompt in place of --text",
+        _ => return Ok(()),
+    };
+    Err(Failure::input(format!("{} {problem}", name_of(model))))
 }
 
 impl<'a> Run<'a> {
@@ -217,8 +219,8 @@ impl<'a> Run<'a> {
             .collect())
     }
 
-    /// Returns a digest of the source folder, which the user may edit. Remote sources have their
-    /// own digests.
+    /// Returns a digest of the source folder or file, which the user may edit. Remote sources have
+    /// their own digests.
     fn source_digest(&self) -> Result<String, Failure> {
         let Origin::Source(text) = &self.model.origin else {
             return Ok(String::new());
@@ -228,6 +230,7 @@ impl<'a> Run<'a> {
             .flatten()
             .flatten()
             .map(|entry| entry.path());
+        let entries = entries.chain([PathBuf::from(text)]);
         let mut files: Vec<PathBuf> = entries.filter(|path| path.is_file()).collect();
         files.sort();
         let mut hash = blake3::Hasher::new();
@@ -374,7 +377,7 @@ impl<'a> Run<'a> {
         let existing = self.open_model();
         let integrity = match &existing {
             Ok(model) => {
-                require_decoder(model)?;
+                check_kind(model, self.args)?;
                 self.check_source_matches(model)?;
                 self.check_integrity(model)
             }
@@ -391,7 +394,7 @@ impl<'a> Run<'a> {
             Ok(()) => {}
         }
         let model = self.open_model()?;
-        require_decoder(&model)?;
+        check_kind(&model, self.args)?;
         let entries = std::fs::read_dir(&model.path)?
             .flatten()
             .map(|entry| entry.path());
@@ -455,7 +458,8 @@ impl<'a> Run<'a> {
         let Origin::Source(text) = &self.model.origin else {
             return Ok(());
         };
-        let folder = Path::new(text);
+        let file = LocalSource::open_if_file(&self.reporter.step_out(), text)?;
+        let folder = file.as_ref().map_or(Path::new(text), LocalSource::folder);
         // Only registrations with hidden weights have an epoch.
         if model.registered.epoch.is_some() {
             let name = &self.model.name;
@@ -624,6 +628,13 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Returns the option that passes on the text to embed. It is one argument, because a text may
+    /// start with a dash.
+    fn text_flag(&self) -> Option<OsString> {
+        let text = self.args.text_to_embed()?;
+        Some(format!("--text={text}").into())
+    }
+
     fn prove(&mut self) -> Result<StepResult, Failure> {
         let requests = self.path(REQUESTS_FILE);
         let proof = self.path(PROOF_FILE);
@@ -631,14 +642,17 @@ impl<'a> Run<'a> {
             &"prove",
             &"--model",
             &self.model.name,
-            &"--batch",
-            &requests,
             &"--mode",
             &self.mode(),
             &"--out",
             &proof,
         ]);
-        line.extend(self.saved_sampling_flags()?);
+        if let Some(flag) = self.text_flag() {
+            line.push(flag);
+        } else {
+            line.extend(to_args(&[&"--batch", &requests]));
+            line.extend(self.saved_sampling_flags()?);
+        }
         let args = self.args;
         if args.nodes > 0 {
             line.extend(to_args(&[&"--nodes", &args.nodes.to_string()]));
@@ -662,17 +676,14 @@ impl<'a> Run<'a> {
         let proof = self.path(PROOF_FILE);
         let prompts = self.path(PROMPT_IDS_FILE);
         let completions = self.path(COMPLETION_IDS_FILE);
-        let mut line = to_args(&[
-            &"verify",
-            &proof,
-            &"--model",
-            &self.model.name,
-            &"--prompt-ids",
-            &prompts,
-            &"--completion-ids",
-            &completions,
-        ]);
-        line.extend(self.saved_sampling_flags()?);
+        let mut line = to_args(&[&"verify", &proof, &"--model", &self.model.name]);
+        if let Some(flag) = self.text_flag() {
+            line.push(flag);
+        } else {
+            line.extend(to_args(&[&"--prompt-ids", &prompts]));
+            line.extend(to_args(&[&"--completion-ids", &completions]));
+            line.extend(self.saved_sampling_flags()?);
+        }
         let output = self.run_subcommand(Step::Verify, &line)?;
         Ok((Vec::new(), output))
     }

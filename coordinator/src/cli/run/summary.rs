@@ -76,7 +76,7 @@ pub fn summary(run: &Run<'_>) -> Value {
         "benchmark": state.step_result(Step::Inference)["benchmark"], "mode": verify_result["mode"], "accepted": verify_result["accepted"],
         "security_bits": verify_result["security_bits"], "proof": run.path(PROOF_FILE), "proof_dir": run.folder,
         "proof_bytes": verify_result["proof_bytes"], "audit": audit["report"], "audit_holds": audit["holds"], "stored": audit["stored"],
-        "uploaded": audit["uploaded"],
+        "uploaded": audit["uploaded"], "embedding": verify_result["embedding"],
         "submitted": chain_outcome(run).1, "steps": steps.collect::<Vec<_>>(),
         "warnings": verify_result["warnings"],
         "total_seconds": state.steps.iter().map(|record| record.seconds).sum::<f64>(), "timestamp": format_timestamp(last_end_unix_s * 1000),
@@ -134,6 +134,14 @@ pub fn print(out: &Out, run: &Run<'_>) {
     out.heading("done");
     let answers = summary["answers"].as_array().into_iter().flatten();
     answers.for_each(|answer| out.field("answer", answer));
+    if let Some(embedding) = summary["embedding"].as_array() {
+        let location = run.path(SUMMARY_FILE);
+        let length = embedding.len();
+        out.field(
+            "embedding",
+            format_args!("{length} values, in {}", location.display()),
+        );
+    }
     if let Some(bits) = summary["security_bits"].as_f64() {
         out.field("verified", format_args!("with {bits:.1} bits of security"));
     }

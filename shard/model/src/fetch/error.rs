@@ -11,8 +11,8 @@ use thiserror::Error;
 pub enum FetchError {
     /// The source is not a folder, a PyPI package or a hub repository.
     #[error(
-        "`{0}` is not a model source; use a folder, `pypi:PACKAGE` or `hf:org/name` \
-         (`hf:org/name@revision`)"
+        "`{0}` is not a model source; use a folder, a GGUF or ONNX file, `pypi:PACKAGE` or \
+         `hf:org/name` (`hf:org/name@revision`)"
     )]
     Source(String),
     /// The destination exists.

@@ -105,6 +105,16 @@ pub fn stored_report(report: &impl Serialize) -> Value {
     round_floats(serde_json::to_value(report).unwrap_or_default())
 }
 
+/// Records in a stored report that the float model's weights were dequantised from `format`, as
+/// returned by [`crate::import::dequantised_from`].
+#[must_use]
+pub fn with_source_format(mut report: Value, format: Option<&str>) -> Value {
+    if let (Some(fields), Some(format)) = (report.as_object_mut(), format) {
+        fields.insert("dequantised_from".to_owned(), format.into());
+    }
+    report
+}
+
 fn round_floats(report: Value) -> Value {
     match report {
         Value::Number(number) if number.is_f64() => {

@@ -279,7 +279,7 @@ impl DecoderGraph {
         let names: BTreeSet<&str> = parts.iter().map(|part| part.name.as_str()).collect();
         let mut ranges: Vec<ByteRange> = names
             .into_iter()
-            .filter_map(|name| self.tensors.range(name))
+            .flat_map(|name| self.tensors.ranges(name))
             .collect();
         ranges.sort_by(|a, b| (&a.file, a.bytes.start).cmp(&(&b.file, b.bytes.start)));
         ranges

@@ -1,7 +1,7 @@
 //! Defines the errors of importing a model folder. Every message names the file, tensor or setting,
 //! and says how to fix the problem.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 /// The reason a folder cannot be imported as a model.
@@ -45,10 +45,10 @@ pub enum ImportError {
     /// The folder contains no weights.
     #[error("{0} holds no *.safetensors file; convert the weights to safetensors first")]
     NoWeights(PathBuf),
-    /// The folder only has weights in an unsupported format.
+    /// The folder or file only has weights in a form that is damaged or not supported.
     #[error("{folder} {found}")]
     OtherWeights {
-        /// The folder.
+        /// The folder or file.
         folder: PathBuf,
         /// Description of the format found, and what to do about it.
         found: String,
@@ -128,7 +128,7 @@ pub enum ImportError {
     /// The checkpoint is already quantised, in a format that needs its own software.
     #[error(
         "{file} says that the weights are quantised ({method}), which is not supported; use the \
-         original checkpoint in f32, f16 or bf16"
+         original checkpoint in f32, f16 or bf16, or one in FP8 or GGUF"
     )]
     Quantised {
         /// The file that declares the quantisation.
@@ -179,6 +179,22 @@ pub enum ImportError {
     },
 }
 
+/// Returns an error whose message is `path` followed by `problem`.
+pub(super) fn unsupported_file(path: &Path, problem: impl Into<String>) -> ImportError {
+    ImportError::OtherWeights {
+        folder: path.to_owned(),
+        found: problem.into(),
+    }
+}
+
+/// Formats a name from a file for a message: in backticks, shortened, and with control characters
+/// escaped.
+pub(super) fn quote(name: &str) -> String {
+    const MAX_CHARS: usize = 100;
+    let escaped = name.chars().flat_map(char::escape_debug);
+    format!("`{}`", escaped.take(MAX_CHARS).collect::<String>())
+}
+
 /// Recognises, from its first bytes, a file that should be JSON or safetensors but is something
 /// else. Returns a description and how to fix it.
 pub(crate) fn detect_wrong_format(start: &[u8]) -> Option<&'static str> {
@@ -209,7 +225,7 @@ pub(crate) fn detect_wrong_format(start: &[u8]) -> Option<&'static str> {
         return Some(found);
     }
     text.starts_with(b"GGUF")
-        .then_some("a renamed GGUF file; use the original checkpoint in safetensors")
+        .then_some("a renamed GGUF file; pass the path of that file as the model")
 }
 
 /// Looks for weights in a known unsupported format among the file `names`. Returns a description
@@ -234,7 +250,13 @@ pub(crate) fn unsupported_weights_hint<'a>(
              `hf:OWNER/NAME@refs/pr/NUMBER`)"
         ));
     }
-    let name = find(&|n| has_extension(n, &[".gguf", ".h5", ".msgpack", ".onnx"]))?;
+    if let Some(name) = find(&|n| n.ends_with(".gguf") || n.ends_with(".onnx")) {
+        return Some(format!(
+            "has no safetensors, but has {name}; pass the path of that file as the model, after \
+             downloading it if necessary"
+        ));
+    }
+    let name = find(&|n| has_extension(n, &[".h5", ".msgpack"]))?;
     Some(format!(
         "only has weights in an unsupported format ({name}); use the original checkpoint in \
          safetensors"

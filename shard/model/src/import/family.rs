@@ -166,17 +166,7 @@ impl Family {
 
 /// Rejects unsupported values of the settings that `transformers` reads for every model.
 pub(super) fn check_common_settings(fields: &mut Fields) -> Result<(), ImportError> {
-    if let Some(quantisation) = fields.take("quantization_config") {
-        let method = quantisation
-            .get("quant_method")
-            .or(quantisation.get("quant_algo"))
-            .and_then(|m| m.as_str());
-        let method = method.unwrap_or("quantization_config").to_owned();
-        return Err(ImportError::Quantised {
-            file: fields.file().to_owned(),
-            method,
-        });
-    }
+    super::quantised::take_format(fields)?;
     fields.require_if_present(
         "is_encoder_decoder",
         &false.into(),

@@ -1,5 +1,5 @@
 //! Reads and validates a Hugging Face model folder: `config.json`, safetensors, `tokenizer.json`
-//! and the sentence-transformers settings.
+//! and the sentence-transformers settings. [`file`] turns GGUF and ONNX files into such folders.
 //!
 //! The importer reads what `transformers` reads and ignores what it ignores. An unsupported setting
 //! that would change the computed function is never ignored: it causes an error that names the
@@ -8,11 +8,17 @@
 mod byte_source;
 mod config;
 mod decoder;
+mod encoded;
 mod error;
 mod family;
 mod fields;
+pub mod file;
+mod fp8;
+mod gguf;
 mod gpt2;
 mod names;
+mod onnx;
+mod quantised;
 mod rope;
 pub(crate) mod sentence;
 mod shards;
@@ -23,6 +29,7 @@ pub use byte_source::{ByteRange, ByteSource};
 pub use config::{Config, EncoderConfig, HiddenAct, Pooling};
 pub use decoder::DecoderConfig;
 pub use error::ImportError;
+pub use quantised::dequantised_from;
 pub use sentence::SentenceSettings;
 pub use tensors::{FloatTensor, TensorStore};
 pub use tokenizer::TextTokenizer;

@@ -4,8 +4,10 @@
 //! truncated files, missing shards, duplicate tensor names, non-float dtypes and non-finite values.
 
 use super::byte_source::{ByteRange, ByteSource, WeightFile};
+use super::encoded::EncodedTensor;
+use super::fp8::{self, StoredFp8};
 use super::shards::{self, Header};
-use super::{ImportError, detect_wrong_format, names, read_file};
+use super::{ImportError, detect_wrong_format, file, names, read_file};
 use safetensors::Dtype;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,10 +31,11 @@ pub struct FloatTensor {
 #[derive(Clone, Debug, Default)]
 pub struct TensorStore(BTreeMap<String, Entry>);
 
-/// A tensor that is in memory, or in a file from byte `start` onwards.
+/// A tensor that is in memory, in a file from byte `start` onwards, or decoded on demand.
 #[derive(Clone, Debug)]
 enum Entry {
     Memory(FloatTensor),
+    Encoded(Arc<dyn EncodedTensor>),
     Stored {
         file: WeightFile,
         start: u64,
@@ -43,7 +46,13 @@ enum Entry {
 
 impl TensorStore {
     pub(super) fn read(folder: &Path) -> Result<Self, ImportError> {
-        Self::from_headers(shards::read_headers(folder)?)
+        match shards::read_headers(folder) {
+            // Safetensors take precedence, so that a link cannot replace the weights of a checkpoint.
+            Err(error @ ImportError::OtherWeights { .. }) => {
+                file::read_tensors(folder).unwrap_or(Err(error))
+            }
+            headers => Self::from_headers(headers?),
+        }
     }
 
     /// Opens the safetensors files that `source` serves. `files` gives the name and size of each.
@@ -62,26 +71,29 @@ impl TensorStore {
         Self::from_headers(files.iter().map(header).collect::<Result<_, _>>()?)
     }
 
-    /// Returns the byte range of a float tensor that is stored in a file.
-    pub(crate) fn range(&self, name: &str) -> Option<ByteRange> {
-        let Entry::Stored {
-            file,
-            start,
-            dtype,
-            shape,
-        } = self.0.get(name)?
-        else {
-            return None;
-        };
-        let bytes = shape.iter().product::<usize>() * dtype_size(name, *dtype).ok()?;
-        Some(ByteRange {
-            file: file.name(),
-            bytes: *start..start + bytes as u64,
-        })
+    /// Returns the byte ranges that reading a tensor needs.
+    pub(crate) fn ranges(&self, name: &str) -> Vec<ByteRange> {
+        match self.0.get(name) {
+            Some(Entry::Encoded(tensor)) => tensor.ranges(),
+            Some(Entry::Stored {
+                file,
+                start,
+                dtype,
+                shape,
+            }) => {
+                let bytes = shape.iter().product::<usize>() * dtype.bitsize() / 8;
+                vec![ByteRange {
+                    file: file.name(),
+                    bytes: *start..start + bytes as u64,
+                }]
+            }
+            Some(Entry::Memory(_)) | None => Vec::new(),
+        }
     }
 
     fn from_headers(headers: Vec<Header>) -> Result<Self, ImportError> {
         let mut store = BTreeMap::new();
+        let mut fp8_weights = Vec::new();
         for Header {
             file,
             data_start,
@@ -90,6 +102,15 @@ impl TensorStore {
         {
             for (name, info) in tensors {
                 let start = data_start + info.data_offsets.0 as u64;
+                if matches!(info.dtype, Dtype::F8_E4M3 | Dtype::F8_E5M2) {
+                    fp8_weights.push(StoredFp8 {
+                        name: names::canonical_name(&name),
+                        file: file.clone(),
+                        start,
+                        dtype: info.dtype,
+                        shape: info.shape.clone(),
+                    });
+                }
                 let entry = Entry::Stored {
                     file: file.clone(),
                     start,
@@ -108,7 +129,9 @@ impl TensorStore {
                 }
             }
         }
-        Ok(Self(store))
+        let mut store = Self(store);
+        fp8::attach_scales(&mut store, fp8_weights)?;
+        Ok(store)
     }
 
     /// Reads the tensor `name`, which must have exactly this shape.
@@ -152,6 +175,11 @@ impl TensorStore {
         let span = rows.start * stride..rows.end * stride;
         match self.checked_entry(name, shape)? {
             Entry::Memory(tensor) => Ok(tensor.data[span].to_vec()),
+            Entry::Encoded(tensor) => {
+                let values = tensor.read_rows(rows)?;
+                check_finite(name, span.start, &values)?;
+                Ok(values)
+            }
             Entry::Stored {
                 file, start, dtype, ..
             } => read_span(name, file, *start, *dtype, span),
@@ -195,6 +223,29 @@ impl TensorStore {
         self.0.insert(name.to_owned(), Entry::Memory(tensor));
     }
 
+    /// Adds or replaces a tensor that is decoded when it is read.
+    pub(super) fn insert_encoded(&mut self, name: String, tensor: impl EncodedTensor + 'static) {
+        self.0.insert(name, Entry::Encoded(Arc::new(tensor)));
+    }
+
+    /// Returns the shape of a tensor that is stored in a safetensors file and is not decoded.
+    pub(super) fn stored_shape(&self, name: &str) -> Option<&[usize]> {
+        match self.0.get(name)? {
+            Entry::Stored { shape, .. } => Some(shape),
+            Entry::Memory(_) | Entry::Encoded(_) => None,
+        }
+    }
+
+    /// Moves one tensor into a store of its own.
+    pub(super) fn split_off(&mut self, name: &str) -> Self {
+        Self(self.0.remove_entry(name).into_iter().collect())
+    }
+
+    /// Removes the tensors whose names satisfy `condition`.
+    pub(super) fn remove_if(&mut self, condition: impl Fn(&str) -> bool) {
+        self.0.retain(|name, _| !condition(name));
+    }
+
     /// Returns the tensor names in sorted order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
@@ -206,11 +257,12 @@ impl TensorStore {
             .get(name)
             .ok_or_else(|| ImportError::MissingTensor(name.to_owned()))?;
         let (shape, dtype) = match entry {
-            Entry::Memory(tensor) => (&tensor.shape, Dtype::F32),
-            Entry::Stored { shape, dtype, .. } => (shape, *dtype),
+            Entry::Memory(tensor) => (tensor.shape.as_slice(), Dtype::F32),
+            Entry::Encoded(tensor) => (tensor.shape(), Dtype::F32),
+            Entry::Stored { shape, dtype, .. } => (shape.as_slice(), *dtype),
         };
         if shape != expected {
-            let found = shape.clone();
+            let found = shape.to_vec();
             let expected = expected.to_vec();
             return Err(ImportError::Shape {
                 name: name.to_owned(),
@@ -228,6 +280,10 @@ fn dtype_size(name: &str, dtype: Dtype) -> Result<usize, ImportError> {
     match dtype {
         Dtype::F32 => Ok(4),
         Dtype::F16 | Dtype::BF16 => Ok(2),
+        Dtype::F8_E4M3 | Dtype::F8_E5M2 => Err(ImportError::Dtype {
+            name: name.to_owned(),
+            dtype: format!("{dtype:?} without a scale"),
+        }),
         other => Err(ImportError::Dtype {
             name: name.to_owned(),
             dtype: format!("{other:?}"),
@@ -271,21 +327,23 @@ fn read_span(
                     .map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]])),
             ),
         }
-        // A loop without an early exit vectorises; the position is only searched for if there is
-        // one.
-        let all_finite = out[from..]
-            .iter()
-            .fold(true, |finite, v: &f32| finite & v.is_finite());
-        if !all_finite && let Some(i) = out[from..].iter().position(|v: &f32| !v.is_finite()) {
-            let index = span.start + from + i;
-            return Err(ImportError::NotFinite {
-                name: name.to_owned(),
-                index,
-                value: out[from + i],
-            });
-        }
+        check_finite(name, span.start + from, &out[from..])?;
     }
     Ok(out)
+}
+
+/// Checks that `values`, which begin at index `first` of the tensor, are finite.
+fn check_finite(name: &str, first: usize, values: &[f32]) -> Result<(), ImportError> {
+    // A loop without an early exit vectorises; the position is only searched for if there is one.
+    let all_finite = values.iter().fold(true, |finite, v| finite & v.is_finite());
+    if !all_finite && let Some(i) = values.iter().position(|v| !v.is_finite()) {
+        return Err(ImportError::NotFinite {
+            name: name.to_owned(),
+            index: first + i,
+            value: values[i],
+        });
+    }
+    Ok(())
 }
 
 /// Reads a JSON file. If the file is in another known format, the error names that format.

@@ -9,6 +9,9 @@ mod format_v2_tests;
 mod resolve;
 mod special;
 
+pub(super) use class::{QWEN2_PATTERN, SPACE_MARKER};
+pub(super) use resolve::MISTRAL_PATTERN;
+
 use super::sentence::{SETTINGS_FILE, SentenceSettings};
 use super::{ImportError, detect_wrong_format, read_file};
 use obelysk_text::tokenizer::{self, Tokenize, format_v2};

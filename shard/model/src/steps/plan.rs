@@ -131,6 +131,8 @@ pub struct Plan {
     tokenizer: TextTokenizer,
     options: QuantiseOptions,
     texts: Texts,
+    /// The format that the weights are dequantised from, if any.
+    source_format: Option<String>,
     /// A descriptor with the dimensions, tile sizes and code rate, but no layers.
     layout: Descriptor,
     digest: [u8; 32],
@@ -206,6 +208,7 @@ impl Plan {
             tokenizer,
             options: options.clone(),
             texts,
+            source_format: import::dequantised_from(folder)?,
             layout,
             digest,
             parent_digest: None,
@@ -425,7 +428,9 @@ impl Plan {
                 .extend(self.is_layer(segment).then_some(cosines));
         }
         let fidelity = totals.report()?;
-        let report = format!("{:#}", fidelity::stored_report(&fidelity)).into_bytes();
+        let report = fidelity::stored_report(&fidelity);
+        let report = fidelity::with_source_format(report, self.source_format.as_deref());
+        let report = format!("{report:#}").into_bytes();
         Ok(AssembleOutput {
             descriptor: Descriptor::Language(model),
             fidelity,

@@ -4,6 +4,7 @@
 use super::model_files::SENTENCE_FILE;
 use crate::Error;
 use obelysk_model::import::TextTokenizer;
+use obelysk_model::import::file::is_link;
 use obelysk_model::manifest::{
     self, FORMAT, FileEntry, Texts, is_listed, is_tokenizer_or_generation_file,
 };
@@ -53,7 +54,9 @@ impl Listing {
             {
                 return Ok(false);
             }
-            has_weights |= entry.name.ends_with(".safetensors") || entry.name == "descriptor.bin";
+            has_weights |= entry.name.ends_with(".safetensors")
+                || is_link(&entry.name)
+                || entry.name == "descriptor.bin";
         }
         Ok(has_weights)
     }

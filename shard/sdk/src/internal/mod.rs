@@ -16,6 +16,7 @@ pub mod home;
 pub mod host;
 pub mod job_bytes;
 pub mod local_prover;
+pub mod local_source;
 pub mod machine;
 pub mod manifest;
 pub mod model_files;

@@ -3,6 +3,7 @@
 
 use super::home::HomeFolder;
 use super::host::Host;
+use super::local_source::LocalSource;
 use super::model_folder::ModelFolder;
 use super::pocket::{self, POCKET};
 use super::register::{RegisterOptions, Weights, open_encoder, register_with_encoder};
@@ -65,7 +66,7 @@ pub fn open_with(
     fetch_and_register(host, home, model, &name, &options)
 }
 
-/// Registers a folder, a built-in name or any other source under `name`, downloading it if
+/// Registers a folder, a model file, a built-in name or any other source under `name`, downloading it if
 /// necessary.
 pub fn fetch_and_register(
     host: &dyn Host,
@@ -78,8 +79,8 @@ pub fn fetch_and_register(
     home.model(name)?;
     options.check_security()?;
     let encoder = open_encoder(host, home, options)?;
-    let folder = local_folder(host, home, source)?;
-    register_with_encoder(host, &encoder, home, &folder, name, options)
+    let source = LocalSource::open(host, home, source)?;
+    register_with_encoder(host, &encoder, home, source.folder(), name, options)
 }
 
 /// Returns whether [`open`] would take a built-in or `hf:` name for a local path of that name.

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use tokenizers::ModelWrapper;
 
 /// The regular expression with which the Qwen2 class splits a text.
-const QWEN2_PATTERN: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+pub(in crate::import) const QWEN2_PATTERN: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const END_OF_TEXT: &str = "<|endoftext|>";
 /// SentencePiece's replacement for a space.
-const SPACE_MARKER: &str = "▁";
+pub(in crate::import) const SPACE_MARKER: &str = "▁";
 
 /// A tokenizer class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

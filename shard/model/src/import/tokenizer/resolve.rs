@@ -22,7 +22,7 @@ const DEFAULT_TEMPLATE_FILE: &str = "additional_chat_templates/default.jinja";
 /// Settings that change token ids and that `tokenizer.json` cannot express.
 const UNSUPPORTED_FLAGS: [&str; 2] = ["split_special_tokens", "sanitize_control_tokens"];
 /// The pattern that `fix_mistral_regex` selects.
-const MISTRAL_PATTERN: &str = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+pub(in crate::import) const MISTRAL_PATTERN: &str = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 /// `fix_mistral_regex` applies only to vocabularies larger than this.
 const MISTRAL_SMALL_VOCAB: usize = 100_000;
 

@@ -15,10 +15,10 @@ use crate::internal::host::{Host, format_bytes};
 use crate::internal::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use obelysk_model::IntegerModel;
 use obelysk_model::calibrate::{self, calibrate};
-use obelysk_model::fidelity::{self, LowFidelity, stored_report};
+use obelysk_model::fidelity::{self, LowFidelity, stored_report, with_source_format};
 use obelysk_model::graph::Graph;
 use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::{Config, Imported, import};
+use obelysk_model::import::{Config, Imported, dequantised_from, import};
 use obelysk_model::manifest::{Texts, write_generation_files};
 use obelysk_model::quantise::{QuantiseOptions, quantise, quantise_decoder};
 use obelysk_model::steps::Plan;
@@ -135,6 +135,13 @@ impl<'a> Quantiser<'a> {
         let imported = import(self.source);
         spinner.finish();
         let imported = imported?;
+        let source_format = dequantised_from(self.source)?;
+        if let Some(format) = &source_format {
+            self.host.note(&format!(
+                "the weights are quantised ({format}): this model is the function of the \
+                 dequantised weights, not of the original checkpoint"
+            ));
+        }
         let quantised = match imported.config {
             Config::Encoder(_) if request.hidden => {
                 return Err(RegistrationError::HiddenEncoder.into());
@@ -160,14 +167,15 @@ impl<'a> Quantiser<'a> {
         apply_fidelity_gate(self.host, quantised.fidelity_verdict, request)?;
         quantised.model.save(dest, None)?;
         write_generation_files(self.source, dest, &imported.tokenizer)?;
-        let report = serde_json::to_vec_pretty(&quantised.report)?;
+        let fidelity = with_source_format(quantised.report, source_format.as_deref());
+        let report = serde_json::to_vec_pretty(&fidelity)?;
         std::fs::write(dest.join(FIDELITY_FILE), &report)?;
         std::fs::write(
             dest.join(MANIFEST_FILE),
             manifest::for_quantised(self.source, dest, &options, &quantised.texts, &report)?,
         )?;
         Ok(QuantiseOutput {
-            report: quantised.report,
+            report: fidelity,
             committed: None,
             checkpoint: None,
         })
@@ -227,6 +235,7 @@ impl<'a> Quantiser<'a> {
         }
         std::fs::write(dest.join(MANIFEST_FILE), &streamed.manifest)?;
         let report = stored_report(&streamed.assembled.fidelity);
+        let report = with_source_format(report, dequantised_from(self.source)?.as_deref());
         Ok(QuantiseOutput {
             report,
             committed: streamed.roots.map(|roots| (descriptor, roots)),
