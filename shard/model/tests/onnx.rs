@@ -108,8 +108,8 @@ fn other_graphs_are_refused_with_the_first_operator_that_does_not_fit() {
         (replaced(b"Softmax", b"Hardmax"), "`Hardmax`"),
         (constant(std::f32::consts::SQRT_2, 1.4), "`Div`"),
         (constant(0.5, 0.6), "`Mul`"),
+        (read("causal.onnx"), "`Tile`"),
         // The rest have only operators that BERT has too.
-        (read("causal.onnx"), "`Add`"),
         (read("wrong-residual.onnx"), "`Add`"),
         (read("wrong-scale.onnx"), "`Softmax`"),
         (read("classifier.onnx"), "`Gather`"),

@@ -149,7 +149,7 @@ impl ResourceEstimate {
 fn dummy_input(descriptor: &Descriptor, tokens: usize) -> PublicInput {
     match descriptor {
         Descriptor::Encoder(encoder) => PublicInput {
-            ids: vec![0; tokens],
+            ids: vec![0; tokens.min(descriptor.positions() as usize)],
             sequences: Vec::new(),
             output: vec![0; encoder.width as usize],
         },

@@ -267,10 +267,10 @@ impl Trace<'_> {
         let is_quantised = ["Quantize", "Dequantize", "Integer", "NBits"]
             .iter()
             .any(|word| operator.contains(word));
-        let has_other_floats = node.inputs.iter().any(|name| {
-            // The codes of float16, double and bfloat16.
+        let has_other_type = node.inputs.iter().any(|name| {
+            // The codes of uint8, int8, float16, double and bfloat16.
             matches!(self.values.get(name.as_str()), Some(&Value::Stored { tensor, .. })
-                if [10, 11, 16].contains(&self.graph.tensors[tensor].data_type))
+                if [2, 3, 10, 11, 16].contains(&self.graph.tensors[tensor].data_type))
         });
         let has_image_input = self.graph.inputs.iter().any(|name| name == "pixel_values");
         let detail = match foreign_input {
@@ -278,7 +278,7 @@ impl Trace<'_> {
                 ". It looks like a vision or audio model".to_owned()
             }
             Some(name) => format!(". It reads the unknown input {}", quote(name)),
-            None if is_quantised || has_other_floats => ". Use the export in float32".to_owned(),
+            None if is_quantised || has_other_type => ". Use the export in float32".to_owned(),
             None if operator.contains('.') => ". Use an export without optimisation".to_owned(),
             None => String::new(),
         };
