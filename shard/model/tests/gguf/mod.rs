@@ -273,6 +273,11 @@ fn unsupported_models_are_refused_by_name() {
         assert_refused(&path, &gguf.to_bytes(GgmlDType::F32), &[phrase]);
     }
     assert_refused(&path, &valid.to_bytes(GgmlDType::Q8_1), &["Q8_1", "Q8_0"]);
+    let mut yarn = valid.clone();
+    yarn.set("llama.rope.scaling.type", text("yarn"));
+    yarn.set("llama.rope.scaling.factor", Value::F32(4.0));
+    let bytes = yarn.to_bytes(GgmlDType::F32);
+    assert_refused(&path, &bytes, &["llama.rope.scaling.type", "yarn"]);
 }
 
 #[test]

@@ -275,10 +275,6 @@ fn rope_scaling(
         (None | Some("linear"), Some(factor), RopeFactors::None) => {
             json!({ "rope_type": "linear", "factor": factor })
         }
-        (Some("yarn"), Some(factor), RopeFactors::None) => json!({
-            "rope_type": "yarn", "factor": factor,
-            "original_max_position_embeddings": original.unwrap_or(positions),
-        }),
         (None | Some("none" | "linear"), None, RopeFactors::Fixed(factors)) => {
             per_frequency(factors, positions, 1.0)
         }
@@ -294,7 +290,7 @@ fn rope_scaling(
             return Err(settings.unsupported(
                 "rope.scaling.type",
                 quote(kind.unwrap_or("linear")).trim_matches('`'),
-                "either linear or yarn scaling with a factor, or a tensor of rotary factors",
+                "either linear scaling with a factor, or a tensor of rotary factors",
             ));
         }
     })
