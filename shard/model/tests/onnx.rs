@@ -142,6 +142,8 @@ fn external_data_must_be_complete_and_in_the_folder() {
             &["outside its folder"],
         );
     }
+    std::os::unix::fs::symlink(DATA_FILE, path.with_file_name("aliasnal.data")).unwrap();
+    assert_refused(&path, &patched(&valid, at, b"alias"), &["two names"]);
     let data = path.with_file_name(DATA_FILE);
     std::fs::write(&data, &read(DATA_FILE)[..read(DATA_FILE).len() - 4]).unwrap();
     assert_refused(&path, &valid, &["lacks values"]);

@@ -278,6 +278,12 @@ fn unsupported_models_are_refused_by_name() {
     yarn.set("llama.rope.scaling.factor", Value::F32(4.0));
     let bytes = yarn.to_bytes(GgmlDType::F32);
     assert_refused(&path, &bytes, &["llama.rope.scaling.type", "yarn"]);
+    let mut oversized = valid;
+    let long_token = "a".repeat(2048);
+    let tokens = std::iter::repeat_n(long_token.as_str(), 8193);
+    oversized.set("tokenizer.ggml.tokens", texts(tokens));
+    let bytes = oversized.to_bytes(GgmlDType::F32);
+    assert_refused(&path, &bytes, &["bytes of tokens"]);
 }
 
 #[test]

@@ -97,8 +97,15 @@ impl Storage {
             return Err(unsupported_file(model, problem));
         }
         let mut external = BTreeMap::new();
+        let mut paths = BTreeSet::new();
         for (index, location) in locations.into_iter().enumerate() {
-            external.insert(location.clone(), DataFile::open(&find(index, location)?)?);
+            let path = find(index, location)?;
+            external.insert(location.clone(), DataFile::open(&path)?);
+            // The files' total size bounds the model's, so none may count twice.
+            if !paths.insert(path) {
+                let problem = format!("has two names for the data file {}", quote(location));
+                return Err(unsupported_file(model, problem));
+            }
         }
         Ok(Self {
             model: DataFile::open(model)?,

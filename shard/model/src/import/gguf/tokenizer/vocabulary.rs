@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 const MAX_TOKENS: usize = 1 << 20;
 /// Maximum length of a token. Finding merges takes time quadratic in it.
 const MAX_TOKEN_BYTES: usize = 2048;
+/// Maximum total length of the tokens, which bounds the time for finding merges. It allows 64 bytes
+/// per token in a vocabulary of 2^18.
+const MAX_VOCABULARY_BYTES: usize = 16 << 20;
 /// Maximum number of merges. Gemma's vocabulary, the largest, has 580,000.
 const MAX_MERGES: usize = 1 << 21;
 /// Maximum total length of merges that are derived from scores.
@@ -57,6 +60,10 @@ impl Vocabulary {
             return Err(metadata.error(format!(
                 "has more than {MAX_TOKENS} tokens, or a token of more than {MAX_TOKEN_BYTES} bytes"
             )));
+        }
+        if texts.iter().map(String::len).sum::<usize>() > MAX_VOCABULARY_BYTES {
+            let problem = format!("has more than {MAX_VOCABULARY_BYTES} bytes of tokens");
+            return Err(metadata.error(problem));
         }
         let kinds: Vec<TokenKind> = match metadata.integers("tokenizer.ggml.token_type")? {
             Some(codes) => codes.into_iter().map(TokenKind::from_code).collect(),
