@@ -281,10 +281,12 @@ fn prepare_minilm(
             .find(|folder| folder.is_dir());
         return Ok((home.open(MINILM_NAME)?, cached_folder));
     }
-    let folder = register::local_folder(out, home, source_override.unwrap_or(MINILM_SOURCE))?;
-    let model = register::register(out, home, &folder, MINILM_NAME, source_override.is_some())?;
-    // If the source is already an integer model, there is no float model to compare with.
-    let float_folder = (!folder.join("descriptor.bin").is_file()).then_some(folder);
+    let source = register::LocalSource::open(out, home, source_override.unwrap_or(MINILM_SOURCE))?;
+    let folder = source.folder();
+    let model = register::register(out, home, folder, MINILM_NAME, source_override.is_some())?;
+    // An integer model has no float model to compare with, and a model file's folder is temporary.
+    let is_float_folder = source.path().is_dir() && !folder.join("descriptor.bin").is_file();
+    let float_folder = is_float_folder.then(|| folder.to_owned());
     Ok((model, float_folder))
 }
 

@@ -43,6 +43,9 @@ fn a_gguf_file_is_registered_as_its_dequantised_weights() {
     });
     assert_eq!(ids[0], ids[1]);
 
+    let refused = run("model register blob --name other --coordinator unused").expect(2);
+    assert!(refused.stderr.contains("without --coordinator"));
+
     home.write("short.gguf", &home.read("blob")[..20_000]);
     let refused = run("model register short.gguf --name short").expect(2);
     assert!(refused.stderr.contains("short.gguf is a truncated"));

@@ -19,7 +19,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
-use super::register::{Format, Security, TestText, Trees};
+use super::register::{Format, Security, TestText, Trees, is_model_file};
 pub use args::ClusterArgs;
 use driver::Driver;
 use obelysk_node::CoordinatorAddress;
@@ -61,6 +61,7 @@ impl Options<'_> {
         let refuse =
             |reason: &str| Err(Failure::input(format!("{reason}: {REGISTER_LOCALLY_HINT}")));
         match (self.suite, self.weights) {
+            _ if is_model_file(self.source) => refuse("nodes cannot read a GGUF or ONNX file"),
             _ if self.hidden => refuse(
                 "hidden weights are not registered by a cluster, because every node would read \
                  the whole checkpoint and would need the secret that masks the commitments",
