@@ -281,7 +281,8 @@ pub enum ModelCommand {
     /// original.
     #[command(alias = "quantize")]
     Quantise {
-        /// A folder with config.json, a GGUF or ONNX file, or any source that `model fetch` accepts.
+        /// A folder with config.json, a GGUF or ONNX file, or any source that `model fetch`
+        /// accepts.
         source: String,
         /// Folder to create.
         #[arg(long)]

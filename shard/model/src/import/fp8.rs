@@ -52,8 +52,8 @@ struct ScaledMatrix {
     block_columns: usize,
 }
 
-/// Replaces each of `weights` and its scales in `store` by one tensor that is dequantised on demand.
-/// A tensor without scales is left as it is, and is refused if the model needs it.
+/// Replaces each of `weights` and its scales in `store` by one tensor that is dequantised on
+/// demand. A tensor without scales is left as it is, and is refused if the model needs it.
 pub(super) fn attach_scales(
     store: &mut TensorStore,
     weights: Vec<StoredFp8>,

@@ -1,5 +1,6 @@
 //! Reads and validates a Hugging Face model folder: `config.json`, safetensors, `tokenizer.json`
-//! and the sentence-transformers settings. [`file`] turns GGUF and ONNX files into such folders.
+//! and the sentence-transformers settings. [`file::unpack`] turns GGUF and ONNX files into such
+//! folders.
 //!
 //! The importer reads what `transformers` reads and ignores what it ignores. An unsupported setting
 //! that would change the computed function is never ignored: it causes an error that names the

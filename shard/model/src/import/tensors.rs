@@ -47,7 +47,7 @@ enum Entry {
 impl TensorStore {
     pub(super) fn read(folder: &Path) -> Result<Self, ImportError> {
         match shards::read_headers(folder) {
-            // Safetensors take precedence, so that a link cannot replace the weights of a checkpoint.
+            // Safetensors take precedence, so that a link cannot replace a checkpoint's weights.
             Err(error @ ImportError::OtherWeights { .. }) => {
                 file::read_tensors(folder).unwrap_or(Err(error))
             }

@@ -66,8 +66,8 @@ pub fn open_with(
     fetch_and_register(host, home, model, &name, &options)
 }
 
-/// Registers a folder, a model file, a built-in name or any other source under `name`, downloading it if
-/// necessary.
+/// Registers a folder, a model file, a built-in name or any other source under `name`, downloading
+/// it if necessary.
 pub fn fetch_and_register(
     host: &dyn Host,
     home: &HomeFolder,
