@@ -1,5 +1,5 @@
-//! Converts tiny checkpoints to GGUF as llama.cpp's converter does. Candle quantises the weights and
-//! writes the file.
+//! Converts tiny checkpoints to GGUF as llama.cpp's converter does. Candle quantises the weights
+//! and writes the file.
 
 use candle_core::quantized::gguf_file::{self, Value};
 use candle_core::quantized::{GgmlDType, QTensor};

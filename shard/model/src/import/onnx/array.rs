@@ -108,7 +108,7 @@ impl Array {
         }
     }
 
-    /// Returns the value at `index`, which may be an index into a shape that this one broadcasts to.
+    /// Returns the value at `index`, which may index a shape that this one broadcasts to.
     pub fn at(&self, index: &[usize]) -> Option<f64> {
         let own = &index[index.len().checked_sub(self.shape.len())?..];
         let offset = |offset: usize, (&position, &size): (&usize, &usize)| {
