@@ -14,8 +14,10 @@ use obelysk_node::service::Dialer;
 use obelysk_node::service::generate::{self, Prompt, Request, Update};
 use serde_json::{Value, json};
 
-/// Shorter timeouts than the defaults, so that lost peers are detected sooner.
-const SETTINGS: &[u8] = b"idle_timeout_ms = 3000\nretry_pause_ms = 10\n";
+const SETTINGS: &[u8] = b"retry_pause_ms = 10\n";
+/// Detects lost peers sooner. On a busy machine it also drops healthy ones, which changes the
+/// placement.
+const FAILOVER_SETTINGS: &[u8] = b"idle_timeout_ms = 3000\nretry_pause_ms = 10\n";
 /// Segments of the test model: the embedding, four layers and the head.
 const SEGMENTS: u64 = 6;
 
@@ -288,7 +290,7 @@ fn generation_survives_a_killed_stage_and_a_restarted_coordinator() {
         .run(&[&["generate", "--model", "tiny", "--json"], &request[..]].concat())
         .expect(0)
         .json();
-    let mut cluster = Cluster::start(SETTINGS);
+    let mut cluster = Cluster::start(FAILOVER_SETTINGS);
     cluster.push_model(&registrar);
     (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
     cluster.wait_for_placement(2);
@@ -346,9 +348,14 @@ fn a_lying_stage_is_quarantined_and_serve_marks_its_answer_as_failed() {
     }
     let mut cluster = Cluster::start(SETTINGS);
     cluster.push_model(&honest);
-    cluster.add_node(liar);
-    (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
-    cluster.wait_for_placement(3);
+    // The nodes join one at a time, which keeps the liar from being the last stage. With only the
+    // head segment, it would send no false activations and could not be identified.
+    let mut shares = Vec::new();
+    for (count, home) in (1..).zip([liar, TestHome::empty(), TestHome::empty()]) {
+        cluster.add_node(home);
+        shares = cluster.wait_for_placement(count);
+    }
+    assert_ne!(shares[2]["node_name"], "node0", "{shares:?}");
     let server = Server::start(
         &cluster.client,
         &["--coordinator", &cluster.address, "--batch-wait", "1s"],

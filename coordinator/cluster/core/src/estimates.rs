@@ -4,6 +4,7 @@
 use obelysk_net::engine::Verdict;
 
 use crate::fleet::{CostSample, MAX_COSTS};
+use crate::leases::Lease;
 use crate::messages::Input;
 use crate::state::State;
 use crate::types::NodeId;
@@ -73,12 +74,28 @@ impl State {
                 epoch,
                 disagrees: false,
                 ..
-            } if *node != NodeId::REFEREE && self.leases.belongs_to(*epoch, *node) => {
+            } if self.is_fault_of_node(*node, *epoch) => {
                 self.fleet.record_fault(*node, now);
                 self.members.touch(*node);
             }
             _ => {}
         }
+    }
+
+    /// Returns whether a failure counts towards the node's suspension. It does not if the job is
+    /// the likelier cause, or one unprovable job would suspend healthy nodes for all others.
+    fn is_fault_of_node(&self, node: NodeId, epoch: u64) -> bool {
+        let is_own = |lease: &&Lease| lease.node == node && node != NodeId::REFEREE;
+        let Some(lease) = self.leases.get(epoch).filter(is_own) else {
+            return false;
+        };
+        self.jobs.get(&lease.job).is_none_or(|job| {
+            let has_failed_elsewhere = job
+                .items
+                .get(&lease.work)
+                .is_some_and(|item| item.failures.iter().any(|(other, _)| *other != node));
+            !has_failed_elsewhere && !job.checks_text_of_stages(lease.work)
+        })
     }
 
     /// Drops data that no lease or job needs any more. It does so in batches, so that the cost per

@@ -178,7 +178,10 @@ pub(super) enum ForwardSource {
     Stages,
     /// The results came from the stages, the head segment rejected the text, and every segment is
     /// being committed again by another node.
-    CrossCheckedStages,
+    CrossCheckedStages {
+        /// The first lease that was granted after the rejection.
+        first_epoch: u64,
+    },
 }
 
 /// Time of the first lease and of the last accepted result of one kind of work, and its CPU time.

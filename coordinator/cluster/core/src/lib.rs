@@ -45,6 +45,8 @@ mod joint;
 mod leases;
 pub mod ledger;
 mod limits;
+#[cfg(test)]
+mod lying_stage_tests;
 mod member_table;
 mod members;
 mod messages;

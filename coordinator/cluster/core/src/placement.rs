@@ -16,6 +16,28 @@ use crate::types::{JobId, NodeId, Work};
 /// Maximum number of models whose placement is stored: as many as a cluster can publish.
 const MAX_PLACED_MODELS: usize = 256;
 
+impl Job {
+    /// Returns whether the item is the commit of the head segment for a text that stages generated.
+    /// It fails on an honest node if one of them lied.
+    pub(super) fn checks_text_of_stages(&self, work: Work) -> bool {
+        self.forward_source != ForwardSource::WorkItems
+            && work == Work::new(WorkKind::Commit, self.segments - 1)
+    }
+
+    /// Returns whether a result is a stage's commit to its own segment that was under way when the
+    /// cross-check began. It confirms nothing.
+    pub(super) fn predates_cross_check(&self, work: Work, node: NodeId, epoch: u64) -> bool {
+        let ForwardSource::CrossCheckedStages { first_epoch } = self.forward_source else {
+            return false;
+        };
+        work.kind == WorkKind::Commit
+            && epoch < first_epoch
+            && self
+                .suspect_result(work)
+                .is_some_and(|(_, stage)| stage == node)
+    }
+}
+
 impl State {
     /// Sets the node that holds each segment of a model. Later jobs start from this assignment. It
     /// affects only scheduling, never correctness.
@@ -59,16 +81,14 @@ impl State {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let retry_at_ms = self.now_ms + self.policy.retry_pause_ms * MAX_ATTEMPTS as u64;
-        let is_head = |job: &&mut Job| {
-            job.forward_source != ForwardSource::WorkItems
-                && work == Work::new(WorkKind::Commit, job.segments - 1)
-        };
+        let is_head = |job: &&mut Job| job.checks_text_of_stages(work);
         let Some(job) = self.jobs.get_mut(&id).filter(is_head) else {
             return false;
         };
-        if std::mem::replace(&mut job.forward_source, ForwardSource::CrossCheckedStages)
-            == ForwardSource::Stages
-        {
+        if job.forward_source == ForwardSource::Stages {
+            job.forward_source = ForwardSource::CrossCheckedStages {
+                first_epoch: self.next_epoch,
+            };
             for commit in (0..work.segment).map(|segment| Work::new(WorkKind::Commit, segment)) {
                 // The author of the segment's forward result is the stage that ran it.
                 let Some((_, stage)) = job.suspect_result(commit) else {
@@ -82,24 +102,10 @@ impl State {
                         .into_iter()
                         .for_each(|event| emit_event(id, event, effects));
                 }
-                let Some(item) = job.item_mut(commit) else {
-                    continue;
-                };
-                item.avoided_nodes.insert(stage);
-                // A commit in progress most likely comes from the stage itself, so it is discarded.
-                if let Some(candidate) = item.candidate.take() {
-                    self.checking.remove(&candidate.epoch);
-                    effects.push(Effect::Ack {
-                        node: candidate.record.node,
-                        epoch: candidate.epoch,
-                    });
-                }
-                for epoch in self.leases.of_item(id, commit) {
-                    item.release(epoch);
-                    effects.extend(self.leases.remove(epoch).map(|lease| Effect::Revoke {
-                        node: lease.node,
-                        epoch,
-                    }));
+                // Running commits are not revoked. Their nodes would be unavailable until they
+                // stop, and the liar could be the only node left to take the items.
+                if let Some(item) = job.item_mut(commit) {
+                    item.avoided_nodes.insert(stage);
                 }
             }
         }

@@ -66,10 +66,12 @@ impl State {
             return;
         }
         job.drop_stale_dispute(work);
+        let is_outdated = job.predates_cross_check(work, node, candidate.epoch);
         if !self.may_settle(id, work, node) {
             return;
         }
         match verdict {
+            Verdict::Accept if is_outdated => {}
             Verdict::Accept => self.accept_result(id, work, candidate, out),
             Verdict::Reject(reason) => {
                 // Only the author can be at fault for a hidden state of the wrong shape, a
