@@ -23,7 +23,8 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::opening::{Residual, TreeOpening};
 use obelysk_shard::job::{Backend, Reduction};
 use obelysk_shard::kernels::CommitKernels;
-use obelysk_shard::prover::aggregate::part::{FoldedPart, RoundState};
+use obelysk_shard::prover::aggregate::part::FoldedPart;
+use obelysk_shard::prover::aggregate::rounds::SegmentRounds;
 use obelysk_shard::prover::commitment::RegisteredWords;
 use spill::SpillFile;
 use std::io;
@@ -41,11 +42,11 @@ pub struct JointState<B: Backend> {
     residuals: Vec<Residual>,
     /// The folded rows, as field elements. Empty while they are only on disk, and after the last
     /// step that needs them.
-    row_bytes: Vec<<B as CommitKernels>::Ext>,
+    rows: Vec<<B as CommitKernels>::Ext>,
     /// The copy of the rows on disk, if they were spilled.
     spill_file: Option<SpillFile>,
     /// The sumcheck so far. If it is missing, it is rebuilt from the rows and `zeta`.
-    sumcheck: Option<RoundState<B>>,
+    sumcheck: Option<SegmentRounds<B>>,
     /// The registered oracle's file (Merkle tree and codewords), if it can answer queries.
     registered_codewords: Option<RegisteredWords>,
     /// Number of completed steps. The next three fields hold the challenges that they used.
@@ -74,7 +75,7 @@ impl<B: Backend> JointState<B> {
         Self {
             row_log,
             residuals,
-            row_bytes: rows,
+            rows,
             spill_file: None,
             sumcheck: None,
             // A file without leaves cannot answer queries on its own, so mapping it would only
@@ -91,7 +92,7 @@ impl<B: Backend> JointState<B> {
 
     /// Returns the approximate memory usage in bytes.
     fn memory_bytes(&self, backend: &B) -> usize {
-        let row_bytes = (self.row_bytes.len() * size_of::<QM31>()) << self.row_log;
+        let row_bytes = (self.rows.len() * size_of::<QM31>()) << self.row_log;
         row_bytes
             + self
                 .sumcheck
@@ -124,30 +125,30 @@ impl<B: Backend> JointState<B> {
 
     /// Reads spilled rows back from disk if any step up to the record's step needs them.
     fn restore_rows(&mut self, backend: &B, record: &JointRecord) -> io::Result<()> {
-        // The sumcheck reads the rows only until its first challenge is bound. Step `row_log + 1`,
-        // which combines the rows, always needs them.
-        let is_unbound = self
-            .sumcheck
-            .as_ref()
-            .is_none_or(|sumcheck| sumcheck.challenges() == 0);
+        // Step `n` of the sumcheck follows `n` challenges. Step `row_log + 1`, which combines the
+        // rows, always needs them.
+        let sumcheck_reads_rows = |step: usize| {
+            let sumcheck = self.sumcheck.as_ref();
+            step <= self.row_log && sumcheck.is_none_or(|sumcheck| sumcheck.reads_rows_until(step))
+        };
         let needs_rows = (self.steps_done..self.steps_through(record))
-            .any(|step| (step <= self.row_log && is_unbound) || step == self.row_log + 1);
+            .any(|step| sumcheck_reads_rows(step) || step == self.row_log + 1);
         if let Some(file) = self
             .spill_file
             .as_mut()
-            .filter(|_| needs_rows && self.row_bytes.is_empty())
+            .filter(|_| needs_rows && self.rows.is_empty())
         {
-            self.row_bytes = file.read(backend)?;
+            self.rows = file.read(backend)?;
         }
         Ok(())
     }
 
     /// Frees the rows, after writing them to `folder` unless they are on disk already.
     fn spill_rows(&mut self, backend: &B, folder: &Path) -> io::Result<()> {
-        if self.spill_file.is_none() && !self.row_bytes.is_empty() {
-            self.spill_file = Some(SpillFile::write(backend, &self.row_bytes, folder)?);
+        if self.spill_file.is_none() && !self.rows.is_empty() {
+            self.spill_file = Some(SpillFile::write(backend, &self.rows, folder)?);
         }
-        self.row_bytes.clear();
+        self.rows.clear();
         Ok(())
     }
 
@@ -200,27 +201,24 @@ impl<B: Backend> JointState<B> {
                 .get(..self.steps_done)
                 .ok_or_else(out_of_order)?
                 .to_vec();
-            let mut sumcheck = self
-                .sumcheck
-                .take()
-                .unwrap_or_else(|| RoundState::new(backend, &self.residuals, &self.delta));
+            let mut sumcheck = self.sumcheck.take().unwrap_or_else(|| {
+                SegmentRounds::new(backend, &self.residuals, &self.rows, &self.delta)
+            });
             for challenge in self.zeta.iter().skip(sumcheck.challenges()) {
-                sumcheck.bind(backend, &self.row_bytes, *challenge);
+                sumcheck.bind(backend, &self.rows, *challenge);
             }
             if self.steps_done == self.row_log {
                 return Ok(Payload::Felts(sumcheck.values(backend)));
             }
             return Ok(Payload::Round(
-                self.sumcheck
-                    .insert(sumcheck)
-                    .share(backend, &self.row_bytes),
+                self.sumcheck.insert(sumcheck).share(backend, &self.rows),
             ));
         }
         if self.steps_done == self.row_log + 1 {
             self.theta = record.segment_entries(&record.theta, segment).to_vec();
             self.spill_file = None;
-            let row = FoldedPart::<B>::new(std::mem::take(&mut self.row_bytes))
-                .fold(backend, &self.theta);
+            let row =
+                FoldedPart::<B>::new(std::mem::take(&mut self.rows)).fold(backend, &self.theta);
             return Ok(Payload::Felts(backend.to_host(&row)));
         }
         open_trees(self.registered_codewords.as_ref(), &record.positions).map(Payload::Trees)

@@ -19,10 +19,11 @@
 //! | answers | the opened trees, as in `proof.obk` |
 
 use crate::job_bytes::{JobBytesError, decode_error, expect_end};
-use obelysk_protocol::field::{M31, QM31, RoundPoly};
+use obelysk_protocol::field::{M31, QM31, QM31_BYTES, RoundPoly};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::bytes::{Reader, put_count, put_felts};
 use obelysk_protocol::verifier::opening::{MAX_ORACLES, OpeningParams, TreeOpening};
+use obelysk_shard::element_bytes;
 use obelysk_shard::prover::aggregate::part::RoundPart;
 
 const MAGIC: [u8; 4] = *b"OBKO";
@@ -226,7 +227,7 @@ pub(crate) fn part_after(previous: &Digest, payload: &Payload) -> Vec<u8> {
     let mut out = previous.to_vec();
     match payload {
         Payload::Round(share) => put_felts(&mut out, share),
-        Payload::Felts(values) => put_felts(&mut out, values),
+        Payload::Felts(values) => element_bytes::put_elements(&mut out, values),
         Payload::Trees(trees) => trees.iter().for_each(|tree| tree.write(&mut out)),
     }
     out
@@ -268,11 +269,14 @@ pub fn read_part(
                 .many(row_counts.len(), Reader::felt)
                 .map_err(&to_error)?,
         ),
-        JointStep::Fold => Payload::Felts(
-            reader
-                .many(1 << params.h, Reader::felt)
-                .map_err(&to_error)?,
-        ),
+        JointStep::Fold => {
+            let bytes = reader.take(QM31_BYTES << params.h).map_err(&to_error)?;
+            let share = element_bytes::elements(bytes).ok_or_else(|| JobBytesError::Content {
+                what: blob_name,
+                cause: "the share is not a row of field elements".to_owned(),
+            })?;
+            Payload::Felts(share)
+        }
         JointStep::Answers => {
             let trees = row_counts
                 .iter()

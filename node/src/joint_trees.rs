@@ -15,13 +15,14 @@
 
 use crate::job_bytes::{Challenge, CommitBlob, JobBytesError, decode_error, expect_end};
 use obelysk_protocol::circuit::segment_count;
-use obelysk_protocol::field::{M31, P, QM31};
+use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_protocol::verifier::bytes::{Reader, put_base, put_count};
+use obelysk_protocol::verifier::bytes::{Reader, put_count};
 use obelysk_protocol::verifier::joint::{self, MAX_PACKED_ROWS};
 use obelysk_protocol::verifier::merkle::{self, MerkleError};
 use obelysk_protocol::verifier::opening::OpeningParams;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::element_bytes;
 use obelysk_shard::job::{Backend, Committed};
 use obelysk_shard::kernels::{CodeShape, LeafParts};
 use obelysk_shard::prover::joint_tree::JointTree;
@@ -73,8 +74,7 @@ impl<'a> SegmentValues<'a> {
             let cells =
                 backend.to_host(&backend.combine_base(committed.rows(), params.h, &selectors));
             for coordinate in 0..COORDINATES.min(rows - first) {
-                let row = cells.iter().map(|cell| cell.to_m31_array()[coordinate]);
-                put_base(&mut out, &row.collect::<Vec<_>>());
+                element_bytes::put_coordinates(&mut out, &cells, coordinate);
             }
         }
         out
@@ -106,7 +106,7 @@ impl<'a> SegmentValues<'a> {
         };
         let data = reader.take(length).map_err(&to_error)?;
         expect_end(what, &reader)?;
-        if rows == 0 || (is_uncoded && cells(data).max() >= Some(P)) {
+        if rows == 0 || (is_uncoded && !element_bytes::are_canonical(data)) {
             return Err(invalid(what, "they are not rows of field elements"));
         }
         Ok(Self { rows, data })
@@ -131,13 +131,11 @@ impl<'a> SegmentValues<'a> {
             h: params.h,
             blowup_log: params.blowup_log,
         };
-        let rows = backend.base(cells(self.data).map(M31::from_u32_unchecked).collect());
+        // `decode` has checked the encoding.
+        let cells = element_bytes::base_elements(self.data).unwrap_or_default();
+        let rows = backend.base(cells);
         backend.base_parts::<S>(&rows, self.rows, code)
     }
-}
-
-fn cells(data: &[u8]) -> impl Iterator<Item = u32> {
-    data.as_chunks().0.iter().copied().map(u32::from_le_bytes)
 }
 
 /// Decodes the parts of a segment's weights, which have `rows` rows.
@@ -327,6 +325,7 @@ impl Tree {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use obelysk_protocol::field::P;
 
     const PARAMS: OpeningParams = OpeningParams {
         h: 2,

@@ -6,6 +6,7 @@
 
 pub mod ceilings;
 mod compat;
+pub mod element_bytes;
 pub mod hidden;
 pub mod hiding;
 pub mod job;

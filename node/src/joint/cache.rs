@@ -111,7 +111,7 @@ impl<B: Backend> JointCache<B> {
             }
             total_bytes -= state.memory_bytes(backend);
             state.drop_large_part();
-            let needs_file = state.spill_file.is_none() && !state.row_bytes.is_empty();
+            let needs_file = state.spill_file.is_none() && !state.rows.is_empty();
             if !needs_file || (spill_file_count < MAX_SPILL_FILES && !spill_failed) {
                 spill_file_count += usize::from(needs_file);
                 if let Err(error) = state.spill_rows(backend, &self.spill_folder) {
@@ -136,7 +136,7 @@ impl<B: Backend> JointCache<B> {
         while total_bytes > limit
             && let Some(index) = entries
                 .iter()
-                .rposition(|entry| !entry.state.row_bytes.is_empty())
+                .rposition(|entry| !entry.state.rows.is_empty())
         {
             total_bytes -= entries.remove(index).state.memory_bytes(backend);
         }

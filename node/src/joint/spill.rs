@@ -6,7 +6,7 @@
 
 use obelysk_model::fetch::space;
 use obelysk_protocol::field::QM31;
-use obelysk_protocol::verifier::bytes::{Reader, put_felts};
+use obelysk_shard::element_bytes;
 use obelysk_shard::kernels::CommitKernels;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -41,7 +41,7 @@ impl SpillFile {
         for row in rows {
             for chunk in backend.to_host(row).chunks(CHUNK_ELEMENTS) {
                 bytes.clear();
-                put_felts(&mut bytes, chunk);
+                element_bytes::put_elements(&mut bytes, chunk);
                 hasher.update(&bytes);
                 file.write_all(&bytes)?;
             }
@@ -66,20 +66,20 @@ impl SpillFile {
                 bytes.resize(count * size_of::<QM31>(), 0);
                 self.file.read_exact(&mut bytes)?;
                 hasher.update(&bytes);
-                row.extend(
-                    Reader::new(&bytes)
-                        .many(count, Reader::felt)
-                        .map_err(io::Error::other)?,
-                );
+                row.extend(element_bytes::elements(&bytes).ok_or_else(damaged)?);
             }
             rows.push(backend.ext(row));
         }
         if hasher.finalize() == self.digest {
             Ok(rows)
         } else {
-            Err(io::Error::other("the file is damaged"))
+            Err(damaged())
         }
     }
+}
+
+fn damaged() -> io::Error {
+    io::Error::other("the file is damaged")
 }
 
 #[cfg(test)]

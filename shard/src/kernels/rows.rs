@@ -72,6 +72,11 @@ pub(crate) fn table_column(column: &TableColumn, log_size: usize) -> Vec<M31> {
         TableColumn::Function(values) | TableColumn::HalfFunction(values) => rows
             .map(|i| signed(values.get(i).map_or(0, |&v| v.into())))
             .collect(),
+        TableColumn::Later(column) if log_size > 0 => {
+            let mut values = table_column(column, log_size);
+            values[0] = values[1];
+            values
+        }
         _ => rows.map(|i| signed(column.value(i, log_size))).collect(),
     }
 }

@@ -48,7 +48,12 @@ impl SimdExt {
     /// Returns the elements in canonical form.
     #[must_use]
     pub fn to_host(&self) -> Vec<QM31> {
-        Self::elements(&self.packs).take(self.len).collect()
+        let mut values = Vec::with_capacity(self.packs.len() * N_LANES);
+        for pack in &self.packs {
+            values.extend_from_slice(&pack.to_array());
+        }
+        values.truncate(self.len);
+        values
     }
 
     /// Iterates over the elements of packs, in canonical form.

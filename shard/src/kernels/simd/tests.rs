@@ -321,6 +321,7 @@ fn table_columns_equal_those_of_the_protocol() {
             fields: vec![field(0, 2, 1), field(2, 4, 1 << 27)],
         },
         TableColumn::Function(Arc::clone(&values)),
+        TableColumn::Later(Box::new(TableColumn::Function(Arc::clone(&values)))),
         TableColumn::HalfFunction(values),
         TableColumn::TopBit,
     ] {

@@ -12,6 +12,7 @@ pub mod checks;
 mod factored;
 pub mod join;
 pub mod part;
+pub mod rounds;
 
 use crate::kernels::CommitKernels;
 use crate::prover::joint_tree::JointTree;

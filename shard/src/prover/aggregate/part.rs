@@ -9,7 +9,7 @@
 //! `2^h` elements, and the opened leaves. It sends the row instead of the codeword, because
 //! encoding is linear and the sum can be encoded once.
 
-use super::factored::FactoredRounds;
+use super::rounds::SegmentRounds;
 use crate::kernels::CommitKernels;
 use crate::prover::commitment::Oracle;
 use crate::prover::opening::{OpeningInput, kernel, open_oracle};
@@ -68,20 +68,14 @@ impl<B: CommitKernels> JointPart<B> {
 
     /// Starts the joint sumcheck, given the batching coefficient of each of the segment's oracles.
     pub fn start(self, backend: &B, delta: &[QM31]) -> PartRounds<B> {
-        // A GPU is fast on whole rows, and has no kernels that shorten them.
-        let factored = (backend.own_memory().is_none())
-            .then(|| FactoredRounds::new(backend, &self.residuals, &self.folded_rows, delta));
-        let on_whole_rows = || Rounds::WholeRows(RoundState::new(backend, &self.residuals, delta));
         PartRounds {
-            state: factored
-                .flatten()
-                .map_or_else(on_whole_rows, Rounds::Factored),
+            state: SegmentRounds::new(backend, &self.residuals, &self.folded_rows, delta),
             folded_rows: self.folded_rows,
         }
     }
 
     /// Returns the residual claims and the folded rows, for a caller that stores the rows itself
-    /// and drives a [`RoundState`].
+    /// and drives a [`SegmentRounds`].
     #[must_use]
     pub fn into_parts(self) -> (Vec<Residual>, Vec<B::Ext>) {
         (self.residuals, self.folded_rows)
@@ -172,41 +166,22 @@ impl<B: CommitKernels> RoundState<B> {
 /// A segment during the joint sumcheck.
 pub struct PartRounds<B: CommitKernels> {
     folded_rows: Vec<B::Ext>,
-    state: Rounds<B>,
-}
-
-/// The two ways to compute the same round polynomials.
-enum Rounds<B: CommitKernels> {
-    WholeRows(RoundState<B>),
-    Factored(FactoredRounds<B>),
+    state: SegmentRounds<B>,
 }
 
 impl<B: CommitKernels> PartRounds<B> {
-    fn bind(&mut self, backend: &B, z: QM31) {
-        match &mut self.state {
-            Rounds::WholeRows(state) => state.bind(backend, &self.folded_rows, z),
-            Rounds::Factored(state) => state.bind(backend, &self.folded_rows, z),
-        }
-    }
-
     /// Binds the previous round's challenge, if any, and returns this round's share.
     pub fn round(&mut self, backend: &B, challenge: Option<QM31>) -> RoundPart {
         if let Some(z) = challenge {
-            self.bind(backend, z);
+            self.state.bind(backend, &self.folded_rows, z);
         }
-        match &self.state {
-            Rounds::WholeRows(state) => state.share(backend, &self.folded_rows),
-            Rounds::Factored(state) => state.share(backend),
-        }
+        self.state.share(backend, &self.folded_rows)
     }
 
     /// Binds the last challenge and returns the values of the folded rows at the joint point.
     pub fn finish(mut self, backend: &B, challenge: QM31) -> (Vec<QM31>, FoldedPart<B>) {
-        self.bind(backend, challenge);
-        let values = match &self.state {
-            Rounds::WholeRows(state) => state.values(backend),
-            Rounds::Factored(state) => state.values(backend),
-        };
+        self.state.bind(backend, &self.folded_rows, challenge);
+        let values = self.state.values(backend);
         (values, FoldedPart::new(self.folded_rows))
     }
 }
