@@ -46,6 +46,8 @@ struct ChoiceContext<'a> {
     dispute_parties: BTreeSet<NodeId>,
     /// Whether some usable node has not yet failed at this item.
     has_untried_node: bool,
+    /// Nodes that failed at this item more often than this must wait for their turn.
+    max_failures: usize,
 }
 
 impl State {
@@ -64,6 +66,7 @@ impl State {
             item,
             dispute_parties: BTreeSet::new(),
             has_untried_node: true,
+            max_failures: 0,
         };
         if let Some(dispute) = &item.dispute {
             if let Some(referee) = self.referee(job) {
@@ -95,6 +98,13 @@ impl State {
         {
             return Choice::NoNode;
         }
+        context.max_failures = item
+            .failures
+            .iter()
+            .filter(|(node, _)| usable.contains(node) && self.is_suitable(&context, *node))
+            .map(|(node, _)| item.failures_of(*node))
+            .min()
+            .unwrap_or(0);
         let assigned = self.eligible_assigned_node(&context);
         if let Some(assigned) = assigned {
             if job.workers.is_free(assigned) {
@@ -153,11 +163,12 @@ impl State {
     }
 
     /// Returns whether the node is usable and suitable. A node that failed at the item is eligible
-    /// only once no untried node is left.
+    /// only once no untried node is left, and then takes turns with the others that failed.
     fn is_eligible(&self, context: &ChoiceContext<'_>, node: NodeId) -> bool {
         context.job.workers.usable().contains(&node)
             && self.is_suitable(context, node)
             && !(context.has_untried_node && context.has_failed_on(node))
+            && context.item.failures_of(node) <= context.max_failures
     }
 
     fn eligible_assigned_node(&self, context: &ChoiceContext<'_>) -> Option<NodeId> {
@@ -305,7 +316,10 @@ impl State {
         let Some(job) = self.jobs.get(&id) else {
             return false;
         };
-        job.workers.trusts(node) && self.has_memory_for(id, job, work, node)
+        let is_avoided = |item: &Item| item.avoided_nodes.contains(&node);
+        job.workers.trusts(node)
+            && self.has_memory_for(id, job, work, node)
+            && !job.items.get(&work).is_some_and(is_avoided)
     }
 }
 
@@ -468,6 +482,26 @@ mod tests {
             "{assigned} runs {:?}",
             cluster.running.get(&assigned)
         );
+    }
+
+    #[test]
+    fn nodes_that_failed_at_an_item_take_turns() {
+        let mut cluster = TestCluster::with_nodes(2);
+        cluster.submit(JobId([1; 32]));
+        let mut tried = Vec::new();
+        for _ in 0..6 {
+            let (node, (epoch, ..)) = cluster.running.pop_first().expect("leased");
+            tried.push(node);
+            cluster.apply_input(Input::WorkFailed {
+                node,
+                epoch,
+                disagrees: false,
+                reason: "out of memory".to_owned(),
+            });
+            cluster.now += 1000;
+            cluster.apply_input(Input::Tick);
+        }
+        assert!(tried.chunks(2).all(|pair| pair[0] != pair[1]), "{tried:?}");
     }
 
     const DISPUTED_JOB: JobId = JobId([9; 32]);

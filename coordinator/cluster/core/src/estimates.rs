@@ -4,6 +4,7 @@
 use obelysk_net::engine::Verdict;
 
 use crate::fleet::{CostSample, MAX_COSTS};
+use crate::job::Item;
 use crate::leases::Lease;
 use crate::messages::Input;
 use crate::state::State;
@@ -90,11 +91,10 @@ impl State {
             return false;
         };
         self.jobs.get(&lease.job).is_none_or(|job| {
-            let has_failed_elsewhere = job
-                .items
-                .get(&lease.work)
-                .is_some_and(|item| item.failures.iter().any(|(other, _)| *other != node));
-            !has_failed_elsewhere && !job.checks_text_of_stages(lease.work)
+            let has_failed_elsewhere =
+                |item: &Item| item.failures.iter().any(|(other, _)| *other != node);
+            !job.awaits_cross_check(lease.work)
+                && !job.items.get(&lease.work).is_some_and(has_failed_elsewhere)
         })
     }
 

@@ -101,6 +101,12 @@ impl Item {
                 .any(|(failed_node, _)| *failed_node == node)
     }
 
+    /// Returns how often the node has reported that it could not do the item.
+    pub(super) fn failures_of(&self, node: NodeId) -> usize {
+        let failures = self.failures.iter();
+        failures.filter(|(failed, _)| *failed == node).count()
+    }
+
     /// Returns whether any node has attempted the item without success.
     pub(super) fn was_tried(&self) -> bool {
         !(self.lost_nodes.is_empty() && self.avoided_nodes.is_empty() && self.failures.is_empty())

@@ -19,9 +19,16 @@ const MAX_PLACED_MODELS: usize = 256;
 impl Job {
     /// Returns whether the item is the commit of the head segment for a text that stages generated.
     /// It fails on an honest node if one of them lied.
-    pub(super) fn checks_text_of_stages(&self, work: Work) -> bool {
+    fn checks_text_of_stages(&self, work: Work) -> bool {
         self.forward_source != ForwardSource::WorkItems
             && work == Work::new(WorkKind::Commit, self.segments - 1)
+    }
+
+    /// Returns whether a failure of this item starts the cross-check or falls within it.
+    pub(super) fn awaits_cross_check(&self, work: Work) -> bool {
+        self.checks_text_of_stages(work)
+            && (self.forward_source == ForwardSource::Stages
+                || self.accepted_count(WorkKind::Commit) < work.segment)
     }
 
     /// Returns whether a result is a stage's commit to its own segment that was under way when the
@@ -32,6 +39,7 @@ impl Job {
         };
         work.kind == WorkKind::Commit
             && epoch < first_epoch
+            && !self.checks_text_of_stages(work)
             && self
                 .suspect_result(work)
                 .is_some_and(|(_, stage)| stage == node)
