@@ -104,6 +104,7 @@ READERS: list[tuple[str, Reader | str]] = [
     ("inference-proofs/*.py", "ruff"),
     ("vllm/*.py", "ruff, mypy and tests/upstream"),
     ("checks/*.py", "ruff and mypy"),
+    ("checks/requirements.txt", "pip"),
     ("package", "ruff and mypy"),
     ("ruff.toml", "ruff"),
     ("*.md", "tests/tidy"),
