@@ -129,8 +129,20 @@ impl FunctionLayout {
     /// Computes the layout for a model.
     ///
     /// # Errors
-    /// [`BuildError`] if no circuits can be built from the descriptor.
+    /// [`BuildError`] if no circuits can be built from the descriptor, or if it has layer
+    /// features.
     pub fn of_model(descriptor: &Descriptor, exp: &ExpTables) -> Result<Self, BuildError> {
+        if descriptor
+            .int16()
+            .is_some_and(|model| model.has_layer_features())
+        {
+            return Err(BuildError::Shape {
+                segment: descriptor.name().to_owned(),
+                reason: "the contract does not verify layer features, such as experts: register \
+                    the model with the suite blake2s"
+                    .to_owned(),
+            });
+        }
         let input = smallest_input(descriptor);
         let mut out = Self::empty(usize::from(descriptor.row_log()));
         (0..segment_count(descriptor)).try_for_each(|s| {

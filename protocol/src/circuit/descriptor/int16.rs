@@ -77,7 +77,8 @@ pub struct Int16Layer {
     /// Biases added to the accumulators of the projection that feeds the activation.
     pub gate_bias: Vec<i32>,
     /// The activation of y in `[-2^15, 2^15)` is `activation[y + 2^15]`: 65,536 entries. Without
-    /// `gated`, the result is the input of `down`.
+    /// `gated`, the result is the input of `down`. Any [features](Self::features) are stored after
+    /// these entries; [`Self::activation_table`] omits them.
     pub activation: Vec<i32>,
     /// The shift s of a gated block. If present, the activation g is multiplied by a second
     /// projection t, and the input of `down` is `floor((g t + 2^(s-1)) / 2^s)`.

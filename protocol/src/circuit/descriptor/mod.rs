@@ -9,6 +9,7 @@
 mod bias;
 mod decoder;
 mod encoder;
+mod features;
 mod heads;
 mod int16;
 mod sections;
@@ -19,6 +20,7 @@ pub use decoder::{
     ScoreCap, TokenEmbed,
 };
 pub use encoder::{EmbedSpec, Encoder, LayerSpec, OutputSpec, Residual};
+pub use features::{Experts, FeatureMatrix, LayerFeatures, PostNorm, QkNorm, SoftCap};
 pub use heads::HeadOrder;
 pub use int16::{Int16Head, Int16Layer, Int16Model, ResidualProjection};
 pub use sections::{SectionError, Sections};

@@ -20,7 +20,7 @@ impl Writer {
             self.projection(&layer.o);
             self.norm(&layer.ffn_norm);
             self.i32_vec(&layer.gate_bias);
-            self.delta_table(&layer.activation);
+            self.delta_table(layer.activation_table());
             // A gated block never has the shift 0, so 0 can encode "not gated".
             self.0.push(layer.gated.unwrap_or(0));
             self.projection(&layer.down);

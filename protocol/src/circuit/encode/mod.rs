@@ -5,6 +5,7 @@
 //! allocated, and trailing bytes are rejected. It does not validate the values; the registration
 //! checks do that.
 
+mod features;
 mod int16;
 #[deny(clippy::arithmetic_side_effects)]
 mod reader;
@@ -14,8 +15,9 @@ mod sections;
 mod tests;
 mod writer;
 
-use super::descriptor::{Descriptor, Sections};
+use super::descriptor::{Descriptor, Int16Model};
 use reader::Reader;
+use sections::DecodedSections;
 use thiserror::Error;
 use writer::Writer;
 
@@ -23,7 +25,7 @@ use writer::Writer;
 pub const MAGIC: [u8; 4] = *b"OBKD";
 /// Version of the encoding of a descriptor without sections.
 pub const VERSION: u16 = 2;
-/// Version of the encoding of a descriptor with [`Sections`].
+/// Version of the encoding of a descriptor with sections.
 pub const VERSION_WITH_SECTIONS: u16 = 3;
 /// Maximum length of a model name, in bytes.
 pub const MAX_NAME: usize = 256;
@@ -82,6 +84,9 @@ fn flag_message(field: &str, value: &u8) -> String {
         sections::UNKNOWN_TAG_FIELD => format!(
             "the descriptor has section {value}, which this build does not know: upgrade Obelysk"
         ),
+        sections::FEATURES_FIELD => "the descriptor's layer features are damaged, or this build \
+            does not know them: fetch the file again, or upgrade Obelysk"
+            .to_owned(),
         _ => {
             format!("field `{field}` has the invalid value {value}: the file is damaged or forged")
         }
@@ -105,7 +110,10 @@ const HIDDEN_KIND_STEP: u8 = 2;
 /// Returns the version of the encoding that the descriptor uses.
 #[must_use]
 pub fn version(descriptor: &Descriptor) -> u16 {
-    if descriptor.sections().is_empty() {
+    let has_features = descriptor
+        .int16()
+        .is_some_and(Int16Model::has_layer_features);
+    if descriptor.sections().is_empty() && !has_features {
         VERSION
     } else {
         VERSION_WITH_SECTIONS
@@ -121,7 +129,7 @@ pub fn encode(descriptor: &Descriptor) -> Vec<u8> {
         .0
         .extend_from_slice(&version(descriptor).to_le_bytes());
     if version(descriptor) == VERSION_WITH_SECTIONS {
-        writer.sections(&descriptor.sections());
+        writer.sections(descriptor);
     }
     match descriptor {
         Descriptor::Encoder(encoder) => {
@@ -207,7 +215,7 @@ pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
         return Err(DecodeError::Magic);
     }
     let sections = match u16::from_le_bytes(reader.array("version")?) {
-        VERSION => Sections::default(),
+        VERSION => DecodedSections::default(),
         VERSION_WITH_SECTIONS => reader.sections()?,
         other => return Err(DecodeError::Version(other)),
     };
@@ -246,9 +254,7 @@ pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
             )?)
         }
     };
-    descriptor
-        .set_sections(&sections)
-        .map_err(|_| DecodeError::Flag("kind", kind))?;
+    sections.apply(&mut descriptor, kind)?;
     if reader.0.is_empty() {
         Ok(descriptor)
     } else {

@@ -5,28 +5,44 @@
 //! A section changes what a proof means, so none may be skipped: a descriptor with an unknown tag
 //! is rejected.
 
-use super::DecodeError;
+use super::features::MAX_WORDS;
 use super::reader::Reader;
 use super::writer::Writer;
-use crate::circuit::descriptor::Sections;
+use super::{ACTIVATION_ROWS, DecodeError};
+use crate::circuit::descriptor::{Descriptor, LayerFeatures, Sections};
 
 /// Tag of the one-witness section, whose payload is empty.
 const ONE_WITNESS_TAG: u8 = 1;
+/// Tag of the section that lists the features of every layer.
+const LAYER_FEATURES_TAG: u8 = 2;
+/// The field that errors name for that section.
+pub(super) const FEATURES_FIELD: &str = "section.layer_features";
+const INVALID_FEATURES: DecodeError = DecodeError::Flag(FEATURES_FIELD, LAYER_FEATURES_TAG);
 /// The field that [`DecodeError::Flag`] names for an unknown tag.
 pub(super) const UNKNOWN_TAG_FIELD: &str = "section.tag";
 
 impl Writer {
-    pub(super) fn sections(&mut self, sections: &Sections) {
-        let entries: Vec<(u8, &[u8])> = sections
-            .one_witness()
-            .then_some((ONE_WITNESS_TAG, &[][..]))
-            .into_iter()
-            .collect();
+    pub(super) fn sections(&mut self, descriptor: &Descriptor) {
+        let mut entries: Vec<(u8, Vec<u8>)> = Vec::new();
+        if descriptor.sections().one_witness() {
+            entries.push((ONE_WITNESS_TAG, Vec::new()));
+        }
+        if let Some(model) = descriptor
+            .int16()
+            .filter(|model| model.has_layer_features())
+        {
+            let mut payload = Self(Vec::new());
+            payload.length(model.layers.len());
+            for layer in &model.layers {
+                payload.i32_vec(layer.feature_words());
+            }
+            entries.push((LAYER_FEATURES_TAG, payload.0));
+        }
         self.0.push(entries.len() as u8);
         for (tag, payload) in entries {
             self.0.push(tag);
             self.length(payload.len());
-            self.0.extend_from_slice(payload);
+            self.0.extend(payload);
         }
     }
 }
@@ -34,12 +50,12 @@ impl Writer {
 impl Reader<'_> {
     /// Reads one or more sections. A count of zero is rejected, because a descriptor without
     /// sections must use version 2 of the encoding.
-    pub(super) fn sections(&mut self) -> Result<Sections, DecodeError> {
+    pub(super) fn sections(&mut self) -> Result<DecodedSections, DecodeError> {
         let count = self.byte("section.count")?;
         if count == 0 {
             return Err(DecodeError::Flag("section.count", count));
         }
-        let mut sections = Sections::default();
+        let mut decoded = DecodedSections::default();
         let mut previous = None;
         for _ in 0..count {
             let tag = self.byte("section.tag")?;
@@ -49,13 +65,67 @@ impl Reader<'_> {
             {
                 return Err(DecodeError::Flag("section.order", tag));
             }
-            sections = match tag {
-                ONE_WITNESS_TAG => self
-                    .length("section.one_witness", 0)
-                    .map(|_| sections.with_one_witness())?,
+            match tag {
+                ONE_WITNESS_TAG => {
+                    self.length("section.one_witness", 0)?;
+                    decoded.sections = decoded.sections.with_one_witness();
+                }
+                LAYER_FEATURES_TAG => decoded.layer_features = Some(self.layer_features()?),
                 _ => return Err(DecodeError::Flag(UNKNOWN_TAG_FIELD, tag)),
-            };
+            }
         }
-        Ok(sections)
+        Ok(decoded)
+    }
+
+    fn layer_features(&mut self) -> Result<Vec<LayerFeatures>, DecodeError> {
+        let length = self.length(FEATURES_FIELD, usize::MAX)?;
+        let mut payload = Reader(self.take(FEATURES_FIELD, length)?);
+        let layers = payload.layers(|payload| {
+            let words = payload.bounded_i32_vec(FEATURES_FIELD, MAX_WORDS)?;
+            LayerFeatures::from_words(&words).ok_or(INVALID_FEATURES)
+        })?;
+        payload
+            .0
+            .is_empty()
+            .then_some(layers)
+            .ok_or(INVALID_FEATURES)
+    }
+}
+
+/// The sections of a descriptor whose other fields are still to be read.
+#[derive(Default)]
+pub(super) struct DecodedSections {
+    sections: Sections,
+    layer_features: Option<Vec<LayerFeatures>>,
+}
+
+impl DecodedSections {
+    /// Adds the sections to a descriptor with the kind byte `kind`.
+    pub(super) fn apply(self, descriptor: &mut Descriptor, kind: u8) -> Result<(), DecodeError> {
+        let wrong_kind = || DecodeError::Flag("kind", kind);
+        descriptor
+            .set_sections(&self.sections)
+            .map_err(|_| wrong_kind())?;
+        let Some(features) = self.layer_features else {
+            return Ok(());
+        };
+        let Descriptor::Language(model) = descriptor else {
+            return Err(wrong_kind());
+        };
+        let has_full_tables = model
+            .layers
+            .iter()
+            .all(|l| l.activation.len() == ACTIVATION_ROWS);
+        if features.len() != model.layers.len() || !has_full_tables {
+            return Err(INVALID_FEATURES);
+        }
+        for (layer, features) in model.layers.iter_mut().zip(&features) {
+            layer.set_features(features);
+        }
+        // A section without any feature would be a second encoding of a plain model.
+        model
+            .has_layer_features()
+            .then_some(())
+            .ok_or(INVALID_FEATURES)
     }
 }

@@ -286,11 +286,11 @@ fn sections_have_one_encoding_and_unknown_tags_are_rejected() {
         encode(&with_one_witness_section(without_sections.clone())),
         with_section_bytes(&one_witness, &without_sections)
     );
-    let unknown = DecodeError::Flag("section.tag", 2);
+    let unknown = DecodeError::Flag("section.tag", 200);
     assert!(
         unknown
             .to_string()
-            .contains("section 2, which this build does not know"),
+            .contains("section 200, which this build does not know"),
         "{unknown}"
     );
     let rejected: [(&[u8], DecodeError); 6] = [
@@ -303,7 +303,7 @@ fn sections_have_one_encoding_and_unknown_tags_are_rejected() {
             &[2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0],
             DecodeError::Flag("section.order", 0),
         ),
-        (&[2, 1, 0, 0, 0, 0, 2, 0, 0, 0, 0], unknown),
+        (&[2, 1, 0, 0, 0, 0, 200, 0, 0, 0, 0], unknown),
         (&[1, 0, 0, 0, 0, 0], DecodeError::Flag("section.tag", 0)),
         (
             &[1, 1, 1, 0, 0, 0, 9],

@@ -4,42 +4,24 @@
 //!
 //! Score rows are indexed by (query i, head, key j). There is one column of each kind for each pair
 //! of blocks, group member (one of the query heads that share a key head) and block of key heads.
-//! The scores themselves are uncommitted sums. For each (query, key) four values are committed: the
-//! index into the exponential table, a flag that the index is beyond the table, and the table's
-//! values `E(index)` and `E(index - 1)`.
-//!
-//! Softmax needs no division: each query has a *normaliser* Lambda, a key's index is Lambda minus
-//! its shifted score, and Lambda is the least integer for which the weights `E(index)` sum to at
-//! most 2^15.
+//! The scores themselves are uncommitted sums.
 //!
 //! A head's channels are split into power-of-two *parts*. `rho` is the random point at which rows
 //! are checked, and `kappa` the point at which the product sumcheck ends.
 
 use super::super::attention::ExpTables;
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, Int16Layer};
+use super::super::descriptor::{Bias, FeatureMatrix, Int16Layer};
 use super::super::expr::{Expr, Source};
-use super::super::segment::{Coord, Eval, Factor, PublicColumn, Relation, log2_ceil};
+use super::super::segment::{Coord, Eval, Factor, PublicColumn, log2_ceil};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
-use super::super::table::{Field, RowIndex, TableColumn};
+use super::features::DeclaredFeatures;
 use super::projection::{self, Projection};
 use super::residual::{BranchInput, byte_pair_table};
 use super::rope::apply_rope;
-use super::{Context, claim_input};
+use super::softmax::{MASS_LOG, Softmax};
+use super::{Context, claim_input, qk_norm, soft_cap};
 use std::sync::Arc;
-
-/// log2 of the total to which a row of attention weights is normalised.
-pub const MASS_LOG: usize = 15;
-/// log2 of the number of rows of the exponential table, `E(i) = round(2^15 e^(-i / 1024))`. E
-/// reaches zero well before the last row.
-pub const EXP_LOG: usize = 14;
-/// log2 of the number of rows of the overflow table, which holds a score's dropped low bits and the
-/// index's bits beyond the exponential table.
-pub const OVER_LOG: usize = 15;
-/// Tag that separates the exponential table's lookups from those of other tables.
-const TAG_EXP: u32 = 322;
-/// Base tag of the overflow tables; the score shift g is added to it.
-const TAG_OVERFLOW: u32 = 400;
 
 /// Returns the largest magnitude of a score, which registration proves for every head. The
 /// normaliser exceeds the largest shifted score by at most 2^14 units of `2^shift`; that excess
@@ -117,8 +99,6 @@ struct PairWeights {
     key_block: usize,
     /// Column of the weights `E(index)`.
     weight: u32,
-    /// Column of `E(index - 1)`: the weights that the normaliser Lambda - 1 would give.
-    previous_weight: u32,
 }
 
 /// Adds attention over the normalised stream `u`, and returns the output projection's inputs for
@@ -127,6 +107,7 @@ pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
     layer: &Int16Layer,
+    features: &DeclaredFeatures,
     u: &[Factor],
 ) -> Vec<BranchInput> {
     let model = context.model;
@@ -151,14 +132,25 @@ pub(super) fn build(
     let k = Projection::with_registered_bias(builder, model, width, Bias::K, &layer.k_bias)
         .project_all(builder, "k", u);
     let v = Projection::new(builder, width, values, &[]).project_all(builder, "v", u);
-    let (q, k) = if model.rotates() {
-        (
-            apply_rope(builder, context, "q", &q),
-            apply_rope(builder, context, "k", &k),
-        )
-    } else {
-        (q, k)
-    };
+    let [q, k] = [
+        ("q", q, FeatureMatrix::QGain),
+        ("k", k, FeatureMatrix::KGain),
+    ]
+    .map(|(name, mut columns, gains)| {
+        if let Some((norm, matrix)) = features.spec.qk_norm.zip(features.matrix(gains)) {
+            let eps = norm.eps[usize::from(gains == FeatureMatrix::KGain)];
+            columns = qk_norm::apply(builder, context, name, norm.per_head, eps, matrix, &columns);
+        }
+        if model.rotates() {
+            let frequencies = features
+                .spec
+                .frequencies
+                .as_ref()
+                .unwrap_or(&model.frequencies);
+            columns = apply_rope(builder, context, name, frequencies, &columns);
+        }
+        columns
+    });
     let visible = visible(context.input, layer.window);
     let mut masks = Vec::new();
     // Each claim takes the axes that its product sums over from kappa, and the others from rho.
@@ -302,122 +294,39 @@ fn add_softmax(
         })
         .collect();
     let vars = shape.heads_log + shape.qk_part_log + log2_ceil(shape.qk_parts);
-    let exp = exp_table(builder, tables);
-    let overflow = overflow_table(builder, shift);
+    let n = rows + shape.row_log;
+    let cap = layer.features().score_cap;
     (0..heads)
         .map(|i| {
-            let name = format!("lambda.{}", t * heads + i);
-            let low = builder.bound_column(&format!("{name}.0"), rows, (0, 65_535));
-            let limit = 1i64 << (13 - shift.min(13));
-            let high = builder.bound_column(&format!("{name}.1"), rows, (-limit, limit - 1));
-            let lambda = Expr::weighted([(low, 1), (high, 1 << 16)]);
-            let columns: Vec<PairWeights> = key_blocks
-                .iter()
-                .map(|&(s, mask)| {
-                    let name = format!("score.{t}.{s}.{i}");
-                    let n = rows + shape.row_log;
-                    let [index, beyond, p, before] = ["index", "beyond", "p", "before"]
-                        .map(|x| builder.column(&format!("{name}.{x}"), n));
-                    builder.lookup_where(
-                        exp,
-                        [index, beyond, p, before].map(Expr::col).into(),
-                        n,
-                        mask,
-                    );
+            let row = t * heads + i;
+            let name = format!("lambda.{row}");
+            let mut softmax = Softmax::new(builder, tables, &name, shift, rows, shape.row_log);
+            let add_pair = |&(s, mask): &(usize, Option<Source>)| {
+                let name = format!("score.{t}.{s}.{i}");
+                let weight = softmax.add_keys(builder, &name, mask, |builder| {
                     let head = Factor::Eq {
                         offset: 0,
                         coords: rho(shape.row_log, shape.heads_log),
                     };
                     let factors = vec![head, q[t][i].clone(), k[s][i % shape.head_blocks].clone()];
-                    let bound = score_bound(shift);
-                    let score = builder.sum(
-                        &format!("{name}.sum"),
-                        vec![(vars, factors)],
-                        n,
-                        (-bound, bound),
-                    );
-                    let remainder = (lambda.clone() - Expr::col(index)).scale(1 << shift) - score;
-                    builder.lookup_over_integers(
-                        &format!("{name}.rest"),
-                        overflow,
-                        vec![remainder, Expr::col(beyond)],
-                        n,
-                        mask,
-                        &[],
-                    );
-                    if let Some(mask) = mask {
-                        let is_masked = Expr::constant(1) - Expr::source(mask);
-                        builder.force_zero(
-                            &format!("{name}.masked"),
-                            is_masked.clone() * Expr::col(p),
-                            n,
-                        );
-                        builder.force_zero(
-                            &format!("{name}.masked_before"),
-                            is_masked * Expr::col(before),
-                            n,
-                        );
+                    let window = (-score_bound(shift), score_bound(shift));
+                    let score =
+                        builder.sum(&format!("{name}.sum"), vec![(vars, factors)], n, window);
+                    match cap {
+                        Some(cap) => soft_cap::apply(builder, &name, cap, score, n),
+                        None => score,
                     }
-                    PairWeights {
-                        key_block: s,
-                        weight: p,
-                        previous_weight: before,
-                    }
-                })
-                .collect();
-            constrain_normaliser(builder, shape, t * heads + i, &columns);
+                });
+                PairWeights {
+                    key_block: s,
+                    weight,
+                }
+            };
+            let columns = key_blocks.iter().map(add_pair).collect();
+            softmax.finish(builder, &format!("mass.{row}"));
             columns
         })
         .collect()
-}
-
-/// Proves that Lambda is the least integer for which the weights sum to at most 2^15: the sum at
-/// Lambda is at most 2^15 (the relation "below"), and the sum at Lambda - 1 is larger ("above").
-fn constrain_normaliser(
-    builder: &mut Builder,
-    shape: &AttentionShape,
-    row: usize,
-    columns: &[PairWeights],
-) {
-    let n = shape.row_log + shape.heads_log;
-    let mass = 1i64 << MASS_LOG;
-    // A column evaluated with its key variables at 1/2 gives its mean over the keys.
-    let sum = |column: u32| {
-        let lo = join(&[rho(0, n), vec![Coord::Half; shape.row_log]]);
-        (
-            1i64 << shape.row_log,
-            Eval {
-                blocks: vec![column],
-                lo,
-                hi: Vec::new(),
-            },
-        )
-    };
-    for (name, sign, constant, column_of) in [
-        ("below", 1, -mass, (|s| s.weight) as fn(&PairWeights) -> u32),
-        ("above", -1, -mass - 1, |s| s.previous_weight),
-    ] {
-        let name = format!("mass.{row}.{name}");
-        let slack = builder.bound_column(&name, n, (0, 65_535));
-        let mut terms: Vec<(i64, Eval)> = columns.iter().map(|s| sum(column_of(s))).collect();
-        terms.push((
-            sign,
-            Eval {
-                blocks: vec![slack],
-                lo: rho(0, n),
-                hi: Vec::new(),
-            },
-        ));
-        builder.relate(
-            Relation {
-                name,
-                terms,
-                constant: Some((constant, 1, Vec::new())),
-                values: Vec::new(),
-            },
-            0,
-        );
-    }
 }
 
 /// Adds the mix `m = floor((sum_j p v + 2^14) / 2^15)` of attention weights p and values v, for all
@@ -517,60 +426,5 @@ fn mix_values(
         };
         claim_input(builder, &format!("mix.{t}.{l}"), &all)
     });
-    BranchInput { limbs }
-}
-
-/// Returns the table of `E(i)` and `E(i - 1)` for i in `[0, 2^14)`. Both are zero in the rows whose
-/// "beyond" flag is set.
-fn exp_table(builder: &mut Builder, tables: &ExpTables) -> usize {
-    let [at, before] = tables.language.clone();
-    builder.table(
-        "language.exp",
-        TAG_EXP,
-        EXP_LOG + 1,
-        RowIndex::Split { low: EXP_LOG as u8 },
-        || {
-            vec![
-                TableColumn::LowBits,
-                TableColumn::TopBit,
-                TableColumn::HalfFunction(at),
-                TableColumn::HalfFunction(before),
-            ]
-        },
-    )
-}
-
-/// Returns the overflow table for the score shift g. Its rows are (w, z) with `w = 2^(14+g) hi - r`
-/// and `z = [hi != 0]`, where r in `[0, 2^g)` holds the score's dropped bits and `hi` the index's
-/// bits beyond the exponential table.
-fn overflow_table(builder: &mut Builder, shift: u8) -> usize {
-    let high = EXP_LOG as u8 + shift;
-    builder.table(
-        &format!("language.over.{shift}"),
-        TAG_OVERFLOW + u32::from(shift),
-        OVER_LOG,
-        RowIndex::Over { high, low: shift },
-        || {
-            let remainder = Field {
-                from: 0,
-                len: shift,
-                scale: -1,
-            };
-            let units = Field {
-                from: shift,
-                len: OVER_LOG as u8 - shift,
-                scale: 1 << high,
-            };
-            let beyond = (0..1 << OVER_LOG)
-                .map(|row| i32::from(row >> shift != 0))
-                .collect();
-            vec![
-                TableColumn::Fields {
-                    offset: 0,
-                    fields: vec![remainder, units],
-                },
-                TableColumn::Function(Arc::new(beyond)),
-            ]
-        },
-    )
+    BranchInput::dense(limbs)
 }

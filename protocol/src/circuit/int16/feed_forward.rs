@@ -8,7 +8,7 @@ use super::super::expr::Expr;
 use super::super::segment::Factor;
 use super::super::shape::{Blocks, Logical};
 use super::super::table::{RowIndex, TableColumn};
-use super::projection::Projection;
+use super::projection::{Projection, ProjectionInput};
 use super::residual::BranchInput;
 use super::{Context, claim_input};
 use std::sync::Arc;
@@ -41,6 +41,7 @@ pub(super) fn build(
     u.iter()
         .enumerate()
         .map(|(token_block, u)| {
+            let u = &ProjectionInput::Dense(u.clone());
             let first_index = token_block * blocks.count;
             let gate_output = gate.project(builder, "gate", u, first_index);
             let limbs = match &up {
@@ -67,10 +68,8 @@ pub(super) fn build(
                 };
                 claim_input(builder, &format!("inner.{token_block}.{k}"), &all)
             });
-            BranchInput {
-                // There are always two limbs, so the fallback is never used.
-                limbs: [0, 1].map(|_| limb.next().unwrap_or(Factor::RealTokens)),
-            }
+            // There are always two limbs, so the fallback is never used.
+            BranchInput::dense([0, 1].map(|_| limb.next().unwrap_or(Factor::RealTokens)))
         })
         .collect()
 }
@@ -95,7 +94,7 @@ fn activation_limbs(
             let limb_table = |limb: fn(i32, u8) -> i32| {
                 Arc::new(
                     layer
-                        .activation
+                        .activation_table()
                         .iter()
                         .map(|&v| limb(v, low_bits))
                         .collect::<Vec<i32>>(),
@@ -145,11 +144,10 @@ fn gated_limbs(
         || {
             vec![
                 TableColumn::Identity { offset: -(1 << 15) },
-                TableColumn::Function(Arc::new(layer.activation.clone())),
+                TableColumn::Function(Arc::new(layer.activation_table().to_vec())),
             ]
         },
     );
-    let high_bound = 1i64 << PRODUCT_LOG.saturating_sub(shift + low_bits);
     let mut out = [Vec::new(), Vec::new()];
     for (i, (&gate_output, &t)) in gate_output.iter().zip(up_output).enumerate() {
         let name = format!("inner.{}", first_index + i);
@@ -160,18 +158,28 @@ fn gated_limbs(
             log_size,
             false,
         );
-        let h0 = builder.bound_column(&format!("{name}.0"), log_size, (0, (1 << low_bits) - 1));
-        let h1 = builder.bound_column(
-            &format!("{name}.1"),
-            log_size,
-            (-high_bound, high_bound - 1),
-        );
-        let remainder = Expr::col(g) * Expr::col(t) + Expr::constant(1 << (shift - 1))
-            - Expr::weighted([(h0, 1 << shift), (h1, 1 << (shift + low_bits))]);
-        builder.virtual_range(&format!("{name}.rest"), remainder, shift, log_size, &[]);
-        out.iter_mut()
-            .zip([h0, h1])
-            .for_each(|(out, h)| out.push(h));
+        let product = Expr::col(g) * Expr::col(t);
+        let limbs = round_product(builder, &name, product, shift, low_bits, log_size);
+        out.iter_mut().zip(limbs).for_each(|(out, h)| out.push(h));
     }
     out
+}
+
+/// Rounds `shift` bits off a product, and returns the result's limbs. The low one has `low_bits`
+/// bits.
+pub(super) fn round_product(
+    builder: &mut Builder,
+    name: &str,
+    product: Expr,
+    shift: usize,
+    low_bits: usize,
+    log_size: usize,
+) -> [u32; 2] {
+    let bound = 1i64 << PRODUCT_LOG.saturating_sub(shift + low_bits);
+    let low = builder.bound_column(&format!("{name}.0"), log_size, (0, (1 << low_bits) - 1));
+    let high = builder.bound_column(&format!("{name}.1"), log_size, (-bound, bound - 1));
+    let remainder = product + Expr::constant(1 << (shift - 1))
+        - Expr::weighted([(low, 1 << shift), (high, 1 << (shift + low_bits))]);
+    builder.virtual_range(&format!("{name}.rest"), remainder, shift, log_size, &[]);
+    [low, high]
 }

@@ -18,7 +18,7 @@ use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::super::table::{RowIndex, TableColumn};
 use super::hidden_text::HiddenTokens;
 use super::listed::{self, ListOffsets, MassColumns};
-use super::projection::Projection;
+use super::projection::{Projection, ProjectionInput};
 use super::{Context, claim_input, norm, receive_stream};
 use std::sync::Arc;
 
@@ -282,7 +282,7 @@ fn constrain_argmax(
             builder,
             &format!("{name}.sum"),
             i,
-            u,
+            &ProjectionInput::Dense(u.clone()),
             LOGIT_TOP,
             block_rows.len(),
         ) + absent;

@@ -7,37 +7,51 @@
 //! so the segment that range-checks the stream's limbs also proves the norm that reads them.
 
 mod attention;
+mod branch;
 mod embed;
+mod experts;
+mod features;
 mod feed_forward;
 mod head;
 mod hidden_text;
 mod listed;
 mod norm;
 mod projection;
+mod qk_norm;
 mod residual;
 mod rope;
+mod router;
 mod scale;
+mod soft_cap;
+mod softmax;
 
 #[cfg(test)]
 mod tests;
 
-pub use attention::{EXP_LOG, MASS_LOG, OVER_LOG, score_bound, visible};
+pub use attention::{score_bound, visible};
+pub use experts::{WEIGHTED_FRACTION_LOG, coarse_activation};
 pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_offset, logit_bound, padding_token};
 pub use hidden_text::vocabulary_blocks;
 pub use projection::TOP as READER_TOP;
 pub use residual::{high_top, low_top};
 pub use rope::{RopeCache, rope_tables};
+pub use router::{EXCLUDED_OFFSET, LOGIT_LOW_LOG, expert_key};
 pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
+pub use soft_cap::{CappedScore, ScoreCapTable};
+pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
 
 use super::attention::ExpTables;
 use super::builder::{BuildError, Builder, Window};
-use super::descriptor::{Bias, Int16Layer, Int16Model, ResidualProjection};
+use super::descriptor::{Bias, FeatureMatrix, Int16Layer, Int16Model, ResidualProjection};
 use super::expr::Expr;
 use super::input::{PublicInput, TokenBlocks};
 use super::linear::boundary_eval;
 use super::sampling::Sampling;
 use super::segment::{Circuit, Coord, Factor, Relation, Value};
 use super::shape::{Blocks, Logical, kappa, rho, tiled};
+use branch::BranchOutput;
+use features::DeclaredFeatures;
+use projection::Projection;
 use residual::BranchInput;
 
 #[doc(hidden)]
@@ -85,7 +99,8 @@ impl StreamBits {
 
 /// The residual stream of one token block, split into limbs.
 pub(super) struct Limbs {
-    /// For each limb, low limb first, one column per block of channels.
+    /// For each limb, low limb first, one column per block of channels. A low limb that is always
+    /// zero has no columns.
     pub limbs: [Vec<u32>; 3],
     /// log2 of the number of rows of a column.
     pub log: usize,
@@ -102,8 +117,12 @@ impl Limbs {
         )
     }
 
+    fn block_count(&self) -> usize {
+        self.limbs[2].len()
+    }
+
     fn values(&self) -> Vec<Expr> {
-        (0..self.limbs[0].len())
+        (0..self.block_count())
             .map(|block| self.value(block))
             .collect()
     }
@@ -206,6 +225,8 @@ fn transformer_layer(
     layer: &Int16Layer,
     index: usize,
 ) {
+    let model = context.model;
+    let features = DeclaredFeatures::new(builder, model, layer);
     let received: Vec<(Vec<Expr>, Logical)> = (0..context.tokens.count)
         .map(|token_block| receive_stream(builder, context, token_block))
         .collect();
@@ -214,55 +235,37 @@ fn transformer_layer(
         .enumerate()
         .map(|(token_block, (_, u))| claim_input(builder, &format!("u.{token_block}"), u))
         .collect();
-    let mixed = attention::build(builder, context, layer, &normed);
-    let matrix = residual::declare_projection(
-        builder,
-        context,
-        (context.model.heads * context.model.head_dim) as usize,
-        Bias::O,
-        &layer.o,
-    );
+    let mixed = attention::build(builder, context, layer, &features, &normed);
+    let post_norm = |branch: usize| features.spec.post_norms.map(|norms| norms[branch]);
+    let inputs = (model.heads * model.head_dim) as usize;
+    let matrix = Projection::with_registered_bias(builder, model, inputs, Bias::O, &layer.o.bias);
+    let gains = features.matrix(FeatureMatrix::OGain);
+    let output = BranchOutput::new(builder, context, &layer.o, matrix, post_norm(0), gains);
     let add = |(token_block, ((x, _), v)): (usize, (&(Vec<Expr>, Logical), &BranchInput))| {
-        residual::add_branch(
-            builder,
-            context,
-            &format!("attn.{token_block}"),
-            x,
-            &layer.o,
-            &matrix,
-            v,
-        )
+        let x = residual::coarsen(builder, context, token_block, x, features.spec.stream_shift);
+        output.add(builder, context, "attn", token_block, &x, v)
     };
     let after_attention: Vec<Limbs> = received.iter().zip(&mixed).enumerate().map(add).collect();
     let norm = |(token_block, x): (usize, &Limbs)| {
-        let u = norm::norm(
-            builder,
-            context,
-            &format!("ffn_norm.{token_block}"),
-            x,
-            layer.ffn_norm.eps,
-        );
-        claim_input(builder, &format!("v.{token_block}"), &u)
+        let name = format!("ffn_norm.{token_block}");
+        let u = norm::norm(builder, context, &name, x, layer.ffn_norm.eps);
+        (claim_input(builder, &format!("v.{token_block}"), &u), u)
     };
-    let normed: Vec<Factor> = after_attention.iter().enumerate().map(norm).collect();
-    let down_inputs = feed_forward::build(builder, context, layer, &normed);
-    let matrix = residual::declare_projection(
-        builder,
-        context,
-        context.model.ffn as usize,
-        Bias::Down,
-        &layer.down,
-    );
+    let (claims, normed): (Vec<_>, Vec<_>) = after_attention.iter().enumerate().map(norm).unzip();
+    let router = features.matrix(FeatureMatrix::Router);
+    let down_inputs = match features.spec.experts.zip(router) {
+        Some((spec, router)) => {
+            experts::build(builder, context, layer, spec, router, &normed, &claims)
+        }
+        None => feed_forward::build(builder, context, layer, &claims),
+    };
+    let inputs = model.feed_forward_sides(layer)[1].inputs;
+    let matrix =
+        Projection::with_registered_bias(builder, model, inputs, Bias::Down, &layer.down.bias);
+    let gains = features.matrix(FeatureMatrix::DownGain);
+    let output = BranchOutput::new(builder, context, &layer.down, matrix, post_norm(1), gains);
     for (token_block, (x, v)) in after_attention.iter().zip(&down_inputs).enumerate() {
-        let out = residual::add_branch(
-            builder,
-            context,
-            &format!("ffn.{token_block}"),
-            &x.values(),
-            &layer.down,
-            &matrix,
-            v,
-        );
+        let out = output.add(builder, context, "ffn", token_block, &x.values(), v);
         send_stream(
             builder,
             context,
@@ -516,9 +519,10 @@ fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static st
     // The activation is encoded as differences of neighbouring entries, so each difference must fit
     // in an i8.
     let step_fits = |w: &[i32]| i8::try_from(i64::from(w[1]) - i64::from(w[0])).is_ok();
-    let activation_is_valid = layer.activation.len() == 1 << 16
-        && layer.activation.iter().all(|v| v.unsigned_abs() < 1 << 20)
-        && layer.activation.windows(2).all(step_fits);
+    let activation = layer.activation_table();
+    let activation_is_valid = activation.len() == 1 << 16
+        && activation.iter().all(|v| v.unsigned_abs() < 1 << 20)
+        && activation.windows(2).all(step_fits);
     let shifts_are_valid =
         layer.gated.is_none_or(|s| (1..=14).contains(&s)) && (1..=12).contains(&layer.score_shift);
     let is_valid = projection_is_valid(&layer.o)
@@ -528,7 +532,7 @@ fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static st
         && activation_is_valid
         && shifts_are_valid;
     if is_valid {
-        Ok(())
+        features::check(model, layer)
     } else {
         Err("a shift is outside its range, or a vector has the wrong length")
     }

@@ -6,9 +6,9 @@
 
 use super::super::builder::{Builder, Window};
 use super::super::expr::Expr;
-use super::super::shape::Logical;
-use super::scale::{Scale, add_scale_factor};
-use super::{Context, Limbs};
+use super::super::shape::{Blocks, Logical};
+use super::scale::{NormRows, Scale, add_scale_factor};
+use super::{Context, Limbs, StreamBits};
 
 /// Range of the output `u`: a signed 16-bit integer.
 pub const WINDOW: Window = (-(1 << 15), (1 << 15) - 1);
@@ -27,18 +27,30 @@ pub(super) fn norm(
     x: &Limbs,
     eps: u64,
 ) -> Logical {
-    let width = context.channel_blocks();
+    let rows = NormRows {
+        name,
+        log: builder.circuit().token_log,
+    };
+    norm_rows(builder, rows, x, context.stream_bits(), eps)
+}
+
+/// Like [`norm`], for any rows and for values of `bits` bits.
+pub(super) fn norm_rows(
+    builder: &mut Builder,
+    rows: NormRows<'_>,
+    x: &Limbs,
+    bits: StreamBits,
+    eps: u64,
+) -> Logical {
+    let name = rows.name;
+    let width = Blocks {
+        count: x.block_count(),
+        log: x.log - rows.log,
+    };
     let Scale {
         integer_part: whole,
         fraction,
-    } = add_scale_factor(
-        builder,
-        name,
-        x,
-        width.count << width.log,
-        context.stream_bits(),
-        eps,
-    );
+    } = add_scale_factor(builder, rows, x, width.count << width.log, bits, eps);
     let mut blocks = Vec::new();
     for i in 0..width.count {
         let u = builder.bound_column(&format!("{name}.{i}.u"), x.log, WINDOW);

@@ -22,6 +22,15 @@ pub const WINDOW: Window = (-(1 << 15), (1 << 15) - 1);
 /// Tag of the table of signed 16-bit values, which separates its lookups from other tables'.
 const TAG_SIGNED: u32 = 440;
 
+/// The factors that multiply a weight matrix.
+pub(super) enum ProjectionInput {
+    /// A claim at `(rho_t, kappa)`. `rho_t` is the token coordinates of LogUp's point, and kappa is
+    /// the point at which the product sumcheck ends.
+    Dense(Factor),
+    /// The factors of routed products (see the `experts` module), whose results add up.
+    Routed(Vec<[Factor; 3]>),
+}
+
 /// A registered weight matrix, split into blocks of output channels, with its biases.
 pub(super) struct Projection {
     blocks: Blocks,
@@ -83,6 +92,26 @@ impl Projection {
         )
     }
 
+    /// Like [`Self::product`], for any input. A routed product also sums over tokens.
+    fn products(
+        &self,
+        builder: &mut Builder,
+        i: usize,
+        input: &ProjectionInput,
+    ) -> Vec<(usize, Vec<Factor>)> {
+        match input {
+            ProjectionInput::Dense(input) => vec![self.product(i, input)],
+            ProjectionInput::Routed(slots) => {
+                let vars = self.input_vars + builder.circuit().token_log;
+                let weight = [Factor::Weight(self.matrices[i])];
+                slots
+                    .iter()
+                    .map(|factors| (vars, [&factors[..], &weight].concat()))
+                    .collect()
+            }
+        }
+    }
+
     /// Adds the accumulators of output block `i` for one input, as a sum with one row per (token,
     /// output). `bound` is their largest magnitude.
     pub(super) fn sum(
@@ -90,16 +119,12 @@ impl Projection {
         builder: &mut Builder,
         name: &str,
         i: usize,
-        input: &Factor,
+        input: &ProjectionInput,
         bound: i64,
     ) -> Expr {
         let log_size = builder.circuit().token_log + self.blocks.log;
-        builder.sum(
-            name,
-            vec![self.product(i, input)],
-            log_size,
-            (-bound, bound),
-        )
+        let products = self.products(builder, i, input);
+        builder.sum(name, products, log_size, (-bound, bound))
     }
 
     /// Like [`Self::sum`], but adds the biases. Hidden biases become a second product of the sum
@@ -109,7 +134,7 @@ impl Projection {
         builder: &mut Builder,
         name: &str,
         i: usize,
-        input: &Factor,
+        input: &ProjectionInput,
         bound: i64,
         rows: usize,
     ) -> Expr {
@@ -131,12 +156,9 @@ impl Projection {
             Factor::Weight(matrix),
         ];
         let log_size = builder.circuit().token_log + self.blocks.log;
-        builder.sum(
-            name,
-            vec![self.product(i, input), (vars, bias)],
-            log_size,
-            (-bound, bound),
-        )
+        let mut products = self.products(builder, i, input);
+        products.push((vars, bias));
+        builder.sum(name, products, log_size, (-bound, bound))
     }
 
     /// Adds the projection of every block of tokens and returns the output columns `y` of each.
@@ -148,8 +170,10 @@ impl Projection {
     ) -> Vec<Vec<u32>> {
         inputs
             .iter()
+            .cloned()
+            .map(ProjectionInput::Dense)
             .enumerate()
-            .map(|(t, u)| self.project(builder, name, u, t * self.blocks.count))
+            .map(|(t, u)| self.project(builder, name, &u, t * self.blocks.count))
             .collect()
     }
 
@@ -159,7 +183,7 @@ impl Projection {
         &self,
         builder: &mut Builder,
         name: &str,
-        input: &Factor,
+        input: &ProjectionInput,
         first: usize,
     ) -> Vec<u32> {
         let log_size = builder.circuit().token_log + self.blocks.log;

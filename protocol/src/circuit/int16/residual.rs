@@ -1,9 +1,10 @@
 //! Constrains the int16 decoder's residual connections: the output of a branch (attention or
 //! feed-forward) is projected and added to the residual stream `x`.
 //!
-//! The result is `x' = x + floor((A_1 + floor((A_0 + 2^(a-1)) / 2^a) + bias + half) /
-//! 2^t)` mod `N`. `A_0` and `A_1` are the accumulators of the input's low limb (`a` bits) and high limb, and `N` is the stream's modulus. `t` is the projection's shift, `half` is the rounding constant `2^(t-1)` (0 if `t` is 0), and `r` below is a remainder in `[0,
-//! 2^a)`.
+//! The result is `x' = x + floor((A_1 + floor((A_0 + 2^(a-1)) / 2^a) + bias + half) / 2^t)` mod N.
+//! `A_0` and `A_1` are the accumulators of the input's low limb (`a` bits) and high limb, and N is
+//! the stream's modulus. `t` is the projection's shift, `half` is the rounding constant `2^(t-1)`
+//! (0 if `t` is 0), and `r` below is a remainder in `[0, 2^a)`.
 //!
 //! With the carry `c = floor((A_0 + 2^(a-1)) / 2^a)`, two equations express this:
 //!
@@ -15,11 +16,11 @@
 //! limbs of `x'`, `T` and the bits of `c` above the low 16 are committed.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, ResidualProjection};
+use super::super::descriptor::ResidualProjection;
 use super::super::expr::Expr;
 use super::super::segment::Factor;
 use super::super::table::{Field, Table};
-use super::projection::Projection;
+use super::projection::{Projection, ProjectionInput};
 use super::{Context, Limbs, StreamBits};
 
 /// Upper bound on `|A_0|`. Registration checks it for every row of weights, against input limbs in
@@ -69,20 +70,44 @@ pub(super) const fn is_supported(bits: StreamBits, spec: &ResidualProjection) ->
 
 /// The input of a branch's output projection, as claims on its two limbs.
 pub(super) struct BranchInput {
-    /// Claims at `(rho_t, kappa)`, low limb first. `rho_t` is the token coordinates of LogUp's
-    /// point, and kappa is the point at which the product sumcheck ends.
-    pub limbs: [Factor; 2],
+    /// The low limb, then the high limb.
+    pub limbs: [ProjectionInput; 2],
 }
 
-/// Declares the output projection of a branch, which all blocks of tokens share.
-pub(super) fn declare_projection(
+impl BranchInput {
+    /// Wraps the claims on the limbs of a dense projection's input.
+    pub fn dense(limbs: [Factor; 2]) -> Self {
+        Self {
+            limbs: limbs.map(ProjectionInput::Dense),
+        }
+    }
+}
+
+/// Rounds `shift` bits off one token block of the stream `x`, and returns the coarser stream.
+pub(super) fn coarsen(
     builder: &mut Builder,
     context: &Context<'_>,
-    inputs: usize,
-    bias: Bias,
-    spec: &ResidualProjection,
-) -> Projection {
-    Projection::with_registered_bias(builder, context.model, inputs, bias, &spec.bias)
+    token_block: usize,
+    x: &[Expr],
+    shift: u8,
+) -> Vec<Expr> {
+    if shift == 0 {
+        return x.to_vec();
+    }
+    let log_size = context.tokens.log + context.channel_blocks().log;
+    // The high limb has a spare bit, because the largest values round up to a power of two.
+    let bound = 1i64 << (context.stream_bits().0 - 16 - shift);
+    let round = |(i, value): (usize, &Expr)| {
+        let name = format!("shifted.{}", token_block * x.len() + i);
+        let low = builder.bound_column(&format!("{name}.0"), log_size, (0, 65_535));
+        let high = builder.bound_column(&format!("{name}.1"), log_size, (-bound, bound - 1));
+        let out = Expr::weighted([(low, 1), (high, 1 << 16)]);
+        let remainder =
+            value.clone() + Expr::constant(1 << (shift - 1)) - out.clone().scale(1 << shift);
+        builder.virtual_range(&name, remainder, shift.into(), log_size, &[]);
+        out
+    };
+    x.iter().enumerate().map(round).collect()
 }
 
 /// Adds a branch's projected output to one block of tokens of the residual stream `x`, and returns
@@ -95,6 +120,27 @@ pub(super) fn add_branch(
     spec: &ResidualProjection,
     matrix: &Projection,
     branch_input: &BranchInput,
+) -> Limbs {
+    let accumulator = |builder: &mut Builder, name: &str, block: usize, limb: usize| {
+        let input = &branch_input.limbs[limb];
+        if limb == 0 {
+            return matrix.sum(builder, name, block, input, MAX_LOW_ACCUMULATOR);
+        }
+        let bound = high_top(context.stream_bits(), spec);
+        matrix.sum_with_bias(builder, name, block, input, bound, 1 << context.tokens.log)
+    };
+    add_accumulators(builder, context, name, x, spec, &accumulator)
+}
+
+/// Like [`add_branch`], for any accumulators. `accumulator` builds one from its name, block of
+/// channels and limb. That of limb 0 must not exceed [`MAX_LOW_ACCUMULATOR`].
+pub(super) fn add_accumulators(
+    builder: &mut Builder,
+    context: &Context<'_>,
+    name: &str,
+    x: &[Expr],
+    spec: &ResidualProjection,
+    accumulator: &dyn Fn(&mut Builder, &str, usize, usize) -> Expr,
 ) -> Limbs {
     let bits = context.stream_bits();
     let blocks = context.channel_blocks();
@@ -130,14 +176,7 @@ pub(super) fn add_branch(
         builder.assume_window(top, (-limit, limit - 1));
         let out = Expr::weighted([(x0, 1), (x1, 1 << 8), (x2, 1 << 16)]);
         let half = Expr::constant((1 << shift) >> 1);
-        let high = matrix.sum_with_bias(
-            builder,
-            &format!("{name}.high"),
-            i,
-            &branch_input.limbs[1],
-            high_top(bits, spec),
-            1 << context.tokens.log,
-        ) + half;
+        let high = accumulator(builder, &format!("{name}.high"), i, 1) + half;
         let carry = (out - x.clone()).scale(1 << shift) + Expr::col(wrap) - high;
         let range = builder.range_table(16);
         builder.lookup_over_integers(
@@ -148,13 +187,7 @@ pub(super) fn add_branch(
             None,
             &[],
         );
-        let sum = matrix.sum(
-            builder,
-            &format!("{name}.low"),
-            i,
-            &branch_input.limbs[0],
-            MAX_LOW_ACCUMULATOR,
-        );
+        let sum = accumulator(builder, &format!("{name}.low"), i, 0);
         let remainder = sum + Expr::constant(1 << (low - 1)) - carry.scale(1 << low);
         // By the previous lookup, the carry is an integer in [-2^(30-a), 2^(30-a)).
         let window = (

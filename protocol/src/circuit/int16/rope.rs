@@ -20,7 +20,10 @@ pub const UNIT_LOG: usize = 14;
 /// part is at `t + (j << rows)`.
 pub type RopeTable = [Arc<Vec<i32>>; 2];
 
-/// The most recent result of [`rope_tables`], with the arguments that produced it.
+/// Number of cached results. The layers of a published model have at most two sets of frequencies.
+const MAX_CACHED: usize = 2;
+
+/// A recent result of [`rope_tables`], with the arguments that produced it.
 #[derive(Debug)]
 struct CacheEntry {
     frequencies: Vec<u64>,
@@ -32,7 +35,7 @@ struct CacheEntry {
 
 /// A cache of the result of [`rope_tables`], shared by all circuits of a statement.
 #[derive(Clone, Debug, Default)]
-pub struct RopeCache(Arc<Mutex<Option<CacheEntry>>>);
+pub struct RopeCache(Arc<Mutex<Vec<CacheEntry>>>);
 
 impl RopeCache {
     /// Returns [`rope_tables`] for these arguments; `rows` and `part` are base-2 logarithms.
@@ -45,22 +48,26 @@ impl RopeCache {
         part: usize,
     ) -> Arc<Vec<Vec<RopeTable>>> {
         let logs = (rows, part);
-        let mut entry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let matches = |cached: &&CacheEntry| {
             cached.frequencies == frequencies
                 && cached.positions == positions
                 && cached.logs == logs
         };
-        if let Some(entry) = entry.as_ref().filter(matches) {
+        if let Some(entry) = entries.iter().find(matches) {
             return entry.tables.clone();
         }
         let tables = Arc::new(rope_tables(frequencies, positions, rows, part));
-        *entry = Some(CacheEntry {
-            frequencies: frequencies.to_vec(),
-            positions: positions.to_vec(),
-            logs,
-            tables: tables.clone(),
-        });
+        entries.truncate(MAX_CACHED - 1);
+        entries.insert(
+            0,
+            CacheEntry {
+                frequencies: frequencies.to_vec(),
+                positions: positions.to_vec(),
+                logs,
+                tables: tables.clone(),
+            },
+        );
         tables
     }
 }
@@ -106,6 +113,7 @@ pub(super) fn apply_rope(
     builder: &mut Builder,
     context: &Context<'_>,
     name: &str,
+    frequencies: &[u64],
     columns: &[Vec<u32>],
 ) -> Vec<Vec<u32>> {
     let order = context.model.order();
@@ -114,7 +122,7 @@ pub(super) fn apply_rope(
     let log_size = context.tokens.log + heads_log + pairs_log;
     let positions = row_positions(context);
     let block_tables = context.tables.rope_cache.get_or_compute(
-        &context.model.frequencies,
+        frequencies,
         &positions,
         context.tokens.log,
         pairs_log,

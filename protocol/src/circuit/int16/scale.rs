@@ -1,4 +1,4 @@
-//! Constrains the scale factor of the int16 decoder's RMSNorm, one per token row.
+//! Constrains the scale factor of the int16 decoder's RMSNorm, one per row.
 //!
 //! The factor `R = R_1 + 2^-8 R_0` approximates `32000 2^14 / sqrt(S)`, where `S = sum x^2 + eps`
 //! sums over the row's channels of the residual stream `x`. It scales the row to an L2 length of
@@ -40,6 +40,15 @@ const CARRY_LOG: usize = 10;
 /// Tag that separates the reciprocal table's lookups from those of other tables.
 const TAG_RECIPROCAL: u32 = 320;
 
+/// The rows of one norm: tokens, or pairs of a token and a head.
+#[derive(Clone, Copy)]
+pub(super) struct NormRows<'a> {
+    /// The prefix of the norm's column names.
+    pub name: &'a str,
+    /// log2 of the number of rows. They are the low variables of the input.
+    pub log: usize,
+}
+
 /// The scale factor of each row, in the two parts that multiply the row's elements.
 pub(super) struct Scale {
     /// Integer part `R_1`, below 2^22.
@@ -69,28 +78,28 @@ pub fn reciprocals() -> Reciprocals {
     TABLE.get_or_init(make).clone()
 }
 
-/// Adds the scale factor of every token row of `x`, which has `width` channels.
+/// Adds the scale factor of every row of `x`, which has `width` channels.
 pub(super) fn add_scale_factor(
     builder: &mut Builder,
-    name: &str,
+    rows: NormRows<'_>,
     x: &Limbs,
     width: usize,
     bits: StreamBits,
     eps: u64,
 ) -> Scale {
     let digits: Vec<u32> = (0..DIGITS)
-        .map(|k| token_column(builder, name, &format!("g{k}"), (0, 3)))
+        .map(|k| row_column(builder, rows, &format!("g{k}"), (0, 3)))
         .collect();
-    constrain_sum_of_squares(builder, name, x, width, bits, &digits, eps);
-    let onehot = sigma_one_hot(builder, name);
-    let recip = look_up_reciprocal(builder, name, &digits, &onehot);
-    constrain_mantissa(builder, name, recip, &onehot)
+    constrain_sum_of_squares(builder, rows, x, width, bits, &digits, eps);
+    let onehot = sigma_one_hot(builder, rows);
+    let recip = look_up_reciprocal(builder, rows, &digits, &onehot);
+    constrain_mantissa(builder, rows, recip, &onehot)
 }
 
-/// Adds a column with one value per token, range-checked to `window`.
-fn token_column(builder: &mut Builder, name: &str, column: &str, window: (i64, i64)) -> u32 {
-    let token_log = builder.circuit().token_log;
-    builder.bound_column(&format!("{name}.row.{column}"), token_log, window)
+/// Adds a column with one value per row, range-checked to `window`.
+fn row_column(builder: &mut Builder, rows: NormRows<'_>, column: &str, window: (i64, i64)) -> u32 {
+    let NormRows { name, log: row_log } = rows;
+    builder.bound_column(&format!("{name}.row.{column}"), row_log, window)
 }
 
 /// Constrains the digits of `S` to be the sum of squares of the limbs of `x`, plus `eps`.
@@ -100,19 +109,21 @@ fn token_column(builder: &mut Builder, name: &str, column: &str, window: (i64, i
 /// 8)) + previous carry + eps`.
 fn constrain_sum_of_squares(
     builder: &mut Builder,
-    name: &str,
+    rows: NormRows<'_>,
     x: &Limbs,
     width: usize,
     bits: StreamBits,
     digits: &[u32],
     eps: u64,
 ) {
-    let token_log = builder.circuit().token_log;
-    let vars = x.log + log2_ceil(x.limbs[0].len());
+    let NormRows { name, log: row_log } = rows;
+    let vars = x.log + log2_ceil(x.block_count());
+    let first_limb = usize::from(x.limbs[0].is_empty());
     let claims: Vec<Factor> = x
         .limbs
         .iter()
         .enumerate()
+        .skip(first_limb)
         .map(|(l, columns)| {
             let limb = Logical {
                 blocks: columns.clone(),
@@ -123,35 +134,30 @@ fn constrain_sum_of_squares(
         })
         .collect();
     let mut words = vec![Expr::default(); WORDS];
-    for i in 0..x.limbs.len() {
+    for i in first_limb..x.limbs.len() {
         for j in i..x.limbs.len() {
             let max = width as i64 * bits.limb_bound(i) * bits.limb_bound(j);
             let min = if i == j { 0 } else { -max };
             let factors = vec![
                 Factor::Eq {
                     offset: 0,
-                    coords: rho(0, token_log),
+                    coords: rho(0, row_log),
                 },
-                claims[i].clone(),
-                claims[j].clone(),
+                claims[i - first_limb].clone(),
+                claims[j - first_limb].clone(),
             ];
             let sum = builder.sum(
                 &format!("{name}.s{i}{j}"),
                 vec![(vars, factors)],
-                token_log,
+                row_log,
                 (min, max),
             );
-            let low = token_column(builder, name, &format!("s{i}{j}l"), (0, (1 << 16) - 1));
+            let low = row_column(builder, rows, &format!("s{i}{j}l"), (0, (1 << 16) - 1));
             // The range of `high` must not be wider: parts that add up to p would be a second
             // witness for 0.
-            let high = token_column(builder, name, &format!("s{i}{j}h"), (min >> 16, max >> 16));
+            let high = row_column(builder, rows, &format!("s{i}{j}h"), (min >> 16, max >> 16));
             let parts = Expr::col(low) + Expr::col(high).scale(1 << 16);
-            builder.constrain(
-                &format!("{name}.s{i}{j}.parts"),
-                parts - sum,
-                token_log,
-                &[],
-            );
+            builder.constrain(&format!("{name}.s{i}{j}.parts"), parts - sum, row_log, &[]);
             let weight = if i == j { 1 } else { 2 };
             for (column, shift) in [(low, 8 * (i + j)), (high, 8 * (i + j) + 16)] {
                 let word = &mut words[shift / 16];
@@ -166,15 +172,15 @@ fn constrain_sum_of_squares(
         let right = word + std::mem::take(&mut carry) + Expr::constant(eps);
         let mut left = base4(word_digits);
         if k + 1 < WORDS {
-            carry = Expr::col(token_column(
+            carry = Expr::col(row_column(
                 builder,
-                name,
+                rows,
                 &format!("c{k}"),
                 (-(1 << CARRY_LOG), (1 << CARRY_LOG) - 1),
             ));
             left = left + carry.clone().scale(1 << 16);
         }
-        builder.constrain(&format!("{name}.word{k}"), left - right, token_log, &[]);
+        builder.constrain(&format!("{name}.word{k}"), left - right, row_log, &[]);
     }
 }
 
@@ -184,17 +190,17 @@ fn base4(digits: &[u32]) -> Expr {
 }
 
 /// Adds a one-hot encoding of `sigma`: one bit column per possible value, exactly one of them set.
-fn sigma_one_hot(builder: &mut Builder, name: &str) -> Vec<(usize, u32)> {
-    let token_log = builder.circuit().token_log;
+fn sigma_one_hot(builder: &mut Builder, rows: NormRows<'_>) -> Vec<(usize, u32)> {
+    let NormRows { name, log: row_log } = rows;
     let bits: Vec<(usize, u32)> = SIGMA
-        .map(|s| (s, builder.column(&format!("{name}.row.o{s}"), token_log)))
+        .map(|s| (s, builder.column(&format!("{name}.row.o{s}"), row_log)))
         .collect();
     for &(s, o) in &bits {
         // The only roots of o^2 = o mod p are 0 and 1, so `o` needs no prior range check.
         builder.force_zero(
             &format!("{name}.o{s}"),
             Expr::col(o) * Expr::col(o) - Expr::col(o),
-            token_log,
+            row_log,
         );
         builder.assume_window(o, (0, 1));
     }
@@ -202,7 +208,7 @@ fn sigma_one_hot(builder: &mut Builder, name: &str) -> Vec<(usize, u32)> {
     builder.constrain(
         &format!("{name}.one_sigma"),
         sum - Expr::constant(1),
-        token_log,
+        row_log,
         &[],
     );
     bits
@@ -212,11 +218,11 @@ fn sigma_one_hot(builder: &mut Builder, name: &str) -> Vec<(usize, u32)> {
 /// be zero, and `sigma` to be minimal.
 fn look_up_reciprocal(
     builder: &mut Builder,
-    name: &str,
+    rows: NormRows<'_>,
     digits: &[u32],
     onehot: &[(usize, u32)],
 ) -> u32 {
-    let token_log = builder.circuit().token_log;
+    let NormRows { name, log: row_log } = rows;
     let digit_slice = |from: usize, count: usize| {
         base4(
             digits
@@ -235,7 +241,7 @@ fn look_up_reciprocal(
     builder.constrain(
         &format!("{name}.above"),
         select(&digits_above_index),
-        token_log,
+        row_log,
         &[],
     );
     // `sigma` is minimal if the index that `sigma - 1` would give lies beyond the table.
@@ -245,7 +251,7 @@ fn look_up_reciprocal(
         &format!("{name}.least_sigma"),
         previous_excess,
         16,
-        token_log,
+        row_log,
         &[],
     );
     let table = builder.table(
@@ -258,13 +264,13 @@ fn look_up_reciprocal(
             vec![TableColumn::Function(index), TableColumn::Function(value)]
         },
     );
-    let recip = builder.column(&format!("{name}.row.recip"), token_log);
+    let recip = builder.column(&format!("{name}.row.recip"), row_log);
     let index = select(&|s| digit_slice(s, INDEX_DIGITS));
     builder.lookup_over_integers(
         &format!("{name}.index"),
         table,
         vec![index, Expr::col(recip)],
-        token_log,
+        row_log,
         None,
         &[],
     );
@@ -275,22 +281,22 @@ fn look_up_reciprocal(
 /// the quotient `floor(recip / 2^(sigma - 15))`, and its remainder is committed as well.
 fn constrain_mantissa(
     builder: &mut Builder,
-    name: &str,
+    rows: NormRows<'_>,
     recip: u32,
     onehot: &[(usize, u32)],
 ) -> Scale {
-    let token_log = builder.circuit().token_log;
+    let NormRows { name, log: row_log } = rows;
     let [whole, fraction] =
-        ["r1", "r0"].map(|c| builder.column(&format!("{name}.row.{c}"), token_log));
-    let high = token_column(builder, name, "r1.top", (0, 63));
+        ["r1", "r0"].map(|c| builder.column(&format!("{name}.row.{c}"), row_log));
+    let high = row_column(builder, rows, "r1.top", (0, 63));
     let low = Expr::col(whole) - Expr::col(high).scale(1 << 16);
     // `high` has 6 bits and the lookup below limits the rest to 16, so `R_1` has 22 bits.
     builder.assume_window(whole, (0, (1 << 22) - 1));
-    builder.virtual_range(&format!("{name}.row.r1.low"), low, 16, token_log, &[]);
+    builder.virtual_range(&format!("{name}.row.r1.low"), low, 16, row_log, &[]);
     builder.bind(fraction, (0, 255));
     let m = Expr::col(whole).scale(1 << 8) + Expr::col(fraction);
-    let quotient = token_column(builder, name, "quotient", (0, (1 << 15) - 1));
-    let remainder = token_column(builder, name, "rest", (0, 1023));
+    let quotient = row_column(builder, rows, "quotient", (0, (1 << 15) - 1));
+    let remainder = row_column(builder, rows, "rest", (0, 1023));
     let cases: Vec<Case> = onehot
         .iter()
         .map(|&(s, _)| {
@@ -311,7 +317,7 @@ fn constrain_mantissa(
     builder.constrain(
         &format!("{name}.multiple"),
         multiple_equation,
-        token_log,
+        row_log,
         &cases,
     );
     let division_equation = |s: usize| {
@@ -320,13 +326,13 @@ fn constrain_mantissa(
     builder.constrain(
         &format!("{name}.quotient"),
         select(EXACT + 1, &division_equation),
-        token_log,
+        row_log,
         &cases,
     );
     builder.constrain(
         &format!("{name}.same"),
         select(EXACT + 1, &|_| m.clone() - Expr::col(quotient)),
-        token_log,
+        row_log,
         &cases,
     );
     // Enforces remainder < 2^(sigma - 15).
@@ -337,7 +343,7 @@ fn constrain_mantissa(
             Expr::col(remainder).scale(1 << (max_sigma - s))
         }),
         10,
-        token_log,
+        row_log,
         &cases,
     );
     Scale {

@@ -1,0 +1,281 @@
+//! Describes the optional *features* of an int16 decoder's layer: the steps that newer model
+//! families add to a Llama layer. `docs/layer-features.md` defines their integer semantics.
+//!
+//! [`Int16Layer`] is a released type and cannot gain fields, so the features are stored as words
+//! after the 65,536 entries of its activation table. Earlier releases reject a longer table, so no
+//! valid layer changes its meaning. No other file depends on where the words are.
+
+use super::{Bias, Int16Layer, Int16Model};
+use crate::circuit::encode::ACTIVATION_ROWS;
+use crate::circuit::segment::MatrixShape;
+
+/// The optional steps of a layer. The default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LayerFeatures {
+    /// Number of bits that are rounded off the incoming residual stream, after its norm is taken.
+    pub stream_shift: u8,
+    /// Rotary frequencies that replace [`Int16Model::frequencies`] in this layer.
+    pub frequencies: Option<Vec<u64>>,
+    /// Norms of the queries and keys, before their rotation.
+    pub qk_norm: Option<QkNorm>,
+    /// A soft cap on attention scores.
+    pub score_cap: Option<SoftCap>,
+    /// Norms of the outputs of attention and of the feed-forward block.
+    pub post_norms: Option<[PostNorm; 2]>,
+    /// Routed experts in place of the dense feed-forward block.
+    pub experts: Option<Experts>,
+}
+
+/// RMSNorms of the queries and keys. Their gains are weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QkNorm {
+    /// Whether each head has its own norm. Otherwise one norm covers all heads.
+    pub per_head: bool,
+    /// The epsilon for queries and for keys. The norms read 256 times the projection's output.
+    pub eps: [u64; 2],
+}
+
+impl QkNorm {
+    /// Number of fractional bits of a gain, which lies in `[-1, 1)`.
+    pub const GAIN_LOG: usize = 14;
+
+    /// Creates the norms.
+    #[must_use]
+    pub const fn new(per_head: bool, eps: [u64; 2]) -> Self {
+        Self { per_head, eps }
+    }
+}
+
+/// The function `c tanh(s / c)` of an attention score s.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SoftCap {
+    /// The cap c, with `10 + score_shift` fractional bits.
+    pub cap: u32,
+    /// `2^64 exp(-2 s / c)` for the real value s of the integer score `2^STEP_LOG`.
+    pub decay: u64,
+}
+
+impl SoftCap {
+    /// log2 of the distance between the scores at which the function is tabulated.
+    pub const STEP_LOG: usize = 13;
+    /// Largest `cap`, with which capped scores stay within the bound on scores.
+    pub const MAX_CAP: u32 = 1 << 27;
+
+    /// Creates the cap.
+    #[must_use]
+    pub const fn new(cap: u32, decay: u64) -> Self {
+        Self { cap, decay }
+    }
+}
+
+/// An RMSNorm of a branch's output, before it is added to the residual stream. Its gains are
+/// weights, in two limbs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PostNorm {
+    /// The epsilon, in the squared unit of the branch's output.
+    pub eps: u64,
+    /// Bits dropped from the product with the gain's high limb to reach the stream's unit.
+    pub shift: u8,
+}
+
+impl PostNorm {
+    /// Number of bits of a gain's unsigned low limb.
+    pub const LOW_LOG: u8 = 12;
+    /// log2 of the bound on a gain's signed high limb.
+    pub const HIGH_LOG: u8 = 13;
+
+    /// Creates the norm.
+    #[must_use]
+    pub const fn new(eps: u64, shift: u8) -> Self {
+        Self { eps, shift }
+    }
+
+    /// Returns the parameters with which the products of gain and norm are added to the stream.
+    #[must_use]
+    pub const fn addition(&self) -> super::ResidualProjection {
+        super::ResidualProjection {
+            low: Self::LOW_LOG,
+            shift: self.shift,
+            bias: Vec::new(),
+        }
+    }
+}
+
+/// A mixture of experts, each a gated feed-forward block of [`Int16Model::ffn`] inner channels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Experts {
+    /// Number of experts.
+    pub count: u32,
+    /// Number of experts that each token uses. The token has one *slot* for each.
+    pub active: u32,
+    /// Whether the router's softmax covers only the chosen experts, rather than all.
+    pub renormalise: bool,
+    /// The router's accumulators have `16 + logit_shift` fractional bits.
+    pub logit_shift: u8,
+}
+
+impl Experts {
+    /// Largest `count`. An expert's index takes 8 bits of the key by which experts are ranked.
+    pub const MAX_COUNT: u32 = 256;
+    /// Largest `active`. Each slot has its own columns, so this bounds a circuit's size.
+    pub const MAX_ACTIVE: u32 = 16;
+    /// Number of bits that are dropped from the router's accumulator to get a logit.
+    pub const LOGIT_DROP_LOG: usize = 10;
+    /// log2 of the factor on a logit before `logit_shift` bits are dropped for the softmax.
+    pub const LOGIT_SCALE_LOG: usize = 4;
+
+    /// Creates the mixture.
+    #[must_use]
+    pub const fn new(count: u32, active: u32, renormalise: bool, logit_shift: u8) -> Self {
+        Self {
+            count,
+            active,
+            renormalise,
+            logit_shift,
+        }
+    }
+
+    /// Returns `count`, padded to a power of two of at least 2.
+    #[must_use]
+    pub fn padded_count(&self) -> usize {
+        self.count.clamp(2, Self::MAX_COUNT).next_power_of_two() as usize
+    }
+
+    /// Returns the distance between two experts on the input axis of a matrix that stacks them,
+    /// if each has `inputs` inputs.
+    #[must_use]
+    pub const fn stride(inputs: usize) -> usize {
+        inputs.next_power_of_two()
+    }
+}
+
+/// A weight matrix that a feature adds to a layer. The variants are in the order of the matrices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FeatureMatrix {
+    /// Gains of the queries' norm.
+    QGain,
+    /// Gains of the keys' norm.
+    KGain,
+    /// Gains of the norm after attention.
+    OGain,
+    /// Gains of the norm after the feed-forward block.
+    DownGain,
+    /// The router of a mixture of experts.
+    Router,
+}
+
+impl FeatureMatrix {
+    /// Returns the matrix's name within its segment.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        ["q.gain", "k.gain", "o.gain", "down.gain", "router"][self as usize]
+    }
+
+    /// Returns the projection whose outputs these gains apply to, or `None` for the router. The
+    /// gains are laid out like that projection's hidden biases.
+    #[must_use]
+    pub const fn projection(self) -> Option<Bias> {
+        match self {
+            Self::QGain => Some(Bias::Q),
+            Self::KGain => Some(Bias::K),
+            Self::OGain => Some(Bias::O),
+            Self::DownGain => Some(Bias::Down),
+            Self::Router => None,
+        }
+    }
+}
+
+impl LayerFeatures {
+    /// Largest `stream_shift`.
+    pub const MAX_STREAM_SHIFT: u8 = 8;
+}
+
+impl Int16Layer {
+    /// Returns the activation table, without the features that are stored after it.
+    #[must_use]
+    pub fn activation_table(&self) -> &[i32] {
+        &self.activation[..self.activation.len().min(ACTIVATION_ROWS)]
+    }
+
+    /// Returns the encoded features.
+    pub(crate) fn feature_words(&self) -> &[i32] {
+        self.activation.get(ACTIVATION_ROWS..).unwrap_or_default()
+    }
+
+    /// Returns whether the layer has any feature.
+    #[must_use]
+    pub fn has_features(&self) -> bool {
+        !self.feature_words().is_empty()
+    }
+
+    /// Returns the layer's features. Malformed ones read as none, and
+    /// [`dimensions`](crate::circuit::int16::dimensions) rejects them.
+    #[must_use]
+    pub fn features(&self) -> LayerFeatures {
+        LayerFeatures::from_words(self.feature_words()).unwrap_or_default()
+    }
+
+    /// Replaces the layer's features. Set the activation table first.
+    pub fn set_features(&mut self, features: &LayerFeatures) {
+        self.activation.resize(ACTIVATION_ROWS, 0);
+        let words = features.to_words();
+        self.activation.reserve_exact(words.len());
+        self.activation.extend(words);
+    }
+}
+
+impl Int16Model {
+    /// Returns whether any layer has a feature.
+    #[must_use]
+    pub fn has_layer_features(&self) -> bool {
+        self.layers.iter().any(Int16Layer::has_features)
+    }
+
+    /// Returns the matrices that a layer's features add, in order. They follow the down projection
+    /// and precede any hidden biases.
+    #[must_use]
+    pub fn feature_matrices(&self, layer: &Int16Layer) -> Vec<(FeatureMatrix, MatrixShape)> {
+        let features = layer.features();
+        let router_outputs = features.experts.map_or(0, |experts| {
+            experts.padded_count().max(1 << self.tile_n_log.min(31))
+        });
+        let with_shape = |matrix: FeatureMatrix| {
+            let (inputs, outputs) = match matrix.projection() {
+                Some(projection) => self.bias_sides(projection),
+                None => (self.width as usize, router_outputs),
+            };
+            (matrix, MatrixShape { inputs, outputs })
+        };
+        [
+            (FeatureMatrix::QGain, features.qk_norm.is_some()),
+            (FeatureMatrix::KGain, features.qk_norm.is_some()),
+            (FeatureMatrix::OGain, features.post_norms.is_some()),
+            (FeatureMatrix::DownGain, features.post_norms.is_some()),
+            (FeatureMatrix::Router, features.experts.is_some()),
+        ]
+        .into_iter()
+        .filter(|&(_, is_present)| is_present)
+        .map(|(matrix, _)| with_shape(matrix))
+        .collect()
+    }
+
+    /// Returns the shape of a layer's gate and up matrices, then that of its down matrix. Experts
+    /// are stacked along the inputs.
+    #[must_use]
+    pub fn feed_forward_sides(&self, layer: &Int16Layer) -> [MatrixShape; 2] {
+        let experts = layer.features().experts;
+        let shape = |inputs: u32, outputs: u32| MatrixShape {
+            inputs: experts.map_or(inputs as usize, |experts| {
+                Experts::stride(inputs as usize).saturating_mul(experts.count as usize)
+            }),
+            outputs: outputs as usize,
+        };
+        [shape(self.width, self.ffn), shape(self.ffn, self.width)]
+    }
+}

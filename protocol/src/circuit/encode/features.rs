@@ -1,0 +1,118 @@
+//! Encodes a layer's features as 32-bit words: for each feature, in ascending order of tags, its
+//! tag and then its fields. A 64-bit field takes two words, the low one first.
+
+use crate::circuit::descriptor::{Experts, LayerFeatures, PostNorm, QkNorm, SoftCap};
+
+const STREAM_SHIFT_TAG: u32 = 1;
+const FREQUENCIES_TAG: u32 = 2;
+const QK_NORM_TAG: u32 = 3;
+const SCORE_CAP_TAG: u32 = 4;
+const POST_NORMS_TAG: u32 = 5;
+const EXPERTS_TAG: u32 = 6;
+
+/// Maximum number of words of one layer: the frequencies of the widest head, and room for the rest.
+pub(super) const MAX_WORDS: usize = 4096 + 64;
+
+const fn halves(value: u64) -> [u32; 2] {
+    [value as u32, (value >> 32) as u32]
+}
+
+/// The words not yet read. Fields are narrowed without checks, because
+/// [`LayerFeatures::from_words`] compares the result's encoding with its input.
+struct Words<'a>(std::slice::Iter<'a, i32>);
+
+impl Words<'_> {
+    fn word(&mut self) -> Option<u32> {
+        self.0.next().map(|word| word.cast_unsigned())
+    }
+
+    fn long(&mut self) -> Option<u64> {
+        Some(u64::from(self.word()?) | u64::from(self.word()?) << 32)
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        Some(self.word()? as u8)
+    }
+
+    fn flag(&mut self) -> Option<bool> {
+        Some(self.word()? != 0)
+    }
+
+    fn post_norm(&mut self) -> Option<PostNorm> {
+        Some(PostNorm::new(self.long()?, self.byte()?))
+    }
+}
+
+impl LayerFeatures {
+    /// Returns the canonical encoding, which is empty without features.
+    pub(crate) fn to_words(&self) -> Vec<i32> {
+        let mut words: Vec<u32> = Vec::new();
+        if self.stream_shift != 0 {
+            words.extend([STREAM_SHIFT_TAG, self.stream_shift.into()]);
+        }
+        if let Some(frequencies) = &self.frequencies {
+            words.extend([FREQUENCIES_TAG, frequencies.len() as u32]);
+            words.extend(frequencies.iter().copied().flat_map(halves));
+        }
+        if let Some(norm) = self.qk_norm {
+            words.extend([QK_NORM_TAG, norm.per_head.into()]);
+            words.extend(norm.eps.into_iter().flat_map(halves));
+        }
+        if let Some(cap) = self.score_cap {
+            words.extend([SCORE_CAP_TAG, cap.cap]);
+            words.extend(halves(cap.decay));
+        }
+        if let Some(norms) = self.post_norms {
+            words.push(POST_NORMS_TAG);
+            for norm in norms {
+                words.extend(halves(norm.eps));
+                words.push(norm.shift.into());
+            }
+        }
+        if let Some(experts) = self.experts {
+            words.extend([
+                EXPERTS_TAG,
+                experts.count,
+                experts.active,
+                experts.renormalise.into(),
+                experts.logit_shift.into(),
+            ]);
+        }
+        words.into_iter().map(u32::cast_signed).collect()
+    }
+
+    /// Decodes features. Returns `None` for an unknown tag, or any encoding but the canonical one.
+    pub(crate) fn from_words(encoded: &[i32]) -> Option<Self> {
+        let mut features = Self::default();
+        let mut words = Words(encoded.iter());
+        while let Some(tag) = words.word() {
+            match tag {
+                STREAM_SHIFT_TAG => features.stream_shift = words.byte()?,
+                FREQUENCIES_TAG => {
+                    let frequencies = (0..words.word()?).map(|_| words.long());
+                    features.frequencies = Some(frequencies.collect::<Option<_>>()?);
+                }
+                QK_NORM_TAG => {
+                    features.qk_norm =
+                        Some(QkNorm::new(words.flag()?, [words.long()?, words.long()?]));
+                }
+                SCORE_CAP_TAG => {
+                    features.score_cap = Some(SoftCap::new(words.word()?, words.long()?));
+                }
+                POST_NORMS_TAG => {
+                    features.post_norms = Some([words.post_norm()?, words.post_norm()?]);
+                }
+                EXPERTS_TAG => {
+                    features.experts = Some(Experts::new(
+                        words.word()?,
+                        words.word()?,
+                        words.flag()?,
+                        words.byte()?,
+                    ));
+                }
+                _ => return None,
+            }
+        }
+        (features.to_words() == encoded).then_some(features)
+    }
+}

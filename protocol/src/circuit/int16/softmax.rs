@@ -1,0 +1,202 @@
+//! Constrains a softmax, for attention and for the router of a mixture of experts.
+//!
+//! It needs no division: each row has a *normaliser* Lambda, a key's index is Lambda minus its
+//! shifted score, and Lambda is the least integer for which the weights `E(index)` sum to at most
+//! 2^15. For each (row, key) four values are committed: the index into the exponential table, a
+//! flag that the index is beyond the table, and the table's values `E(index)` and `E(index - 1)`.
+
+use super::super::attention::ExpTables;
+use super::super::builder::Builder;
+use super::super::expr::{Expr, Source};
+use super::super::segment::{Coord, Eval, Relation};
+use super::super::shape::{join, rho};
+use super::super::table::{Field, RowIndex, TableColumn};
+use std::sync::Arc;
+
+/// log2 of the total to which a row of attention weights is normalised.
+pub const MASS_LOG: usize = 15;
+/// log2 of the number of rows of the exponential table, `E(i) = round(2^15 e^(-i / 1024))`. E
+/// reaches zero well before the last row.
+pub const EXP_LOG: usize = 14;
+/// log2 of the number of rows of the overflow table, which holds a score's dropped low bits and the
+/// index's bits beyond the exponential table.
+pub const OVER_LOG: usize = 15;
+/// Tag that separates the exponential table's lookups from those of other tables.
+const TAG_EXP: u32 = 322;
+/// Base tag of the overflow tables; the score shift g is added to it.
+const TAG_OVERFLOW: u32 = 400;
+
+/// The softmax of a column of rows, over keys that are added in equal blocks.
+pub(super) struct Softmax {
+    exp_table: usize,
+    overflow_table: usize,
+    shift: u8,
+    row_log: usize,
+    /// log2 of the number of keys in a block.
+    key_log: usize,
+    lambda: Expr,
+    /// The column of `E(index)` of each block.
+    weights: Vec<u32>,
+    /// The columns of `E(index - 1)`: the weights that the normaliser Lambda - 1 would give.
+    previous_weights: Vec<u32>,
+}
+
+impl Softmax {
+    /// Adds the normaliser's columns. `shift` bits are dropped from every score.
+    pub fn new(
+        builder: &mut Builder,
+        tables: &ExpTables,
+        name: &str,
+        shift: u8,
+        row_log: usize,
+        key_log: usize,
+    ) -> Self {
+        let exp_table = exp_table(builder, tables);
+        let overflow_table = overflow_table(builder, shift);
+        let low = builder.bound_column(&format!("{name}.0"), row_log, (0, 65_535));
+        let limit = 1i64 << (13 - shift.min(13));
+        let high = builder.bound_column(&format!("{name}.1"), row_log, (-limit, limit - 1));
+        Self {
+            exp_table,
+            overflow_table,
+            shift,
+            row_log,
+            key_log,
+            lambda: Expr::weighted([(low, 1), (high, 1 << 16)]),
+            weights: Vec::new(),
+            previous_weights: Vec::new(),
+        }
+    }
+
+    /// Adds a block of keys with the scores that `add_scores` builds, and returns the column of
+    /// their weights. Where `mask` is 0, the weight is 0.
+    pub fn add_keys(
+        &mut self,
+        builder: &mut Builder,
+        name: &str,
+        mask: Option<Source>,
+        add_scores: impl FnOnce(&mut Builder) -> Expr,
+    ) -> u32 {
+        let n = self.row_log + self.key_log;
+        let row =
+            ["index", "beyond", "p", "before"].map(|x| builder.column(&format!("{name}.{x}"), n));
+        builder.lookup_where(self.exp_table, row.map(Expr::col).into(), n, mask);
+        let [index, beyond, p, before] = row;
+        let remainder =
+            (self.lambda.clone() - Expr::col(index)).scale(1 << self.shift) - add_scores(builder);
+        builder.lookup_over_integers(
+            &format!("{name}.rest"),
+            self.overflow_table,
+            vec![remainder, Expr::col(beyond)],
+            n,
+            mask,
+            &[],
+        );
+        if let Some(mask) = mask {
+            for (suffix, column) in [("masked", p), ("masked_before", before)] {
+                let is_masked = Expr::constant(1) - Expr::source(mask);
+                builder.force_zero(
+                    &format!("{name}.{suffix}"),
+                    is_masked * Expr::col(column),
+                    n,
+                );
+            }
+        }
+        self.weights.push(p);
+        self.previous_weights.push(before);
+        p
+    }
+
+    /// Proves that Lambda is minimal: the sum at Lambda is at most 2^15 (the relation "below"), and
+    /// the sum at Lambda - 1 is larger ("above").
+    pub fn finish(self, builder: &mut Builder, name: &str) {
+        let mass = 1i64 << MASS_LOG;
+        for (side, sign, constant, columns) in [
+            ("below", 1, -mass, self.weights),
+            ("above", -1, -mass - 1, self.previous_weights),
+        ] {
+            let name = format!("{name}.{side}");
+            let slack = Eval {
+                blocks: vec![builder.bound_column(&name, self.row_log, (0, 65_535))],
+                lo: rho(0, self.row_log),
+                hi: Vec::new(),
+            };
+            let sums = columns
+                .into_iter()
+                .map(|column| row_sum(column, self.row_log, self.key_log));
+            let relation = Relation {
+                name,
+                terms: sums.chain([(sign, slack)]).collect(),
+                constant: Some((constant, 1, Vec::new())),
+                values: Vec::new(),
+            };
+            builder.relate(relation, 0);
+        }
+    }
+}
+
+/// Returns a relation's term for the sum of a column over the keys of each row. Evaluating the key
+/// variables at 1/2 gives the mean.
+pub(super) fn row_sum(column: u32, row_log: usize, key_log: usize) -> (i64, Eval) {
+    let mean = Eval {
+        blocks: vec![column],
+        lo: join(&[rho(0, row_log), vec![Coord::Half; key_log]]),
+        hi: Vec::new(),
+    };
+    (1 << key_log, mean)
+}
+
+/// Returns the table of `E(i)` and `E(i - 1)` for i in `[0, 2^14)`. Both are zero in the rows whose
+/// "beyond" flag is set.
+fn exp_table(builder: &mut Builder, tables: &ExpTables) -> usize {
+    let [at, before] = tables.language.clone();
+    builder.table(
+        "language.exp",
+        TAG_EXP,
+        EXP_LOG + 1,
+        RowIndex::Split { low: EXP_LOG as u8 },
+        || {
+            vec![
+                TableColumn::LowBits,
+                TableColumn::TopBit,
+                TableColumn::HalfFunction(at),
+                TableColumn::HalfFunction(before),
+            ]
+        },
+    )
+}
+
+/// Returns the overflow table for the score shift g. Its rows are (w, z) with `w = 2^(14+g) hi - r`
+/// and `z = [hi != 0]`, where r in `[0, 2^g)` holds the score's dropped bits and `hi` the index's
+/// bits beyond the exponential table.
+fn overflow_table(builder: &mut Builder, shift: u8) -> usize {
+    let high = EXP_LOG as u8 + shift;
+    builder.table(
+        &format!("language.over.{shift}"),
+        TAG_OVERFLOW + u32::from(shift),
+        OVER_LOG,
+        RowIndex::Over { high, low: shift },
+        || {
+            let remainder = Field {
+                from: 0,
+                len: shift,
+                scale: -1,
+            };
+            let units = Field {
+                from: shift,
+                len: OVER_LOG as u8 - shift,
+                scale: 1 << high,
+            };
+            let beyond = (0..1 << OVER_LOG)
+                .map(|row| i32::from(row >> shift != 0))
+                .collect();
+            vec![
+                TableColumn::Fields {
+                    offset: 0,
+                    fields: vec![remainder, units],
+                },
+                TableColumn::Function(Arc::new(beyond)),
+            ]
+        },
+    )
+}
