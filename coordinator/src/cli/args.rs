@@ -299,6 +299,10 @@ pub enum ModelCommand {
         /// trees above 537 million].
         #[arg(long, value_enum, value_name = "PART")]
         test_text: Option<super::register::TestText>,
+        /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
+        /// rotated for mixtures of experts and above 268 million weights, where possible].
+        #[arg(long, value_enum)]
+        basis: Option<super::register::Basis>,
         /// Registration format of a 16-bit decoder [default: 3].
         #[arg(long, value_enum)]
         format: Option<super::register::Format>,
@@ -357,6 +361,10 @@ pub enum ModelCommand {
         /// trees above 537 million].
         #[arg(long, value_enum, value_name = "PART")]
         test_text: Option<super::register::TestText>,
+        /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
+        /// rotated for mixtures of experts and above 268 million weights, where possible].
+        #[arg(long, value_enum)]
+        basis: Option<super::register::Basis>,
         /// Registration format of a 16-bit decoder. An integer model keeps its existing format, as
         /// does a registered name unless you pass `--replace` [default: 3].
         #[arg(long, value_enum, conflicts_with = "hidden")]

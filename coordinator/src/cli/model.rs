@@ -42,6 +42,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             weights,
             accept_low_fidelity,
             test_text,
+            basis,
             format,
             name,
         } => {
@@ -53,6 +54,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 weights,
                 accept_low_fidelity,
                 test_text,
+                basis,
                 format,
                 ..QuantiseRequest::default()
             };
@@ -72,6 +74,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             hidden,
             accept_low_fidelity,
             test_text,
+            basis,
             format,
             security,
             trees,
@@ -95,6 +98,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     hidden,
                     accept_low_fidelity,
                     test_text,
+                    basis,
                     format,
                     security,
                     trees,
@@ -110,6 +114,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .hidden(hidden)
                 .accept_low_fidelity(accept_low_fidelity)
                 .test_text(test_text)
+                .basis(basis)
                 .format(format)
                 .security(security)
                 .trees(trees)

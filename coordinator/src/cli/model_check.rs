@@ -11,7 +11,7 @@ use super::model_files::{
     GENERATION_FILES, ModelFileError, ModelFiles, SENTENCE_FILE, TOKENIZER_FILE,
 };
 use super::output::{Out, hex};
-use super::register::{self, LocalSource, RecomputedRegistration, TestTextGuess};
+use super::register::{self, BasisGuess, LocalSource, RecomputedRegistration, TestTextGuess};
 use obelysk_model::import::TextTokenizer;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -360,7 +360,26 @@ fn check_against_source(
         return Ok(checks);
     }
     let test_text = TestTextGuess::new(model, source);
-    let mut recomputed = match register::recompute(out, home, source, model, test_text.likely) {
+    let BasisGuess {
+        likely: mut basis,
+        other: other_basis,
+    } = BasisGuess::new(model, source);
+    let mut recomputed = register::recompute(out, home, source, model, test_text.likely, basis);
+    if let Some(other) = other_basis
+        && !recomputed.as_ref().is_ok_and(|found| {
+            all_passed(&check_integer_model(&model.registered, &found.registered))
+        })
+    {
+        out.note("no manifest names the basis, and the default does not match: trying the other");
+        // If neither matches, the differences from the default are reported.
+        if let Ok(found) = register::recompute(out, home, source, model, test_text.likely, other)
+            && all_passed(&check_integer_model(&model.registered, &found.registered))
+        {
+            basis = other;
+            recomputed = Ok(found);
+        }
+    }
+    let mut recomputed = match recomputed {
         Err(error @ obelysk_sdk::Error::Commit(RegisterError::Check(_))) => {
             checks.push(Check::new("bounds", Outcome::Failed, error.to_string()));
             return Ok(checks);
@@ -392,7 +411,7 @@ fn check_against_source(
             "the weights match. Measuring fidelity again on another amount of test text, to \
              reproduce the manifest",
         );
-        recomputed = register::recompute(out, home, source, model, other)?;
+        recomputed = register::recompute(out, home, source, model, other, basis)?;
     }
     checks.extend(check_reproduced_manifest(
         &model.registered,

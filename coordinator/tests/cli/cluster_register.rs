@@ -759,8 +759,8 @@ fn the_hub_token_reaches_nodes_only_on_request() {
 fn unsupported_cluster_registrations_are_refused_before_any_work() {
     let cluster = Cluster::start_with(Family::Qwen3, Options::for_family(Family::Qwen3));
     assert_stderr_contains(
-        &cluster.register(HUB_SOURCE, &[]).expect(2),
-        &["needs int8 weights", "model push"],
+        &cluster.register(HUB_SOURCE, &["--format", "2"]).expect(2),
+        &["norms of queries and keys", "--format 3"],
     );
     assert_stderr_contains(
         &cluster.register(HUB_SOURCE, &["--hidden"]).expect(2),

@@ -145,7 +145,7 @@ fn presets_are_known_by_name() {
     for (preset, precision) in [
         ("gpt2", "int16"),
         ("smollm2", "int16"),
-        ("qwen3-14b", "int8"),
+        ("qwen3-14b", "int16"),
     ] {
         let text = run_offline(
             &sandbox,

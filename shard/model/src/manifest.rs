@@ -153,6 +153,9 @@ struct Quantisation {
     calibration: String,
     /// Digest of the test text.
     test_sentences: String,
+    /// Whether the residual stream is in the rotated basis.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    rotated: bool,
 }
 
 /// The contents of `manifest.json`.
@@ -182,6 +185,17 @@ pub fn for_quantised_model(
     texts: &Texts,
     report: &[u8],
 ) -> Vec<u8> {
+    for_model_in_basis(files, options, texts, report, false)
+}
+
+/// Like [`for_quantised_model`], and also records whether the residual stream is `rotated`.
+pub(crate) fn for_model_in_basis(
+    files: Vec<FileEntry>,
+    options: &QuantiseOptions,
+    texts: &Texts,
+    report: &[u8],
+    rotated: bool,
+) -> Vec<u8> {
     let digest = |bytes: &[u8]| blake3::hash(bytes).to_hex().to_string();
     let quantisation = Quantisation {
         row_log: options.row_log,
@@ -192,6 +206,7 @@ pub fn for_quantised_model(
         embed_limbs: options.embed_limbs,
         calibration: digest(texts.calibration.as_bytes()),
         test_sentences: digest(texts.test.as_bytes()),
+        rotated,
     };
     Manifest {
         format: FORMAT,

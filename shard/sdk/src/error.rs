@@ -422,6 +422,18 @@ pub enum RegistrationError {
          float model"
     )]
     OtherFormat,
+    /// The model's int16 form needs this layer feature, which the contract cannot verify.
+    #[error(
+        "this model has {0}, which the contract cannot verify with int16 weights: remove --suite \
+         poseidon252"
+    )]
+    FeatureInContract(&'static str),
+    /// The model's int16 form needs this layer feature, which format 2 cannot describe.
+    #[error("this model has {0}, which format 2 cannot describe: use --format 3")]
+    FeatureInFormat2(&'static str),
+    /// A basis was requested for an encoder, for int8 weights or for an integer model.
+    #[error("--basis applies only when a float decoder is quantised to int16: remove it")]
+    BasisNeedsFloatDecoder,
     /// Stored codewords were requested together with joint trees.
     #[error(
         "a registration with joint trees stores no codewords: remove --codewords, or use --trees \

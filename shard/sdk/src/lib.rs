@@ -41,7 +41,7 @@ pub use home::Home;
 #[doc(inline)]
 pub use internal::{
     device::DeviceChoice,
-    register::{Format, RegisterOptions, Security, Suite, TestText, Trees, Weights},
+    register::{Basis, Format, RegisterOptions, Security, Suite, TestText, Trees, Weights},
     texts::{CompletionEnd, SequenceText},
 };
 pub use model::{Inference, Model};

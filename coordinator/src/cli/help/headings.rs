@@ -114,7 +114,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["model register"],
         &[
-            ("Quantisation", "weights accept-low-fidelity test-text"),
+            (
+                "Quantisation",
+                "weights basis accept-low-fidelity test-text",
+            ),
             (
                 "Commitment",
                 "codewords suite hidden format security trees row-log",

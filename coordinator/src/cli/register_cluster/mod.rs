@@ -19,7 +19,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
-use super::register::{Format, Security, TestText, Trees, is_model_file};
+use super::register::{Basis, Format, Security, TestText, Trees, is_model_file};
 pub use args::ClusterArgs;
 use driver::Driver;
 use obelysk_node::CoordinatorAddress;
@@ -28,7 +28,6 @@ use obelysk_node::service::tasks::Request;
 use obelysk_node::service::{Dialer, catalog};
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::wire::BlobRef;
-use obelysk_sdk::internal::register::default_trees;
 use pipeline::Pipeline;
 use schedule::Scheduler;
 use session::Session;
@@ -49,6 +48,7 @@ pub struct Options<'a> {
     pub hidden: bool,
     pub accept_low_fidelity: bool,
     pub test_text: Option<TestText>,
+    pub basis: Option<Basis>,
     pub format: Format,
     pub security: Security,
     pub trees: Option<Trees>,
@@ -110,17 +110,7 @@ pub fn run(
     }
     let folder = tempfile::tempdir()?;
     let source = source::pin(out, options.source, args.share_hub_token, folder.path())?;
-    let pipeline = Pipeline::new(
-        source,
-        folder.path(),
-        suite,
-        options.format,
-        options.security,
-        options.test_text,
-        options
-            .trees
-            .unwrap_or_else(|| default_trees(options.suite, false)),
-    )?;
+    let pipeline = Pipeline::new(source, folder.path(), suite, &options)?;
     let label = pipeline.source().label();
 
     let timeout = Duration::from_secs(args.wait);

@@ -9,7 +9,8 @@
 use super::super::exit::{Code, Failure};
 use super::super::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use super::super::output::Out;
-use super::super::register::{Format, Plans, SAMPLE_NOT_CONCLUSIVE, Security, TestText, Trees};
+use super::super::register::{Basis, FeaturePolicy, Plans, SAMPLE_NOT_CONCLUSIVE, Security, Trees};
+use super::Options;
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::{Driver, Input, Job};
 use super::joint_tree::{self, part_bytes};
@@ -27,6 +28,7 @@ use obelysk_node::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TRE
 use obelysk_node::registration::{Checkpoint, RANGES, Step, TaskSpec};
 use obelysk_node::service::tasks::Blob;
 use obelysk_protocol::transcript::Digest;
+use obelysk_sdk::internal::register::default_trees;
 use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
 use std::path::Path;
 use std::sync::Arc;
@@ -87,11 +89,17 @@ impl<'a> Pipeline<'a> {
         source: PinnedCheckpoint,
         folder: &'a Path,
         suite: u8,
-        format: Format,
-        security: Security,
-        test_text: Option<TestText>,
-        trees: Trees,
+        options: &Options<'_>,
     ) -> Result<Self, Failure> {
+        let Options {
+            format,
+            security,
+            test_text,
+            ..
+        } = *options;
+        let trees = options
+            .trees
+            .unwrap_or_else(|| default_trees(options.suite, false));
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
                 StepError::Import(ImportError::Architecture(name)) => Failure::input(format!(
@@ -106,7 +114,8 @@ impl<'a> Pipeline<'a> {
                 }
                 other => other.into(),
             })?;
-        let plan = plan.with_sections(&format.sections())?;
+        FeaturePolicy::for_suite(options.suite).check(plan.first_feature(), format)?;
+        let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
         if security != Security::default() {
             security.check_config(&Config::Decoder(plan.config().clone()), suite)?;
         }

@@ -11,6 +11,7 @@ use crate::graph::decoder_float as float;
 use crate::import::DecoderConfig;
 use crate::infer::InferError;
 use crate::infer::int16::{self as integer, padded_rows};
+use crate::quantise::int16::Rotation;
 use crate::weights::{IntegerModel, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
@@ -35,6 +36,8 @@ pub(crate) struct LayerPair<'a> {
     /// Index of the layer in `descriptor`.
     pub integer_index: usize,
     pub integer: &'a SegmentWeights,
+    /// The rotation from the float stream's basis to the integer stream's, if they differ.
+    pub rotation: Option<&'a Rotation>,
 }
 
 impl StreamPair {
@@ -88,8 +91,13 @@ impl StreamPair {
             .config
             .layer_norm
             .then(|| subtract_token_means(&self.float, tokens));
+        let rotated = layer.rotation.map(|rotation| {
+            let mut stream = self.float.clone();
+            rotation.rotate_columns(&mut stream);
+            stream
+        });
         Ok(stream_cosine(
-            centred.as_ref().unwrap_or(&self.float),
+            centred.or(rotated).as_ref().unwrap_or(&self.float),
             &self.integer,
             padded_rows(&self.input),
             tokens,
@@ -127,6 +135,7 @@ impl DecoderTotals {
                 descriptor,
                 integer_index: l,
                 integer,
+                rotation: None,
             };
             self.layers.push(
                 stream_pairs

@@ -51,6 +51,9 @@ pub enum StepError {
     /// Fidelity cannot be measured.
     #[error(transparent)]
     Fidelity(#[from] FidelityError),
+    /// The rotated basis was requested for a model whose function depends on its basis.
+    #[error("this model has {0}, so its residual stream cannot be rotated: remove --basis")]
+    Rotation(&'static str),
     /// An input record is missing, damaged, or not the output of the expected step.
     #[error(
         "the {kind} of segment {segment} cannot be used: {reason}; rerun the step that produces it"
@@ -130,6 +133,13 @@ impl Steps {
         &self.plan
     }
 
+    fn float_model(&self) -> int16::FloatModel<'_> {
+        int16::FloatModel {
+            graph: &self.graph,
+            rotation: self.plan.rotation.as_ref(),
+        }
+    }
+
     /// Returns all byte ranges of the checkpoint that the steps of `segment` read.
     #[must_use]
     pub fn ranges(&self, segment: usize) -> Vec<ByteRange> {
@@ -146,14 +156,19 @@ impl Steps {
         let plan = &self.plan;
         check_segment_index(segment, plan.segments() - 1)?;
         let Some(layer_index) = segment.checked_sub(1) else {
-            let (streams, scan) = int16::scan_embedding(&self.graph, &plan.calibration)?;
+            let (streams, scan) = int16::scan_embedding(self.float_model(), &plan.calibration)?;
             return Ok(ScanOutput {
                 stream: plan.write_stream(0, &streams),
                 summary: plan.write_embedding_scan(&scan),
             });
         };
         let mut streams = plan.read_stream(layer_index, stream)?;
-        let scan = int16::scan_layer(&self.graph, &plan.dimensions, layer_index, &mut streams)?;
+        let scan = int16::scan_layer(
+            self.float_model(),
+            &plan.dimensions,
+            layer_index,
+            &mut streams,
+        )?;
         Ok(ScanOutput {
             stream: plan.write_stream(segment, &streams),
             summary: plan.write_layer_scan(segment, &scan),
@@ -175,29 +190,29 @@ impl Steps {
     ) -> Result<QuantisedSegment, StepError> {
         let plan = &self.plan;
         check_segment_index(segment, plan.segments())?;
-        let (stream_format, layer_stats) = plan.read_settings(segment, settings)?;
+        let (scales, layer_stats) = plan.read_settings(segment, settings)?;
         let mut descriptor = plan.dimensions.clone();
         // `stream_log` is the width of the residual stream's values in bits.
-        descriptor.stream_log = stream_format.bits.0;
-        descriptor.head.norm = int16::norm_spec(plan.config(), stream_format.fraction);
+        descriptor.stream_log = scales.format.bits.0;
+        descriptor.head.norm = int16::norm_spec(plan.config(), scales.head_fraction);
         let mut logit_fraction = 0;
         let weights = if segment == 0 {
-            int16::quantise_embedding(&self.graph, &descriptor, stream_format.fraction)?
+            int16::quantise_embedding(self.float_model(), &descriptor, scales.format.fraction)?
         } else if plan.is_layer(segment) {
             let input = plan.read_stream(segment - 1, stream)?;
             let (spec, weights) = int16::quantise_layer(
-                &self.graph,
+                self.float_model(),
                 &descriptor,
                 segment - 1,
                 &input,
                 &layer_stats,
-                stream_format,
+                scales,
             )?;
             descriptor.layers.push(spec);
             weights
         } else {
             let (head, matrix, fraction) =
-                int16::quantise_head(&self.graph, &descriptor, &descriptor.head.norm)?;
+                int16::quantise_head(self.float_model(), &descriptor, &descriptor.head.norm)?;
             descriptor.head = head;
             logit_fraction = fraction;
             SegmentWeights {
@@ -267,6 +282,7 @@ impl Steps {
             descriptor: &descriptor,
             integer_index: 0,
             integer: weights,
+            rotation: plan.rotation.as_ref(),
         };
         let cosines: Vec<f64> = chunks
             .iter_mut()

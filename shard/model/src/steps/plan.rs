@@ -10,7 +10,7 @@ use crate::graph::FloatError;
 use crate::import::{self, Config, DecoderConfig, ImportError, TextTokenizer};
 use crate::manifest::{self, FileEntry, Texts};
 use crate::quantise::int16::{
-    self, CALIBRATION_SEQUENCE_TOKENS, LayerCalibration, MAX_CALIBRATION_SEQUENCES,
+    self, CALIBRATION_SEQUENCE_TOKENS, LayerCalibration, MAX_CALIBRATION_SEQUENCES, Rotation,
 };
 use crate::quantise::{self, QuantiseError, QuantiseOptions};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, SectionError, Sections};
@@ -24,6 +24,8 @@ pub(crate) const MAX_TEST_CHUNKS: usize = 44;
 const MAX_SMALL_MODEL_WEIGHTS: u64 = 1 << 29;
 /// Largest model for which the full test text takes only seconds, so that a sample is not worth it.
 const MAX_TINY_MODEL_WEIGHTS: u64 = 1 << 24;
+/// Largest dense model that keeps its original basis by default. Smaller ones gain little.
+const MAX_UNROTATED_WEIGHTS: u64 = 1 << 28;
 /// Number of chunks in a sample of the test text: 1,024 tokens, which cost about as much as the
 /// calibration.
 const SAMPLE_CHUNKS: usize = 4;
@@ -140,6 +142,8 @@ pub struct Plan {
     parent_digest: Option<[u8; 32]>,
     /// The int16 descriptor inside `layout`.
     pub(super) dimensions: Int16Model,
+    /// The rotation of the residual stream, unless it keeps the checkpoint's basis.
+    pub(super) rotation: Option<Rotation>,
     /// Token sequences of the calibration text.
     pub(super) calibration: Vec<Vec<u32>>,
     /// Chunks of the test text, each of at least two tokens.
@@ -202,7 +206,7 @@ impl Plan {
         if test_chunks.is_empty() {
             return Err(FidelityError::Empty.into());
         }
-        let digest = plan_digest(&layout, config.layers, [&calibration, &test_chunks]);
+
         Ok(Self {
             config,
             tokenizer,
@@ -210,12 +214,14 @@ impl Plan {
             texts,
             source_format: import::dequantised_from(folder)?,
             layout,
-            digest,
+            digest: [0; 32],
+            rotation: None,
             parent_digest: None,
             dimensions,
             calibration,
             test_chunks,
-        })
+        }
+        .with_new_digest())
     }
 
     /// Measures fidelity on the full test text even if the model is large. This changes the report,
@@ -225,12 +231,46 @@ impl Plan {
     /// [`StepError::Import`] if the text cannot be tokenised.
     pub fn with_full_test_text(mut self) -> Result<Self, StepError> {
         self.test_chunks = full_test_text(&self.config, &self.tokenizer, &self.texts)?;
+        Ok(self.with_new_digest())
+    }
+
+    /// Rotates the residual stream by a fixed orthogonal transform, and balances inner channels, so
+    /// that outliers cost less precision. This changes the weights, but not the float function.
+    ///
+    /// # Errors
+    /// [`StepError::Rotation`] if the model has LayerNorm or norms after its branches.
+    pub fn with_rotated_basis(mut self) -> Result<Self, StepError> {
+        if let Some(obstacle) = int16::obstacle_to_rotation(&self.config) {
+            return Err(StepError::Rotation(obstacle));
+        }
+        self.rotation = Some(Rotation::new(self.config.width));
+        Ok(self.with_new_digest())
+    }
+
+    /// Returns whether registration uses [`Self::with_rotated_basis`] unless told otherwise.
+    #[must_use]
+    pub fn is_rotated_by_default(&self) -> bool {
+        int16::obstacle_to_rotation(&self.config).is_none()
+            && measured_weights(&self.config) > MAX_UNROTATED_WEIGHTS
+    }
+
+    /// Names an operation for which the model needs layer features, if there is one. Such a model
+    /// cannot use format 2, and no contract verifies its proofs.
+    #[must_use]
+    pub fn first_feature(&self) -> Option<&'static str> {
+        int16::first_feature(&self.config)
+    }
+
+    fn with_new_digest(mut self) -> Self {
         self.digest = plan_digest(
             &self.layout,
             self.config.layers,
             [&self.calibration, &self.test_chunks],
         );
-        Ok(self)
+        if self.rotation.is_some() {
+            self.digest = blake3::derive_key("obelysk plan rotated", &self.digest);
+        }
+        self
     }
 
     /// Returns a plan that measures on a sample of this plan's test text, or `None` if the text is
@@ -247,9 +287,18 @@ impl Plan {
     }
 
     /// Returns the plan that has `digest`, if it is this plan, its sample or its form with the full
-    /// test text.
+    /// test text, or one of these in the rotated basis.
     #[must_use]
     pub fn find_by_digest(&self, digest: &[u8; 32]) -> Option<Self> {
+        self.find_test_text(digest).or_else(|| {
+            self.clone()
+                .with_rotated_basis()
+                .ok()?
+                .find_test_text(digest)
+        })
+    }
+
+    fn find_test_text(&self, digest: &[u8; 32]) -> Option<Self> {
         let is_wanted = |plan: &Self| plan.digest == *digest;
         Some(self.clone())
             .filter(is_wanted)
@@ -273,12 +322,7 @@ impl Plan {
         if let Some(dimensions) = self.layout.int16() {
             self.dimensions.clone_from(dimensions);
         }
-        self.digest = plan_digest(
-            &self.layout,
-            self.config.layers,
-            [&self.calibration, &self.test_chunks],
-        );
-        Ok(self)
+        Ok(self.with_new_digest())
     }
 
     /// Returns the number of segments: the embedding, the layers and the head.
@@ -379,8 +423,8 @@ impl Plan {
         let embedding = self.read_embedding_scan(record_at(summaries, 0))?;
         let layers = (1..=self.config.layers)
             .map(|segment| self.read_layer_scan(segment, record_at(summaries, segment)));
-        let (stream, layers) = int16::choose_stream_format(
-            self.config.width,
+        let (scales, layers) = int16::choose_stream_scales(
+            &self.config,
             &embedding,
             layers.collect::<Result<_, _>>()?,
         )?;
@@ -390,7 +434,9 @@ impl Plan {
             .chain([&non_layer]);
         Ok(segments
             .enumerate()
-            .map(|(segment, layer_stats)| self.write_settings(segment, stream, layer_stats))
+            .map(|(segment, layer_stats)| {
+                self.write_settings(segment, scales[segment], layer_stats)
+            })
             .collect())
     }
 
@@ -456,7 +502,13 @@ impl Plan {
             files.retain(|file| manifest::is_tokenizer_or_generation_file(&file.name));
             return manifest::from_files(files);
         }
-        manifest::for_quantised_model(files, &self.options, &self.texts, report)
+        manifest::for_model_in_basis(
+            files,
+            &self.options,
+            &self.texts,
+            report,
+            self.rotation.is_some(),
+        )
     }
 }
 

@@ -12,8 +12,9 @@ use crate::fidelity::int16::StreamPair;
 use crate::infer::int16::padded_rows;
 use crate::quantise::int16::{
     EmbeddingScan, LayerCalibration, LayerScan, ResidualStreams, StreamFormat, StreamFormatSet,
+    StreamScales,
 };
-use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures};
 use obelysk_protocol::circuit::encode::{decode, encode};
 
 const MAGIC: [u8; 4] = *b"OBKQ";
@@ -306,13 +307,18 @@ impl Plan {
     pub(super) fn write_settings(
         &self,
         segment: usize,
-        stream: StreamFormat,
+        scales: StreamScales,
         layer_stats: &LayerCalibration,
     ) -> Vec<u8> {
         self.write(Kind::Settings, segment, 0, |writer| {
             // The residual stream's format is its number of fraction bits and its total width in
             // bits.
-            writer.0.extend([stream.fraction as u8, stream.bits.0]);
+            writer
+                .0
+                .extend([scales.format.fraction as u8, scales.format.bits.0]);
+            if self.first_feature().is_some() {
+                writer.0.extend([scales.shift, scales.head_fraction as u8]);
+            }
             writer.put_f64s(&[layer_stats.max_activation]);
             writer.put_per_token(&layer_stats.token_weights);
         })
@@ -322,11 +328,23 @@ impl Plan {
         &self,
         segment: usize,
         record: &[u8],
-    ) -> Result<(StreamFormat, LayerCalibration), StepError> {
+    ) -> Result<(StreamScales, LayerCalibration), StepError> {
         self.parse(Kind::Settings, segment, record, |reader| {
             let [fraction, bits] = reader.read_array()?;
-            let stream = StreamFormat::all()
-                .find(|stream| stream.fraction == i32::from(fraction) && stream.bits.0 == bits);
+            let format = |fraction: u8| {
+                StreamFormat::all()
+                    .find(|stream| stream.fraction == i32::from(fraction) && stream.bits.0 == bits)
+                    .ok_or("its residual stream scale is not supported")
+            };
+            let mut scales = StreamScales::uniform(format(fraction)?);
+            if self.first_feature().is_some() {
+                let [shift, head_fraction] = reader.read_array()?;
+                if shift > LayerFeatures::MAX_STREAM_SHIFT {
+                    return Err("it drops too many bits of the residual stream");
+                }
+                scales.shift = shift;
+                scales.head_fraction = format(head_fraction)?.fraction;
+            }
             let sequences = if self.is_layer(segment) {
                 &self.calibration[..]
             } else {
@@ -336,10 +354,7 @@ impl Plan {
                 max_activation: reader.read_activation()?,
                 token_weights: reader.read_per_token(sequences)?,
             };
-            Ok((
-                stream.ok_or("its residual stream scale is not supported")?,
-                layer_stats,
-            ))
+            Ok((scales, layer_stats))
         })
     }
 

@@ -17,7 +17,7 @@ pub const MANIFEST_FILE: &str = "manifest.json";
 /// Name of the fidelity report in a model's folder.
 pub const FIDELITY_FILE: &str = "fidelity.json";
 
-/// The parts of a parsed manifest that describe files.
+/// The parts of a parsed manifest that describe files and their origin.
 #[derive(Debug, Deserialize)]
 pub struct Listing {
     /// Version of the manifest's own format, which is unrelated to the registration's format.
@@ -25,9 +25,16 @@ pub struct Listing {
     files: Vec<FileEntry>,
     /// Hexadecimal BLAKE3 digest of the fidelity report, if the model has one.
     fidelity: Option<String>,
+    /// The settings with which a float model was quantised.
+    quantisation: Option<serde_json::Value>,
 }
 
 impl Listing {
+    /// Returns whether the residual stream is in the rotated basis, if the settings are listed.
+    pub fn is_rotated(&self) -> Option<bool> {
+        Some(self.quantisation.as_ref()?["rotated"] == true)
+    }
+
     /// Returns the hexadecimal BLAKE3 digest of a file, if the manifest lists it.
     pub fn digest(&self, name: &str) -> Option<&str> {
         let entry = self

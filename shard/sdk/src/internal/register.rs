@@ -1,6 +1,8 @@
 //! Turns a model source into a registered model by quantising and committing it. Each
 //! step runs separately and reports its progress.
 
+mod basis;
+mod features;
 mod format;
 mod joint;
 mod options;
@@ -12,6 +14,8 @@ mod streaming;
 mod test_text;
 mod trees;
 
+pub use basis::{Basis, BasisGuess};
+pub use features::FeaturePolicy;
 pub use format::Format;
 pub use options::{RegisterOptions, Suite, Weights};
 pub use progress::folder_bytes;
@@ -35,6 +39,7 @@ use obelysk_cuda::CudaBackend;
 use obelysk_model::fetch::space;
 use obelysk_model::import::import;
 use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
 use obelysk_shard::registration::{self, Codewords, Committer};
@@ -143,21 +148,7 @@ pub fn register_with_encoder(
         return Err(RegistrationError::HiddenOptions.into());
     }
     let is_integer_model = source.join("descriptor.bin").is_file();
-    let is_int16 = is_integer_model && StoredModel::open(source, 0)?.descriptor().int16().is_some();
-    if is_integer_model
-        && StoredModel::open(source, 0)?
-            .descriptor()
-            .int16()
-            .is_some_and(|d| d.hidden_weights)
-            != hidden
-    {
-        return Err(if hidden {
-            RegistrationError::QuantisedPublic
-        } else {
-            RegistrationError::QuantisedHidden
-        }
-        .into());
-    }
+    let is_int16 = is_integer_model && check_integer_source(source, options)?;
     let commit_options = CommitOptions {
         suite: suite.id(),
         codewords,
@@ -173,6 +164,11 @@ pub fn register_with_encoder(
             security.check_config(&import(source)?.config, suite.id())?;
         }
     }
+    // Services register their models on every start, and must get the same id after an upgrade.
+    let existing = ModelFolder::open_any(&home.model(name)?)
+        .ok()
+        .filter(|_| !replace);
+    let existing_descriptor = existing.as_ref().map(|model| &model.registered.descriptor);
     let request = QuantiseRequest {
         blowup_log: None,
         weights: weights.or(hidden.then_some(Weights::Int16)),
@@ -184,8 +180,13 @@ pub fn register_with_encoder(
         test_text: options.test_text,
         purpose: Purpose::Register,
         format: format
-            .or_else(|| registered_format(home, name).filter(|_| !replace))
+            .or_else(|| public_int16_format(existing_descriptor?))
             .unwrap_or_default(),
+        basis: options.basis.or_else(|| Basis::of(existing.as_ref()?)),
+        features: match existing_descriptor {
+            Some(Descriptor::Decoder(_)) if !for_contract => FeaturePolicy::KeepInt8,
+            _ => FeaturePolicy::for_suite(suite),
+        },
     };
     let mut quantiser =
         Quantiser::new(host, source, home.unfinished_folder(name)).with_encoder(encoder.clone());
@@ -237,17 +238,32 @@ pub fn register_with_encoder(
     Ok(model)
 }
 
-/// Returns the format of the int16 decoder that is already registered under `name`. Services
-/// register their models on every start, and must get the same id after an upgrade.
-fn registered_format(home: &HomeFolder, name: &str) -> Option<Format> {
-    let descriptor = ModelFolder::open_any(&home.model(name).ok()?)
-        .ok()?
-        .registered
-        .descriptor;
+/// Refuses options that contradict how the integer model in `source` was quantised. Returns whether
+/// it is an int16 decoder.
+fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool, Error> {
+    let model = StoredModel::open(source, 0)?;
+    let int16 = model.descriptor().int16();
+    match (int16.is_some_and(|d| d.hidden_weights), options.hidden) {
+        (false, true) => return Err(RegistrationError::QuantisedPublic.into()),
+        (true, false) => return Err(RegistrationError::QuantisedHidden.into()),
+        _ => {}
+    }
+    if options.basis.is_some() {
+        return Err(RegistrationError::BasisNeedsFloatDecoder.into());
+    }
+    if int16.is_some_and(Int16Model::has_layer_features) {
+        FeaturePolicy::for_suite(options.suite)
+            .check(Some("layer features"), options.format.unwrap_or_default())?;
+    }
+    Ok(int16.is_some())
+}
+
+/// Returns the format of an int16 decoder with public weights.
+fn public_int16_format(descriptor: &Descriptor) -> Option<Format> {
     descriptor
         .int16()
         .is_some_and(|d| !d.hidden_weights)
-        .then(|| Format::of(&descriptor))
+        .then(|| Format::of(descriptor))
 }
 
 /// Completes the folder of a quantised model, and commits its weights if that was not done while
@@ -293,7 +309,7 @@ fn quantise_for_contract(
     request: QuantiseRequest,
     dest: &Path,
 ) -> Result<QuantiseOutput, Error> {
-    if request.weights == Some(Weights::Int16) {
+    if request.weights == Some(Weights::Int16) || request.basis == Some(Basis::Rotated) {
         return quantiser.quantise(request, dest);
     }
     match quantiser.quantise(
@@ -319,12 +335,14 @@ fn quantise_for_contract(
                 },
                 dest,
             );
-            int16_result.map_err(|failure| {
-                if matches!(failure, Error::Quantise(_)) {
-                    int8_failure
-                } else {
-                    failure
-                }
+            int16_result.map_err(|failure| match (&int8_failure, &failure) {
+                // Low fidelity is the more useful cause, because the user can accept it.
+                (
+                    Error::Registration(_),
+                    Error::Registration(RegistrationError::FeatureInContract(_)),
+                )
+                | (_, Error::Quantise(_)) => int8_failure,
+                _ => failure,
             })
         }
         result => result,

@@ -16,17 +16,14 @@ use super::super::QuantiseError;
 use super::LayerContext;
 use super::folded::{FoldedMatrix, finest_scale, round_biases};
 use super::normed_projection::{NormedProjection, centre};
+use super::scores::ScoreFormat;
 use super::stream::{Branch, InputBounds, InputEncoding, StreamFormat, StreamFormatSet};
 use crate::check::int16::max_score_magnitude;
 use crate::tables::NORM_L2;
 use crate::weights::Matrix;
-use obelysk_protocol::circuit::descriptor::{Int16Model, ResidualProjection};
+use obelysk_protocol::circuit::descriptor::{Int16Model, QkNorm, ResidualProjection};
 use obelysk_protocol::circuit::int16::{READER_TOP, score_bound};
 
-/// Fractional bits of a shifted score, which indexes the exponential table.
-pub(super) const SCORE_FRACTION: i32 = 10;
-/// Maximum number of score bits dropped before the exponential.
-const SCORE_SHIFT_MAX: u8 = 12;
 /// Maximum Euclidean length of a rotary pair (two channels that RoPE rotates together), in
 /// accumulator units. It is `READER_TOP` less a margin of `2^18`, which is eight output units. The
 /// margin covers the rounded cosines, which add one part in 8,000, and rounding, which adds two
@@ -40,14 +37,16 @@ const MAX_VALUE_COARSENING: i32 = 6;
 /// high bits, which are multiplied separately. This is the number of low bits.
 const LOW_LIMB_BITS: u8 = 8;
 
-/// The quantised query and key projections, with the score shift.
+/// The quantised query and key projections, with the format of their scores.
 pub(super) struct QueryKey {
     /// The query matrix, then the key matrix.
     pub matrices: [Matrix; 2],
     /// Their biases in accumulator units, each empty if it is all zero.
     pub biases: [Vec<i32>; 2],
-    /// Number of bits dropped from a score before the exponential.
-    pub shift: u8,
+    pub scores: ScoreFormat,
+    pub norm: Option<QkNorm>,
+    /// The gain matrices of `norm`.
+    pub gains: Vec<Matrix>,
 }
 
 /// The quantised value and output projections.
@@ -60,7 +59,7 @@ pub(super) struct ValueOutput {
 
 /// Returns the checkpoint's channel index for every position in proof order, the layout that the
 /// circuits use. That layout splits each of the `heads` heads into parts of `2^part_log` channels.
-fn proof_order(descriptor: &Int16Model, heads: u32, part_log: usize) -> Vec<usize> {
+pub(super) fn proof_order(descriptor: &Int16Model, heads: u32, part_log: usize) -> Vec<usize> {
     let order = descriptor.order();
     let heads = heads as usize;
     let dim = descriptor.head_dim as usize;
@@ -95,7 +94,10 @@ impl LayerContext<'_> {
         };
         let q = projection(&float_layer.q, &float_layer.q_bias, descriptor.heads);
         let mut k = projection(&float_layer.k, &float_layer.k_bias, descriptor.kv_heads);
-        if !descriptor.rotates() {
+        if let (Some(q_gains), Some(k_gains)) = (&float_layer.q_norm, &float_layer.k_norm) {
+            return self.quantise_normed_query_key([q, k], [q_gains, k_gains]);
+        }
+        if !descriptor.rotates() && self.config.score_cap.is_none() {
             // Without RoPE, the key bias adds the same amount to all scores of a query, which does
             // not change the softmax.
             k.bias.clear();
@@ -103,19 +105,15 @@ impl LayerContext<'_> {
         let [finest_q, finest_k] = [(&q, descriptor.heads), (&k, descriptor.kv_heads)]
             .map(|(m, heads)| self.finest_qk_scale(m, heads));
         // `finest_unit` is the real value of one score unit at the finest scales of q and k. Each
-        // of the two has dropped 15 accumulator bits, hence `2^30`. `amplitude` is the float
-        // model's constant factor on a score.
-        let amplitude = self.config.rope_amplitude.powi(2) * self.config.attention_scale;
-        let finest_unit = amplitude * 2f64.powi(30) / (finest_q * finest_k);
-        // Try the most precise scores first. A score must have exactly `SCORE_FRACTION + shift`
-        // fractional bits, so q and k are coarsened equally to reach that unit. The first shift
-        // whose worst-case score is within the circuit's limit, `score_bound`, is taken.
-        for shift in (1..=SCORE_SHIFT_MAX).rev() {
-            let score_unit = 2f64.powi(-SCORE_FRACTION - i32::from(shift));
-            if finest_unit > score_unit {
+        // of the two has dropped 15 accumulator bits, hence `2^30`.
+        let finest_unit = self.score_factor() * 2f64.powi(30) / (finest_q * finest_k);
+        // Try the most precise scores first, coarsening q and k equally to reach their unit. The
+        // first format whose worst-case score is within the circuit's limit is taken.
+        for scores in ScoreFormat::candidates(self.config) {
+            if finest_unit > scores.unit {
                 continue;
             }
-            let coarsening = (score_unit / finest_unit).sqrt();
+            let coarsening = (scores.unit / finest_unit).sqrt();
             let [scale_q, scale_k] = [finest_q / coarsening, finest_k / coarsening];
             let matrices = [
                 q.matrix.round("q", scale_q, q.matrix.outputs()),
@@ -131,16 +129,23 @@ impl LayerContext<'_> {
                 &biases[0],
                 &matrices[1],
                 &biases[1],
-            ) <= score_bound(shift) as f64
+            ) <= score_bound(scores.shift) as f64
             {
                 return Ok(QueryKey {
                     matrices,
                     biases,
-                    shift,
+                    scores,
+                    norm: None,
+                    gains: Vec::new(),
                 });
             }
         }
         Err(self.scale_error("q and k"))
+    }
+
+    /// Returns the float model's constant factor on a score.
+    pub fn score_factor(&self) -> f64 {
+        self.config.rope_amplitude.powi(2) * self.config.attention_scale
     }
 
     /// Returns the finest scale at which queries or keys stay within 16 bits, both before and after

@@ -2,6 +2,7 @@
 //! and the output head.
 
 use super::super::QuantiseError;
+use super::basis::FloatModel;
 use super::folded::{finest_scale, round_biases, zero_matrix};
 use super::normed_projection::{NormedProjection, centre};
 use crate::graph::decoder::DecoderGraph;
@@ -33,7 +34,7 @@ impl Table {
     /// values, shaped `[rows, width]`.
     fn read(
         self,
-        graph: &DecoderGraph,
+        FloatModel { graph, rotation }: FloatModel<'_>,
         mut visit: impl FnMut(usize, &[f64]),
     ) -> Result<(), QuantiseError> {
         let config = &graph.config;
@@ -43,10 +44,13 @@ impl Table {
         };
         for first_row in (0..rows).step_by(ROWS_PER_CHUNK) {
             let row_range = first_row..rows.min(first_row + ROWS_PER_CHUNK);
-            let entries = match self {
+            let mut entries = match self {
                 Self::Embedding => graph.embedding_rows(row_range)?,
                 Self::Positions => graph.position_rows(row_range)?.unwrap_or_default(),
             };
+            if let Some(rotation) = rotation {
+                rotation.rotate_rows(&mut entries);
+            }
             let mut values: Vec<f64> = entries.iter().map(|&v| f64::from(v) * scale).collect();
             if config.layer_norm {
                 values.chunks_exact_mut(config.width).for_each(centre);
@@ -58,10 +62,10 @@ impl Table {
 }
 
 /// Returns the largest absolute value in the embedding tables.
-pub(super) fn largest_entry(graph: &DecoderGraph) -> Result<f64, QuantiseError> {
+pub(super) fn largest_entry(float: FloatModel<'_>) -> Result<f64, QuantiseError> {
     let mut largest = 0f64;
-    for table in Table::all(graph) {
-        table.read(graph, |_, values| {
+    for table in Table::all(float.graph) {
+        table.read(float, |_, values| {
             largest = values.iter().fold(largest, |max, v| v.abs().max(max))
         })?;
     }
@@ -70,20 +74,20 @@ pub(super) fn largest_entry(graph: &DecoderGraph) -> Result<f64, QuantiseError> 
 
 /// Quantises the embedding tables for a residual stream with `fraction` fractional bits.
 pub(crate) fn quantise_embedding(
-    graph: &DecoderGraph,
+    float: FloatModel<'_>,
     descriptor: &Int16Model,
     fraction: i32,
 ) -> Result<SegmentWeights, QuantiseError> {
     let unit = 2f64.powi(fraction);
-    let width = graph.config.width;
+    let width = float.graph.config.width;
     let mut matrices = Vec::new();
-    for table in Table::all(graph) {
+    for table in Table::all(float.graph) {
         let (name, inputs) = match table {
             Table::Embedding => ("embed", descriptor.embed_inputs()),
             Table::Positions => ("positions", descriptor.position_inputs()),
         };
         let mut matrix = zero_matrix(name, inputs, width);
-        table.read(graph, |first, values| {
+        table.read(float, |first, values| {
             // The table has one row per id, but the matrix has one row per channel, so this
             // transposes. Each 16-bit weight is stored as a low and a high byte.
             let weights_per_task = CHANNELS_PER_TASK * inputs;
@@ -116,13 +120,15 @@ const MAX_LOGIT_FRACTION: i32 = 23;
 
 /// Quantises the head. Returns its description, its matrix and the fractional bits of its logits.
 pub(crate) fn quantise_head(
-    graph: &DecoderGraph,
+    float: FloatModel<'_>,
     descriptor: &Int16Model,
     norm: &NormSpec,
 ) -> Result<(Int16Head, Matrix, i32), QuantiseError> {
-    let gain = graph.final_norm()?;
+    let graph = float.graph;
+    let mut gain = graph.final_norm()?;
     let bias = graph.final_norm_bias()?;
-    let weight = graph.head()?;
+    let mut weight = graph.head()?;
+    float.rotate_readers(&mut gain, [&mut weight]);
     let mut head = NormedProjection::new(&graph.config, &weight, None, (&gain, bias.as_deref()));
     if graph.config.logit_cap.is_none() {
         // An offset common to all logits changes no probability but costs bits, so it is removed.

@@ -130,12 +130,8 @@ impl LayerContext<'_> {
             .config
             .gated
             .then(|| NormedProjection::new(self.config, &float_layer.up, None, norm).matrix);
-        let mut gate_scale = finest_scale(&gate.matrix, &gate.bias, READER_TOP);
-        if self.descriptor.hidden_weights {
-            // The activation table is public and reveals this scale, so round the scale down to a
-            // multiple of 1/8 in log2.
-            gate_scale = gate_scale.min(libm::exp2((libm::log2(gate_scale) * 8.0).floor() / 8.0));
-        }
+        // The activation table is public and reveals this scale.
+        let gate_scale = self.publishable_scale(finest_scale(&gate.matrix, &gate.bias, READER_TOP));
         // The gate's output is its accumulator divided by `2^15`, which equals `HALF_TABLE`.
         let unit = f64::from(HALF_TABLE) / gate_scale;
         let gate_bounds = output_bounds(&gate.matrix, &gate.bias, gate_scale);

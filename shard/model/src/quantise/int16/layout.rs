@@ -5,7 +5,7 @@ use super::super::decoder::{radians_to_turns, row_log};
 use super::super::{NormSpec, QuantiseOptions};
 use crate::import::DecoderConfig;
 use crate::weights::int16_segment_shapes;
-use obelysk_protocol::circuit::descriptor::{Int16Head, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Head, Int16Model, Sections};
 
 /// Bytes per weight.
 const BYTES_PER_WEIGHT: usize = 2;
@@ -40,7 +40,23 @@ pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptio
         },
     };
     choose_commitment_layout(&mut descriptor, config.gated, options);
-    descriptor
+    if super::first_feature(config).is_some() {
+        with_one_witness(descriptor)
+    } else {
+        descriptor
+    }
+}
+
+/// Selects format 3, which layer features need. Hidden weights have one witness already.
+fn with_one_witness(model: Int16Model) -> Int16Model {
+    let mut descriptor = Descriptor::Language(model.clone());
+    match (
+        descriptor.set_sections(&Sections::default().with_one_witness()),
+        descriptor,
+    ) {
+        (Ok(()), Descriptor::Language(with_section)) => with_section,
+        _ => model,
+    }
 }
 
 /// Chooses the tile sizes and row length of the weight commitment. Tiles divide every matrix axis,

@@ -8,14 +8,21 @@
 //! that int16 inference does not support are rejected.
 
 mod attention;
+mod balance;
+mod basis;
 mod block_feedback;
 mod embedding_and_head;
 mod feed_forward;
 mod folded;
 mod layout;
 mod normed_projection;
+mod post_norm;
+mod qk_norm;
+mod rotation;
 mod scan;
+mod scores;
 mod stream;
+mod stream_scales;
 
 use super::decoder::Progress;
 use super::{QuantiseError, QuantiseOptions, Quantised, TensorScale};
@@ -23,21 +30,25 @@ use crate::biases;
 use crate::bounds;
 use crate::check::check;
 use crate::graph::decoder::{DecoderGraph, DecoderLayer};
-use crate::graph::decoder_float::branch_inputs;
+use crate::graph::decoder_float::{self, Stage, branch_inputs};
 use crate::import::{DecoderConfig, Imported};
 use crate::weights::{IntegerModel, SegmentWeights, Weights};
 use block_feedback::BlockFeedback;
 use obelysk_protocol::circuit::descriptor::{
-    Descriptor, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+    Descriptor, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
 };
+use post_norm::BranchOutput;
 
+pub(crate) use basis::{FloatModel, obstacle_to_rotation};
 pub(crate) use embedding_and_head::{quantise_embedding, quantise_head};
 pub(crate) use layout::{choose_commitment_layout, initial_descriptor};
+pub(crate) use rotation::Rotation;
 pub(crate) use scan::{
-    EmbeddingScan, LayerCalibration, LayerScan, ResidualStreams, choose_stream_format,
+    EmbeddingScan, LayerCalibration, LayerScan, ResidualStreams, choose_stream_scales,
     scan_embedding, scan_layer,
 };
 pub(crate) use stream::{StreamFormat, StreamFormatSet};
+pub(crate) use stream_scales::StreamScales;
 
 /// Number of tokens in one calibration sequence.
 pub(crate) const CALIBRATION_SEQUENCE_TOKENS: usize = 256;
@@ -92,7 +103,7 @@ pub fn quantise_imported(
 /// sequences. `progress` counts each layer twice: once for calibration and once for quantisation.
 ///
 /// The whole integer model is held in memory. [`crate::steps`] builds the same model one segment at
-/// a time.
+/// a time, and can also rotate its residual stream.
 ///
 /// # Errors
 /// Fails if an option is out of range, an operation is unsupported, `sequences` is empty, the float
@@ -107,15 +118,20 @@ pub fn quantise_int16(
     check_supported(&graph.config)?;
     let layers = graph.config.layers;
     let mut descriptor = initial_descriptor(&graph.config, options);
-    let (mut streams, embedding_scan) = scan_embedding(graph, sequences)?;
+    let float = FloatModel {
+        graph,
+        rotation: None,
+    };
+    let (mut streams, embedding_scan) = scan_embedding(float, sequences)?;
     let mut inputs = Vec::new();
     let mut scans = Vec::new();
     for layer_index in 0..layers {
         inputs.push(streams.clone());
-        scans.push(scan_layer(graph, &descriptor, layer_index, &mut streams)?);
+        scans.push(scan_layer(float, &descriptor, layer_index, &mut streams)?);
         progress(layer_index + 1, 2 * layers);
     }
-    let (stream, calibration) = choose_stream_format(graph.config.width, &embedding_scan, scans)?;
+    let (stream_scales, calibration) = choose_stream_scales(&graph.config, &embedding_scan, scans)?;
+    let stream = stream_scales[0].format;
     descriptor.stream_log = stream.bits.0;
     let mut scales = vec![TensorScale {
         name: "residual".into(),
@@ -123,19 +139,20 @@ pub fn quantise_int16(
         k: None,
         fraction: stream.fraction,
     }];
-    let mut segments = vec![quantise_embedding(graph, &descriptor, stream.fraction)?];
+    let mut segments = vec![quantise_embedding(float, &descriptor, stream.fraction)?];
     for (layer_index, (input, calibration)) in inputs.into_iter().zip(&calibration).enumerate() {
+        let stream = stream_scales[layer_index + 1];
         let (spec, weights) =
-            quantise_layer(graph, &descriptor, layer_index, &input, calibration, stream)?;
-        scales.extend(layer_scales(layer_index, &spec, stream));
+            quantise_layer(float, &descriptor, layer_index, &input, calibration, stream)?;
+        scales.extend(layer_scales(layer_index, &spec, stream.format));
         descriptor.layers.push(spec);
         segments.push(weights);
         progress(layers + layer_index + 1, 2 * layers);
     }
     let (spec, matrix, fraction) = quantise_head(
-        graph,
+        float,
         &descriptor,
-        &norm_spec(&graph.config, stream.fraction),
+        &norm_spec(&graph.config, stream_scales[0].head_fraction),
     )?;
     descriptor.head = spec;
     segments.push(SegmentWeights {
@@ -162,45 +179,58 @@ pub fn quantise_int16(
 /// # Errors
 /// [`QuantiseError::Step`] names an operation that int16 inference does not support.
 pub(crate) fn check_supported(config: &DecoderConfig) -> Result<(), QuantiseError> {
-    let operations = [
-        (config.qk_norm, "norms of queries and keys"),
-        (
-            config.post_norms,
-            "norms after attention and after the feed-forward block",
-        ),
-        (config.score_cap.is_some(), "a soft cap on attention scores"),
-        (
-            config.gated && (config.layer_norm || config.inner_bias),
-            "biases in a gated feed-forward block",
-        ),
-    ];
-    match operations.into_iter().find(|(present, _)| *present) {
-        Some((_, step)) => Err(QuantiseError::Step {
+    if config.gated && (config.layer_norm || config.inner_bias) {
+        return Err(QuantiseError::Step {
             architecture: config.architecture.clone(),
-            step,
-        }),
-        None => Ok(()),
+            step: "biases in a gated feed-forward block",
+        });
     }
+    Ok(())
+}
+
+/// Names an operation for which the model's int16 decoder needs layer features, if there is one.
+pub(crate) fn first_feature(config: &DecoderConfig) -> Option<&'static str> {
+    [
+        (config.qk_norm, "norms of queries and keys"),
+        (config.post_norms, "norms after its branches"),
+        (config.score_cap.is_some(), "a soft cap on attention scores"),
+    ]
+    .into_iter()
+    .find_map(|(is_present, name)| is_present.then_some(name))
 }
 
 /// Quantises one layer. `input` holds the calibration residual streams that enter it, and
 /// `descriptor` provides the model's dimensions.
 pub(crate) fn quantise_layer(
-    graph: &DecoderGraph,
+    float: FloatModel<'_>,
     descriptor: &Int16Model,
     layer_index: usize,
     input: &ResidualStreams,
     calibration: &LayerCalibration,
-    stream: StreamFormat,
+    stream: StreamScales,
 ) -> Result<(Int16Layer, SegmentWeights), QuantiseError> {
-    let config = &graph.config;
-    let float_layer = graph.float_layer(layer_index)?;
-    let (mix, inner): (Vec<_>, Vec<_>) = input
-        .iter()
-        .map(|x| branch_inputs(config, layer_index, &float_layer, x, x.len() / config.width).into())
-        .unzip();
-    let o_feedback = BlockFeedback::new(&mix, &calibration.token_weights[0]);
-    let down_feedback = BlockFeedback::new(&inner, &calibration.token_weights[1]);
+    let config = &float.graph.config;
+    let float_layer = float.layer(layer_index)?;
+    let mut branch_outputs = Default::default();
+    let run = |x: &Vec<f32>| {
+        let tokens = x.len() / config.width;
+        if !config.post_norms {
+            return branch_inputs(config, layer_index, &float_layer, x, tokens);
+        }
+        let mut inputs = [Vec::new(), Vec::new()];
+        let mut observe = |_, stage, values: &[f32], _| match stage {
+            Stage::Mix => inputs[0] = values.to_vec(),
+            Stage::Gate | Stage::Product => inputs[1] = values.to_vec(),
+            _ => BranchOutput::observe(&mut branch_outputs, config, stage, values),
+        };
+        decoder_float::layer(config, layer_index, &float_layer, x, tokens, &mut observe);
+        inputs
+    };
+    let (mix, inner): (Vec<_>, Vec<_>) = input.iter().map(run).map(Into::into).unzip();
+    let token_weights =
+        [0, 1].map(|i| branch_outputs[i].token_weights(&calibration.token_weights[i]));
+    let o_feedback = BlockFeedback::new(&mix, &token_weights[0]);
+    let down_feedback = BlockFeedback::new(&inner, &token_weights[1]);
     drop((mix, inner));
     LayerContext {
         layer_index,
@@ -208,6 +238,7 @@ pub(crate) fn quantise_layer(
         descriptor,
         float_layer: &float_layer,
         max_activation: calibration.max_activation,
+        branch_outputs: &branch_outputs,
         o_feedback: &o_feedback,
         down_feedback: &down_feedback,
     }
@@ -225,7 +256,7 @@ fn layer_scales(layer_index: usize, spec: &Int16Layer, stream: StreamFormat) -> 
         k: Some(projection.shift),
         fraction: stream.fraction,
     };
-    let fraction = attention::SCORE_FRACTION + i32::from(spec.score_shift);
+    let fraction = scores::SCORE_FRACTION + i32::from(spec.score_shift);
     let scores = TensorScale {
         name: name("scores"),
         e: None,
@@ -247,6 +278,8 @@ struct LayerContext<'a> {
     float_layer: &'a DecoderLayer,
     /// Largest activation observed in calibration.
     max_activation: f64,
+    /// The outputs of `o` and `down` in calibration, if norms follow them.
+    branch_outputs: &'a [BranchOutput; 2],
     /// Error feedback for the two projections into the residual stream, `o` and `down`.
     o_feedback: &'a BlockFeedback,
     down_feedback: &'a BlockFeedback,
@@ -255,18 +288,33 @@ struct LayerContext<'a> {
 impl LayerContext<'_> {
     fn quantise(
         &self,
-        stream: StreamFormat,
+        scales: StreamScales,
     ) -> Result<(Int16Layer, SegmentWeights), QuantiseError> {
         let query_key = self.quantise_query_key()?;
-        let value_output = self.quantise_value_output(stream)?;
-        let feed_forward = self.quantise_feed_forward(stream)?;
-        let norm = norm_spec(self.config, stream.fraction);
+        let stream = scales.format;
+        let mut features = LayerFeatures::default();
+        features.stream_shift = scales.shift;
+        features.qk_norm = query_key.norm;
+        features.score_cap = query_key.scores.cap;
+        let mut feature_matrices = query_key.gains;
+        let mut branch_formats = [stream; 2];
+        if let Some([o, down]) = self.post_norms() {
+            let o = o.quantise(stream).ok_or_else(|| self.scale_error("o"))?;
+            let down = down
+                .quantise(stream)
+                .ok_or_else(|| self.scale_error("down"))?;
+            features.post_norms = Some([o.spec, down.spec]);
+            branch_formats = [o.input, down.input];
+            feature_matrices.extend([o.gains, down.gains]);
+        }
+        let value_output = self.quantise_value_output(branch_formats[0])?;
+        let feed_forward = self.quantise_feed_forward(branch_formats[1])?;
         let [q_bias, k_bias] = query_key.biases;
-        let spec = Int16Layer {
-            attn_norm: norm.clone(),
+        let mut spec = Int16Layer {
+            attn_norm: norm_spec(self.config, stream.fraction + i32::from(scales.shift)),
             q_bias,
             k_bias,
-            score_shift: query_key.shift,
+            score_shift: query_key.scores.shift,
             // A window of 0 means full causal attention.
             window: self
                 .config
@@ -276,19 +324,31 @@ impl LayerContext<'_> {
                 .flatten()
                 .map_or(0, |w| w.min(1 << 30) as u32),
             o: value_output.o,
-            ffn_norm: norm,
+            ffn_norm: norm_spec(self.config, stream.fraction),
             gate_bias: feed_forward.gate_bias,
             activation: feed_forward.activation,
             gated: feed_forward.product_shift,
             down: feed_forward.down,
         };
+        spec.set_features(&features);
         let matrices = query_key
             .matrices
             .into_iter()
             .chain(value_output.matrices)
             .chain(feed_forward.matrices)
+            .chain(feature_matrices)
             .collect();
         Ok((spec, SegmentWeights { matrices }))
+    }
+
+    /// Adjusts a scale that the public descriptor reveals. With hidden weights, it is rounded down
+    /// to a multiple of 1/8 in log2.
+    fn publishable_scale(&self, scale: f64) -> f64 {
+        if self.descriptor.hidden_weights {
+            scale.min(libm::exp2((libm::log2(scale) * 8.0).floor() / 8.0))
+        } else {
+            scale
+        }
     }
 
     fn scale_error(&self, tensor: &str) -> QuantiseError {
@@ -299,9 +359,35 @@ impl LayerContext<'_> {
 /// Returns the norm, with its integer epsilon, for a residual stream with `fraction` fractional
 /// bits.
 pub(crate) fn norm_spec(config: &DecoderConfig, fraction: i32) -> NormSpec {
-    let eps = (config.norm_eps * config.width as f64 * 2f64.powi(2 * fraction)).round() as u64;
     NormSpec {
-        eps: eps.clamp(bounds::NORM_EPS_MIN, bounds::NORM_EPS_MAX),
+        eps: integer_epsilon(config, config.width, 2f64.powi(fraction)),
+    }
+}
+
+/// Returns the epsilon of a norm over `channels` integers that are `scale` times the real values.
+fn integer_epsilon(config: &DecoderConfig, channels: usize, scale: f64) -> u64 {
+    let eps = (config.norm_eps * channels as f64 * (scale * scale)).round() as u64;
+    eps.clamp(bounds::NORM_EPS_MIN, bounds::NORM_EPS_MAX)
+}
+
+/// Encodes gains, which are laid out like hidden biases.
+fn gain_matrix(
+    model: &Int16Model,
+    kind: obelysk_protocol::circuit::descriptor::FeatureMatrix,
+    gains: &[i32],
+) -> crate::Matrix {
+    use obelysk_protocol::circuit::descriptor::{BIAS_RADIX, Bias};
+    let bias = kind.projection().unwrap_or(Bias::Q);
+    let digits = |&g: &i32| {
+        if matches!(bias, Bias::Q | Bias::K) {
+            g
+        } else {
+            (g & 4095) + BIAS_RADIX as i32 * (g >> 12)
+        }
+    };
+    crate::Matrix {
+        name: kind.name().into(),
+        ..biases::matrix(model, bias, &gains.iter().map(digits).collect::<Vec<_>>())
     }
 }
 

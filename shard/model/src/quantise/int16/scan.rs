@@ -4,12 +4,15 @@
 //! width and number of fractional bits.
 
 use super::super::QuantiseError;
+use super::basis::FloatModel;
 use super::block_feedback::BlockFeedback;
+use super::post_norm::BranchOutput;
 use super::stream::{StreamFormat, StreamFormatSet};
-use super::{LayerContext, embedding_and_head};
+use super::stream_scales::StreamScales;
+use super::{LayerContext, embedding_and_head, first_feature};
 use crate::graph::FloatError;
-use crate::graph::decoder::DecoderGraph;
 use crate::graph::decoder_float::{Stage, embed, layer};
+use crate::import::DecoderConfig;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 
 /// The residual stream of each sequence, `width x tokens`.
@@ -59,21 +62,25 @@ pub(crate) struct LayerCalibration {
 /// Embeds the calibration sequences. Returns the residual streams that enter the first layer, and
 /// the embedding's calibration results.
 pub(crate) fn scan_embedding(
-    graph: &DecoderGraph,
+    float: FloatModel<'_>,
     sequences: &[Vec<u32>],
 ) -> Result<(ResidualStreams, EmbeddingScan), QuantiseError> {
     if sequences.is_empty() {
         return Err(FloatError::Empty.into());
     }
-    let streams: ResidualStreams = sequences
+    let graph = float.graph;
+    let mut streams: ResidualStreams = sequences
         .iter()
         .map(|ids| embed(graph, ids))
         .collect::<Result<_, _>>()?;
+    if let Some(rotation) = float.rotation {
+        streams.iter_mut().for_each(|x| rotation.rotate_columns(x));
+    }
     let largest =
         |x: &Vec<f32>| stream_stats(x, x.len() / graph.config.width, graph.config.layer_norm).0;
     let scan = EmbeddingScan {
         max_stream_value: streams.iter().map(largest).fold(0.0, f64::max),
-        max_entry: embedding_and_head::largest_entry(graph)?,
+        max_entry: embedding_and_head::largest_entry(float)?,
     };
     Ok((streams, scan))
 }
@@ -81,14 +88,15 @@ pub(crate) fn scan_embedding(
 /// Runs the residual streams through one layer in place and returns its calibration results.
 /// `descriptor` provides the model's dimensions.
 pub(crate) fn scan_layer(
-    graph: &DecoderGraph,
+    float: FloatModel<'_>,
     descriptor: &Int16Model,
     layer_index: usize,
     streams: &mut ResidualStreams,
 ) -> Result<LayerScan, QuantiseError> {
-    let config = &graph.config;
-    let float_layer = graph.float_layer(layer_index)?;
+    let config = &float.graph.config;
+    let float_layer = float.layer(layer_index)?;
     let mut scan = LayerScan::default();
+    let mut branch_outputs = Default::default();
     for x in streams.iter_mut() {
         *x = layer(
             config,
@@ -107,7 +115,7 @@ pub(crate) fn scan_layer(
                     scan.max_stream_value = scan.max_stream_value.max(largest);
                     scan.squared_lengths[usize::from(stage == Stage::Out)].push(lengths);
                 }
-                _ => {}
+                _ => BranchOutput::observe(&mut branch_outputs, config, stage, values),
             },
         );
     }
@@ -130,20 +138,25 @@ pub(crate) fn scan_layer(
         descriptor,
         float_layer: &float_layer,
         max_activation: scan.max_activation,
+        branch_outputs: &branch_outputs,
         o_feedback: &no_feedback,
         down_feedback: &no_feedback,
     };
-    scan.supported_formats = [context.attention_formats(), context.feed_forward_formats()];
+    scan.supported_formats = match context.post_norms() {
+        Some(norms) => norms.map(|norm| norm.supported_formats()),
+        None => [context.attention_formats(), context.feed_forward_formats()],
+    };
     Ok(scan)
 }
 
-/// Returns the first candidate residual stream format that every layer supports, and each layer's
-/// calibration data.
-pub(crate) fn choose_stream_format(
-    width: usize,
+/// Returns each segment's scales of the residual stream, and each layer's calibration data. Scales
+/// differ only in a model that has layer features anyway, because not every backend supports them.
+pub(crate) fn choose_stream_scales(
+    config: &DecoderConfig,
     embedding: &EmbeddingScan,
     scans: Vec<LayerScan>,
-) -> Result<(StreamFormat, Vec<LayerCalibration>), QuantiseError> {
+) -> Result<(Vec<StreamScales>, Vec<LayerCalibration>), QuantiseError> {
+    let width = config.width;
     let max_stream_value = scans
         .iter()
         .map(|scan| scan.max_stream_value)
@@ -175,6 +188,10 @@ pub(crate) fn choose_stream_format(
             tensor.unwrap_or_else(|| "residual stream".into()),
         ));
     };
+    let scales = match first_feature(config) {
+        Some(_) => StreamScales::per_segment(width, stream, embedding, &scans),
+        None => vec![StreamScales::uniform(stream); scans.len() + 2],
+    };
     let mut layers: Vec<LayerCalibration> = scans
         .into_iter()
         .map(|scan| LayerCalibration {
@@ -183,7 +200,7 @@ pub(crate) fn choose_stream_format(
         })
         .collect();
     lengths_to_weights(&mut layers);
-    Ok((stream, layers))
+    Ok((scales, layers))
 }
 
 /// Replaces the squared length of every token's residual stream with the weight of an error at that
@@ -226,7 +243,7 @@ fn lengths_to_weights(layers: &mut [LayerCalibration]) {
 }
 
 /// Returns the largest magnitude in the residual stream, and the squared length of every token.
-fn stream_stats(x: &[f32], tokens: usize, subtract_mean: bool) -> (f64, Vec<f64>) {
+pub(super) fn stream_stats(x: &[f32], tokens: usize, subtract_mean: bool) -> (f64, Vec<f64>) {
     let mut means = vec![0f64; tokens];
     if subtract_mean {
         let channels = (x.len() / tokens) as f64;

@@ -11,7 +11,9 @@ use std::path::Path;
 use tempfile::TempDir;
 
 /// Model families that int16 inference fully supports.
-const FAMILIES: [Family; 5] = [
+const FAMILIES: [Family; 7] = [
+    Family::Qwen3,
+    Family::Gemma2,
     Family::Llama,
     Family::Mistral,
     Family::Phi3,
@@ -222,14 +224,10 @@ fn error_names_the_matrix_without_a_valid_scale() {
 
 #[test]
 fn error_names_the_unsupported_operation() {
-    for (family, step) in [
-        (Family::Qwen3, "norms of queries and keys"),
-        (Family::Gemma2, "norms after attention"),
-    ] {
-        let (_folder, graph) = tiny_graph(family, &Options::for_family(family), &[]);
-        let error = quantise_with_defaults(&graph).unwrap_err().to_string();
-        assert!(error.contains(step), "{family:?}: {error}");
-    }
+    let (_folder, mut graph) = tiny_graph(Family::Llama, &Options::for_family(Family::Llama), &[]);
+    graph.config.inner_bias = true;
+    let error = quantise_with_defaults(&graph).unwrap_err().to_string();
+    assert!(error.contains("biases in a gated"), "{error}");
 }
 
 #[test]

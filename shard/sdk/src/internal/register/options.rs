@@ -1,6 +1,6 @@
 //! Defines the options for registering a model.
 
-use super::{Format, Security, TestText, Trees};
+use super::{Basis, Format, Security, TestText, Trees};
 use crate::internal::NodeSuite;
 use crate::{DeviceChoice, Error};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -31,8 +31,7 @@ impl Suite {
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Weights {
-    /// 8 bits with one scale per channel. Use it for on-chain verification, and for architectures
-    /// with norms or soft caps inside a layer.
+    /// 8 bits with one scale per channel. Use it for on-chain verification.
     Int8,
     /// 16 bits with one scale per matrix. Precise enough to preserve the answers of published
     /// models.
@@ -56,6 +55,7 @@ pub struct RegisterOptions {
     pub(super) hidden: bool,
     pub(super) accept_low_fidelity: bool,
     pub(super) test_text: Option<TestText>,
+    pub(super) basis: Option<Basis>,
     pub(super) format: Option<Format>,
     pub(super) security: Security,
     pub(super) trees: Option<Trees>,
@@ -75,6 +75,7 @@ impl Default for RegisterOptions {
             hidden: false,
             accept_low_fidelity: false,
             test_text: None,
+            basis: None,
             format: None,
             security: Security::default(),
             trees: None,
@@ -137,6 +138,15 @@ impl RegisterOptions {
     #[must_use]
     pub fn test_text(mut self, test_text: impl Into<Option<TestText>>) -> Self {
         self.test_text = test_text.into();
+        self
+    }
+
+    /// Sets the basis of an int16 decoder's residual stream. It is part of the model id. Without
+    /// this option, a registered name keeps its basis. Otherwise mixtures of experts and models
+    /// above 268 million weights are rotated, where the architecture allows it.
+    #[must_use]
+    pub fn basis(mut self, basis: impl Into<Option<Basis>>) -> Self {
+        self.basis = basis.into();
         self
     }
 

@@ -7,7 +7,7 @@
 use super::Weights;
 use super::progress::ProgressFolder;
 use super::streaming::{self, StreamingDriver};
-use super::{CommitOptions, Format, Plans, TestText, Trees};
+use super::{Basis, CommitOptions, FeaturePolicy, Format, Plans, TestText, Trees};
 use crate::Error;
 use crate::error::RegistrationError;
 use crate::internal::encoder::Encoder;
@@ -66,6 +66,10 @@ pub struct QuantiseRequest {
     pub format: Format,
     /// The trees of the registration that the model is quantised for.
     pub trees: Trees,
+    /// The basis of an int16 decoder's residual stream, or `None` for the default.
+    pub basis: Option<Basis>,
+    /// How layer features are treated.
+    pub features: FeaturePolicy,
 }
 
 /// The result of quantising.
@@ -142,6 +146,14 @@ impl<'a> Quantiser<'a> {
                  dequantised weights, not of the original checkpoint"
             ));
         }
+        let is_rotated = request.basis == Some(Basis::Rotated);
+        if is_rotated
+            && (request.weights == Some(Weights::Int8)
+                || matches!(imported.config, Config::Encoder(_)))
+        {
+            return Err(RegistrationError::BasisNeedsFloatDecoder.into());
+        }
+        let may_use_int8 = request.weights.is_none() && !is_rotated;
         let quantised = match imported.config {
             Config::Encoder(_) if request.hidden => {
                 return Err(RegistrationError::HiddenEncoder.into());
@@ -151,7 +163,12 @@ impl<'a> Quantiser<'a> {
                 self.quantise_int8_decoder(&imported, &options)?
             }
             Config::Decoder(_) => match Plan::read(self.source, &options) {
-                Err(error) if request.weights.is_none() && streaming::is_unsupported(&error) => {
+                Err(error) if may_use_int8 && streaming::is_unsupported(&error) => {
+                    self.quantise_int8_decoder(&imported, &options)?
+                }
+                Ok(plan)
+                    if may_use_int8 && request.features.prefers_int8(&plan, request.format) =>
+                {
                     self.quantise_int8_decoder(&imported, &options)?
                 }
                 plan => {
@@ -208,8 +225,12 @@ impl<'a> Quantiser<'a> {
         let plan = if request.hidden {
             plan
         } else {
+            request
+                .features
+                .check(plan.first_feature(), request.format)?;
             plan.with_sections(&request.format.sections())?
         };
+        let plan = Basis::apply(request.basis, plan)?;
         let plans = Plans::new(plan, request.test_text, request.trees)?;
         // Release any lock that this process already holds, because locking the folder again would
         // deadlock.

@@ -2,7 +2,7 @@
 //! options of an existing registration. The caller compares the two.
 
 use super::{
-    CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, TestText,
+    Basis, CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, TestText,
     check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
 };
 use super::{Trees, Weights, trees};
@@ -34,6 +34,7 @@ pub fn recompute(
     source: &Path,
     claimed: &ModelFolder,
     test_text: TestText,
+    basis: Basis,
 ) -> Result<RecomputedRegistration, Error> {
     let descriptor = &claimed.registered.descriptor;
     let commit_options = CommitOptions {
@@ -62,6 +63,7 @@ pub fn recompute(
             commit_options: commit_options.while_quantising(),
             trees: commit_options.trees,
             test_text: Some(test_text),
+            basis: Some(basis),
             purpose: Purpose::Check,
             format: Format::of(descriptor),
             ..QuantiseRequest::default()

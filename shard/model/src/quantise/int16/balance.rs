@@ -1,0 +1,114 @@
+//! Rescales a layer's inner channels without changing its function. A matrix that reads a norm has
+//! one scale, which its longest row sets, so one outlying row would cost all others their
+//! precision. The norms' gains must already be folded into the matrices.
+
+use crate::graph::decoder::DecoderLayer;
+use crate::import::DecoderConfig;
+use obelysk_parallel::prelude::*;
+
+/// Largest factor by which a row grows or shrinks. It keeps almost empty rows finite.
+const MAX_FACTOR: f64 = 4096.0;
+
+/// Balances queries against keys, values against the output projection, and the up projection
+/// against the down projection.
+pub(super) fn balance(config: &DecoderConfig, layer: &mut DecoderLayer) {
+    let width = config.width;
+    if !config.qk_norm && !config.position_table {
+        let [q, k] = query_key_factors(
+            config,
+            &row_lengths(&layer.q, layer.q_bias.as_deref(), width),
+            &row_lengths(&layer.k, layer.k_bias.as_deref(), width),
+        );
+        scale_outputs(&mut layer.q, layer.q_bias.as_deref_mut(), &q);
+        scale_outputs(&mut layer.k, layer.k_bias.as_deref_mut(), &k);
+    }
+    let factors = equalising_factors(&layer.v, width);
+    scale_outputs(&mut layer.v, layer.v_bias.as_deref_mut(), &factors);
+    let inverses: Vec<f32> = (0..config.heads * config.head_dim)
+        .map(|channel| 1.0 / factors[key_channel(config, channel)])
+        .collect();
+    scale_inputs(&mut layer.o, &inverses);
+    if config.gated {
+        let factors = equalising_factors(&layer.up, width);
+        scale_outputs(&mut layer.up, None, &factors);
+        let inverses: Vec<f32> = factors.iter().map(|factor| 1.0 / factor).collect();
+        // Each expert has its own down matrix.
+        let matrices = layer.down.chunks_exact_mut(width * config.ffn);
+        for (down, inverses) in matrices.zip(inverses.chunks_exact(config.ffn)) {
+            scale_inputs(down, inverses);
+        }
+    }
+}
+
+/// Returns a factor for each query channel and for each key channel, given their magnitudes. The
+/// factors preserve all scores, and give the queries and the keys of each rotary pair the same
+/// largest magnitude.
+pub(super) fn query_key_factors(config: &DecoderConfig, q: &[f64], k: &[f64]) -> [Vec<f32>; 2] {
+    let half = config.head_dim.div_ceil(2);
+    let key_pair = |channel: usize| channel / config.head_dim * half + channel % half;
+    let query_pair = |channel: usize| key_pair(key_channel(config, channel));
+    let largest_by_pair = |magnitudes: &[f64], pair: &dyn Fn(usize) -> usize| {
+        let mut largest = vec![f64::MIN_POSITIVE; config.kv_heads * half];
+        for (channel, magnitude) in magnitudes.iter().enumerate() {
+            largest[pair(channel)] = magnitude.abs().max(largest[pair(channel)]);
+        }
+        largest
+    };
+    let largest_q = largest_by_pair(q, &query_pair);
+    let largest_k = largest_by_pair(k, &key_pair);
+    let factor = |pair: usize| limited((largest_k[pair] / largest_q[pair]).sqrt());
+    [
+        (0..q.len()).map(|c| factor(query_pair(c))).collect(),
+        (0..k.len()).map(|c| 1.0 / factor(key_pair(c))).collect(),
+    ]
+}
+
+/// Returns the channel of the keys and values that belongs to a channel of the queries.
+fn key_channel(config: &DecoderConfig, channel: usize) -> usize {
+    let dim = config.head_dim;
+    channel / dim / (config.heads / config.kv_heads) * dim + channel % dim
+}
+
+/// Returns the factors that give every row the mean length.
+fn equalising_factors(matrix: &[f32], width: usize) -> Vec<f32> {
+    let lengths = row_lengths(matrix, None, width);
+    let mean = lengths.iter().sum::<f64>() / lengths.len() as f64;
+    let factor = |length: &f64| limited(mean / length.max(f64::MIN_POSITIVE));
+    lengths.iter().map(factor).collect()
+}
+
+fn limited(factor: f64) -> f32 {
+    factor.clamp(1.0 / MAX_FACTOR, MAX_FACTOR) as f32
+}
+
+/// Returns each row's length. A bias counts like the length that can give an output as large.
+fn row_lengths(matrix: &[f32], bias: Option<&[f32]>, width: usize) -> Vec<f64> {
+    let length = |(n, row): (usize, &[f32])| {
+        let square: f64 = row.iter().map(|&w| f64::from(w) * f64::from(w)).sum();
+        square.sqrt() + bias.map_or(0.0, |bias| f64::from(bias[n].abs())) / (width as f64).sqrt()
+    };
+    matrix
+        .par_chunks_exact(width)
+        .enumerate()
+        .map(length)
+        .collect()
+}
+
+fn scale_outputs(matrix: &mut [f32], bias: Option<&mut [f32]>, factors: &[f32]) {
+    for (row, factor) in matrix
+        .chunks_exact_mut(matrix.len() / factors.len())
+        .zip(factors)
+    {
+        row.iter_mut().for_each(|w| *w *= factor);
+    }
+    scale_inputs(bias.unwrap_or_default(), factors);
+}
+
+/// Multiplies each column of a matrix by its factor.
+pub(super) fn scale_inputs(matrix: &mut [f32], factors: &[f32]) {
+    for row in matrix.chunks_exact_mut(factors.len()) {
+        row.iter_mut()
+            .zip(factors)
+            .for_each(|(w, factor)| *w *= factor);
+    }
+}

@@ -1,0 +1,68 @@
+//! Gives each segment its own scale of the residual stream. The stream of a trained model grows by
+//! orders of magnitude, so a scale that suits the last layers is too coarse for the first.
+
+use super::scan::{EmbeddingScan, LayerScan};
+use super::stream::StreamFormat;
+use obelysk_protocol::circuit::descriptor::LayerFeatures;
+
+/// The scales of the residual stream that one segment needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StreamScales {
+    /// The format within and after the segment.
+    pub format: StreamFormat,
+    /// Number of fractional bits that the segment rounds off the incoming stream.
+    pub shift: u8,
+    /// Fractional bits at the head. Every segment's description repeats the head's norm.
+    pub head_fraction: i32,
+}
+
+impl StreamScales {
+    /// Returns the scales of any segment, if the whole model uses one format.
+    pub fn uniform(format: StreamFormat) -> Self {
+        Self {
+            format,
+            shift: 0,
+            head_fraction: format.fraction,
+        }
+    }
+
+    /// Returns the finest scales for the embedding, each layer and the head. `common` is the finest
+    /// format that suits them all. Its bit width is kept, and a layer can only drop bits.
+    pub(super) fn per_segment(
+        width: usize,
+        common: StreamFormat,
+        embedding: &EmbeddingScan,
+        layers: &[LayerScan],
+    ) -> Vec<Self> {
+        let finest = |max_value: f64, layer: Option<&LayerScan>| {
+            let is_supported = |format: &StreamFormat| {
+                let mut sets = layer.iter().flat_map(|layer| layer.supported_formats);
+                format.bits == common.bits && sets.all(|set| set.contains(*format))
+            };
+            StreamFormat::candidates(width, max_value, embedding.max_entry)
+                .find(is_supported)
+                .unwrap_or(common)
+                .fraction
+        };
+        let mut fraction = finest(embedding.max_stream_value, None);
+        let mut fractions = vec![fraction];
+        for layer in layers {
+            fraction = fraction.min(finest(layer.max_stream_value, Some(layer)));
+            fractions.push(fraction);
+        }
+        fractions.push(fraction);
+        for segment in (0..layers.len()).rev() {
+            let limit = fractions[segment + 1] + i32::from(LayerFeatures::MAX_STREAM_SHIFT);
+            fractions[segment] = fractions[segment].min(limit);
+        }
+        let scales = |segment: usize| Self {
+            format: StreamFormat {
+                fraction: fractions[segment],
+                ..common
+            },
+            shift: (fractions[segment.saturating_sub(1)] - fractions[segment]) as u8,
+            head_fraction: fraction,
+        };
+        (0..fractions.len()).map(scales).collect()
+    }
+}
