@@ -60,6 +60,11 @@ impl Biases {
 
 /// Decodes a bias matrix by joining the two digits of each bias.
 fn decode_biases(matrix: &Matrix) -> Vec<i32> {
+    join_digits(matrix, RADIX).collect()
+}
+
+/// Returns the values of a matrix that stores two digits in base `radix` for each channel.
+pub(crate) fn join_digits(matrix: &Matrix, radix: i32) -> impl Iterator<Item = i32> {
     let digit = |index: usize| {
         matrix
             .data
@@ -67,11 +72,11 @@ fn decode_biases(matrix: &Matrix) -> Vec<i32> {
             .zip(matrix.high.get(index))
             .map_or(0, |(&low, &high)| i32::from(low) + 256 * i32::from(high))
     };
-    let bias = |i: usize| {
-        // Bias `i` is in row `i % outputs`. Its two digits are adjacent, low first, and each run of
-        // `outputs` biases takes the next two inputs.
+    let value = move |i: usize| {
+        // Value `i` is in row `i % outputs`. Its two digits are adjacent, low first, and each run of
+        // `outputs` values takes the next two inputs.
         let index = i % matrix.outputs * matrix.inputs + 2 * (i / matrix.outputs);
-        digit(index).wrapping_add(RADIX.wrapping_mul(digit(index + 1)))
+        digit(index).wrapping_add(radix.wrapping_mul(digit(index + 1)))
     };
     // The count is limited by the data that is present, even if the declared dimensions are larger.
     (0..matrix
@@ -79,28 +84,38 @@ fn decode_biases(matrix: &Matrix) -> Vec<i32> {
         .saturating_mul(matrix.inputs)
         .min(matrix.data.len())
         / 2)
-        .map(bias)
-        .collect()
+        .map(value)
 }
 
 /// Encodes biases, which must be below 2^30, as a weight matrix. Missing values are zero.
 #[must_use]
 pub fn matrix(model: &Int16Model, bias: Bias, values: &[i32]) -> Matrix {
-    let (inputs, outputs) = model.bias_sides(bias);
-    let mut weights = vec![0i16; inputs * outputs];
-    for (i, &value) in values.iter().enumerate().take(inputs / 2 * outputs) {
-        // The layout is that of `decode_biases`. Both digits are signed and centred on zero.
-        let index = i % outputs * inputs + 2 * (i / outputs);
+    // Both digits are signed and centred on zero.
+    let digits = |&value: &i32| {
         let high = value.saturating_add(MAX_INT16_WEIGHT).div_euclid(RADIX);
-        [weights[index], weights[index + 1]] = [
-            value.wrapping_sub(high.wrapping_mul(RADIX)) as i16,
-            high as i16,
-        ];
-    }
-    Matrix::from_int16(bias.name(), inputs, outputs, &weights)
+        [value.wrapping_sub(high.wrapping_mul(RADIX)), high]
+    };
+    matrix_of_digits(model, bias, bias.name(), values.iter().map(digits))
 }
 
-/// Returns a layer's matrices without the bias matrices, so the last is the down projection.
+/// Stores two digits for each output of a projection, in the layout that [`join_digits`] reads.
+pub(crate) fn matrix_of_digits(
+    model: &Int16Model,
+    projection: Bias,
+    name: &str,
+    digits: impl Iterator<Item = [i32; 2]>,
+) -> Matrix {
+    let (inputs, outputs) = model.bias_sides(projection);
+    let mut weights = vec![0i16; inputs * outputs];
+    for (i, digits) in digits.enumerate().take(inputs / 2 * outputs) {
+        let index = i % outputs * inputs + 2 * (i / outputs);
+        [weights[index], weights[index + 1]] = digits.map(|digit| digit as i16);
+    }
+    Matrix::from_int16(name, inputs, outputs, &weights)
+}
+
+/// Returns a layer's matrices without the bias matrices. Unless the layer has features, the last is
+/// the down projection.
 #[must_use]
 pub fn without_bias_matrices<'a, M>(model: &Int16Model, matrices: &'a [M]) -> &'a [M] {
     &matrices[..matrices

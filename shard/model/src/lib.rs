@@ -23,6 +23,7 @@ mod compat;
 pub mod embedding;
 pub mod fetch;
 pub mod fidelity;
+pub mod gains;
 pub mod graph;
 pub mod import;
 pub mod infer;

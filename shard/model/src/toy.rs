@@ -6,9 +6,11 @@
 //! arithmetic is used.
 
 mod decoder;
+mod features;
 mod int16;
 
 pub use decoder::{DecoderToy, decoder, decoder_mut, decoder_of};
+pub use features::{all_features, int16_with_features};
 pub use int16::{Int16Toy, int16, int16_of};
 
 use crate::bounds;

@@ -6,6 +6,10 @@
 //!
 //! A matrix has K inputs and N outputs. Its slot is its index within its segment.
 
+mod features;
+
+pub(crate) use features::{LayerMatrices, router_matrix, stacked_matrix};
+
 use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, Int16Model};
 use std::ops::Range;
 
@@ -78,7 +82,11 @@ impl Matrix {
 
     /// Appends the weights of `rows` to `out` as 16-bit values.
     pub fn widen(&self, rows: Range<usize>, out: &mut Vec<i16>) {
-        let range = rows.start * self.inputs..rows.end * self.inputs;
+        self.widen_cells(rows.start * self.inputs..rows.end * self.inputs, out);
+    }
+
+    /// Appends the weights with the given flat indices to `out` as 16-bit values.
+    pub(crate) fn widen_cells(&self, range: Range<usize>, out: &mut Vec<i16>) {
         let low = &self.data[range.clone()];
         match self.high.get(range) {
             Some(high) if !self.high.is_empty() => {
@@ -308,16 +316,16 @@ pub mod int16_slot {
     /// Gate projection, whose output goes through the activation function.
     pub const GATE: usize = 4;
     /// Up projection, whose output multiplies the activation; present only in gated models. The
-    /// down projection comes last, followed only by the matrices of [`crate::biases`].
+    /// down projection comes next, followed by the matrices of layer features and then those of
+    /// [`crate::biases`].
     pub const UP: usize = 5;
 }
 
 /// Returns the expected `(name, K, N)` of every matrix in segment `index` of an int16 decoder.
 #[must_use]
 pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(String, usize, usize)> {
-    let [width, ffn, query_width, kv_width] = [
+    let [width, query_width, kv_width] = [
         descriptor.width,
-        descriptor.ffn,
         descriptor.heads * descriptor.head_dim,
         descriptor.kv_heads * descriptor.head_dim,
     ]
@@ -331,7 +339,6 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
                 ("k", width, kv_width),
                 ("v", width, kv_width),
                 ("o", query_width, width),
-                ("gate", width, ffn),
             ]
         }
         Some(None) => vec![("head", width, descriptor.head_outputs())],
@@ -341,8 +348,13 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
             out.push(("positions", descriptor.position_inputs(), width))
         }
         Some(Some(layer)) => {
-            out.extend(layer.gated.map(|_| ("up", width, ffn)));
-            out.push(("down", ffn, width));
+            let [reader, down] = descriptor.feed_forward_sides(layer);
+            out.push(("gate", reader.inputs, reader.outputs));
+            out.extend(layer.gated.map(|_| ("up", reader.inputs, reader.outputs)));
+            out.push(("down", down.inputs, down.outputs));
+            for (kind, shape) in descriptor.feature_matrices(layer) {
+                out.push((kind.name(), shape.inputs, shape.outputs));
+            }
         }
         _ => {}
     }

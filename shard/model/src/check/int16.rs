@@ -5,11 +5,16 @@
 //! that row's output. Passed through the activation, these bounds limit each input of the down
 //! projection. The largest singular values of a head's query and key matrices bound its scores.
 
+mod experts;
+pub(crate) mod gains;
+
 use super::{CheckError, CheckResult, check_length, check_norm};
-use crate::biases::{self, Biases};
+use crate::biases::Biases;
+use crate::gains::{POST, QK};
 use crate::tables::NORM_L2;
-use crate::weights::{Matrix, SegmentWeights, int16_segment_shapes, int16_slot};
+use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_segment_shapes, int16_slot};
 use crate::wide;
+use gains::{checked_gains, max_normed_score};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Layer, Int16Model, ResidualProjection};
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
@@ -105,7 +110,7 @@ pub(crate) fn check_segment_numbered(
         Some(Some(layer)) => check_layer(
             descriptor,
             layer,
-            biases::without_bias_matrices(descriptor, &weights.matrices),
+            &LayerMatrices::new(descriptor, layer, &weights.matrices),
             &hidden_biases,
             &format!("layer {}", number - 1),
         ),
@@ -152,20 +157,23 @@ fn check_padding(at: &str, matrix: &Matrix, inputs: usize, outputs: usize) -> Ch
     }
 }
 
-fn check_layer(
+/// Checks the queries, keys, values and scores.
+fn check_attention(
     descriptor: &Int16Model,
     layer: &Int16Layer,
-    matrices: &[Matrix],
+    layer_matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     at: &str,
 ) -> CheckResult {
+    let matrices = layer_matrices.projections;
+    let qk_norm = layer.features().qk_norm;
     let [q, k, v] = int16_slot::QKV;
     let q_bias = hidden_biases.hidden_or(Bias::Q, &layer.q_bias);
     let k_bias = hidden_biases.hidden_or(Bias::K, &layer.k_bias);
     check_norm_reader(&format!("{at} q"), &matrices[q], q_bias, READER_TOP)?;
     check_norm_reader(&format!("{at} k"), &matrices[k], k_bias, READER_TOP)?;
     check_norm_reader(&format!("{at} v"), &matrices[v], &[], READER_TOP)?;
-    if descriptor.rotates() {
+    if descriptor.rotates() && qk_norm.is_none() {
         check_rotary(
             &format!("{at} q rotated"),
             descriptor,
@@ -181,7 +189,14 @@ fn check_layer(
             descriptor.kv_heads as usize,
         )?;
     }
-    let bound = max_score_magnitude(descriptor, &matrices[q], q_bias, &matrices[k], k_bias);
+    let bound = match qk_norm {
+        Some(norm) => {
+            let gains =
+                |i: usize| checked_gains(descriptor, at, layer_matrices, QK[i], norm.eps[i]);
+            max_normed_score(descriptor, &gains(0)?, &gains(1)?)
+        }
+        None => max_score_magnitude(descriptor, &matrices[q], q_bias, &matrices[k], k_bias),
+    };
     let limit = score_bound(layer.score_shift);
     if bound.is_nan() || bound > limit as f64 {
         return Err(CheckError::Bound {
@@ -190,6 +205,33 @@ fn check_layer(
             bound: bound as i64,
             limit,
         });
+    }
+    Ok(())
+}
+
+fn check_layer(
+    descriptor: &Int16Model,
+    layer: &Int16Layer,
+    layer_matrices: &LayerMatrices<'_, Matrix>,
+    hidden_biases: &Biases,
+    at: &str,
+) -> CheckResult {
+    let matrices = layer_matrices.projections;
+    let features = layer.features();
+    check_attention(descriptor, layer, layer_matrices, hidden_biases, at)?;
+    check_residual_projection(
+        descriptor,
+        &format!("{at} o"),
+        &matrices[int16_slot::O],
+        &layer.o,
+        hidden_biases.hidden_or(Bias::O, &layer.o.bias),
+        &vec![1 << 15; matrices[int16_slot::O].inputs],
+    )?;
+    for (norm, kind) in features.post_norms.iter().flatten().zip(POST) {
+        checked_gains(descriptor, at, layer_matrices, kind, norm.eps)?;
+    }
+    if let Some(spec) = features.experts {
+        return experts::check_experts(descriptor, at, layer, spec, layer_matrices);
     }
     let gate = check_norm_reader(
         &format!("{at} gate"),
@@ -209,16 +251,8 @@ fn check_layer(
     };
     check_residual_projection(
         descriptor,
-        &format!("{at} o"),
-        &matrices[int16_slot::O],
-        &layer.o,
-        hidden_biases.hidden_or(Bias::O, &layer.o.bias),
-        &vec![1 << 15; matrices[int16_slot::O].inputs],
-    )?;
-    check_residual_projection(
-        descriptor,
         &format!("{at} down"),
-        &matrices[matrices.len() - 1],
+        layer_matrices.down(),
         &layer.down,
         hidden_biases.hidden_or(Bias::Down, &layer.down.bias),
         &down_input_bounds(layer, &gate, &up),
@@ -237,17 +271,26 @@ fn check_norm_reader(
     let reach = |channel: usize| {
         let bound = reader_bound(&int16_row(matrix, channel))
             + i64::from(bias.get(channel).copied().unwrap_or(0)).abs();
-        if bound > limit {
-            return Err(CheckError::Bound {
-                at: at.to_owned(),
-                channel,
-                bound,
-                limit,
-            });
-        }
-        Ok((bound >> 15) + 1)
+        reader_reach(at, channel, bound, limit)
     };
     (0..matrix.outputs).into_par_iter().map(reach).collect()
+}
+
+/// Checks the bound on a reader's accumulator, and returns the largest `|y|`.
+fn reader_reach(at: &str, channel: usize, bound: i64, limit: i64) -> Result<i64, CheckError> {
+    check_bound(at, channel, bound, limit).map(|()| (bound >> 15) + 1)
+}
+
+fn check_bound(at: &str, channel: usize, bound: i64, limit: i64) -> CheckResult {
+    if bound > limit {
+        return Err(CheckError::Bound {
+            at: at.to_owned(),
+            channel,
+            bound,
+            limit,
+        });
+    }
+    Ok(())
 }
 
 /// Checks that every rotated pair of query or key channels fits in 16 bits. A rotation can move the
@@ -287,17 +330,7 @@ fn check_rotary(
             // channels.
             (pair_singular_bound(&rows_a, &rows_b) * NORM_L2 as f64 + bias) / 32_768.0 + 0.71;
         let bound = (length * (1.0 + 1.0 / 8192.0) + 0.5).ceil() as i64;
-        let limit = i64::from(i16::MAX);
-        if bound > limit {
-            Err(CheckError::Bound {
-                at: at.to_owned(),
-                channel: a,
-                bound,
-                limit,
-            })
-        } else {
-            Ok(())
-        }
+        check_bound(at, a, bound, i16::MAX.into())
     };
     (0..heads * half).into_par_iter().try_for_each(check_pair)
 }
@@ -337,7 +370,12 @@ pub(crate) fn down_input_bounds(layer: &Int16Layer, gate: &[i64], up: &[i64]) ->
     // Entry `d` is the largest activation magnitude over all inputs within distance `d` of zero.
     let mut max_activation = vec![0i64; middle + 1];
     for distance in 0..=middle {
-        let at = |i: usize| layer.activation.get(i).map_or(0, |&v| i64::from(v).abs());
+        let at = |i: usize| {
+            layer
+                .activation_table()
+                .get(i)
+                .map_or(0, |&v| i64::from(v).abs())
+        };
         let previous_max = if distance == 0 {
             0
         } else {
@@ -370,33 +408,31 @@ fn check_residual_projection(
     bias: &[i32],
     reach: &[i64],
 ) -> CheckResult {
-    let limits = [
-        low_top(descriptor.has_one_witness(), projection.low),
-        high_top(StreamBits(descriptor.stream_log), projection),
-    ];
     let check = |channel: usize| {
         let bias = bias.get(channel).copied().unwrap_or(0);
-        let [low, high] = limb_sum_bounds(&int16_row(matrix, channel), projection.low, reach);
-        // The high accumulator also receives the rounded carry from the low one (with a margin of
-        // 2), the bias, and the rounding constant of the final shift.
-        let high = high
-            + (low >> projection.low)
-            + 2
-            + i64::from(bias).abs()
-            + (1 << projection.shift >> 1);
-        for (bound, limit) in [low, high].into_iter().zip(limits) {
-            if bound > limit {
-                return Err(CheckError::Bound {
-                    at: at.to_owned(),
-                    channel,
-                    bound,
-                    limit,
-                });
-            }
-        }
-        Ok(())
+        let bounds = limb_sum_bounds(&int16_row(matrix, channel), projection.low, reach);
+        check_limb_sums(descriptor, at, channel, projection, bias, bounds)
     };
     (0..matrix.outputs).into_par_iter().try_for_each(check)
+}
+
+/// Checks the bounds on the two accumulators of one channel of the residual stream.
+fn check_limb_sums(
+    descriptor: &Int16Model,
+    at: &str,
+    channel: usize,
+    projection: &ResidualProjection,
+    bias: i32,
+    [low, high]: [i64; 2],
+) -> CheckResult {
+    // The high accumulator also receives the rounded carry from the low one (with a margin of 2),
+    // the bias, and the rounding constant of the final shift.
+    let high =
+        high + (low >> projection.low) + 2 + i64::from(bias).abs() + (1 << projection.shift >> 1);
+    let low_limit = low_top(descriptor.has_one_witness(), projection.low);
+    let high_limit = high_top(StreamBits(descriptor.stream_log), projection);
+    check_bound(at, channel, low, low_limit)?;
+    check_bound(at, channel, high, high_limit)
 }
 
 /// Returns the largest magnitudes of `sum w v_0` and `sum w v_1`, where `w` are the weights in

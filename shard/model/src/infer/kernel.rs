@@ -10,6 +10,7 @@ use crate::vector::panels::{Panels, Products};
 use crate::weights::Matrix;
 use crate::wide;
 use obelysk_parallel::prelude::*;
+use std::ops::Range;
 
 /// Matrix rows (outputs) per task. Their weights are widened to 16 bits once and stay in the L2
 /// cache.
@@ -20,19 +21,26 @@ const COLUMNS_PER_TASK: usize = 16;
 /// Computes the matrix product `out[n][t] = sum_k matrix[n][k] x[k][t]`, for output `n`, input `k`
 /// and token `t`.
 pub fn accumulate(matrix: &Matrix, x: &[i16], t_pad: usize) -> Vec<i32> {
-    multiplier::product(matrix, x, t_pad).unwrap_or_else(|| accumulate_on_cpu(matrix, x, t_pad))
+    multiplier::product(matrix, x, t_pad)
+        .unwrap_or_else(|| accumulate_inputs(matrix, 0..matrix.inputs, x, t_pad))
 }
 
-fn accumulate_on_cpu(matrix: &Matrix, x: &[i16], t_pad: usize) -> Vec<i32> {
-    let inputs = matrix.inputs.max(1);
+/// Like [`accumulate`], on the CPU and for the part of the matrix that has the inputs `range`.
+pub(super) fn accumulate_inputs(
+    matrix: &Matrix,
+    range: Range<usize>,
+    x: &[i16],
+    t_pad: usize,
+) -> Vec<i32> {
+    let inputs = range.len().max(1);
     if !Panels::suit(t_pad, inputs) {
         let columns = transpose(x, t_pad, inputs);
-        return map_rows(matrix, t_pad, &|weights, out| {
+        return map_rows(matrix, range, t_pad, &|weights, out| {
             dot_products(weights, &columns, inputs, out, t_pad);
         });
     }
     let panels = Panels::from_columns(x, t_pad);
-    map_rows(matrix, t_pad, &|weights, values| {
+    map_rows(matrix, range, t_pad, &|weights, values| {
         let mut out = Products {
             values,
             row_stride: t_pad,
@@ -46,6 +54,7 @@ fn accumulate_on_cpu(matrix: &Matrix, x: &[i16], t_pad: usize) -> Vec<i32> {
 /// returns all outputs.
 fn map_rows(
     matrix: &Matrix,
+    inputs: Range<usize>,
     t_pad: usize,
     multiply: &(impl Fn(&[i16], &mut [i32]) + Sync),
 ) -> Vec<i32> {
@@ -54,10 +63,10 @@ fn map_rows(
         .enumerate()
         .for_each_init(Vec::new, |widened_weights, (task, rows)| {
             widened_weights.clear();
-            matrix.widen(
-                task * ROWS_PER_TASK..matrix.outputs.min((task + 1) * ROWS_PER_TASK),
-                widened_weights,
-            );
+            for n in task * ROWS_PER_TASK..matrix.outputs.min((task + 1) * ROWS_PER_TASK) {
+                let row = n * matrix.inputs;
+                matrix.widen_cells(row + inputs.start..row + inputs.end, widened_weights);
+            }
             multiply(widened_weights, rows);
         });
     out

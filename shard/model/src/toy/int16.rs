@@ -7,7 +7,8 @@ use crate::weights::{
     IntegerModel, MAX_INT16_WEIGHT, Matrix, SegmentWeights, Weights, int16_segment_shapes,
 };
 use obelysk_protocol::circuit::descriptor::{
-    Descriptor, HeadOrder, Int16Head, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+    Descriptor, HeadOrder, Int16Head, Int16Layer, Int16Model, LayerFeatures, NormSpec,
+    ResidualProjection,
 };
 
 /// log2 of the largest size of a tile (a block of a weight matrix) in a toy model.
@@ -84,6 +85,11 @@ impl Default for Int16Toy {
 /// Returns a random int16 decoder. Invalid sizes give a model that fails the registration check.
 #[must_use]
 pub fn int16(toy: &Int16Toy) -> IntegerModel {
+    build(toy, &[])
+}
+
+/// Returns a random int16 decoder whose layers take their features from `features` in turn.
+pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel {
     let mut rng = Prng::new(toy.seed);
     let heads = toy.group * toy.kv_heads;
     let order = HeadOrder {
@@ -135,7 +141,18 @@ pub fn int16(toy: &Int16Toy) -> IntegerModel {
     descriptor.layers = (0..toy.layers)
         .map(|layer_index| random_layer(&mut rng, toy, layer_index, &norm))
         .collect();
-    let weights = random_weights(&mut rng, toy, &descriptor);
+    let mut weights = random_weights(&mut rng, toy, &descriptor);
+    let has_experts = features.iter().any(|features| features.experts.is_some());
+    for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {
+        layer.set_features(features);
+        if has_experts {
+            layer.gate_bias.clear();
+            layer.down.bias.clear();
+        }
+    }
+    for (layer, segment) in descriptor.layers.iter().zip(&mut weights.segments[1..]) {
+        super::features::add_matrices(&mut rng, toy, &descriptor, layer, &mut segment.matrices);
+    }
     let mut model = IntegerModel {
         descriptor: Descriptor::Language(descriptor),
         weights,
@@ -203,7 +220,7 @@ fn random_layer(rng: &mut Prng, toy: &Int16Toy, layer_index: usize, norm: &NormS
 
 /// Returns the largest weight magnitude for the matrix `name` that keeps every row within its
 /// bounds.
-fn max_weight(toy: &Int16Toy, name: &str) -> i32 {
+pub(super) fn max_weight(toy: &Int16Toy, name: &str) -> i32 {
     let width = f64::from(toy.width);
     let dim = f64::from(toy.head_dim);
     let bound = match name {

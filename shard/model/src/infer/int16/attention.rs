@@ -3,6 +3,7 @@
 //! of blocks that is not fully masked.
 
 use super::super::forward::AttentionOutput;
+use super::features::ScoreScale;
 use crate::vector::dot_products;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Int16Model;
@@ -92,10 +93,10 @@ pub(super) fn normaliser(logits: &[i32], exp: &[i32]) -> i32 {
 }
 
 /// Computes attention from queries, keys and values. Row `i` attends to the half-open range of rows
-/// `visible[i]`. `shift` bits are dropped from each score to get its logit.
+/// `visible[i]`.
 pub(super) fn attention(
     descriptor: &Int16Model,
-    shift: u8,
+    scale: &ScoreScale,
     [q, k, v]: [&[i16]; 3],
     visible: &[(u32, u32)],
     blocks: TokenBlocks,
@@ -140,7 +141,7 @@ pub(super) fn attention(
                 );
                 let key_range = first_key..first_query + block_rows;
                 let weights = softmax(
-                    shift,
+                    scale,
                     scores,
                     first_query,
                     &mut lambda[first_query..first_query + block_rows],
@@ -191,7 +192,7 @@ const WEIGHT_OFFSET: i32 = 1 << 14;
 /// of queries over `keys`. Masked weights are zero, and [`WEIGHT_OFFSET`] is subtracted from every
 /// weight.
 fn softmax(
-    shift: u8,
+    scale: &ScoreScale,
     scores: &[i32],
     first_query: usize,
     lambda: &mut [i32],
@@ -213,7 +214,7 @@ fn softmax(
         logits.extend(
             visible
                 .clone()
-                .map(|j| scores[j * rows + first_query + i] >> shift),
+                .map(|j| scale.logit(scores[j * rows + first_query + i])),
         );
         *lambda = normaliser(&logits, exp);
         for (weight, &logit) in weights[visible.start - keys.start..]

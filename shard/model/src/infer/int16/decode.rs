@@ -538,7 +538,7 @@ impl<'a> ForwardPass<'a> {
 }
 
 /// Returns the smallest number of rows worth a separate task, for rows of `values` values.
-const fn min_rows_per_task(values: usize) -> usize {
+pub(super) const fn min_rows_per_task(values: usize) -> usize {
     (MIN_TASK_MULTIPLICATIONS >> 4) / values + 1
 }
 

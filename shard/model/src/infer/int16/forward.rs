@@ -11,15 +11,20 @@ use super::super::InferError;
 use super::super::forward::AttentionOutput;
 use super::super::kernel::accumulate;
 use super::attention::{HeadLayout, attention};
+use super::decode::min_rows_per_task;
+use super::experts::Mixture;
+use super::feature_trace::{FeatureTrace, PostNormTrace};
+use super::features::{ScoreScale, add_normalised, coarsen, qk_norm};
 use super::trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
 };
 use super::{padded_rows, positions_of, shape};
-use crate::biases::{self, Biases};
-use crate::weights::{Matrix, SegmentWeights, int16_slot};
+use crate::biases::Biases;
+use crate::gains;
+use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_slot};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+    Bias, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{
@@ -61,62 +66,38 @@ pub fn layer(
     x: &[i32],
     input: &PublicInput,
 ) -> Result<Int16LayerTrace, InferError> {
+    layer_with_features(descriptor, index, weights, x, input).map(|(trace, _)| trace)
+}
+
+/// Like [`layer`], but also returns the trace of the layer's features.
+///
+/// # Errors
+/// Same as [`layer`].
+pub fn layer_with_features(
+    descriptor: &Int16Model,
+    index: usize,
+    weights: &SegmentWeights,
+    x: &[i32],
+    input: &PublicInput,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
     shape::check_input(descriptor, input)?;
     let rows = padded_rows(input);
     let spec = shape::check_layer(descriptor, index, weights, x, rows)?;
-    let u = norm(&spec.attn_norm, x, rows).u;
-    let (qkv, rotated) = project_qkv(descriptor, spec, weights, &u, &positions_of(input));
-    let [q, k] = [0, 1].map(|i| {
-        if descriptor.rotates() {
-            &rotated[i][..]
-        } else {
-            &qkv[i].y
-        }
-    });
-    let visible_rows = visible(input, spec.window);
-    let AttentionOutput {
-        scores,
-        lambda,
-        mix_acc,
-    } = attention(
+    let mut pass = LayerPass {
         descriptor,
-        spec.score_shift,
-        [q, k, &qkv[2].y],
-        &visible_rows,
-        TokenBlocks::blocks(input.tokens()),
-    );
-    // Drop the attention weights' 15 fractional bits, with rounding.
-    let mix: Vec<i16> = mix_acc
-        .iter()
-        .map(|acc| (acc.wrapping_add(1 << 14) >> 15) as i16)
-        .collect();
-    let PostAttention {
-        attn,
-        ffn_norm,
-        gate,
-        act,
-        up,
-        inner,
-        ffn,
-    } = post_attention(descriptor, spec, weights, x, &mix, rows);
-    let norm = norm(descriptor.norm_before(index + 1), &ffn.x, rows);
-    Ok(Int16LayerTrace {
-        u,
-        qkv,
-        turned: rotated,
-        scores,
-        lambda,
-        mix_acc,
-        mix,
-        attn,
-        ffn_norm,
-        gate,
-        act,
-        up,
-        inner,
-        ffn,
-        norm,
-    })
+        spec,
+        features: spec.features(),
+        matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
+        hidden_biases: Biases::from_weights(weights),
+        rows,
+        trace: Int16LayerTrace::default(),
+        feature_trace: FeatureTrace::default(),
+    };
+    pass.project_qkv(x);
+    pass.attend(input);
+    pass.add_branches(x);
+    pass.trace.norm = norm(descriptor.norm_before(index + 1), &pass.trace.ffn.x, rows);
+    Ok((pass.trace, pass.feature_trace))
 }
 
 /// Computes the logits and next tokens at the checked rows of the residual stream `x`. These are
@@ -439,6 +420,12 @@ pub(super) fn limbs(spec: &ResidualProjection, v: i32) -> [i16; 2] {
     ]
 }
 
+/// Looks up the activation. Its table has one entry for each 16-bit input, starting at `-2^15`.
+#[inline(always)]
+pub(super) fn activate(spec: &Int16Layer, y: i16) -> i32 {
+    spec.activation[(i32::from(y) + (1 << 15)) as usize]
+}
+
 /// Multiplies the gate's activation by the up projection and drops `shift` bits with rounding.
 #[inline(always)]
 pub(super) fn gated_product(activation: i32, up: i16, shift: u8) -> i32 {
@@ -503,38 +490,6 @@ fn project(
     ProjectionTrace { acc, y }
 }
 
-/// Returns the query, key and value projections, and the rotated queries and keys (empty without
-/// RoPE).
-pub(super) fn project_qkv(
-    descriptor: &Int16Model,
-    spec: &Int16Layer,
-    weights: &SegmentWeights,
-    u: &[i16],
-    positions: &[u32],
-) -> ([ProjectionTrace; 3], [Vec<i16>; 2]) {
-    let [q, k, v] = int16_slot::QKV;
-    let project_slot = |slot: usize, biases: [&[i32]; 2]| {
-        project(&weights.matrices[slot], biases, u, positions.len())
-    };
-    let hidden_biases = Biases::from_weights(weights);
-    let q = project_slot(q, [&spec.q_bias, hidden_biases.hidden(Bias::Q)]);
-    let k = project_slot(k, [&spec.k_bias, hidden_biases.hidden(Bias::K)]);
-    let qkv = [q, k, project_slot(v, [&[]; 2])];
-    if !descriptor.rotates() {
-        return (qkv, [Vec::new(), Vec::new()]);
-    }
-    // Treat all rows as a single block.
-    let tables = rope_tables(
-        &descriptor.frequencies,
-        positions,
-        positions.len().next_power_of_two().trailing_zeros() as usize,
-        descriptor.qk_part_log(),
-    );
-    let rotated = [(descriptor.heads, 0), (descriptor.kv_heads, 1)]
-        .map(|(heads, i)| rotate_heads(descriptor, heads, &qkv[i].y, &tables[0]));
-    (qkv, rotated)
-}
-
 /// Applies the rotary embedding (RoPE) to the queries or keys `y`. `rotations` has the cosines and
 /// sines of each part of a head.
 fn rotate_heads(
@@ -563,108 +518,210 @@ fn rotate_heads(
     out
 }
 
-/// Traces of the steps after attention: the output projection and the feed-forward block.
-pub(super) struct PostAttention {
-    pub attn: ResidualAddTrace,
-    pub ffn_norm: NormTrace,
-    pub gate: ProjectionTrace,
-    pub act: Vec<i32>,
-    pub up: ProjectionTrace,
-    pub inner: Vec<i32>,
-    pub ffn: ResidualAddTrace,
+/// A layer's forward pass, whose steps fill in the traces.
+struct LayerPass<'a> {
+    descriptor: &'a Int16Model,
+    spec: &'a Int16Layer,
+    features: LayerFeatures,
+    matrices: LayerMatrices<'a, Matrix>,
+    hidden_biases: Biases,
+    rows: usize,
+    trace: Int16LayerTrace,
+    feature_trace: FeatureTrace,
 }
 
-/// Computes the next layer's residual stream from the attention output `mix`.
-pub(super) fn post_attention(
-    descriptor: &Int16Model,
-    spec: &Int16Layer,
-    weights: &SegmentWeights,
-    x: &[i32],
-    mix: &[i16],
-    rows: usize,
-) -> PostAttention {
-    let matrices = biases::without_bias_matrices(descriptor, &weights.matrices);
-    let hidden_biases = Biases::from_weights(weights);
-    let inputs: Vec<i32> = mix.iter().map(|&v| v.into()).collect();
-    let attn = add_branch(
-        descriptor,
-        &spec.o,
-        &matrices[int16_slot::O],
-        hidden_biases.hidden(Bias::O),
-        x,
-        &inputs,
-        rows,
-    );
-    let ffn_norm = norm(&spec.ffn_norm, &attn.x, rows);
-    let gate = project(
-        &matrices[int16_slot::GATE],
-        [&spec.gate_bias, hidden_biases.hidden(Bias::Gate)],
-        &ffn_norm.u,
-        rows,
-    );
-    // The activation table has one entry for each 16-bit input, starting at `-2^15`.
-    let activation: Vec<i32> = gate
-        .y
-        .iter()
-        .map(|&y| spec.activation[(i32::from(y) + (1 << 15)) as usize])
-        .collect();
-    let (act, up, inner) = match spec.gated {
-        None => (Vec::new(), ProjectionTrace::default(), activation),
-        Some(shift) => {
-            let up = project(&matrices[int16_slot::UP], [&[]; 2], &ffn_norm.u, rows);
-            let inner = activation
+impl LayerPass<'_> {
+    fn gains(&self, kind: FeatureMatrix) -> Vec<i32> {
+        gains::read(
+            self.matrices.feature(kind),
+            gains::channels(self.descriptor, kind),
+        )
+    }
+
+    /// Computes the queries, keys and values of the residual stream `x`, and any QK norms.
+    fn project_qkv(&mut self, x: &[i32]) {
+        let u = norm(&self.spec.attn_norm, x, self.rows).u;
+        let biases = [
+            [&self.spec.q_bias[..], self.hidden_biases.hidden(Bias::Q)],
+            [&self.spec.k_bias[..], self.hidden_biases.hidden(Bias::K)],
+            [&[][..]; 2],
+        ];
+        self.trace.qkv = int16_slot::QKV.map(|slot| {
+            project(
+                &self.matrices.projections[slot],
+                biases[slot],
+                &u,
+                self.rows,
+            )
+        });
+        self.trace.u = u;
+        self.feature_trace.qk_norm = self.features.qk_norm.map(|spec| {
+            [0, 1].map(|i| {
+                let y = &self.trace.qkv[i].y;
+                qk_norm(
+                    self.descriptor,
+                    spec.per_head,
+                    spec.eps[i],
+                    self.gains(gains::QK[i]),
+                    y,
+                )
+            })
+        });
+    }
+
+    /// Rotates the queries and keys, and computes the attention output.
+    fn attend(&mut self, input: &PublicInput) {
+        let descriptor = self.descriptor;
+        let trace = &mut self.trace;
+        let [mut q, mut k] = match &self.feature_trace.qk_norm {
+            Some([q, k]) => [&q.scaled, &k.scaled],
+            None => [&trace.qkv[0].y, &trace.qkv[1].y],
+        };
+        if descriptor.rotates() {
+            let own_frequencies = self.features.frequencies.as_ref();
+            // Treat all rows as a single block.
+            let tables = rope_tables(
+                own_frequencies.unwrap_or(&descriptor.frequencies),
+                &positions_of(input),
+                self.rows.next_power_of_two().trailing_zeros() as usize,
+                descriptor.qk_part_log(),
+            );
+            trace.turned = [(descriptor.heads, q), (descriptor.kv_heads, k)]
+                .map(|(heads, y)| rotate_heads(descriptor, heads, y, &tables[0]));
+            [q, k] = trace.turned.each_ref();
+        }
+        let AttentionOutput {
+            scores,
+            lambda,
+            mix_acc,
+        } = attention(
+            descriptor,
+            &ScoreScale::new(self.spec),
+            [q, k, &trace.qkv[2].y],
+            &visible(input, self.spec.window),
+            TokenBlocks::blocks(input.tokens()),
+        );
+        // Drop the attention weights' 15 fractional bits, with rounding.
+        trace.mix = mix_acc.iter().map(|&acc| coarsen(acc, 15) as i16).collect();
+        trace.scores = scores;
+        trace.lambda = lambda;
+        trace.mix_acc = mix_acc;
+    }
+
+    /// Adds the attention output to the residual stream `x`, and then the feed-forward block.
+    fn add_branches(&mut self, x: &[i32]) {
+        let shift = self.features.stream_shift;
+        let x: Vec<i32> = x.iter().map(|&x| coarsen(x, shift)).collect();
+        let mix: Vec<i32> = self.trace.mix.iter().map(|&v| v.into()).collect();
+        let acc = self.project_limbs(
+            &self.spec.o,
+            &self.matrices.projections[int16_slot::O],
+            Bias::O,
+            &mix,
+        );
+        let (attn, attn_post_norm) = self.add_branch(0, &self.spec.o, &x, &acc);
+        self.trace.ffn_norm = norm(&self.spec.ffn_norm, &attn.x, self.rows);
+        let acc = self.feed_forward();
+        let (ffn, ffn_post_norm) = self.add_branch(1, &self.spec.down, &attn.x, &acc);
+        self.trace.attn = attn;
+        self.trace.ffn = ffn;
+        self.feature_trace.post_norms = attn_post_norm.zip(ffn_post_norm).map(Into::into);
+    }
+
+    /// Runs the feed-forward block and returns the accumulators of its down projection.
+    fn feed_forward(&mut self) -> Vec<i32> {
+        let spec = self.spec;
+        let trace = &mut self.trace;
+        let u = &trace.ffn_norm.u;
+        if let Some(experts) = self.features.experts {
+            let mixture = Mixture::run(spec, experts, &self.matrices, u, self.rows);
+            let acc = mixture.accumulators();
+            self.feature_trace.experts = Some(mixture.into_trace());
+            return acc;
+        }
+        let matrices = self.matrices.projections;
+        let biases = [&spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
+        trace.gate = project(&matrices[int16_slot::GATE], biases, u, self.rows);
+        let activation = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
+        if let Some(shift) = spec.gated {
+            trace.act = activation;
+            trace.up = project(&matrices[int16_slot::UP], [&[]; 2], u, self.rows);
+            trace.inner = trace
+                .act
                 .iter()
-                .zip(&up.y)
+                .zip(&trace.up.y)
                 .map(|(&activation, &up)| gated_product(activation, up, shift))
                 .collect();
-            (activation, up, inner)
+        } else {
+            trace.inner = activation;
         }
-    };
-    let ffn = add_branch(
-        descriptor,
-        &spec.down,
-        &matrices[matrices.len() - 1],
-        hidden_biases.hidden(Bias::Down),
-        &attn.x,
-        &inner,
-        rows,
-    );
-    PostAttention {
-        attn,
-        ffn_norm,
-        gate,
-        act,
-        up,
-        inner,
-        ffn,
+        self.project_limbs(
+            &spec.down,
+            self.matrices.down(),
+            Bias::Down,
+            &self.trace.inner,
+        )
+    }
+
+    /// Projects a branch's input `v`. Both of its limbs become columns of a single matrix product.
+    fn project_limbs(
+        &self,
+        spec: &ResidualProjection,
+        matrix: &Matrix,
+        bias: Bias,
+        v: &[i32],
+    ) -> Vec<i32> {
+        let rows = self.rows;
+        let mut acc = accumulate(matrix, &split_limbs(spec, v, rows), 2 * rows);
+        acc.chunks_exact_mut(2 * rows)
+            .zip(self.hidden_biases.hidden(bias))
+            .for_each(|(acc, &bias)| add_hidden_biases(&mut acc[rows..], &[bias], rows, rows));
+        acc
+    }
+
+    /// Adds the accumulators of attention (`branch` 0) or of the feed-forward block (1) to the
+    /// residual stream `x`, through the branch's post-norm if it has one.
+    fn add_branch(
+        &self,
+        branch: usize,
+        spec: &ResidualProjection,
+        x: &[i32],
+        acc: &[i32],
+    ) -> (ResidualAddTrace, Option<PostNormTrace>) {
+        let Some(norms) = self.features.post_norms else {
+            return (add_accumulators(self.descriptor, spec, x, acc), None);
+        };
+        let output = add_accumulators(self.descriptor, spec, &vec![0; x.len()], acc);
+        let gains = self.gains(gains::POST[branch]);
+        let (sum, post_norm) = add_normalised(self.descriptor, norms[branch], gains, output, x);
+        (sum, Some(post_norm))
     }
 }
 
-/// Projects a branch's input `v` and adds the result to the residual stream `x`. Both limbs of `v`
-/// become columns of a single matrix product.
-fn add_branch(
-    descriptor: &Int16Model,
-    spec: &ResidualProjection,
-    matrix: &Matrix,
-    hidden_bias: &[i32],
-    x: &[i32],
-    v: &[i32],
-    rows: usize,
-) -> ResidualAddTrace {
+/// Splits a branch's input `v` into limbs, indexed by `[channel][limb][row]`.
+pub(super) fn split_limbs(spec: &ResidualProjection, v: &[i32], rows: usize) -> Vec<i16> {
     let mut split = vec![0i16; 2 * v.len()];
     split
         .par_chunks_exact_mut(2 * rows)
         .zip(v.par_chunks_exact(rows))
+        .with_min_len(min_rows_per_task(rows))
         .for_each(|(out, v)| {
             let (low, high) = out.split_at_mut(rows);
             crate::wide!(for ((low, high), &v) in low.iter_mut().zip(high).zip(v) {
                 [*low, *high] = limbs(spec, v);
             });
         });
-    let mut acc = accumulate(matrix, &split, 2 * rows);
-    acc.chunks_exact_mut(2 * rows)
-        .zip(hidden_bias)
-        .for_each(|(acc, &bias)| add_hidden_biases(&mut acc[rows..], &[bias], rows, rows));
+    split
+}
+
+/// Adds accumulators, indexed by `[channel][limb][row]`, to the residual stream `x`.
+pub(super) fn add_accumulators(
+    descriptor: &Int16Model,
+    spec: &ResidualProjection,
+    x: &[i32],
+    acc: &[i32],
+) -> ResidualAddTrace {
+    let rows = x.len() / descriptor.width as usize;
     let mut out = ResidualAddTrace {
         low: Vec::with_capacity(x.len()),
         high: Vec::with_capacity(x.len()),

@@ -11,6 +11,9 @@
 pub mod accelerator;
 mod attention;
 pub mod decode;
+mod experts;
+mod feature_trace;
+mod features;
 mod forward;
 pub mod reference;
 pub mod score;
@@ -23,8 +26,9 @@ use crate::weights::{IntegerModel, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
+pub use feature_trace::{ExpertsTrace, FeatureTrace, PostNormTrace, QkNormTrace, SlotTrace};
 pub(crate) use forward::head_accumulators;
-pub use forward::{embed, head, layer, normalised_stream};
+pub use forward::{embed, head, layer, layer_with_features, normalised_stream};
 pub use trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
 };

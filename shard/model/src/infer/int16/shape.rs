@@ -4,7 +4,9 @@ use super::super::{InferError, check_matrix, check_size, check_vocabulary};
 use crate::packed::PackedWeights;
 use crate::weights::{SegmentWeights, int16_segment_shapes};
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::descriptor::{
+    Experts, Int16Layer, Int16Model, LayerFeatures, MAX_TOKENS,
+};
 
 type ShapeResult = Result<(), InferError>;
 
@@ -118,7 +120,7 @@ pub(super) fn checked_layer_spec(
         )?;
     }
     // The activation table has one entry for each 16-bit input.
-    check_size("activation", spec.activation.len(), 1 << 16)?;
+    check_size("activation", spec.activation_table().len(), 1 << 16)?;
     for (name, value) in [
         ("low", spec.o.low),
         ("low", spec.down.low),
@@ -134,7 +136,41 @@ pub(super) fn checked_layer_spec(
     ] {
         super::super::check_shift(name, value.saturating_add(1))?;
     }
+    check_features(descriptor, spec)?;
     Ok(spec)
+}
+
+/// Checks the sizes and shifts of a layer's features.
+fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
+    let features = spec.features();
+    if features == LayerFeatures::default() {
+        // Malformed features read as none.
+        return check_size("activation", spec.activation.len(), 1 << 16);
+    }
+    if let Some(frequencies) = &features.frequencies {
+        check_size(
+            "frequencies of a layer",
+            frequencies.len(),
+            descriptor.frequencies.len(),
+        )?;
+    }
+    super::super::check_shift("stream_shift", features.stream_shift.max(1))?;
+    for norm in features.post_norms.iter().flatten() {
+        super::super::check_shift("shift", norm.shift.max(1))?;
+    }
+    if let Some(experts) = features.experts {
+        let count = experts.count as usize;
+        let active = experts.active as usize;
+        check_size(
+            "experts",
+            count,
+            count.clamp(2, Experts::MAX_COUNT as usize),
+        )?;
+        check_size("active experts", active, active.clamp(1, count))?;
+        super::super::check_shift("logit_shift", experts.logit_shift)?;
+        super::super::check_shift("gated", spec.gated.unwrap_or(0))?;
+    }
+    Ok(())
 }
 
 /// Checks the sizes of the head.

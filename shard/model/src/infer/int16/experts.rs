@@ -1,0 +1,244 @@
+//! Runs a mixture of experts, for both the forward pass and generation.
+//!
+//! Rows are grouped by expert, so each expert's weights are read once and those of unused experts
+//! not at all. All values are indexed by `[channel][row]`.
+
+use super::super::kernel::accumulate_inputs;
+use super::attention::{exp_weight, exponentials, normaliser};
+use super::feature_trace::{ExpertsTrace, SlotTrace};
+use super::features::coarsen;
+use super::forward::{activate, round_accumulator, split_limbs};
+use super::trace::ProjectionTrace;
+use crate::weights::{LayerMatrices, Matrix, int16_slot};
+use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
+use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG, coarse_activation};
+use std::cmp::Reverse;
+
+/// A matrix in which experts are stacked along the inputs.
+pub(super) trait StackedMatrix: Sync {
+    /// Computes `out[n][t] = sum_k w[n][first + k] x[k][t]` for `columns` values of `t`.
+    fn product_from(&self, first: usize, x: &[i16], columns: usize) -> Vec<i32>;
+}
+
+impl StackedMatrix for Matrix {
+    fn product_from(&self, first: usize, x: &[i16], columns: usize) -> Vec<i32> {
+        accumulate_inputs(self, first..first + x.len() / columns, x, columns)
+    }
+}
+
+/// A row's use of an expert.
+#[derive(Clone, Copy)]
+struct Route {
+    expert: usize,
+    row: usize,
+    slot: usize,
+    weight: i32,
+}
+
+/// The values of one expert, with one column for each of its routes.
+struct ExpertBatch {
+    routes: Vec<Route>,
+    values: SlotTrace,
+    /// The down projection's accumulators, indexed by `[channel][limb][route]`.
+    down: Vec<i32>,
+}
+
+/// The result of a mixture of experts.
+pub(super) struct Mixture {
+    experts: Experts,
+    rows: usize,
+    width: usize,
+    router: Vec<i32>,
+    lambda: Vec<i32>,
+    batches: Vec<ExpertBatch>,
+}
+
+impl Mixture {
+    /// Routes the `rows` rows of the normalised stream `u`, and runs their experts.
+    pub fn run<M: StackedMatrix>(
+        layer: &Int16Layer,
+        experts: Experts,
+        matrices: &LayerMatrices<'_, M>,
+        u: &[i16],
+        rows: usize,
+    ) -> Self {
+        let mut router = matrices
+            .feature(FeatureMatrix::Router)
+            .product_from(0, u, rows);
+        router.truncate(experts.padded_count() * rows);
+        let mut routes = vec![Vec::new(); experts.count as usize];
+        let lambda = (0..rows)
+            .map(|row| route(experts, &router, row, &mut routes))
+            .collect();
+        routes.retain(|routes| !routes.is_empty());
+        let batches = routes
+            .into_par_iter()
+            .map(|routes| run_expert(layer, matrices, routes, u, rows))
+            .collect();
+        Self {
+            experts,
+            rows,
+            width: u.len() / rows,
+            router,
+            lambda,
+            batches,
+        }
+    }
+
+    /// Returns the down projection's accumulators, summed over each row's experts and indexed by
+    /// `[channel][limb][row]`.
+    pub fn accumulators(&self) -> Vec<i32> {
+        let mut sums = vec![0i32; 2 * self.width * self.rows];
+        for batch in &self.batches {
+            let lines = batch.down.chunks_exact(batch.routes.len());
+            for (sums, line) in sums.chunks_exact_mut(self.rows).zip(lines) {
+                for (route, &value) in batch.routes.iter().zip(line) {
+                    sums[route.row] = sums[route.row].wrapping_add(value);
+                }
+            }
+        }
+        sums
+    }
+
+    /// Regroups the values by slot.
+    pub fn into_trace(self) -> ExpertsTrace {
+        let slot_trace = |slot: usize| SlotTrace {
+            expert: self.gather(slot, |values| &values.expert),
+            weight: self.gather(slot, |values| &values.weight),
+            gate: ProjectionTrace {
+                acc: self.gather(slot, |values| &values.gate.acc),
+                y: self.gather(slot, |values| &values.gate.y),
+            },
+            act: self.gather(slot, |values| &values.act),
+            up: ProjectionTrace {
+                acc: self.gather(slot, |values| &values.up.acc),
+                y: self.gather(slot, |values| &values.up.y),
+            },
+            weighted: self.gather(slot, |values| &values.weighted),
+            inner: self.gather(slot, |values| &values.inner),
+        };
+        let slots = (0..self.experts.active as usize)
+            .into_par_iter()
+            .map(slot_trace)
+            .collect();
+        ExpertsTrace {
+            router: self.router,
+            lambda: self.lambda,
+            slots,
+        }
+    }
+
+    /// Collects one field of a slot from the experts that its rows use.
+    fn gather<T: Copy + Default>(&self, slot: usize, field: fn(&SlotTrace) -> &Vec<T>) -> Vec<T> {
+        let mut out = Vec::new();
+        for ExpertBatch { routes, values, .. } in &self.batches {
+            let columns: Vec<usize> = (0..routes.len())
+                .filter(|&i| routes[i].slot == slot)
+                .collect();
+            let lines = field(values).chunks_exact(routes.len());
+            out.resize(lines.len() * self.rows, T::default());
+            for (out, line) in out.chunks_exact_mut(self.rows).zip(lines) {
+                for &column in &columns {
+                    out[routes[column].row] = line[column];
+                }
+            }
+        }
+        out
+    }
+}
+
+/// Appends a row to the routes of the experts that it uses, and returns its softmax normaliser.
+fn route(experts: Experts, router: &[i32], row: usize, routes: &mut [Vec<Route>]) -> i32 {
+    let rows = router.len() / experts.padded_count();
+    let logit = |expert: usize| router[expert * rows + row] >> Experts::LOGIT_DROP_LOG;
+    let mut ranking: Vec<usize> = (0..routes.len()).collect();
+    ranking.sort_unstable_by_key(|&expert| (Reverse(logit(expert)), expert));
+    if experts.renormalise {
+        ranking.truncate(experts.active as usize);
+    }
+    let scores: Vec<i32> = ranking
+        .iter()
+        .map(|&expert| logit(expert) << Experts::LOGIT_SCALE_LOG >> experts.logit_shift)
+        .collect();
+    let lambda = normaliser(&scores, exponentials());
+    for (slot, &expert) in ranking.iter().enumerate().take(experts.active as usize) {
+        let weight = exp_weight(exponentials(), (lambda - scores[slot]).into());
+        routes[expert].push(Route {
+            expert,
+            row,
+            slot,
+            weight,
+        });
+    }
+    lambda
+}
+
+/// Runs the expert that all of `routes` lead to.
+fn run_expert<M: StackedMatrix>(
+    layer: &Int16Layer,
+    matrices: &LayerMatrices<'_, M>,
+    routes: Vec<Route>,
+    u: &[i16],
+    rows: usize,
+) -> ExpertBatch {
+    let expert = routes[0].expert;
+    let count = routes.len();
+    let multiply = |matrix: &M, x: &[i16], columns: usize| {
+        matrix.product_from(expert * Experts::stride(x.len() / columns), x, columns)
+    };
+    let mut input = Vec::with_capacity(u.len() / rows * count);
+    for line in u.chunks_exact(rows) {
+        input.extend(routes.iter().map(|route| line[route.row]));
+    }
+    let [gate, up] = [int16_slot::GATE, int16_slot::UP].map(|slot| {
+        let acc = multiply(&matrices.projections[slot], &input, count);
+        let y = acc.iter().map(|&acc| round_accumulator(acc, 0)).collect();
+        ProjectionTrace { acc, y }
+    });
+    let act: Vec<i32> = gate.y.iter().map(|&y| activate(layer, y)).collect();
+    let weight: Vec<i32> = routes.iter().map(|route| route.weight).collect();
+    let weigh = |(&y, &weight): (&i16, &i32)| {
+        coarsen(
+            weight * i32::from(y),
+            (MASS_LOG - WEIGHTED_FRACTION_LOG) as u8,
+        )
+    };
+    let weighted: Vec<i32> = up.y.iter().zip(weight.iter().cycle()).map(weigh).collect();
+    let shift = layer.gated.unwrap_or(0);
+    let inner: Vec<i32> = act
+        .iter()
+        .zip(&weighted)
+        .map(|(&activation, &weighted)| coarsen(weighted_product(activation, weighted), shift))
+        .collect();
+    let down = multiply(
+        matrices.down(),
+        &split_limbs(&layer.down, &inner, count),
+        2 * count,
+    );
+    let values = SlotTrace {
+        expert: vec![expert as u32; count],
+        weight,
+        gate,
+        act,
+        up,
+        weighted,
+        inner,
+    };
+    ExpertBatch {
+        routes,
+        values,
+        down,
+    }
+}
+
+/// Multiplies an activation by the weighted up projection, whose fractional bits meet a coarser copy
+/// of the activation.
+#[inline(always)]
+const fn weighted_product(activation: i32, weighted: i32) -> i32 {
+    let whole = weighted >> WEIGHTED_FRACTION_LOG;
+    let fraction = weighted & ((1 << WEIGHTED_FRACTION_LOG) - 1);
+    activation
+        .wrapping_mul(whole)
+        .wrapping_add(coarse_activation(activation) * fraction)
+}

@@ -1,0 +1,140 @@
+//! Computes the layer features other than experts for the fast executors: stream shifts, QK norms,
+//! soft caps and post-norms. `docs/layer-features.md` defines them.
+
+use super::attention::HeadLayout;
+use super::feature_trace::{PostNormTrace, QkNormTrace};
+use super::forward::{add_accumulators, norm};
+use super::trace::{NormTrace, ResidualAddTrace};
+use crate::bounded_cache::BoundedCache;
+use crate::gains;
+use obelysk_protocol::circuit::descriptor::{
+    Int16Layer, Int16Model, NormSpec, PostNorm, QkNorm, SoftCap,
+};
+use obelysk_protocol::circuit::int16::ScoreCapTable;
+use std::convert::Infallible;
+use std::sync::{Arc, LazyLock};
+
+/// Size of a soft cap's table: 65,536 values and slopes.
+const CAP_TABLE_BYTES: usize = 8 << 16;
+/// Number of soft caps whose tables are cached. A model has at most one for each layer.
+const MAX_CACHED_CAPS: usize = 128;
+
+/// Rounds `shift` bits off a value of the residual stream.
+#[inline(always)]
+pub(super) const fn coarsen(x: i32, shift: u8) -> i32 {
+    x.wrapping_add(1 << shift >> 1) >> shift
+}
+
+/// Turns a layer's attention scores into the inputs of its softmax.
+pub(super) struct ScoreScale {
+    cap: Option<Arc<ScoreCapTable>>,
+    shift: u8,
+}
+
+impl ScoreScale {
+    pub fn new(layer: &Int16Layer) -> Self {
+        Self {
+            cap: layer.features().score_cap.map(cap_table),
+            shift: layer.score_shift,
+        }
+    }
+
+    #[inline(always)]
+    pub fn logit(&self, score: i32) -> i32 {
+        self.cap.as_ref().map_or(score, |cap| cap.apply(score)) >> self.shift
+    }
+}
+
+/// Returns a soft cap's table. It is cached, because generation needs it for every token.
+fn cap_table(cap: SoftCap) -> Arc<ScoreCapTable> {
+    static TABLES: LazyLock<BoundedCache<ScoreCapTable, (u32, u64)>> =
+        LazyLock::new(|| BoundedCache::new(MAX_CACHED_CAPS * CAP_TABLE_BYTES));
+    let compute = || Ok::<_, Infallible>((ScoreCapTable::new(cap), CAP_TABLE_BYTES));
+    let Ok(table) = TABLES.get_or_compute((cap.cap, cap.decay), compute);
+    table
+}
+
+/// Returns the input of a QK norm for a projection's output.
+#[inline(always)]
+pub(super) fn qk_norm_input(y: i16) -> i32 {
+    i32::from(y) << 8
+}
+
+/// Multiplies a QK norm's output by its gain.
+#[inline(always)]
+pub(super) fn apply_qk_gain(gain: i32, normed: i16) -> i16 {
+    coarsen(gain.wrapping_mul(normed.into()), QkNorm::GAIN_LOG as u8) as i16
+}
+
+/// Normalises the queries or keys `y`, and applies one gain per channel.
+pub(super) fn qk_norm(
+    descriptor: &Int16Model,
+    per_head: bool,
+    eps: u64,
+    gains: Vec<i32>,
+    y: &[i16],
+) -> QkNormTrace {
+    let rows = y.len() / gains.len();
+    let spec = NormSpec { eps };
+    let x: Vec<i32> = y.iter().copied().map(qk_norm_input).collect();
+    let norm = if per_head {
+        norm_heads(descriptor, &spec, &x, rows)
+    } else {
+        norm(&spec, &x, rows)
+    };
+    let mut scaled = Vec::with_capacity(y.len());
+    for (normed, &gain) in norm.u.chunks_exact(rows).zip(&gains) {
+        scaled.extend(normed.iter().map(|&normed| apply_qk_gain(gain, normed)));
+    }
+    QkNormTrace {
+        norm,
+        gains,
+        scaled,
+    }
+}
+
+/// Normalises each head separately, by treating every pair (head, row) as a row.
+fn norm_heads(descriptor: &Int16Model, spec: &NormSpec, x: &[i32], rows: usize) -> NormTrace {
+    let channels = x.len() / rows;
+    let heads = channels / descriptor.head_dim as usize;
+    let layout = HeadLayout::new(descriptor, heads as u32, descriptor.qk_part_log());
+    let starts = (0..channels).map(|i| layout.channel(i % heads, i / heads) * rows);
+    let lines: Vec<&[i32]> = starts.clone().map(|at| &x[at..at + rows]).collect();
+    let trace = norm(spec, &lines.concat(), heads * rows);
+    let mut u = vec![0; x.len()];
+    for (at, line) in starts.zip(trace.u.chunks_exact(rows)) {
+        u[at..at + rows].copy_from_slice(line);
+    }
+    NormTrace { u, ..trace }
+}
+
+/// Normalises a branch's output, and adds it to the residual stream `x` with one gain per channel.
+pub(super) fn add_normalised(
+    descriptor: &Int16Model,
+    spec: PostNorm,
+    gains: Vec<i32>,
+    branch: ResidualAddTrace,
+    x: &[i32],
+) -> (ResidualAddTrace, PostNormTrace) {
+    let rows = x.len() / gains.len();
+    let norm = norm(&NormSpec { eps: spec.eps }, &branch.x, rows);
+    let mut products = Vec::with_capacity(2 * x.len());
+    for (normed, &gain) in norm.u.chunks_exact(rows).zip(&gains) {
+        for limb in gains::limbs(gain) {
+            products.extend(
+                normed
+                    .iter()
+                    .map(|&normed| limb.wrapping_mul(normed.into())),
+            );
+        }
+    }
+    let sum = add_accumulators(descriptor, &spec.addition(), x, &products);
+    (
+        sum,
+        PostNormTrace {
+            branch,
+            norm,
+            gains,
+        },
+    )
+}
