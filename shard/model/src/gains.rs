@@ -14,6 +14,11 @@ pub const QK: [FeatureMatrix; 2] = [FeatureMatrix::QGain, FeatureMatrix::KGain];
 /// The gain matrices of the norms after attention and after the feed-forward block.
 pub const POST: [FeatureMatrix; 2] = [FeatureMatrix::OGain, FeatureMatrix::DownGain];
 
+/// Returns whether a matrix of this name holds gains.
+pub(crate) fn is_gain_matrix(name: &str) -> bool {
+    QK.iter().chain(&POST).any(|kind| kind.name() == name)
+}
+
 /// Returns the values that a gain of this matrix can have.
 #[must_use]
 pub fn range(kind: FeatureMatrix) -> Range<i32> {

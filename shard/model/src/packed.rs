@@ -9,7 +9,10 @@
 //! indexes outputs, `k` inputs and `t` columns.
 
 use crate::biases::Biases;
-use crate::vector::panels::{BIT_WIDTHS, LANES, Line, PackedPanel, Panels, Products, pack};
+use crate::gains;
+use crate::vector::panels::{
+    BIT_WIDTHS, BLOCK_LINES, LANES, Line, PackedPanel, Panels, Products, pack,
+};
 use crate::vector::{GROUP, prefetch};
 use crate::weights::{Matrix, SegmentWeights};
 use crate::wide;
@@ -57,7 +60,10 @@ pub struct PackedMatrix {
     /// One entry per panel plus a sentinel, so that each panel ends where the next entry starts.
     panels: Vec<PanelHeader>,
     lines: Vec<Line>,
+    /// Each panel's outliers, ordered by pair of inputs.
     outliers: Vec<Outlier>,
+    /// The decoded values of a gain matrix. Empty for other matrices.
+    pub(crate) gains: Vec<i32>,
 }
 
 /// The matrices of a segment in packed form.
@@ -91,6 +97,7 @@ impl PackedWeights {
             size_of_val(&matrix.lines[..])
                 + size_of_val(&matrix.panels[..])
                 + size_of_val(&matrix.outliers[..])
+                + size_of_val(&matrix.gains[..])
         };
         self.matrices.iter().map(bytes).sum::<usize>() + self.biases.bytes()
     }
@@ -148,6 +155,9 @@ impl PackedMatrix {
             packed.outliers.extend_from_slice(&part.outliers);
         }
         packed.push_header(0);
+        if gains::is_gain_matrix(&matrix.name) {
+            packed.gains = gains::read(matrix, usize::MAX);
+        }
         Some(packed)
     }
 
@@ -195,36 +205,42 @@ impl PackedMatrix {
         stride(self.inputs)
     }
 
-    /// Returns the panel that starts at row `first`, and its outliers.
+    /// Returns the part for `inputs` of the panel that starts at row `first`, and its outliers.
     #[inline]
-    fn panel(&self, first: usize) -> (PackedPanel<'_>, &[Outlier]) {
+    fn panel(&self, first: usize, inputs: &Range<usize>) -> (PackedPanel<'_>, &[Outlier]) {
         let header = self.panels[first / LANES];
         let end = self.panels[first / LANES + 1];
-        (
-            PackedPanel {
-                bits: header.bits,
-                lines: &self.lines[header.line_offset..end.line_offset],
-            },
-            &self.outliers[header.outlier_offset..end.outlier_offset],
-        )
+        let line = |input: usize| header.line_offset + input / (2 * BLOCK_LINES) * header.bits;
+        let mut outliers = &self.outliers[header.outlier_offset..end.outlier_offset];
+        if inputs.len() < self.stride() {
+            let before =
+                |input: usize| outliers.partition_point(|outlier| (outlier.input as usize) < input);
+            outliers = &outliers[before(inputs.start)..before(inputs.end)];
+        }
+        let panel = PackedPanel {
+            bits: header.bits,
+            lines: &self.lines[line(inputs.start)..line(inputs.end)],
+        };
+        (panel, outliers)
     }
 
     /// Implements [`Self::multiply`] for `C` columns, without unpacking the weights to memory.
     fn multiply_few_columns<const C: usize>(
         &self,
         rows: Range<usize>,
+        inputs: Range<usize>,
         columns: &[i16],
         out: &mut [i32],
     ) {
-        let stride = self.stride();
+        let stride = inputs.len();
         let out = out.as_chunks_mut::<C>().0;
         for (first, out) in rows.step_by(LANES).zip(out.chunks_mut(LANES)) {
-            let (panel, outliers) = self.panel(first);
+            let (panel, outliers) = self.panel(first, &inputs);
             prefetch(outliers);
             let mut sums = panel.products::<C>(columns);
             for outlier in outliers {
                 for (t, sums) in sums.iter_mut().enumerate() {
-                    let value = columns[t * stride + outlier.input as usize];
+                    let value = columns[t * stride + outlier.input as usize - inputs.start];
                     let sum = &mut sums[usize::from(outlier.lane)];
                     *sum = sum.wrapping_add(i32::from(outlier.weight) * i32::from(value));
                 }
@@ -237,16 +253,17 @@ impl PackedMatrix {
         }
     }
 
-    /// Computes `out[n - rows.start][t] = sum_k w[n][k] columns[t][k]` with wrapping 32-bit sums.
-    /// `rows` must start at a panel, and `out` must be zero.
-    fn multiply(&self, rows: Range<usize>, columns: &[i16], out: &mut [i32]) {
-        let column_count = columns.len() / self.stride();
+    /// Computes `out[n - rows.start][t] = sum_k w[n][k] columns[t][k - inputs.start]` with wrapping
+    /// 32-bit sums. `rows` must start at a panel, `inputs` must be whole groups, and `out` must be
+    /// zero.
+    fn multiply(&self, rows: Range<usize>, inputs: Range<usize>, columns: &[i16], out: &mut [i32]) {
+        let column_count = columns.len() / inputs.len();
         match column_count {
-            1 => return self.multiply_few_columns::<1>(rows, columns, out),
-            2 => return self.multiply_few_columns::<2>(rows, columns, out),
+            1 => return self.multiply_few_columns::<1>(rows, inputs, columns, out),
+            2 => return self.multiply_few_columns::<2>(rows, inputs, columns, out),
             _ => {}
         }
-        let mut weights = Panels::zeros(UNPACK_BATCH_ROWS, self.stride());
+        let mut weights = Panels::zeros(UNPACK_BATCH_ROWS, inputs.len());
         for (first, values) in rows
             .step_by(UNPACK_BATCH_ROWS)
             .zip(out.chunks_mut(UNPACK_BATCH_ROWS * column_count))
@@ -256,11 +273,11 @@ impl PackedMatrix {
                 .step_by(LANES)
                 .zip(weights.panels_mut())
             {
-                let (panel, outliers) = self.panel(first);
+                let (panel, outliers) = self.panel(first, &inputs);
                 prefetch(outliers);
                 panel.unpack(lines);
                 for outlier in outliers {
-                    let input = outlier.input as usize;
+                    let input = outlier.input as usize - inputs.start;
                     lines[input / 2].0[2 * usize::from(outlier.lane) + input % 2] = outlier.weight;
                 }
             }
@@ -284,11 +301,11 @@ impl PackedMatrix {
         map: impl Fn(Range<usize>, &[i32]) -> T + Sync,
     ) -> Vec<T> {
         let column_count = columns.len() / self.stride();
-        let rows = self.rows_per_task();
+        let rows = rows_per_task(self.stride());
         let multiply_chunk = |first: usize| {
             let rows = first..outputs.min(self.outputs).min(first + rows);
             let mut out = vec![0i32; rows.len() * column_count];
-            self.multiply(rows.clone(), columns, &mut out);
+            self.multiply(rows.clone(), 0..self.stride(), columns, &mut out);
             map(rows, &out)
         };
         let tasks = outputs.min(self.outputs).div_ceil(rows);
@@ -298,11 +315,35 @@ impl PackedMatrix {
             .collect()
     }
 
-    fn rows_per_task(&self) -> usize {
-        (WEIGHTS_PER_TASK / self.stride())
-            .max(1)
-            .next_multiple_of(UNPACK_BATCH_ROWS)
+    /// Computes `out[n][t] = sum_k w[n][first + k] x[k][t]`, and reads only the groups of inputs that
+    /// this needs.
+    pub(crate) fn multiply_inputs(&self, first: usize, x: &[i16], column_count: usize) -> Vec<i32> {
+        let inputs = first / GROUP * GROUP..stride(first + x.len() / column_count);
+        let mut columns = vec![0i16; column_count * inputs.len()];
+        for (t, column) in columns.chunks_exact_mut(inputs.len()).enumerate() {
+            for (out, line) in column[first % GROUP..]
+                .iter_mut()
+                .zip(x.chunks_exact(column_count))
+            {
+                *out = line[t];
+            }
+        }
+        let rows = rows_per_task(inputs.len());
+        let mut out = vec![0i32; self.outputs * column_count];
+        out.par_chunks_mut(rows * column_count)
+            .enumerate()
+            .for_each(|(task, out)| {
+                let rows = task * rows..task * rows + out.len() / column_count;
+                self.multiply(rows, inputs.clone(), &columns, out);
+            });
+        out
     }
+}
+
+fn rows_per_task(inputs: usize) -> usize {
+    (WEIGHTS_PER_TASK / inputs)
+        .max(1)
+        .next_multiple_of(UNPACK_BATCH_ROWS)
 }
 
 /// Returns the length of an input column, including zero padding, for a matrix with `inputs`
@@ -333,7 +374,7 @@ pub fn multiply_all<'a>(
     for matrix in matrices {
         let (matrix_out, after) = remaining_out.split_at_mut(matrix.outputs * column_count(matrix));
         remaining_out = after;
-        let rows = matrix.rows_per_task();
+        let rows = rows_per_task(matrix.stride());
         tasks.extend(
             matrix_out
                 .chunks_mut(rows * column_count(matrix))
@@ -344,6 +385,7 @@ pub fn multiply_all<'a>(
     tasks.into_par_iter().for_each(|(matrix, first, out)| {
         matrix.multiply(
             first..first + out.len() / column_count(matrix),
+            0..matrix.stride(),
             columns,
             out,
         )
@@ -449,6 +491,26 @@ mod tests {
                 expected
             );
             assert!(parts.into_iter().flat_map(|part| part.0).eq(0..outputs));
+        }
+    }
+
+    #[test]
+    fn a_product_with_some_inputs_treats_the_others_as_zero() {
+        let packed = PackedMatrix::new(&mixed_width_matrix(512, 83)).unwrap();
+        let mut rng = Prng::new(4);
+        for (inputs, column_count) in [(0..64, 1), (128..228, 2), (80..96, 1), (256..512, 5)] {
+            let mut x = Vec::new();
+            let mut columns = vec![0; 512 * column_count];
+            for k in inputs.clone() {
+                for column in columns.chunks_exact_mut(512) {
+                    column[k] = rng.range(-32_768, 32_767) as i16;
+                    x.push(column[k]);
+                }
+            }
+            assert_eq!(
+                packed.multiply_inputs(inputs.start, &x, column_count),
+                multiply_all([&packed], &columns)
+            );
         }
     }
 

@@ -3,8 +3,9 @@
 use super::*;
 use crate::check::check;
 use crate::toy::{self, Int16Toy};
-use crate::weights::{IntegerModel, MAX_INT16_WEIGHT};
+use crate::weights::{IntegerModel, MAX_INT16_WEIGHT, split_into_digits};
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use std::ops::Range;
 
 fn toys() -> impl Iterator<Item = Int16Toy> {
     let gpt = Int16Toy {
@@ -135,4 +136,95 @@ fn singular_values_are_bounded_closely() {
     let expected = (20.0f64 * 30.0).sqrt();
     assert!((expected..expected * 1.001).contains(&singular_value_bound(&vec![vec![1.0; 30]; 20])));
     assert_eq!(singular_value_bound(&[vec![0.0; 3]]), 0.0);
+}
+
+/// Overwrites the weights of one output of a matrix in the first layer.
+fn set_weights(m: &mut IntegerModel, name: &str, output: usize, inputs: Range<usize>, weight: i16) {
+    let i = matrix_index(m, 1, name);
+    let matrix = &mut m.weights.segments[1].matrices[i];
+    for input in inputs {
+        let at = output * matrix.inputs + input;
+        [matrix.data[at], matrix.high[at]] = split_into_digits(weight);
+    }
+}
+
+fn toy_with_features() -> IntegerModel {
+    let toy = Int16Toy {
+        width: 24,
+        layers: 1,
+        ..Int16Toy::default()
+    };
+    toy::int16_with_features(&toy, &[toy::all_features(&toy)])
+}
+
+#[test]
+fn each_violation_in_a_feature_is_rejected() {
+    let changes: [(&str, Mutation); 14] = [
+        ("q.gain: gain", |m| {
+            set_weights(m, "q.gain", 0, 0..1, 1 << 14)
+        }),
+        ("k.gain: limb", |m| set_weights(m, "k.gain", 0, 1..2, 1)),
+        ("o.gain: limb", |m| set_weights(m, "o.gain", 0, 0..1, -1)),
+        ("o.gain: limb or padding", |m| {
+            set_weights(m, "o.gain", 0, 6..7, 1)
+        }),
+        ("down.gain: gain", |m| {
+            set_weights(m, "down.gain", 0, 1..2, 1 << 13)
+        }),
+        ("k.gain: norm eps", |m| {
+            let mut features = first_layer(m).features();
+            features.qk_norm.as_mut().unwrap().eps[1] = 0;
+            first_layer(m).set_features(&features);
+        }),
+        // These gains are in different halves of one rotary pair.
+        ("scores", |m| {
+            set_weights(m, "q.gain", 0, 0..1, 9000);
+            set_weights(m, "k.gain", 0, 2..3, 9000);
+        }),
+        ("router: channel 1", |m| {
+            set_weights(m, "router", 1, 0..24, 8000)
+        }),
+        ("router: padding", |m| set_weights(m, "router", 3, 0..1, 1)),
+        ("gate: padding", |m| set_weights(m, "gate", 0, 56..57, 1)),
+        ("up: channel 2", |m| set_weights(m, "up", 2, 64..88, 8000)),
+        ("down: padding", |m| set_weights(m, "down", 0, 95..96, 1)),
+        ("down: channel", |m| first_layer(m).gated = Some(5)),
+        ("activation", |m| {
+            first_layer(m).activation[65_535] = 1 << 15
+        }),
+    ];
+    for (at, change) in changes {
+        let mut m = toy_with_features();
+        change(&mut m);
+        let error = check(&m.descriptor, &m.weights).expect_err(at).to_string();
+        assert!(error.contains(at), "{at}: {error}");
+    }
+}
+
+#[test]
+fn low_limbs_of_the_active_experts_add_up() {
+    let mut m = toy_with_features();
+    set_weights(&mut m, "down", 0, 0..24, 25_000);
+    assert_eq!(check(&m.descriptor, &m.weights), Ok(()));
+    set_weights(&mut m, "down", 0, 64..88, 25_000);
+    let error = check(&m.descriptor, &m.weights).unwrap_err().to_string();
+    assert!(
+        error.contains(&format!("reach {}", 48 * 25_000 * 1023)),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_router_must_repeat_its_outputs() {
+    let toy = Int16Toy {
+        kv_heads: 2,
+        ..Int16Toy::default()
+    };
+    let mut m = toy::int16_with_features(&toy, &[toy::all_features(&toy)]);
+    set_weights(&mut m, "router", 5, 0..2, 0);
+    let error = check(&m.descriptor, &m.weights).unwrap_err().to_string();
+    assert!(
+        error.contains("output 5 does not repeat output 1"),
+        "{error}"
+    );
 }

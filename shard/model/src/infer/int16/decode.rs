@@ -10,22 +10,27 @@ use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, Sequences}
 use super::super::source::Source;
 use super::super::{InferError, check_head_rows, check_size};
 use super::attention::{exp_weight, exponentials, normaliser};
+use super::experts::Mixture;
+use super::features::{ScoreScale, apply_post_gain, apply_qk_gain, coarsen, qk_norm_input};
 use super::forward::{
-    add_to_stream, embed_tokens, gated_product, limbs, norm_scale, normalise_element, rotate_pair,
-    round_accumulator,
+    activate, add_to_stream, embed_tokens, gated_product, limbs, norm_scale, normalise_element,
+    rotate_pair, round_accumulator,
 };
+use super::range::{Overflow, RangeMonitor};
 use super::shape;
-use crate::biases::{self, Biases};
+use crate::biases::Biases;
+use crate::gains;
 use crate::packed::{PackedMatrix, PackedWeights, multiply_all, stride};
 use crate::vector::dot_products;
-use crate::weights::int16_slot;
+use crate::weights::{LayerMatrices, int16_slot};
 use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+    Bias, Experts, Int16Layer, Int16Model, LayerFeatures, NormSpec,
 };
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
+use std::collections::BTreeMap;
 
 /// Smallest number of multiplications worth a separate task. Less work than this is faster than
 /// handing it to another thread.
@@ -90,12 +95,12 @@ impl<'d> Session<'d> {
             .map(|i| by_channel[i % width * token_count + i / width])
             .collect();
         drop(weights);
-        let pass = ForwardPass::new(descriptor, tokens, &positions, &positions);
+        let mut pass = ForwardPass::new(descriptor, tokens, &positions, &positions);
         for layer in 0..descriptor.layers.len() {
-            let spec = shape::checked_layer_spec(descriptor, layer)?;
+            shape::checked_layer_spec(descriptor, layer)?;
             let weights = source.packed(layer + 1)?;
             shape::check_packed(descriptor, &weights, layer + 1)?;
-            pass.run_layer(spec, &weights, self.sequences.layer_caches(layer), &mut x);
+            pass.run_layer(layer, &weights, self.sequences.layer_caches(layer), &mut x);
         }
         self.sequences.advance_lengths(tokens);
         Ok(x)
@@ -238,6 +243,10 @@ pub fn channel_orders(descriptor: &Int16Model) -> [Vec<usize>; 4] {
 /// Returns the rotary cosine and sine of every channel pair, for each of `rotary_positions`.
 #[must_use]
 pub fn rotations(descriptor: &Int16Model, rotary_positions: &[u32]) -> Vec<[i32; 2]> {
+    rotations_of(&descriptor.frequencies, rotary_positions)
+}
+
+fn rotations_of(frequencies: &[u64], rotary_positions: &[u32]) -> Vec<[i32; 2]> {
     // The angle is the position `p` times the frequency `f`. Its cosine and sine get 14
     // fractional bits.
     let rotation = |(&p, &f): (&u32, &u64)| {
@@ -246,7 +255,7 @@ pub fn rotations(descriptor: &Int16Model, rotary_positions: &[u32]) -> Vec<[i32;
     };
     let pairs: Vec<(&u32, &u64)> = rotary_positions
         .iter()
-        .flat_map(|p| descriptor.frequencies.iter().map(move |f| (p, f)))
+        .flat_map(|p| frequencies.iter().map(move |f| (p, f)))
         .collect();
     pairs
         .into_par_iter()
@@ -266,8 +275,20 @@ pub(super) struct ForwardPass<'a> {
     /// Index in proof order (the circuits' channel layout) of each channel of the queries, keys,
     /// values and attention output.
     channel_orders: [Vec<usize>; 4],
-    /// Rotary cosine and sine of every channel pair, row by row.
-    rotations: Vec<[i32; 2]>,
+    /// For each list of frequencies in the model, the cosine and sine of every channel pair, row by
+    /// row. They are computed when a layer first needs them.
+    rotations: BTreeMap<Vec<u64>, Vec<[i32; 2]>>,
+    rotary_positions: &'a [u32],
+}
+
+/// The description and weights of the layer that a pass is running.
+struct Layer<'a> {
+    spec: &'a Int16Layer,
+    features: LayerFeatures,
+    matrices: LayerMatrices<'a, PackedMatrix>,
+    hidden_biases: &'a Biases,
+    rotations: &'a [[i32; 2]],
+    monitor: RangeMonitor<'a>,
 }
 
 impl<'a> ForwardPass<'a> {
@@ -277,27 +298,70 @@ impl<'a> ForwardPass<'a> {
         descriptor: &'a Int16Model,
         tokens: &'a [InputToken],
         positions: &'a [u32],
-        rotary_positions: &[u32],
+        rotary_positions: &'a [u32],
     ) -> Self {
         Self {
             descriptor,
             tokens,
             positions,
             channel_orders: channel_orders(descriptor),
-            rotations: rotations(descriptor, rotary_positions),
+            rotations: BTreeMap::new(),
+            rotary_positions,
         }
     }
 
-    /// Applies one layer to the residual stream `x` in place, and appends to the layer's KV cache.
+    /// Applies layer `index`, whose shapes must have been checked, to the residual stream `x` in
+    /// place, and appends to the layer's KV cache.
     pub(super) fn run_layer(
-        &self,
-        spec: &Int16Layer,
+        &mut self,
+        index: usize,
         weights: &PackedWeights,
         cache: &mut [Vec<KvHeadCache>],
         x: &mut [i32],
     ) {
-        let matrices = biases::without_bias_matrices(self.descriptor, &weights.matrices);
-        let hidden_biases = &weights.biases;
+        let descriptor = self.descriptor;
+        let spec = &descriptor.layers[index];
+        let features = spec.features();
+        let frequencies = features
+            .frequencies
+            .as_ref()
+            .unwrap_or(&descriptor.frequencies);
+        self.rotations
+            .entry(frequencies.clone())
+            .or_insert_with(|| rotations_of(frequencies, self.rotary_positions));
+        let layer = Layer {
+            spec,
+            rotations: &self.rotations[frequencies],
+            features,
+            matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
+            hidden_biases: &weights.biases,
+            monitor: RangeMonitor::new(descriptor, index),
+        };
+        let acc = self.attention(&layer, cache, x);
+        x.iter_mut()
+            .for_each(|x| *x = coarsen(*x, layer.features.stream_shift));
+        self.add_branch(&layer, 0, x, &acc);
+        let u = normalise_rows(&spec.ffn_norm, x, descriptor.width as usize);
+        let acc = match layer.features.experts {
+            Some(experts) => self.experts(&layer, experts, &u),
+            None => self.feed_forward(&layer, &u),
+        };
+        self.add_branch(&layer, 1, x, &acc);
+    }
+
+    /// Returns whether a row is a token, rather than padding.
+    fn is_token(&self, row: usize) -> bool {
+        self.positions[row] == self.rotary_positions[row]
+    }
+
+    /// Runs attention and returns the accumulators of its output projection.
+    fn attention(&self, layer: &Layer<'_>, cache: &mut [Vec<KvHeadCache>], x: &[i32]) -> Vec<i32> {
+        let Layer {
+            spec,
+            hidden_biases,
+            ..
+        } = layer;
+        let matrices = layer.matrices.projections;
         let token_count = self.tokens.len();
         let width = self.descriptor.width as usize;
         let acc = multiply_all(
@@ -306,19 +370,10 @@ impl<'a> ForwardPass<'a> {
         );
         let (q, kv_acc) = acc.split_at(matrices[int16_slot::QKV[0]].outputs * token_count);
         let (k, v) = kv_acc.split_at(kv_acc.len() / 2);
-        let queries = self.gather_heads(
-            q,
-            hidden_biases.hidden_or(Bias::Q, &spec.q_bias),
-            &self.channel_orders[0],
-            true,
-        );
-        let keys = self.gather_heads(
-            k,
-            hidden_biases.hidden_or(Bias::K, &spec.k_bias),
-            &self.channel_orders[1],
-            true,
-        );
-        let values = self.gather_heads(v, &[], &self.channel_orders[2], false);
+        let queries =
+            self.gather_heads(layer, 0, q, hidden_biases.hidden_or(Bias::Q, &spec.q_bias));
+        let keys = self.gather_heads(layer, 1, k, hidden_biases.hidden_or(Bias::K, &spec.k_bias));
+        let values = self.gather_heads(layer, 2, v, &[]);
         let dim = self.descriptor.head_dim as usize;
         let new_entries = keys
             .chunks_exact(self.channel_orders[1].len())
@@ -339,18 +394,13 @@ impl<'a> ForwardPass<'a> {
                 [low[at], high[at]] = limbs(&spec.o, v.into());
             }
         });
-        self.add_branch(
-            &spec.o,
-            hidden_biases.hidden(Bias::O),
-            x,
-            &multiply_all([o], &inputs),
-        );
-        self.feed_forward(spec, matrices, hidden_biases, x);
+        multiply_all([o], &inputs)
     }
 
-    /// Rounds a projection's accumulators and returns them row by row, grouped by head. Applies the
-    /// rotary embedding if `rotate` is set and the model uses one.
-    fn gather_heads(&self, acc: &[i32], bias: &[i32], order: &[usize], rotate: bool) -> Vec<i16> {
+    /// Rounds the accumulators of the queries (`kind` 0), keys (1) or values (2), and returns them row
+    /// by row, grouped by head. Queries and keys are normalised and rotated if the layer says so.
+    fn gather_heads(&self, layer: &Layer<'_>, kind: usize, acc: &[i32], bias: &[i32]) -> Vec<i16> {
+        let order = &self.channel_orders[kind];
         let token_count = self.tokens.len();
         let dim = self.descriptor.head_dim as usize;
         let mut out = vec![0i16; token_count * order.len()];
@@ -364,8 +414,22 @@ impl<'a> ForwardPass<'a> {
                         bias.get(n).copied().unwrap_or(0),
                     );
                 }
-                if rotate && self.descriptor.rotates() {
-                    let rotations = &self.rotations[row * dim / 2..][..dim / 2];
+                let Some(&gain_matrix) = gains::QK.get(kind) else {
+                    return;
+                };
+                if let Some(norm) = layer.features.qk_norm {
+                    let x: Vec<i32> = out.iter().copied().map(qk_norm_input).collect();
+                    let group = if norm.per_head { dim } else { x.len() };
+                    for (x, out) in x.chunks_exact(group).zip(out.chunks_exact_mut(group)) {
+                        normalise_row(norm.eps[kind], x, out);
+                    }
+                    let gains = &layer.matrices.feature(gain_matrix).gains;
+                    for (out, &n) in out.iter_mut().zip(order) {
+                        *out = apply_qk_gain(gains[n], *out);
+                    }
+                }
+                if self.descriptor.rotates() {
+                    let rotations = &layer.rotations[row * dim / 2..][..dim / 2];
                     for head in out.chunks_exact_mut(dim) {
                         let (first, second) = head.split_at_mut(dim / 2);
                         for ((a, b), &rotation) in first.iter_mut().zip(second).zip(rotations) {
@@ -382,6 +446,7 @@ impl<'a> ForwardPass<'a> {
         let dim = self.descriptor.head_dim as usize;
         let kv_heads = self.descriptor.kv_heads as usize;
         let exp = exponentials();
+        let scale = ScoreScale::new(spec);
         let values_per_group = queries.len() / (self.tokens.len() * kv_heads);
         let longest_context = self
             .positions
@@ -415,7 +480,7 @@ impl<'a> ForwardPass<'a> {
                         .iter()
                         .skip(head)
                         .step_by(heads)
-                        .map(|score| score >> spec.score_shift)
+                        .map(|&score| scale.logit(score))
                         .collect();
                     // `lambda` is an integer log-sum-exp, so the table's entries at
                     // `lambda - logit` are the softmax weights. Their 15 fractional bits are
@@ -440,32 +505,26 @@ impl<'a> ForwardPass<'a> {
         out
     }
 
-    /// Applies the feed-forward block and adds its output to the residual stream `x`.
-    fn feed_forward(
-        &self,
-        spec: &Int16Layer,
-        matrices: &[PackedMatrix],
-        hidden_biases: &Biases,
-        x: &mut [i32],
-    ) {
+    /// Runs a dense feed-forward block on the normalised stream `u`, and returns the accumulators of
+    /// its down projection.
+    fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Vec<i32> {
+        let spec = layer.spec;
         let token_count = self.tokens.len();
-        let width = self.descriptor.width as usize;
-        let down = &matrices[matrices.len() - 1];
+        let matrices = layer.matrices.projections;
+        let down = layer.matrices.down();
         // Compute the gate projection, and the up projection if the model has one.
-        let acc = multiply_all(
-            &matrices[int16_slot::GATE..matrices.len() - 1],
-            &normalise_rows(&spec.ffn_norm, x, width),
-        );
+        let acc = multiply_all(&matrices[int16_slot::GATE..matrices.len() - 1], u);
         let (gate, up) = acc.split_at(down.inputs * token_count);
-        let biases = hidden_biases.hidden_or(Bias::Gate, &spec.gate_bias);
+        let biases = layer.hidden_biases.hidden_or(Bias::Gate, &spec.gate_bias);
         let inputs = self.limb_columns(down.inputs, |row, low, high| {
+            let mut largest = 0;
             for j in 0..down.inputs {
                 let gate = round_accumulator(
                     gate[j * token_count + row],
                     biases.get(j).copied().unwrap_or(0),
                 );
-                // The activation table has one entry for each 16-bit input, starting at `-2^15`.
-                let activation = spec.activation[(i32::from(gate) + (1 << 15)) as usize];
+                let activation = activate(spec, gate);
+                largest = activation.wrapping_abs().max(largest);
                 let v = spec.gated.map_or(activation, |shift| {
                     gated_product(
                         activation,
@@ -475,13 +534,30 @@ impl<'a> ForwardPass<'a> {
                 });
                 [low[j], high[j]] = limbs(&spec.down, v);
             }
+            if self.is_token(row) {
+                layer.monitor.watch_activations(std::iter::once(largest));
+            }
         });
-        self.add_branch(
-            &spec.down,
-            hidden_biases.hidden(Bias::Down),
-            x,
-            &multiply_all([down], &inputs),
-        );
+        multiply_all([down], &inputs)
+    }
+
+    /// Like [`Self::feed_forward`], for a mixture of experts.
+    fn experts(&self, layer: &Layer<'_>, experts: Experts, u: &[i16]) -> Vec<i32> {
+        let rows = self.tokens.len();
+        let width = self.descriptor.width as usize;
+        let mut by_channel = Vec::with_capacity(width * rows);
+        for c in 0..width {
+            by_channel.extend(u[c..].iter().step_by(stride(width)));
+        }
+        let mixture = Mixture::run(layer.spec, experts, &layer.matrices, &by_channel, rows);
+        layer
+            .monitor
+            .watch_activations(mixture.activations(|row| self.is_token(row)));
+        mixture
+            .accumulators()
+            .chunks_exact(2 * rows)
+            .flat_map(|acc| (0..rows).flat_map(move |row| [acc[row], acc[rows + row]]))
+            .collect()
     }
 
     /// Builds the input of `o` or `down`: two columns per row, into which `fill` writes the low and
@@ -503,37 +579,44 @@ impl<'a> ForwardPass<'a> {
         out
     }
 
-    /// Adds a branch's output to the residual stream. `hidden_bias` is the bias that a model with
-    /// hidden (secret) weights stores among them, and is empty otherwise.
-    fn add_branch(
-        &self,
-        spec: &ResidualProjection,
-        hidden_bias: &[i32],
-        x: &mut [i32],
-        acc: &[i32],
-    ) {
+    /// Adds the accumulators of attention (`branch` 0) or of the feed-forward block (1) to the
+    /// residual stream `x`, through the branch's post-norm if it has one.
+    fn add_branch(&self, layer: &Layer<'_>, branch: usize, x: &mut [i32], acc: &[i32]) {
+        let spec = [&layer.spec.o, &layer.spec.down][branch];
+        let hidden_bias = layer.hidden_biases.hidden([Bias::O, Bias::Down][branch]);
         let token_count = self.tokens.len();
         let width = self.descriptor.width as usize;
-        x.par_chunks_exact_mut(width)
-            .with_min_len(min_rows_per_task(width))
-            .enumerate()
-            .for_each(|(row, x)| {
+        let add_row = |(row, x): (usize, &mut [i32])| {
+            let watched = if self.is_token(row) { width } else { 0 };
+            let add_projection = |x: &mut [i32]| {
                 for (n, x) in x.iter_mut().enumerate() {
                     // Each output `n` has two adjacent accumulators per row, for the low and the
                     // high limb.
                     let at = (n * token_count + row) * 2;
-                    *x = add_to_stream(
-                        self.descriptor,
-                        spec,
-                        n,
-                        *x,
-                        [
-                            acc[at],
-                            acc[at + 1].wrapping_add(hidden_bias.get(n).copied().unwrap_or(0)),
-                        ],
-                    );
+                    let high = acc[at + 1].wrapping_add(hidden_bias.get(n).copied().unwrap_or(0));
+                    *x = add_to_stream(spec, n, *x, [acc[at], high]);
                 }
-            });
+            };
+            if let Some(norms) = layer.features.post_norms {
+                let mut output = vec![0; width];
+                add_projection(&mut output);
+                layer.monitor.wrap(Overflow::Branch, &mut output, watched);
+                let mut normed = vec![0; width];
+                normalise_row(norms[branch].eps, &output, &mut normed);
+                let gains = &layer.matrices.feature(gains::POST[branch]).gains;
+                let addition = norms[branch].addition();
+                for (n, x) in x.iter_mut().enumerate() {
+                    *x = add_to_stream(&addition, n, *x, apply_post_gain(gains[n], normed[n]));
+                }
+            } else {
+                add_projection(x);
+            }
+            layer.monitor.wrap(Overflow::Stream, x, watched);
+        };
+        x.par_chunks_exact_mut(width)
+            .with_min_len(min_rows_per_task(width))
+            .enumerate()
+            .for_each(add_row);
     }
 }
 
@@ -549,16 +632,18 @@ pub(super) fn normalise_rows(spec: &NormSpec, x: &[i32], width: usize) -> Vec<i1
     out.par_chunks_exact_mut(stride)
         .zip(x.par_chunks_exact(width))
         .with_min_len(min_rows_per_task(width))
-        .for_each(|(out, x)| {
-            wide!({
-                let s = x.iter().fold(spec.eps, |s, &x| {
-                    s.wrapping_add(u64::from(x.unsigned_abs()).pow(2))
-                });
-                let mantissa = norm_scale(s).mantissa;
-                out.iter_mut()
-                    .zip(x)
-                    .for_each(|(out, &x)| *out = normalise_element(x, mantissa));
-            });
-        });
+        .for_each(|(out, x)| normalise_row(spec.eps, x, out));
     out
+}
+
+fn normalise_row(eps: u64, x: &[i32], out: &mut [i16]) {
+    wide!({
+        let s = x.iter().fold(eps, |s, &x| {
+            s.wrapping_add(u64::from(x.unsigned_abs()).pow(2))
+        });
+        let mantissa = norm_scale(s).mantissa;
+        out.iter_mut()
+            .zip(x)
+            .for_each(|(out, &x)| *out = normalise_element(x, mantissa));
+    });
 }

@@ -9,6 +9,7 @@ use super::feature_trace::{ExpertsTrace, SlotTrace};
 use super::features::coarsen;
 use super::forward::{activate, round_accumulator, split_limbs};
 use super::trace::ProjectionTrace;
+use crate::packed::PackedMatrix;
 use crate::weights::{LayerMatrices, Matrix, int16_slot};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
@@ -24,6 +25,12 @@ pub(super) trait StackedMatrix: Sync {
 impl StackedMatrix for Matrix {
     fn product_from(&self, first: usize, x: &[i16], columns: usize) -> Vec<i32> {
         accumulate_inputs(self, first..first + x.len() / columns, x, columns)
+    }
+}
+
+impl StackedMatrix for PackedMatrix {
+    fn product_from(&self, first: usize, x: &[i16], columns: usize) -> Vec<i32> {
+        self.multiply_inputs(first, x, columns)
     }
 }
 
@@ -99,6 +106,15 @@ impl Mixture {
             }
         }
         sums
+    }
+
+    /// Returns the activations of the rows that `is_wanted` selects.
+    pub fn activations(&self, is_wanted: impl Fn(usize) -> bool) -> impl Iterator<Item = i32> {
+        self.batches
+            .iter()
+            .flat_map(|batch| batch.values.act.iter().zip(batch.routes.iter().cycle()))
+            .filter(move |(_, route)| is_wanted(route.row))
+            .map(|(&activation, _)| activation)
     }
 
     /// Regroups the values by slot.

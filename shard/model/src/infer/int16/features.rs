@@ -3,13 +3,11 @@
 
 use super::attention::HeadLayout;
 use super::feature_trace::{PostNormTrace, QkNormTrace};
-use super::forward::{add_accumulators, norm};
+use super::forward::norm;
 use super::trace::{NormTrace, ResidualAddTrace};
 use crate::bounded_cache::BoundedCache;
 use crate::gains;
-use obelysk_protocol::circuit::descriptor::{
-    Int16Layer, Int16Model, NormSpec, PostNorm, QkNorm, SoftCap,
-};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, NormSpec, QkNorm, SoftCap};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
@@ -108,33 +106,37 @@ fn norm_heads(descriptor: &Int16Model, spec: &NormSpec, x: &[i32], rows: usize) 
     NormTrace { u, ..trace }
 }
 
-/// Normalises a branch's output, and adds it to the residual stream `x` with one gain per channel.
-pub(super) fn add_normalised(
-    descriptor: &Int16Model,
-    spec: PostNorm,
+/// Returns the products of a post-norm's output with both limbs of its gain.
+#[inline(always)]
+pub(super) fn apply_post_gain(gain: i32, normed: i16) -> [i32; 2] {
+    gains::limbs(gain).map(|limb| limb.wrapping_mul(normed.into()))
+}
+
+/// Normalises a branch's output. Also returns the products with the gains, which are indexed by
+/// `[channel][limb][row]` like a branch's accumulators.
+pub(super) fn post_norm(
+    eps: u64,
     gains: Vec<i32>,
     branch: ResidualAddTrace,
-    x: &[i32],
-) -> (ResidualAddTrace, PostNormTrace) {
-    let rows = x.len() / gains.len();
-    let norm = norm(&NormSpec { eps: spec.eps }, &branch.x, rows);
-    let mut products = Vec::with_capacity(2 * x.len());
+) -> (PostNormTrace, Vec<i32>) {
+    let rows = branch.x.len() / gains.len();
+    let norm = norm(&NormSpec { eps }, &branch.x, rows);
+    let mut products = Vec::with_capacity(2 * branch.x.len());
     for (normed, &gain) in norm.u.chunks_exact(rows).zip(&gains) {
-        for limb in gains::limbs(gain) {
+        for limb in [0, 1] {
             products.extend(
                 normed
                     .iter()
-                    .map(|&normed| limb.wrapping_mul(normed.into())),
+                    .map(|&normed| apply_post_gain(gain, normed)[limb]),
             );
         }
     }
-    let sum = add_accumulators(descriptor, &spec.addition(), x, &products);
     (
-        sum,
         PostNormTrace {
             branch,
             norm,
             gains,
         },
+        products,
     )
 }

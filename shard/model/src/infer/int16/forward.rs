@@ -14,7 +14,8 @@ use super::attention::{HeadLayout, attention};
 use super::decode::min_rows_per_task;
 use super::experts::Mixture;
 use super::feature_trace::{FeatureTrace, PostNormTrace};
-use super::features::{ScoreScale, add_normalised, coarsen, qk_norm};
+use super::features::{ScoreScale, coarsen, post_norm, qk_norm};
+use super::range::{Overflow, RangeMonitor};
 use super::trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
 };
@@ -90,6 +91,8 @@ pub fn layer_with_features(
         matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
         hidden_biases: Biases::from_weights(weights),
         rows,
+        tokens: input.tokens(),
+        monitor: RangeMonitor::new(descriptor, index),
         trace: Int16LayerTrace::default(),
         feature_trace: FeatureTrace::default(),
     };
@@ -287,7 +290,8 @@ pub(super) fn embed_tokens(
 }
 
 /// Wraps a residual stream value to a signed integer modulo `N = 2^stream_log`.
-fn wrap_stream(descriptor: &Int16Model, value: i32) -> i32 {
+#[inline(always)]
+pub(super) fn wrap_stream(descriptor: &Int16Model, value: i32) -> i32 {
     let unused_bits = 32 - u32::from(descriptor.stream_log);
     value << unused_bits >> unused_bits
 }
@@ -387,10 +391,9 @@ pub(super) fn rotate_pair([a, b]: [i16; 2], [cos, sin]: [i32; 2]) -> [i16; 2] {
 }
 
 /// Adds a branch's output to channel `n` of the residual stream. `low` and `high` are the
-/// accumulators of the two input limbs.
+/// accumulators of the two input limbs. The sum must still be wrapped.
 #[inline(always)]
 pub(super) fn add_to_stream(
-    descriptor: &Int16Model,
     spec: &ResidualProjection,
     n: usize,
     x: i32,
@@ -405,10 +408,7 @@ pub(super) fn add_to_stream(
         .copied()
         .unwrap_or(0)
         .wrapping_add((1i32 << spec.shift) >> 1);
-    wrap_stream(
-        descriptor,
-        x.wrapping_add(high.wrapping_add(carry).wrapping_add(bias) >> spec.shift),
-    )
+    x.wrapping_add(high.wrapping_add(carry).wrapping_add(bias) >> spec.shift)
 }
 
 /// Splits a branch's input into its low and high limbs.
@@ -526,6 +526,9 @@ struct LayerPass<'a> {
     matrices: LayerMatrices<'a, Matrix>,
     hidden_biases: Biases,
     rows: usize,
+    /// Number of rows that are not padding.
+    tokens: usize,
+    monitor: RangeMonitor<'a>,
     trace: Int16LayerTrace,
     feature_trace: FeatureTrace,
 }
@@ -635,6 +638,8 @@ impl LayerPass<'_> {
         let u = &trace.ffn_norm.u;
         if let Some(experts) = self.features.experts {
             let mixture = Mixture::run(spec, experts, &self.matrices, u, self.rows);
+            self.monitor
+                .watch_activations(mixture.activations(|row| row < self.tokens));
             let acc = mixture.accumulators();
             self.feature_trace.experts = Some(mixture.into_trace());
             return acc;
@@ -642,7 +647,10 @@ impl LayerPass<'_> {
         let matrices = self.matrices.projections;
         let biases = [&spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
         trace.gate = project(&matrices[int16_slot::GATE], biases, u, self.rows);
-        let activation = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
+        let activation: Vec<i32> = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
+        let lines = activation.chunks_exact(self.rows);
+        self.monitor
+            .watch_activations(lines.flat_map(|line| &line[..self.tokens]).copied());
         if let Some(shift) = spec.gated {
             trace.act = activation;
             trace.up = project(&matrices[int16_slot::UP], [&[]; 2], u, self.rows);
@@ -689,12 +697,46 @@ impl LayerPass<'_> {
         acc: &[i32],
     ) -> (ResidualAddTrace, Option<PostNormTrace>) {
         let Some(norms) = self.features.post_norms else {
-            return (add_accumulators(self.descriptor, spec, x, acc), None);
+            return (self.add(Overflow::Stream, spec, x, acc), None);
         };
-        let output = add_accumulators(self.descriptor, spec, &vec![0; x.len()], acc);
-        let gains = self.gains(gains::POST[branch]);
-        let (sum, post_norm) = add_normalised(self.descriptor, norms[branch], gains, output, x);
-        (sum, Some(post_norm))
+        let output = self.add(Overflow::Branch, spec, &vec![0; x.len()], acc);
+        let (trace, products) =
+            post_norm(norms[branch].eps, self.gains(gains::POST[branch]), output);
+        let sum = self.add(Overflow::Stream, &norms[branch].addition(), x, &products);
+        (sum, Some(trace))
+    }
+
+    /// Adds accumulators, indexed by `[channel][limb][row]`, to `x`.
+    fn add(
+        &self,
+        overflow: Overflow,
+        spec: &ResidualProjection,
+        x: &[i32],
+        acc: &[i32],
+    ) -> ResidualAddTrace {
+        let rows = self.rows;
+        let mut out = ResidualAddTrace {
+            low: Vec::with_capacity(x.len()),
+            high: Vec::with_capacity(x.len()),
+            x: Vec::with_capacity(x.len()),
+        };
+        for (n, (acc, x)) in acc
+            .chunks_exact(2 * rows)
+            .zip(x.chunks_exact(rows))
+            .enumerate()
+        {
+            let (low, high) = acc.split_at(rows);
+            out.x.extend(
+                x.iter()
+                    .zip(low.iter().zip(high))
+                    .map(|(&x, (&low, &high))| add_to_stream(spec, n, x, [low, high])),
+            );
+            self.monitor
+                .wrap(overflow, &mut out.x[n * rows..], self.tokens);
+            out.low.extend_from_slice(low);
+            out.high.extend_from_slice(high);
+        }
+        out
     }
 }
 
@@ -712,34 +754,4 @@ pub(super) fn split_limbs(spec: &ResidualProjection, v: &[i32], rows: usize) -> 
             });
         });
     split
-}
-
-/// Adds accumulators, indexed by `[channel][limb][row]`, to the residual stream `x`.
-pub(super) fn add_accumulators(
-    descriptor: &Int16Model,
-    spec: &ResidualProjection,
-    x: &[i32],
-    acc: &[i32],
-) -> ResidualAddTrace {
-    let rows = x.len() / descriptor.width as usize;
-    let mut out = ResidualAddTrace {
-        low: Vec::with_capacity(x.len()),
-        high: Vec::with_capacity(x.len()),
-        x: Vec::with_capacity(x.len()),
-    };
-    for (n, (acc, x)) in acc
-        .chunks_exact(2 * rows)
-        .zip(x.chunks_exact(rows))
-        .enumerate()
-    {
-        let (low, high) = acc.split_at(rows);
-        out.x.extend(
-            x.iter()
-                .zip(low.iter().zip(high))
-                .map(|(&x, (&low, &high))| add_to_stream(descriptor, spec, n, x, [low, high])),
-        );
-        out.low.extend_from_slice(low);
-        out.high.extend_from_slice(high);
-    }
-    out
 }

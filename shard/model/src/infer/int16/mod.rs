@@ -15,6 +15,7 @@ mod experts;
 mod feature_trace;
 mod features;
 mod forward;
+mod range;
 pub mod reference;
 pub mod score;
 mod shape;

@@ -8,18 +8,24 @@
 //! `E(Lambda - z)`, where `Lambda` is the normaliser and `E` is a table of decaying exponentials in
 //! which `2^15` stands for 1.
 
+mod features;
+
 use super::super::InferError;
+use super::feature_trace::FeatureTrace;
 use super::forward::sampling_noise;
 use super::trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
 };
 use super::{padded_rows, positions_of, shape};
-use crate::biases::{self, Biases};
-use crate::weights::{Matrix, SegmentWeights, int16_slot};
+use crate::biases::Biases;
+use crate::gains;
+use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_slot};
 use obelysk_protocol::circuit::descriptor::{
     Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };
-use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, StreamBits, reciprocals, visible};
+use obelysk_protocol::circuit::int16::{
+    EXACT, INDEX, SIGMA, ScoreCapTable, StreamBits, reciprocals, visible,
+};
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks, exp_tables};
 use std::sync::{Arc, OnceLock};
@@ -63,10 +69,25 @@ pub fn layer(
     x: &[i32],
     input: &PublicInput,
 ) -> Result<Int16LayerTrace, InferError> {
+    layer_with_features(descriptor, index, weights, x, input).map(|(trace, _)| trace)
+}
+
+/// Like [`layer`], but also returns the trace of the layer's features.
+///
+/// # Errors
+/// Same as [`layer`].
+pub fn layer_with_features(
+    descriptor: &Int16Model,
+    index: usize,
+    weights: &SegmentWeights,
+    x: &[i32],
+    input: &PublicInput,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
     shape::check_input(descriptor, input)?;
-    let spec = shape::check_layer(descriptor, index, weights, x, padded_rows(input))?;
     let rows = padded_rows(input);
-    let matrices = biases::without_bias_matrices(descriptor, &weights.matrices);
+    let spec = shape::check_layer(descriptor, index, weights, x, rows)?;
+    let options = spec.features();
+    let matrices = LayerMatrices::new(descriptor, spec, &weights.matrices);
     let hidden_biases = Biases::from_weights(weights);
     let u = norm(&spec.attn_norm, x, rows).u;
     let [q, k, v] = int16_slot::QKV;
@@ -75,99 +96,154 @@ pub fn layer(
         (k, [&spec.k_bias[..], hidden_biases.hidden(Bias::K)]),
         (v, [&[]; 2]),
     ];
-    let qkv = qkv.map(|(slot, bias)| project(&matrices[slot], bias, &u, rows));
-    let rotated = if descriptor.rotates() {
-        let positions = positions_of(input);
-        [
-            (descriptor.heads, &qkv[0].y),
-            (descriptor.kv_heads, &qkv[1].y),
-        ]
-        .map(|(heads, y)| rotate_heads(descriptor, heads as usize, y, &positions))
-    } else {
-        [Vec::new(), Vec::new()]
-    };
-    let [q, k] = [0, 1].map(|i| {
-        if descriptor.rotates() {
-            &rotated[i]
-        } else {
-            &qkv[i].y
-        }
+    let qkv = qkv.map(|(slot, bias)| project(&matrices.projections[slot], bias, &u, rows));
+    let qk_norm = options.qk_norm.map(|norm| {
+        [0, 1].map(|i| {
+            let gains = matrices.feature(gains::QK[i]);
+            features::qk_norm(
+                descriptor,
+                norm.per_head,
+                norm.eps[i],
+                gains,
+                &qkv[i].y,
+                rows,
+            )
+        })
     });
-    let visible_rows = visible(input, spec.window);
-    let scores = scores(
-        descriptor,
-        q,
-        k,
-        &visible_rows,
-        TokenBlocks::blocks(input.tokens()),
-    );
-    let lambda = normalisers(descriptor, spec, &scores, &visible_rows);
-    let mix_acc = mix(descriptor, spec, &scores, &lambda, &qkv[2].y, &visible_rows);
-    // Drop the attention weights' 15 fractional bits, with rounding.
-    let mix: Vec<i16> = mix_acc
+    let qk = [0, 1].map(|i| {
+        qk_norm
+            .as_ref()
+            .map_or(&qkv[i].y, |norms| &norms[i].scaled)
+            .clone()
+    });
+    let mut trace = Int16LayerTrace {
+        u,
+        qkv,
+        ..Int16LayerTrace::default()
+    };
+    attend(descriptor, spec, qk, input, &mut trace);
+
+    let mut post_norms = Vec::new();
+    let mut add_branch = |branch: usize, projection: &ResidualProjection, x: &[i32], acc| {
+        let Some(norms) = options.post_norms else {
+            return add(descriptor, projection, x, acc);
+        };
+        let output = add(descriptor, projection, &vec![0; x.len()], acc);
+        let gains = matrices.feature(gains::POST[branch]);
+        let (sum, post_norm) = features::post_norm(descriptor, norms[branch], gains, output, x);
+        post_norms.push(post_norm);
+        sum
+    };
+    let x: Vec<i32> = x
         .iter()
-        .map(|&acc| ((i64::from(acc) + (1 << 14)) >> 15) as i16)
+        .map(|&x| rounded(x.into(), options.stream_shift) as i32)
         .collect();
-    let inputs: Vec<i32> = mix.iter().map(|&v| v.into()).collect();
-    let attn = add_branch(
+    let mix: Vec<i32> = trace.mix.iter().map(|&v| v.into()).collect();
+    let o = &matrices.projections[int16_slot::O];
+    let acc = project_limbs(&spec.o, o, hidden_biases.hidden(Bias::O), &mix, rows);
+    trace.attn = add_branch(0, &spec.o, &x, acc);
+    trace.ffn_norm = norm(&spec.ffn_norm, &trace.attn.x, rows);
+    let (experts, acc) = options
+        .experts
+        .map(|experts| features::experts(spec, experts, &matrices, &trace.ffn_norm.u, rows))
+        .unzip();
+    let acc =
+        acc.unwrap_or_else(|| feed_forward(spec, &matrices, &hidden_biases, rows, &mut trace));
+    trace.ffn = add_branch(1, &spec.down, &trace.attn.x, acc);
+    trace.norm = norm(descriptor.norm_before(index + 1), &trace.ffn.x, rows);
+    let post_norms = post_norms.try_into().ok();
+    Ok((
+        trace,
+        FeatureTrace {
+            qk_norm,
+            post_norms,
+            experts,
+        },
+    ))
+}
+
+/// Rotates the queries and keys `qk`, and fills in the trace up to the attention output.
+fn attend(
+    descriptor: &Int16Model,
+    spec: &Int16Layer,
+    mut qk: [Vec<i16>; 2],
+    input: &PublicInput,
+    trace: &mut Int16LayerTrace,
+) {
+    let options = spec.features();
+    if descriptor.rotates() {
+        let frequencies = options
+            .frequencies
+            .as_ref()
+            .unwrap_or(&descriptor.frequencies);
+        qk = qk.map(|y| rotate_heads(descriptor, frequencies, &y, &positions_of(input)));
+        trace.turned.clone_from(&qk);
+    }
+    let visible_rows = visible(input, spec.window);
+    let blocks = TokenBlocks::blocks(input.tokens());
+    trace.scores = scores(descriptor, &qk[0], &qk[1], &visible_rows, blocks);
+    let mut capped = trace.scores.clone();
+    if let Some(table) = options.score_cap.map(ScoreCapTable::new) {
+        capped
+            .iter_mut()
+            .for_each(|score| *score = table.apply(*score));
+    }
+    trace.lambda = normalisers(descriptor, spec, &capped, &visible_rows);
+    trace.mix_acc = mix(
         descriptor,
-        &spec.o,
-        &matrices[int16_slot::O],
-        hidden_biases.hidden(Bias::O),
-        x,
-        &inputs,
-        rows,
+        spec,
+        &capped,
+        &trace.lambda,
+        &trace.qkv[2].y,
+        &visible_rows,
     );
-    let ffn_norm = norm(&spec.ffn_norm, &attn.x, rows);
-    let gate = project(
-        &matrices[int16_slot::GATE],
+    // Drop the attention weights' 15 fractional bits.
+    trace.mix = trace
+        .mix_acc
+        .iter()
+        .map(|&acc| rounded(acc.into(), 15) as i16)
+        .collect();
+}
+
+/// Fills in the trace of a dense feed-forward block, and returns the two accumulators of its down
+/// projection.
+fn feed_forward(
+    spec: &Int16Layer,
+    matrices: &LayerMatrices<'_, Matrix>,
+    hidden_biases: &Biases,
+    rows: usize,
+    trace: &mut Int16LayerTrace,
+) -> [Vec<i32>; 2] {
+    let u = &trace.ffn_norm.u;
+    trace.gate = project(
+        &matrices.projections[int16_slot::GATE],
         [&spec.gate_bias, hidden_biases.hidden(Bias::Gate)],
-        &ffn_norm.u,
+        u,
         rows,
     );
-    let activation: Vec<i32> = gate
+    let activation: Vec<i32> = trace
+        .gate
         .y
         .iter()
         .map(|&y| spec.activation[(i32::from(y) + (1 << 15)) as usize])
         .collect();
-    let (act, up, inner) = match spec.gated {
-        None => (Vec::new(), ProjectionTrace::default(), activation),
+    match spec.gated {
+        None => trace.inner = activation,
         Some(shift) => {
-            let up = project(&matrices[int16_slot::UP], [&[]; 2], &ffn_norm.u, rows);
-            let product = |(&g, &t): (&i32, &i16)| {
-                ((i64::from(g) * i64::from(t) + (1 << (shift - 1))) >> shift) as i32
-            };
-            let inner = activation.iter().zip(&up.y).map(product).collect();
-            (activation, up, inner)
+            trace.up = project(&matrices.projections[int16_slot::UP], [&[]; 2], u, rows);
+            let product =
+                |(&g, &t): (&i32, &i16)| rounded(i64::from(g) * i64::from(t), shift) as i32;
+            trace.inner = activation.iter().zip(&trace.up.y).map(product).collect();
+            trace.act = activation;
         }
-    };
-    let ffn = add_branch(
-        descriptor,
-        &spec.down,
-        &matrices[matrices.len() - 1],
-        hidden_biases.hidden(Bias::Down),
-        &attn.x,
-        &inner,
-        rows,
-    );
-    let norm = norm(descriptor.norm_before(index + 1), &ffn.x, rows);
-    Ok(Int16LayerTrace {
-        u,
-        qkv,
-        turned: rotated,
-        scores,
-        lambda,
-        mix_acc,
-        mix,
-        attn,
-        ffn_norm,
-        gate,
-        act,
-        up,
-        inner,
-        ffn,
-        norm,
-    })
+    }
+    let bias = hidden_biases.hidden(Bias::Down);
+    project_limbs(&spec.down, matrices.down(), bias, &trace.inner, rows)
+}
+
+/// Divides by `2^bits` and rounds to nearest, with halves rounded up.
+const fn rounded(value: i64, bits: u8) -> i64 {
+    (2 * value + (1 << bits)).div_euclid(2 << bits)
 }
 
 /// Computes the logits and next tokens at the checked rows of the residual stream `x`. These are
@@ -353,15 +429,20 @@ fn channel_index(
 }
 
 /// Applies the rotary embedding (RoPE) to the queries or keys `y`.
-fn rotate_heads(descriptor: &Int16Model, heads: usize, y: &[i16], positions: &[u32]) -> Vec<i16> {
+fn rotate_heads(
+    descriptor: &Int16Model,
+    frequencies: &[u64],
+    y: &[i16],
+    positions: &[u32],
+) -> Vec<i16> {
     let rows = positions.len();
+    let heads = y.len() / rows / descriptor.head_dim as usize;
     let half = descriptor.head_dim as usize / 2;
     let mut out = vec![0i16; y.len()];
     for head in 0..heads {
-        for j in 0..half {
+        for (j, &frequency) in frequencies.iter().enumerate() {
             for (t, &position) in positions.iter().enumerate() {
-                let (cos, sin) =
-                    cos_sin(u64::from(position).wrapping_mul(descriptor.frequencies[j]));
+                let (cos, sin) = cos_sin(u64::from(position).wrapping_mul(frequency));
                 // The cosine and sine get 14 fractional bits, which are dropped after the rotation.
                 let [cos, sin] = [cos, sin].map(|v| i64::from(coefficients(1 << 14, v)));
                 let at = [j, j + half].map(|c| {
@@ -450,7 +531,20 @@ fn softmax_inputs<'a>(
     move |j| i64::from(scores[(head * rows + j as usize) * rows + i] >> shift)
 }
 
-/// Returns the softmax normaliser of every head and query, by linear search.
+/// Finds the normaliser of one softmax by linear search.
+fn normaliser(logits: &[i64]) -> i64 {
+    let max_logit = logits.iter().copied().max().unwrap_or(0);
+    let fits = |lambda: &i64| {
+        logits
+            .iter()
+            .map(|logit| exponential(lambda - logit))
+            .sum::<i64>()
+            <= 1 << 15
+    };
+    (max_logit..).find(fits).unwrap_or(0)
+}
+
+/// Returns the softmax normaliser of every head and query.
 fn normalisers(
     descriptor: &Int16Model,
     spec: &Int16Layer,
@@ -462,15 +556,7 @@ fn normalisers(
         for (i, &(first, end)) in visible_rows.iter().enumerate() {
             let logit = softmax_inputs(spec, scores, head, i, visible_rows.len());
             let logits: Vec<i64> = (first..end).map(logit).collect();
-            let max_logit = logits.iter().copied().max().unwrap_or(0);
-            let fits = |lambda: &i64| {
-                logits
-                    .iter()
-                    .map(|logit| exponential(lambda - logit))
-                    .sum::<i64>()
-                    <= 1 << 15
-            };
-            out.push((max_logit..).find(fits).unwrap_or(0) as i32);
+            out.push(normaliser(&logits) as i32);
         }
     }
     out
@@ -510,17 +596,14 @@ fn mix(
     out
 }
 
-/// Projects the low and high limbs of a branch's input `v` (its low `spec.low` bits, and the rest),
-/// and adds the result to the residual stream `x`.
-fn add_branch(
-    descriptor: &Int16Model,
+/// Projects the low and high limbs of a branch's input `v` (its low `spec.low` bits, and the rest).
+fn project_limbs(
     spec: &ResidualProjection,
     matrix: &Matrix,
     hidden_bias: &[i32],
-    x: &[i32],
     v: &[i32],
     rows: usize,
-) -> ResidualAddTrace {
+) -> [Vec<i32>; 2] {
     let low = products(
         matrix,
         &v.iter()
@@ -538,6 +621,17 @@ fn add_branch(
         rows,
         rows,
     );
+    [low, high]
+}
+
+/// Adds the accumulators of two limbs to the residual stream `x`.
+fn add(
+    descriptor: &Int16Model,
+    spec: &ResidualProjection,
+    x: &[i32],
+    [low, high]: [Vec<i32>; 2],
+) -> ResidualAddTrace {
+    let rows = x.len() / descriptor.width as usize;
     let sum = |i: usize| {
         let carry = (i64::from(low[i]) + (1 << (spec.low - 1))) >> spec.low;
         let bias = i64::from(spec.bias.get(i / rows).copied().unwrap_or(0));

@@ -1,6 +1,7 @@
 //! Validates the sizes of an int16 decoder and its inputs before anything is indexed.
 
 use super::super::{InferError, check_matrix, check_size, check_vocabulary};
+use crate::gains;
 use crate::packed::PackedWeights;
 use crate::weights::{SegmentWeights, int16_segment_shapes};
 use obelysk_protocol::circuit::PublicInput;
@@ -69,7 +70,10 @@ pub(super) fn check_packed(
         .matrices
         .iter()
         .zip(shapes)
-        .try_for_each(|(matrix, (_, inputs, outputs))| {
+        .try_for_each(|(matrix, (name, inputs, outputs))| {
+            if gains::is_gain_matrix(&name) {
+                check_size("gains", matrix.gains.len(), inputs * outputs / 2)?;
+            }
             check_size("matrix of an int16 decoder", matrix.inputs, inputs)?;
             check_size("matrix of an int16 decoder", matrix.outputs, outputs)
         })

@@ -445,14 +445,14 @@ impl Stage {
             x = embed(descriptor, source, &x, &batch, states)?;
             batch.save(&x, 1, states);
         }
-        let pass = ForwardPass::new(
+        let mut pass = ForwardPass::new(
             descriptor,
             &batch.tokens,
             &batch.positions,
             &batch.rotary_positions,
         );
         for (layer, segment) in self.layers(descriptor).enumerate() {
-            let spec = shape::checked_layer_spec(descriptor, segment - 1)?;
+            shape::checked_layer_spec(descriptor, segment - 1)?;
             let weights = source.packed(segment)?;
             shape::check_packed(descriptor, &weights, segment)?;
             let mut caches: Vec<Vec<KvHeadCache>> = states
@@ -462,7 +462,7 @@ impl Stage {
             // Work that starts on a pool thread is distributed to the other threads much sooner.
             // Weights are read outside the pool, because fetching them may wait for work that needs
             // the pool.
-            rayon::scope(|_| pass.run_layer(spec, &weights, &mut caches, &mut x));
+            rayon::scope(|_| pass.run_layer(segment - 1, &weights, &mut caches, &mut x));
             states
                 .iter_mut()
                 .zip(caches)

@@ -1,6 +1,8 @@
 //! Tests the int16 decoder's reference executor against floating-point formulas, and the other
 //! executors against the reference.
 
+mod features;
+
 use super::*;
 use crate::infer::{InferError, generate_batch, sample_batch};
 use crate::toy::{self, Int16Toy, Prng};
@@ -47,7 +49,7 @@ fn toys() -> Vec<Int16Toy> {
 }
 
 /// Returns random token ids, split into sequences with the given (prompt, completion) lengths.
-fn random_input(seed: u64, vocab: u32, lengths: &[(u32, u32)]) -> PublicInput {
+pub(super) fn random_input(seed: u64, vocab: u32, lengths: &[(u32, u32)]) -> PublicInput {
     let mut rng = Prng::new(seed ^ 0x5eed);
     let sequences: Vec<Sequence> = lengths
         .iter()

@@ -97,8 +97,13 @@ fn toys() -> [Int16Toy; 3] {
 #[test]
 fn any_chain_matches_single_process_tokens_and_hidden_states() {
     let prompts: [&[u32]; 2] = [&[1, 2, 3, 4, 5], &[7]];
-    for toy in toys() {
-        let model = toy::int16(&toy);
+    let plain = toys().map(|toy| (toy, Vec::new()));
+    let [base, ..] = toys();
+    for (toy, features) in plain
+        .into_iter()
+        .chain([(base, vec![toy::all_features(&base)])])
+    {
+        let model = toy::int16_with_features(&toy, &features);
         let descriptor = toy::int16_of(&model);
         for (boundaries, sampling) in [
             (&[0, 5][..], None),

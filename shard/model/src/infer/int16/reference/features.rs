@@ -1,0 +1,194 @@
+//! Defines the layer features, element by element and in the order of `docs/layer-features.md`.
+
+use super::super::feature_trace::{ExpertsTrace, PostNormTrace, QkNormTrace, SlotTrace};
+use super::super::trace::{NormTrace, ResidualAddTrace};
+use super::{add, channel_index, exponential, norm, normaliser, products, rounded, weight};
+use crate::weights::{LayerMatrices, Matrix, int16_slot};
+use obelysk_protocol::circuit::descriptor::{
+    Experts, FeatureMatrix, Int16Layer, Int16Model, NormSpec, PostNorm,
+};
+
+/// Returns one limb of a channel's gain.
+fn gain_limb(gains: &Matrix, channel: usize, limb: usize) -> i64 {
+    weight(
+        gains,
+        channel % gains.outputs,
+        2 * (channel / gains.outputs) + limb,
+    )
+}
+
+/// Normalises the queries or keys `y`, and applies their gains.
+pub(super) fn qk_norm(
+    descriptor: &Int16Model,
+    per_head: bool,
+    eps: u64,
+    gains: &Matrix,
+    y: &[i16],
+    rows: usize,
+) -> QkNormTrace {
+    let channels = y.len() / rows;
+    let dim = descriptor.head_dim as usize;
+    let heads = channels / dim;
+    let by_head: Vec<usize> = (0..channels)
+        .map(|i| {
+            channel_index(
+                descriptor,
+                heads,
+                descriptor.qk_part_log(),
+                i / dim,
+                i % dim,
+            )
+        })
+        .collect();
+    let mut all = NormTrace {
+        u: vec![0; y.len()],
+        ..NormTrace::default()
+    };
+    for group in by_head.chunks(if per_head { dim } else { channels }) {
+        let cells = || group.iter().flat_map(|c| c * rows..(c + 1) * rows);
+        let x: Vec<i32> = cells().map(|i| 256 * i32::from(y[i])).collect();
+        let trace = norm(&NormSpec { eps }, &x, rows);
+        cells().zip(trace.u).for_each(|(i, u)| all.u[i] = u);
+        all.s.extend(trace.s);
+        all.sigma.extend(trace.sigma);
+        all.recip.extend(trace.recip);
+        all.mantissa.extend(trace.mantissa);
+    }
+    let scaled = |i: usize| rounded(gain_limb(gains, i / rows, 0) * i64::from(all.u[i]), 14) as i16;
+    QkNormTrace {
+        scaled: (0..y.len()).map(scaled).collect(),
+        gains: (0..channels)
+            .map(|c| gain_limb(gains, c, 0) as i32)
+            .collect(),
+        norm: all,
+    }
+}
+
+/// Normalises a branch's output, and adds it to the residual stream `x`.
+pub(super) fn post_norm(
+    descriptor: &Int16Model,
+    spec: PostNorm,
+    gains: &Matrix,
+    branch: ResidualAddTrace,
+    x: &[i32],
+) -> (ResidualAddTrace, PostNormTrace) {
+    let width = descriptor.width as usize;
+    let rows = x.len() / width;
+    let norm = norm(&NormSpec { eps: spec.eps }, &branch.x, rows);
+    let products = [0, 1].map(|limb| {
+        (0..x.len())
+            .map(|i| (gain_limb(gains, i / rows, limb) * i64::from(norm.u[i])) as i32)
+            .collect()
+    });
+    let gains = (0..width)
+        .map(|c| (gain_limb(gains, c, 0) + 4096 * gain_limb(gains, c, 1)) as i32)
+        .collect();
+    (
+        add(descriptor, &spec.addition(), x, products),
+        PostNormTrace {
+            branch,
+            norm,
+            gains,
+        },
+    )
+}
+
+/// Runs a mixture of experts on the normalised stream `u`. Also returns the two accumulators of the
+/// down projection.
+pub(super) fn experts(
+    layer: &Int16Layer,
+    spec: Experts,
+    matrices: &LayerMatrices<'_, Matrix>,
+    u: &[i16],
+    rows: usize,
+) -> (ExpertsTrace, [Vec<i32>; 2]) {
+    let u: Vec<i32> = u.iter().map(|&u| u.into()).collect();
+    let mut trace = route(spec, matrices.feature(FeatureMatrix::Router), &u, rows);
+    let mut sums = [vec![0i32; u.len()], vec![0i32; u.len()]];
+    for slot in &mut trace.slots {
+        for (out, index) in [
+            (&mut slot.gate, int16_slot::GATE),
+            (&mut slot.up, int16_slot::UP),
+        ] {
+            out.acc = routed_products(&matrices.projections[index], &slot.expert, &u);
+            out.y = out
+                .acc
+                .iter()
+                .map(|&acc| rounded(acc.into(), 15) as i16)
+                .collect();
+        }
+        for i in 0..slot.gate.y.len() {
+            let f = i64::from(layer.activation[(i32::from(slot.gate.y[i]) + (1 << 15)) as usize]);
+            let m = rounded(
+                i64::from(slot.weight[i % rows]) * i64::from(slot.up.y[i]),
+                11,
+            );
+            let product = f * m.div_euclid(16) + rounded(f, 4) * m.rem_euclid(16);
+            slot.act.push(f as i32);
+            slot.weighted.push(m as i32);
+            slot.inner
+                .push(rounded(product, layer.gated.unwrap_or(0)) as i32);
+        }
+        for (sums, limb) in sums.iter_mut().zip([i32::rem_euclid, i32::div_euclid]) {
+            let limbs: Vec<i32> = slot
+                .inner
+                .iter()
+                .map(|&h| limb(h, 1 << layer.down.low))
+                .collect();
+            for (sum, term) in
+                sums.iter_mut()
+                    .zip(routed_products(matrices.down(), &slot.expert, &limbs))
+            {
+                *sum = sum.wrapping_add(term);
+            }
+        }
+    }
+    (trace, sums)
+}
+
+/// Returns a trace with the router's values, and the expert and weight of every slot.
+fn route(spec: Experts, router: &Matrix, u: &[i32], rows: usize) -> ExpertsTrace {
+    let mut trace = ExpertsTrace {
+        router: products(router, u, rows)[..spec.padded_count() * rows].to_vec(),
+        lambda: Vec::new(),
+        slots: vec![SlotTrace::default(); spec.active as usize],
+    };
+    for t in 0..rows {
+        let all = || 0..spec.count as usize;
+        let r = |e: usize| i64::from(trace.router[e * rows + t]) >> 10;
+        let z = |e: usize| (16 * r(e)) >> spec.logit_shift;
+        let rank = |e: usize| {
+            all()
+                .filter(|&other| r(other) > r(e) || (r(other) == r(e) && other < e))
+                .count()
+        };
+        let is_chosen = |e: &usize| rank(*e) < spec.active as usize;
+        let scores: Vec<i64> = all()
+            .filter(|e| !spec.renormalise || is_chosen(e))
+            .map(z)
+            .collect();
+        let lambda = normaliser(&scores);
+        trace.lambda.push(lambda as i32);
+        for e in all().filter(is_chosen) {
+            let slot = &mut trace.slots[rank(e)];
+            slot.expert.push(e as u32);
+            slot.weight.push(exponential(lambda - z(e)) as i32);
+        }
+    }
+    trace
+}
+
+/// Multiplies every row of `v` by the weights of that row's expert.
+fn routed_products(matrix: &Matrix, experts: &[u32], v: &[i32]) -> Vec<i32> {
+    let rows = experts.len();
+    let inputs = v.len() / rows;
+    let cell = |n: usize, t: usize| {
+        let first = experts[t] as usize * inputs.next_power_of_two();
+        (0..inputs)
+            .map(|k| weight(matrix, n, first + k) * i64::from(v[k * rows + t]))
+            .sum::<i64>() as i32
+    };
+    (0..matrix.outputs * rows)
+        .map(|i| cell(i / rows, i % rows))
+        .collect()
+}
