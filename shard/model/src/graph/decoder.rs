@@ -6,16 +6,21 @@
 //! name, shape and dtype, and rejects unused tensors. Values are read layer by layer, so only one
 //! layer is in memory at a time.
 
+mod expert_layout;
 mod layout;
 
 use crate::import::{ByteRange, Config, DecoderConfig, ImportError, Imported, TensorStore};
+use expert_layout::ExpertTensors;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 pub use layout::{DecoderLayerTensors, TensorRef};
 
 /// The weights of one layer, row-major. `d` is the hidden width. Gains include the model family's
-/// offset.
+/// offset, and its constant multipliers are folded into the weights.
+///
+/// In a mixture of experts, `gate`, `up` and `down` hold the experts' matrices one after another,
+/// and `gate` ends with the router's rows. [`Self::expert`] and [`Self::router`] select them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DecoderLayer {
     /// Gain of the norm before attention, `[d]`.
@@ -38,9 +43,9 @@ pub struct DecoderLayer {
     pub v_bias: Option<Vec<f32>>,
     /// Bias of the attention output projection, `[d]`.
     pub o_bias: Option<Vec<f32>>,
-    /// Gain of the norm of each query head, `[head_dim]`.
+    /// Gain of the norm of each query head, `[head_dim]`, or of one norm over all query channels.
     pub q_norm: Option<Vec<f32>>,
-    /// Gain of the norm of each key head, `[head_dim]`.
+    /// Gain of the norm of each key head, `[head_dim]`, or of one norm over all key channels.
     pub k_norm: Option<Vec<f32>>,
     /// Gain of the norm after the output projection, `[d]`.
     pub post_attn_norm: Option<Vec<f32>>,
@@ -61,6 +66,32 @@ pub struct DecoderLayer {
     pub down_bias: Option<Vec<f32>>,
     /// Gain of the norm after the feed-forward block, `[d]`.
     pub post_ffn_norm: Option<Vec<f32>>,
+}
+
+impl DecoderLayer {
+    /// Folds the constant factors of layer `l` into its weights.
+    fn fold_multipliers(&mut self, config: &DecoderConfig, l: usize) {
+        scale(&mut self.o, config.branch_scale());
+        scale(&mut self.down, config.branch_scale());
+        let factor = config.query_key_scale(l);
+        for (matrix, bias, gain) in [
+            (&mut self.q, &mut self.q_bias, &mut self.q_norm),
+            (&mut self.k, &mut self.k_bias, &mut self.k_norm),
+        ] {
+            if let Some(gain) = gain {
+                scale(gain, factor);
+            } else {
+                scale(matrix, factor);
+                scale(bias.as_deref_mut().unwrap_or_default(), factor);
+            }
+        }
+    }
+}
+
+fn scale(values: &mut [f32], factor: f64) {
+    if factor != 1.0 {
+        values.iter_mut().for_each(|v| *v *= factor as f32);
+    }
 }
 
 /// A decoder's configuration and the locations of its weights.
@@ -126,6 +157,7 @@ impl DecoderGraph {
         if graph.config.tied {
             graph.tie_head()?;
         }
+        graph.check_expert_count()?;
         graph.check_tensors()?;
         Ok(graph)
     }
@@ -174,7 +206,7 @@ impl DecoderGraph {
                 .map(|tensor| self.read_gain(tensor))
                 .transpose()
         };
-        Ok(DecoderLayer {
+        let mut weights = DecoderLayer {
             attn_norm: self.read_gain(&layer.attn_norm)?,
             q: self.read(&layer.q)?,
             k: self.read(&layer.k)?,
@@ -196,7 +228,50 @@ impl DecoderGraph {
             down: self.read(&layer.down)?,
             down_bias: read_optional(&layer.down_bias)?,
             post_ffn_norm: read_optional_gain(&layer.post_ffn_norm)?,
-        })
+        };
+        if let Some(experts) = ExpertTensors::locate(&self.config, i) {
+            self.read_experts(&experts, &mut weights)?;
+        }
+        weights.fold_multipliers(&self.config, i);
+        Ok(weights)
+    }
+
+    /// Replaces the feed-forward matrices of `weights` with those of the experts and the router.
+    fn read_experts(
+        &self,
+        experts: &ExpertTensors,
+        weights: &mut DecoderLayer,
+    ) -> Result<(), ImportError> {
+        let router = self.read(&experts.router)?;
+        let matrix_len = self.config.ffn * self.config.width;
+        let stack_len = experts.down.len() * matrix_len;
+        weights.gate = Vec::with_capacity(stack_len + router.len());
+        weights.up = Vec::with_capacity(stack_len);
+        weights.down = Vec::with_capacity(stack_len);
+        for tensor in &experts.gate_and_up {
+            for matrix in self.read(tensor)?.chunks_exact(matrix_len) {
+                if weights.gate.len() == weights.up.len() {
+                    weights.gate.extend(matrix);
+                } else {
+                    weights.up.extend(matrix);
+                }
+            }
+        }
+        weights.gate.extend(router);
+        for tensor in &experts.down {
+            weights.down.extend(self.read(tensor)?);
+        }
+        Ok(())
+    }
+
+    /// Returns the locations of all tensors of layer `l`, including those of its experts.
+    fn layer_parts(&self, l: usize) -> Vec<TensorRef> {
+        let mut parts: Vec<_> = self.layers[l].all().cloned().collect();
+        if let Some(experts) = ExpertTensors::locate(&self.config, l) {
+            parts.extend(experts.gate_and_up);
+            parts.extend(experts.down);
+        }
+        parts
     }
 
     /// Reads the whole embedding, `[vocab, d]`, without applying [`DecoderConfig::embed_scale`].
@@ -243,12 +318,15 @@ impl DecoderGraph {
         self.tensors.rows(&self.head.name, &self.head.shape, rows)
     }
 
-    /// Reads the gain of the last norm, `[d]`, with the offset added.
+    /// Reads the gain of the last norm, `[d]`, with the offset added and any factor on the logits
+    /// folded in.
     ///
     /// # Errors
     /// As [`Self::float_layer`].
     pub fn final_norm(&self) -> Result<Vec<f32>, ImportError> {
-        self.read_gain(&self.norm)
+        let mut gain = self.read_gain(&self.norm)?;
+        scale(&mut gain, self.config.logit_scale());
+        Ok(gain)
     }
 
     /// Reads the bias of the last norm, `[d]`, if the family has one.
@@ -265,14 +343,16 @@ impl DecoderGraph {
     /// Returns the byte ranges of a segment's tensors. Segment 0 is the embedding, followed by the
     /// layers and the head.
     pub(crate) fn ranges(&self, segment: usize) -> Vec<ByteRange> {
-        let parts: Vec<&TensorRef> = match segment.checked_sub(1).map(|l| self.layers.get(l)) {
+        let parts: Vec<TensorRef> = match segment.checked_sub(1) {
             None => std::iter::once(&self.embed)
                 .chain(&self.positions)
+                .cloned()
                 .collect(),
-            Some(Some(layer)) => layer.all().collect(),
-            Some(None) => [&self.norm, &self.head]
+            Some(l) if l < self.layers.len() => self.layer_parts(l),
+            Some(_) => [&self.norm, &self.head]
                 .into_iter()
                 .chain(&self.norm_bias)
+                .cloned()
                 .collect(),
         };
         // A fused tensor holds several parts.
@@ -312,16 +392,39 @@ impl DecoderGraph {
         Ok(gain)
     }
 
+    /// Checks that the first router has a row for each expert of the configuration.
+    fn check_expert_count(&self) -> Result<(), ImportError> {
+        let Some(ExpertTensors { router, .. }) = ExpertTensors::locate(&self.config, 0) else {
+            return Ok(());
+        };
+        match self.tensors.check(&router.name, &router.shape) {
+            Err(ImportError::Shape {
+                name,
+                found,
+                expected,
+            }) if found.get(1..) == expected.get(1..) => Err(ImportError::OtherWeights {
+                folder: "config.json".into(),
+                found: format!(
+                    "declares {} experts, but tensor `{name}` routes to {}; the weights do not \
+                     belong to this config.json",
+                    expected[0], found[0]
+                ),
+            }),
+            other => other,
+        }
+    }
+
     /// Checks the shape and dtype of every needed tensor, and rejects unused ones.
     fn check_tensors(&self) -> Result<(), ImportError> {
         let outer = [&self.embed, &self.norm, &self.head].into_iter();
         let outer = outer.chain(&self.positions).chain(&self.norm_bias);
         let mut used = BTreeSet::new();
-        for part in outer.chain(self.layers.iter().flat_map(DecoderLayerTensors::all)) {
+        let layers = (0..self.layers.len()).flat_map(|l| self.layer_parts(l));
+        for part in outer.cloned().chain(layers) {
             self.tensors.check(&part.name, &part.shape)?;
-            used.insert(part.name.as_str());
+            used.insert(part.name);
         }
-        for name in self.tensors.names().filter(|name| !used.contains(name)) {
+        for name in self.tensors.names().filter(|name| !used.contains(*name)) {
             // Rotary frequencies and masks that old exporters stored can be derived from the
             // config, and a tied head is a copy of the embedding.
             let is_mask = self.config.position_table

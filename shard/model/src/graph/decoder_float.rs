@@ -7,6 +7,7 @@
 
 use super::attention::causal_attention;
 use super::decoder::{DecoderGraph, DecoderLayer};
+use super::experts::{self, Routed};
 use super::float::FloatError;
 use super::matmul::PackedMatrix;
 use crate::import::{DecoderConfig, HiddenAct, ImportError};
@@ -24,6 +25,9 @@ const ACTIVATION_BLOCK: usize = 512;
 
 /// An intermediate tensor that is passed to an observer. Each variant gives its number of channels,
 /// where `d` is the hidden width. Values are laid out as `channels x tokens`, token fastest.
+///
+/// In a mixture of experts, the stages of `ffn` channels have that many for each active expert, as
+/// in [`Routed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// Scaled embedding rows, plus learned position embeddings if the model has them; `d`, reported
@@ -173,6 +177,37 @@ pub(crate) fn branch_inputs(
     x: &[f32],
     tokens: usize,
 ) -> [Vec<f32>; 2] {
+    if config.experts().is_some() {
+        let (mix, routed) = routes(config, l, weights, x, tokens);
+        return [mix, routed.product];
+    }
+    let [mix, normed] = mix_and_ffn_input(config, l, weights, x, tokens);
+    [
+        mix,
+        down_input(config, weights, &normed, tokens, &mut |_, _| ()),
+    ]
+}
+
+/// Like [`branch_inputs`] for a mixture of experts, whose routes it returns too.
+pub(crate) fn routes(
+    config: &DecoderConfig,
+    l: usize,
+    weights: &DecoderLayer,
+    x: &[f32],
+    tokens: usize,
+) -> (Vec<f32>, Routed) {
+    let [mix, normed] = mix_and_ffn_input(config, l, weights, x, tokens);
+    (mix, experts::route(config, weights, &normed, tokens))
+}
+
+/// Returns the inputs of layer `l`'s output projection and feed-forward block.
+fn mix_and_ffn_input(
+    config: &DecoderConfig,
+    l: usize,
+    weights: &DecoderLayer,
+    x: &[f32],
+    tokens: usize,
+) -> [Vec<f32>; 2] {
     let mut mix = Vec::new();
     let mut keep_mix = |stage: Stage, values: &[f32]| {
         if stage == Stage::Mix {
@@ -181,10 +216,7 @@ pub(crate) fn branch_inputs(
     };
     let branch = attention_block(config, l, weights, x, tokens, &mut keep_mix);
     let mid: Vec<f32> = x.iter().zip(&branch).map(|(a, b)| a + b).collect();
-    [
-        mix,
-        down_input(config, weights, &mid, tokens, &mut |_, _| ()),
-    ]
+    [mix, ffn_norm(config, weights, &mid, tokens)]
 }
 
 /// Applies the last norm, the head and the soft cap to the residual stream `d x tokens`, and
@@ -280,7 +312,7 @@ fn attention_block(
     observe(Stage::KPre, &k);
     let v = packed.apply_weights(&weights.v, weights.v_bias.as_deref());
     observe(Stage::V, &v);
-    let rotations = rotary_table(config, tokens);
+    let rotations = rotary_table(config, l, tokens);
     apply_head_norm_and_rotary(
         config,
         &mut q,
@@ -309,27 +341,28 @@ fn attention_block(
     out
 }
 
-/// Computes the input of the down projection.
-fn down_input(
+fn ffn_norm(
     config: &DecoderConfig,
     weights: &DecoderLayer,
     mid: &[f32],
     tokens: usize,
+) -> Vec<f32> {
+    let bias = weights.ffn_norm_bias.as_deref();
+    norm(config, mid, &weights.ffn_norm, bias, tokens)
+}
+
+/// Computes the input of a dense block's down projection.
+fn down_input(
+    config: &DecoderConfig,
+    weights: &DecoderLayer,
+    normed: &[f32],
+    tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
 ) -> Vec<f32> {
-    let normed = norm(
-        config,
-        mid,
-        &weights.ffn_norm,
-        weights.ffn_norm_bias.as_deref(),
-        tokens,
-    );
-    observe(Stage::FfnNorm, &normed);
-    let packed = PackedMatrix::new(&normed, tokens);
+    let packed = PackedMatrix::new(normed, tokens);
     let mut gate = packed.apply_weights(&weights.gate, weights.gate_bias.as_deref());
     observe(Stage::GatePre, &gate);
-    gate.par_chunks_mut(ACTIVATION_BLOCK)
-        .for_each(|values| activate(config.activation, values));
+    activate_all(config.activation, &mut gate);
     observe(Stage::Gate, &gate);
     if config.gated {
         let up = packed.apply_weights(&weights.up, None);
@@ -347,15 +380,32 @@ fn feed_forward_block(
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
 ) -> Vec<f32> {
-    let inner = down_input(config, weights, mid, tokens, observe);
-    let mut out = PackedMatrix::new(&inner, tokens)
-        .apply_weights(&weights.down, weights.down_bias.as_deref());
+    let normed = ffn_norm(config, weights, mid, tokens);
+    observe(Stage::FfnNorm, &normed);
+    let mut out = if config.experts().is_some() {
+        let routed = experts::route(config, weights, &normed, tokens);
+        observe(Stage::GatePre, &routed.gate_pre);
+        observe(Stage::Gate, &routed.gate);
+        observe(Stage::Up, &routed.up);
+        observe(Stage::Product, &routed.product);
+        routed.output(config, weights)
+    } else {
+        let inner = down_input(config, weights, &normed, tokens, observe);
+        PackedMatrix::new(&inner, tokens).apply_weights(&weights.down, weights.down_bias.as_deref())
+    };
     observe(Stage::Down, &out);
     if let Some(gain) = &weights.post_ffn_norm {
         out = norm(config, &out, gain, None, tokens);
         observe(Stage::PostFfnNorm, &out);
     }
     out
+}
+
+/// Applies the activation function in place, on all threads.
+pub(super) fn activate_all(kind: HiddenAct, values: &mut [f32]) {
+    values
+        .par_chunks_mut(ACTIVATION_BLOCK)
+        .for_each(|block| activate(kind, block));
 }
 
 /// Applies the activation function in place to at most [`ACTIVATION_BLOCK`] values.
@@ -442,9 +492,9 @@ fn norm_in_place(x: &mut [f32], gain: &[f32], eps: f64, tokens: usize) {
 
 /// Returns the rotary cosine and sine, scaled by the amplitude, for each frequency (outer index)
 /// and position.
-fn rotary_table(config: &DecoderConfig, tokens: usize) -> Vec<(f64, f64)> {
+fn rotary_table(config: &DecoderConfig, l: usize, tokens: usize) -> Vec<(f64, f64)> {
     let angles = config
-        .rope
+        .layer_rope(l)
         .iter()
         .flat_map(|f| (0..tokens).map(move |t| libm::sincos(t as f64 * f)));
     angles
@@ -452,7 +502,7 @@ fn rotary_table(config: &DecoderConfig, tokens: usize) -> Vec<(f64, f64)> {
         .collect()
 }
 
-/// Normalises each head if the family has a per-head norm, then rotates channel `i` with channel
+/// Normalises the heads if the family has such a norm, then rotates channel `i` with channel
 /// `i + head_dim / 2` if it uses rotary embeddings.
 fn apply_head_norm_and_rotary(
     config: &DecoderConfig,
@@ -461,11 +511,13 @@ fn apply_head_norm_and_rotary(
     rotations: &[(f64, f64)],
     tokens: usize,
 ) {
+    if let Some(gain) = gain {
+        // The gain spans one head or all of them.
+        x.par_chunks_exact_mut(gain.len() * tokens)
+            .for_each(|span| norm_in_place(span, gain, config.norm_eps, tokens));
+    }
     x.par_chunks_exact_mut(config.head_dim * tokens)
         .for_each(|head| {
-            if let Some(gain) = gain {
-                norm_in_place(head, gain, config.norm_eps, tokens);
-            }
             let (first, second) = head.split_at_mut(rotations.len());
             for ((a, b), (cos, sin)) in first.iter_mut().zip(second).zip(rotations) {
                 let x = f64::from(*a);

@@ -9,6 +9,7 @@ mod attention;
 mod bert;
 pub mod decoder;
 pub mod decoder_float;
+pub mod experts;
 mod float;
 mod matmul;
 

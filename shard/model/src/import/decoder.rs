@@ -6,9 +6,10 @@
 
 use super::ImportError;
 use super::config::{HiddenAct, MAX_DIMENSION};
-use super::family::{Defaults, Family};
+use super::extras::Extras;
+use super::family::{DefaultTokens, Defaults, Family};
 use super::fields::Fields;
-use super::{gpt2, rope};
+use super::{ExpertConfig, gpt2, rope, windows};
 use serde_json::json;
 use std::path::Path;
 
@@ -33,7 +34,7 @@ pub struct DecoderConfig {
     pub kv_heads: usize,
     /// Channels per head. Must be even with rotary embeddings.
     pub head_dim: usize,
-    /// Inner width of the feed-forward block.
+    /// Inner width of the feed-forward block, or of one [expert](Self::experts).
     pub ffn: usize,
     /// Maximum sequence length: `max_position_embeddings`, or with longrope the original length, up
     /// to which the short factors in `rope` apply.
@@ -50,9 +51,10 @@ pub struct DecoderConfig {
     /// uses rotary embeddings.
     pub position_table: bool,
     /// The `head_dim / 2` rotary inverse frequencies, in radians per position, after any scaling.
-    /// Empty with a position table.
+    /// Empty with a position table. Newer families store other settings after them, so read them
+    /// with [`Self::base_rope`] or [`Self::layer_rope`].
     pub rope: Vec<f64>,
-    /// Factor on the rotary cosine and sine. It is 1 except with longrope.
+    /// Factor on the rotary cosine and sine. It is 1 except with longrope and YaRN.
     pub rope_amplitude: f64,
     /// Factor on `q k`.
     pub attention_scale: f64,
@@ -65,7 +67,8 @@ pub struct DecoderConfig {
     pub logit_cap: Option<f64>,
     /// Factor on rows of the embedding.
     pub embed_scale: f64,
-    /// Whether queries and keys are normalised per head before the rotation.
+    /// Whether queries and keys are normalised before the rotation, usually [per
+    /// head](Self::qk_norm_per_head).
     pub qk_norm: bool,
     /// Whether the outputs of attention and of the feed-forward block are normalised before they
     /// are added to the residual stream.
@@ -102,10 +105,21 @@ impl DecoderConfig {
         let shape = Shape::read(&defaults, &mut fields)?;
         let positions =
             fields.take_size_or("max_position_embeddings", MAX_DIMENSION, defaults.positions)?;
-        let rope = rope::read(&mut fields, shape.head_dim, positions)?;
+        let unrotated = rope::unrotated_layers(family, &mut fields, shape.layers)?;
+        let windows = windows::read(family, &mut fields, &unrotated, positions)?;
+        let rope = if family == Family::Gemma3 {
+            rope::read_by_layer_type(&mut fields, shape.head_dim, positions, &windows)?
+        } else {
+            rope::read(&mut fields, shape.head_dim, positions, defaults.rope_theta)?
+                .skip_layers(unrotated)
+        };
+        let ffn_field = match family {
+            Family::Qwen3Moe => "moe_intermediate_size",
+            _ => "intermediate_size",
+        };
         let special_ids = SpecialTokenIds::read(defaults.special_tokens, &mut fields, folder)?;
-        let is_gemma = family == Family::Gemma2;
-        let config = Self {
+        let is_gemma = family.is_gemma();
+        let mut config = Self {
             architecture: name.to_owned(),
             vocab: fields.take_size_or("vocab_size", MAX_DIMENSION, defaults.vocab)?,
             width: shape.width,
@@ -113,7 +127,7 @@ impl DecoderConfig {
             heads: shape.heads,
             kv_heads: shape.kv_heads,
             head_dim: shape.head_dim,
-            ffn: fields.take_size_or("intermediate_size", MAX_DIMENSION, defaults.ffn)?,
+            ffn: fields.take_size_or(ffn_field, MAX_DIMENSION, defaults.ffn)?,
             positions: rope.positions,
             norm_eps: fields.take_epsilon("rms_norm_eps", defaults.norm_eps)?,
             layer_norm: false,
@@ -123,41 +137,34 @@ impl DecoderConfig {
             rope: rope.inverse_frequencies,
             rope_amplitude: rope.amplitude,
             attention_scale: read_attention_scale(family, &mut fields, shape.head_dim)?,
-            windows: read_sliding_windows(family, &mut fields, shape.layers, positions)?,
+            windows,
             score_cap: read_soft_cap(family, &mut fields, "attn_logit_softcapping", 50.0)?,
             logit_cap: read_soft_cap(family, &mut fields, "final_logit_softcapping", 30.0)?,
             embed_scale: if is_gemma {
                 (shape.width as f64).sqrt()
             } else {
-                1.0
+                read_multiplier(family, &mut fields, "embedding_multiplier")?
             },
-            qk_norm: family == Family::Qwen3,
+            qk_norm: matches!(
+                family,
+                Family::Qwen3 | Family::Qwen3Moe | Family::Olmoe | Family::Gemma3
+            ),
             post_norms: is_gemma,
             norm_offset: if is_gemma { 1.0 } else { 0.0 },
-            tied: fields.take_flag("tie_word_embeddings", is_gemma)?,
-            qkv_bias: match family {
-                Family::Llama | Family::Qwen3 | Family::Gemma2 => {
-                    fields.take_flag("attention_bias", false)?
-                }
-                _ => family == Family::Qwen2,
-            },
+            tied: fields.take_flag("tie_word_embeddings", is_gemma || family == Family::SmolLm3)?,
+            qkv_bias: read_qkv_bias(family, &mut fields)?,
             inner_bias: false,
             bos: special_ids.bos,
             eos: special_ids.eos,
         };
-        match family {
-            Family::Llama => fields.require_if_present(
-                "mlp_bias",
-                &json!(false),
-                "false: no biases in the feed-forward block",
-            )?,
-            Family::Gemma2 => fields.require_if_present(
-                "use_bidirectional_attention",
-                &json!(false),
-                "false (causal attention)",
-            )?,
-            _ => {}
-        }
+        config.set_extras(Extras {
+            experts: ExpertConfig::read(family, &mut fields)?,
+            qk_norm_per_head: family != Family::Olmoe,
+            branch_scale: read_multiplier(family, &mut fields, "residual_multiplier")?,
+            logit_scale: 1.0 / read_multiplier(family, &mut fields, "logits_scaling")?,
+            second_rope: rope.second,
+        });
+        reject_unsupported(family, &mut fields)?;
         Ok(config)
     }
 
@@ -173,7 +180,12 @@ impl DecoderConfig {
     /// # Errors
     /// Returns [`ImportError::NotQuantisable`] if it cannot.
     pub fn quantisable(&self) -> Result<(), ImportError> {
-        if self.gated && !self.layer_norm && !self.position_table && !self.inner_bias {
+        if self.gated
+            && !self.layer_norm
+            && !self.position_table
+            && !self.inner_bias
+            && !self.has_extras()
+        {
             return Ok(());
         }
         Err(ImportError::NotQuantisable(self.architecture.clone()))
@@ -246,7 +258,7 @@ impl Shape {
 }
 
 fn read_activation(family: Family, fields: &mut Fields) -> Result<HiddenAct, ImportError> {
-    if family == Family::Gemma2 {
+    if family.is_gemma() {
         // Gemma's class has its own field for this and does not read `hidden_act`.
         fields.require_if_present(
             "hidden_activation",
@@ -264,7 +276,10 @@ fn read_attention_scale(
     fields: &mut Fields,
     head_dim: usize,
 ) -> Result<f64, ImportError> {
-    if family != Family::Gemma2 {
+    if family.is_granite() {
+        return read_multiplier(family, fields, "attention_multiplier");
+    }
+    if !family.is_gemma() {
         return Ok(1.0 / (head_dim as f64).sqrt());
     }
     Ok(1.0
@@ -274,7 +289,7 @@ fn read_attention_scale(
             .sqrt())
 }
 
-/// Reads a soft cap. Gemma's classes apply the default cap unless the config sets it to `null`.
+/// Reads a soft cap. Gemma 2's class applies the default cap unless the config sets it to `null`.
 fn read_soft_cap(
     family: Family,
     fields: &mut Fields,
@@ -284,91 +299,53 @@ fn read_soft_cap(
     match family {
         Family::Gemma2 if !fields.has(name) => Ok(Some(default)),
         Family::Gemma2 => fields.take_positive(name),
+        // Gemma 3's class has a cap on scores too, but its attention does not apply it.
+        Family::Gemma3 if name == "final_logit_softcapping" => fields.take_positive(name),
         _ => Ok(None),
     }
 }
 
-/// Returns the sliding window of each layer. `positions` is the maximum sequence length.
-pub(super) fn read_sliding_windows(
-    family: Family,
-    fields: &mut Fields,
-    layers: usize,
-    positions: usize,
-) -> Result<Vec<Option<usize>>, ImportError> {
-    let is_present = fields.has("sliding_window");
-    let mut window = fields.take_size("sliding_window", MAX_DIMENSION)?;
-    if matches!(family, Family::Llama | Family::Gpt2) {
-        // These models attend to all tokens, but generation in `transformers` would drop the keys
-        // beyond the window.
-        if let Some(window) = window.filter(|&window| window < positions) {
-            return Err(fields.unsupported_error(
-                "sliding_window",
-                &json!(window),
-                "none (this model family attends to all tokens)",
-            ));
-        }
-        window = None;
+/// Reads one of Granite's multipliers, which are 1 in other families.
+fn read_multiplier(family: Family, fields: &mut Fields, name: &str) -> Result<f64, ImportError> {
+    if !family.is_granite() {
+        return Ok(1.0);
     }
-    if matches!(
-        family,
-        Family::Mistral | Family::Qwen2 | Family::Qwen3 | Family::Gemma2
-    ) && !is_present
-    {
-        window = Some(4096);
+    let value = fields.take_positive(name)?.unwrap_or(1.0);
+    // The limits keep weights within the range of an f32 when a multiplier is folded into them.
+    if !(1e-6..=1e6).contains(&value) {
+        return Err(fields.unsupported_error(name, &json!(value), "a number from 1e-6 to 1e6"));
     }
-    let mut first_sliding_layer = 0;
-    if matches!(family, Family::Qwen2 | Family::Qwen3) {
-        let is_enabled = fields.take_flag("use_sliding_window", false)?;
-        window = window.filter(|_| is_enabled);
-        first_sliding_layer = match fields.take("max_window_layers") {
-            // 28 is the default of the `transformers` class.
-            None => 28,
-            Some(n) => n.as_u64().ok_or_else(|| {
-                fields.unsupported_error("max_window_layers", &n, "a number of layers")
-            })? as usize,
-        };
+    Ok(value)
+}
+
+fn read_qkv_bias(family: Family, fields: &mut Fields) -> Result<bool, ImportError> {
+    match family {
+        Family::Qwen2 => Ok(true),
+        Family::Mistral | Family::Mixtral | Family::Phi3 => Ok(false),
+        _ => fields.take_flag("attention_bias", false),
     }
-    let uses_window = |layer: usize| match family {
-        Family::Gemma2 => layer.is_multiple_of(2),
-        _ => layer >= first_sliding_layer,
-    };
-    let derived_windows: Vec<Option<usize>> = (0..layers)
-        .map(|l| window.filter(|_| uses_window(l)))
-        .collect();
-    let Some(layer_types) = fields.take_strings("layer_types")? else {
-        return Ok(derived_windows);
-    };
-    let kinds = ["full_attention", "sliding_attention"];
-    if layer_types.len() != layers
-        || layer_types
-            .iter()
-            .any(|kind| !kinds.contains(&kind.as_str()))
-    {
-        return Err(fields.unsupported_error(
-            "layer_types",
-            &json!(layer_types),
-            "full_attention or sliding_attention for each layer",
-        ));
+}
+
+/// Rejects the settings of a family's class that have no counterpart here.
+fn reject_unsupported(family: Family, fields: &mut Fields) -> Result<(), ImportError> {
+    match family {
+        Family::Llama | Family::Granite | Family::SmolLm3 => fields.require_if_present(
+            "mlp_bias",
+            &json!(false),
+            "false: no biases in the feed-forward block",
+        ),
+        Family::Gemma2 | Family::Gemma3 => fields.require_if_present(
+            "use_bidirectional_attention",
+            &json!(false),
+            "false (causal attention)",
+        ),
+        Family::Olmoe => fields.require_if_present(
+            "clip_qkv",
+            &json!(null),
+            "null: no clipping of queries, keys and values",
+        ),
+        _ => Ok(()),
     }
-    let listed_windows: Vec<_> = layer_types
-        .iter()
-        .map(|kind| window.filter(|_| kind == kinds[1]))
-        .collect();
-    // Follow the list where the `transformers` class does (there, a Mistral with a list is a
-    // Ministral). For other families the list must agree with the derived windows.
-    let uses_list = matches!(
-        family,
-        Family::Mistral | Family::Qwen2 | Family::Qwen3 | Family::Gemma2
-    );
-    let window_missing = window.is_none() && layer_types.iter().any(|kind| kind == kinds[1]);
-    if window_missing || (!uses_list && listed_windows != derived_windows) {
-        return Err(fields.unsupported_error(
-            "layer_types",
-            &json!(layer_types),
-            "a list that agrees with sliding_window",
-        ));
-    }
-    Ok(listed_windows)
 }
 
 /// The BOS and EOS token ids.
@@ -381,7 +358,7 @@ impl SpecialTokenIds {
     /// Reads the ids from `generation_config.json` in `folder`, falling back to `config.json` and
     /// then to `class_defaults`, the default BOS and EOS ids of the `transformers` class.
     pub(super) fn read(
-        class_defaults: Option<(u32, u32)>,
+        class_defaults: DefaultTokens,
         fields: &mut Fields,
         folder: &Path,
     ) -> Result<Self, ImportError> {
@@ -396,10 +373,10 @@ impl SpecialTokenIds {
                 from_generation
             })
         };
-        let bos = ids("bos_token_id", class_defaults.map(|(bos, _)| bos))?;
+        let bos = ids("bos_token_id", class_defaults.bos)?;
         Ok(Self {
             bos: bos.first().copied(),
-            eos: ids("eos_token_id", class_defaults.map(|(_, eos)| eos))?,
+            eos: ids("eos_token_id", class_defaults.eos)?,
         })
     }
 }
@@ -408,7 +385,7 @@ impl SpecialTokenIds {
 pub(super) fn end_tokens(folder: &Path) -> Result<Vec<u32>, ImportError> {
     let mut fields = Fields::read_if_exists(&folder.join("config.json"))?;
     let class_defaults = Family::detect(&mut fields)
-        .ok()
-        .and_then(|(family, _)| family.defaults().special_tokens);
+        .map(|(family, _)| family.defaults().special_tokens)
+        .unwrap_or_default();
     Ok(SpecialTokenIds::read(class_defaults, &mut fields, folder)?.eos)
 }

@@ -107,7 +107,9 @@ pub enum ImportError {
     #[error(
         "architecture `{0}` is not supported here; supported: BertModel, BertForMaskedLM \
          (encoders), LlamaForCausalLM, Qwen2ForCausalLM, Qwen3ForCausalLM, MistralForCausalLM, \
-         Phi3ForCausalLM, Gemma2ForCausalLM, GPT2LMHeadModel (decoders)"
+         Phi3ForCausalLM, Gemma2ForCausalLM, GPT2LMHeadModel, Gemma3ForCausalLM, \
+         SmolLM3ForCausalLM, GraniteForCausalLM, GraniteMoeForCausalLM, MixtralForCausalLM, \
+         Qwen3MoeForCausalLM, OlmoeForCausalLM (decoders)"
     )]
     Architecture(String),
     /// The model is a decoder that was published as an embedding model.
@@ -138,8 +140,9 @@ pub enum ImportError {
     },
     /// The architecture cannot be represented as an int8 decoder.
     #[error(
-        "{0} cannot have int8 weights: int8 decoders do not support LayerNorm, position tables or \
-         ungated feed-forward blocks; register it with --weights int16, or for a contract use a \
+        "{0} cannot have int8 weights: int8 decoders do not support LayerNorm, position tables, \
+         ungated feed-forward blocks, experts, residual multipliers or rotations that differ by \
+         layer; register it with --weights int16, or for a contract use a \
          model of another architecture"
     )]
     NotQuantisable(String),

@@ -18,11 +18,18 @@ pub(super) enum Family {
     Phi3,
     Gemma2,
     Gpt2,
+    Granite,
+    GraniteMoe,
+    Mixtral,
+    Qwen3Moe,
+    Olmoe,
+    Gemma3,
+    SmolLm3,
 }
 
 /// Supported architectures, with their `model_type` and family. If a config names no architecture,
 /// the first entry of its type is used.
-const ARCHITECTURES: [(&str, &str, Family); 10] = [
+const ARCHITECTURES: [(&str, &str, Family); 17] = [
     ("BertModel", "bert", Family::Bert),
     ("BertForMaskedLM", "bert", Family::Bert),
     ("BertForPreTraining", "bert", Family::Bert),
@@ -33,6 +40,13 @@ const ARCHITECTURES: [(&str, &str, Family); 10] = [
     ("Phi3ForCausalLM", "phi3", Family::Phi3),
     ("Gemma2ForCausalLM", "gemma2", Family::Gemma2),
     ("GPT2LMHeadModel", "gpt2", Family::Gpt2),
+    ("GraniteForCausalLM", "granite", Family::Granite),
+    ("GraniteMoeForCausalLM", "granitemoe", Family::GraniteMoe),
+    ("MixtralForCausalLM", "mixtral", Family::Mixtral),
+    ("Qwen3MoeForCausalLM", "qwen3_moe", Family::Qwen3Moe),
+    ("OlmoeForCausalLM", "olmoe", Family::Olmoe),
+    ("Gemma3ForCausalLM", "gemma3_text", Family::Gemma3),
+    ("SmolLM3ForCausalLM", "smollm3", Family::SmolLm3),
 ];
 
 /// Default values for absent fields.
@@ -48,8 +62,24 @@ pub(super) struct Defaults {
     pub head_dim: Option<usize>,
     pub positions: usize,
     pub norm_eps: f64,
-    /// BOS and EOS token ids.
-    pub special_tokens: Option<(u32, u32)>,
+    pub rope_theta: f64,
+    pub special_tokens: DefaultTokens,
+}
+
+/// Default BOS and EOS token ids.
+#[derive(Clone, Copy, Default)]
+pub(super) struct DefaultTokens {
+    pub bos: Option<u32>,
+    pub eos: Option<u32>,
+}
+
+impl DefaultTokens {
+    const fn new(bos: u32, eos: u32) -> Self {
+        Self {
+            bos: Some(bos),
+            eos: Some(eos),
+        }
+    }
 }
 
 impl Family {
@@ -82,6 +112,14 @@ impl Family {
         }
     }
 
+    pub(super) fn is_gemma(self) -> bool {
+        matches!(self, Self::Gemma2 | Self::Gemma3)
+    }
+
+    pub(super) fn is_granite(self) -> bool {
+        matches!(self, Self::Granite | Self::GraniteMoe)
+    }
+
     /// Returns the defaults of the family's `transformers` configuration class.
     pub(super) fn defaults(self) -> Defaults {
         let llama = Defaults {
@@ -94,18 +132,19 @@ impl Family {
             head_dim: None,
             positions: 2048,
             norm_eps: 1e-6,
-            special_tokens: Some((1, 2)),
+            rope_theta: 10_000.0,
+            special_tokens: DefaultTokens::new(1, 2),
         };
         let qwen = Defaults {
             vocab: 151_936,
             ffn: 22_016,
             kv_heads: Some(32),
             positions: 32_768,
-            special_tokens: None,
+            special_tokens: DefaultTokens::default(),
             ..llama
         };
         match self {
-            Self::Llama => llama,
+            Self::Llama | Self::Granite | Self::GraniteMoe => llama,
             Self::Qwen2 => qwen,
             Self::Qwen3 => Defaults {
                 head_dim: Some(128),
@@ -123,7 +162,7 @@ impl Family {
                 ffn: 8192,
                 positions: 4096,
                 norm_eps: 1e-5,
-                special_tokens: Some((1, 32_000)),
+                special_tokens: DefaultTokens::new(1, 32_000),
                 ..llama
             },
             Self::Gemma2 => Defaults {
@@ -135,7 +174,50 @@ impl Family {
                 kv_heads: Some(4),
                 head_dim: Some(256),
                 positions: 8192,
-                special_tokens: Some((2, 1)),
+                special_tokens: DefaultTokens::new(2, 1),
+                ..llama
+            },
+            Self::Gemma3 => Defaults {
+                vocab: 262_208,
+                positions: 131_072,
+                rope_theta: 1e6,
+                ..Self::Gemma2.defaults()
+            },
+            Self::Mixtral => Defaults {
+                norm_eps: 1e-5,
+                rope_theta: 1e6,
+                ..Self::Mistral.defaults()
+            },
+            Self::Qwen3Moe => Defaults {
+                width: 2048,
+                ffn: 768,
+                layers: 24,
+                kv_heads: Some(4),
+                ..qwen
+            },
+            Self::Olmoe => Defaults {
+                vocab: 50_304,
+                width: 2048,
+                ffn: 2048,
+                layers: 16,
+                heads: 16,
+                positions: 4096,
+                norm_eps: 1e-5,
+                special_tokens: DefaultTokens {
+                    bos: None,
+                    eos: Some(50_279),
+                },
+                ..llama
+            },
+            Self::SmolLm3 => Defaults {
+                vocab: 128_256,
+                width: 2048,
+                layers: 36,
+                heads: 16,
+                kv_heads: Some(4),
+                positions: 32_768,
+                rope_theta: 2e6,
+                special_tokens: DefaultTokens::new(128_000, 128_001),
                 ..llama
             },
             Self::Gpt2 => Defaults {
@@ -146,7 +228,7 @@ impl Family {
                 heads: 12,
                 positions: 1024,
                 norm_eps: 1e-5,
-                special_tokens: Some((50_256, 50_256)),
+                special_tokens: DefaultTokens::new(50_256, 50_256),
                 ..llama
             },
             Self::Bert => Defaults {
@@ -157,7 +239,7 @@ impl Family {
                 heads: 12,
                 positions: 512,
                 norm_eps: 1e-12,
-                special_tokens: None,
+                special_tokens: DefaultTokens::default(),
                 ..llama
             },
         }

@@ -3,7 +3,7 @@
 
 use super::ImportError;
 use super::config::{HiddenAct, MAX_DIMENSION};
-use super::decoder::{DecoderConfig, MAX_LAYERS, SpecialTokenIds, read_sliding_windows};
+use super::decoder::{DecoderConfig, MAX_LAYERS, SpecialTokenIds};
 use super::family::Family;
 use super::fields::Fields;
 use serde_json::json;
@@ -72,7 +72,7 @@ pub(super) fn read(
         } else {
             1.0
         },
-        windows: read_sliding_windows(Family::Gpt2, &mut fields, layers, positions)?,
+        windows: super::windows::read(Family::Gpt2, &mut fields, &vec![true; layers], positions)?,
         score_cap: None,
         logit_cap: None,
         embed_scale: 1.0,

@@ -1,18 +1,23 @@
 //! Computes the inverse frequencies of rotary position embeddings (RoPE), with the scaling that the
 //! config specifies.
 //!
-//! Supported scalings are none, `linear`, `llama3` (Llama 3.1), `longrope`/`su` (Phi-3), and
-//! `dynamic`, which has no effect within a model's maximum length. Other scalings (`yarn`, ...) and
-//! partial rotation are rejected by name. For longrope only the short factors are used. They apply
-//! up to the original length, so the model is limited to that length.
+//! Supported scalings are none, `linear`, `llama3` (Llama 3.1), `longrope`/`su` (Phi-3), `yarn`,
+//! and `dynamic`, which has no effect within a model's maximum length. Other scalings and partial
+//! rotation are rejected by name. For longrope only the short factors are used. They apply up to
+//! the original length, so the model is limited to that length.
 
 use super::ImportError;
+use super::config::MAX_DIMENSION;
+use super::extras::SecondRope;
+use super::family::Family;
 use super::fields::Fields;
 use serde_json::{Value, json};
 use std::f64::consts::TAU;
 
-/// RoPE base for models whose config does not set one.
-const DEFAULT_THETA: f64 = 10_000.0;
+/// Default RoPE base of Gemma 3's sliding-window layers.
+const DEFAULT_LOCAL_THETA: f64 = 10_000.0;
+const FULL_ROTATION: &str = "1.0: all channels rotate";
+const ORIGINAL_LENGTH: &str = "original_max_position_embeddings";
 
 /// The RoPE parameters of one head.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,15 +28,90 @@ pub(super) struct Rope {
     pub amplitude: f64,
     /// Number of positions for which `inverse_frequencies` is valid.
     pub positions: usize,
+    /// The frequencies of the layers that do not use `inverse_frequencies`.
+    pub second: Option<SecondRope>,
 }
 
-/// Reads all RoPE-related fields.
-pub(super) fn read(
+impl Rope {
+    /// Turns the rotation off in the marked layers.
+    pub(super) fn skip_layers(self, layers: Vec<bool>) -> Self {
+        let frequencies = vec![0.0; self.inverse_frequencies.len()];
+        let second = layers.contains(&true).then_some(SecondRope {
+            frequencies,
+            amplitude_ratio: 1.0 / self.amplitude,
+            layers,
+        });
+        Self { second, ..self }
+    }
+}
+
+/// Returns for each layer whether it has no rotation, as some of SmolLM3's do.
+pub(super) fn unrotated_layers(
+    family: Family,
+    fields: &mut Fields,
+    layers: usize,
+) -> Result<Vec<bool>, ImportError> {
+    if family != Family::SmolLm3 {
+        return Ok(vec![false; layers]);
+    }
+    let Some(list) = fields.take("no_rope_layers") else {
+        let period = fields.take_size_or("no_rope_layer_interval", MAX_DIMENSION, 4)?;
+        return Ok((1..=layers).map(|n| n.is_multiple_of(period)).collect());
+    };
+    // Despite the field's name, 1 marks a layer that rotates.
+    (0..layers)
+        .map(|l| Some(list.get(l)?.as_u64()? == 0))
+        .collect::<Option<_>>()
+        .ok_or_else(|| fields.unsupported_error("no_rope_layers", &list, "0 or 1 for each layer"))
+}
+
+/// Reads Gemma 3's two rotations: one for full attention, and one for the layers with a window.
+pub(super) fn read_by_layer_type(
     fields: &mut Fields,
     head_dim: usize,
     positions: usize,
+    windows: &[Option<usize>],
 ) -> Result<Rope, ImportError> {
-    const FULL_ROTATION: &str = "1.0: all channels rotate";
+    check_full_rotation(fields, head_dim)?;
+    let mut full = fields.take_object("rope_scaling")?;
+    let mut sliding = None;
+    if let Some(mut by_type) = fields.take_object("rope_parameters")? {
+        sliding = by_type.take_object("sliding_attention")?;
+        let older = std::mem::replace(&mut full, by_type.take_object("full_attention")?);
+        if older.is_some() || !by_type.is_empty() {
+            let supported = "only full_attention and sliding_attention there, and no rope_scaling";
+            return Err(fields.unsupported_error(
+                "rope_parameters",
+                &json!("ambiguous"),
+                supported,
+            ));
+        }
+    } else if let Some(scaling) = &mut full {
+        // Gemma 3's class does not read this older name of `rope_type`.
+        scaling.take("type");
+    }
+    let mut read_one = |theta_field: &str, default_theta: f64, mut scaling: Option<Fields>| {
+        if let Some(scaling) = &mut scaling {
+            // `transformers` ignores this setting of YaRN within a layer type.
+            scaling.take("truncate");
+        }
+        let theta = fields.take_positive(theta_field)?.unwrap_or(default_theta);
+        scaled_rope(scaling, head_dim, theta, positions, None)
+    };
+    let rope = read_one("rope_theta", Family::Gemma3.defaults().rope_theta, full)?;
+    let local = read_one("rope_local_base_freq", DEFAULT_LOCAL_THETA, sliding)?;
+    Ok(Rope {
+        positions: rope.positions.min(local.positions),
+        second: Some(SecondRope {
+            frequencies: local.inverse_frequencies,
+            amplitude_ratio: local.amplitude / rope.amplitude,
+            layers: windows.iter().map(Option::is_some).collect(),
+        }),
+        ..rope
+    })
+}
+
+fn check_full_rotation(fields: &mut Fields, head_dim: usize) -> Result<(), ImportError> {
     if !head_dim.is_multiple_of(2) {
         return Err(fields.unsupported_error(
             "head_dim",
@@ -39,21 +119,43 @@ pub(super) fn read(
             "an even number: rotation works on pairs",
         ));
     }
-    fields.require_if_present("partial_rotary_factor", &json!(1.0), FULL_ROTATION)?;
-    let theta = fields.take_positive("rope_theta")?;
-    let original_length = fields.take_size("original_max_position_embeddings", positions)?;
+    fields.require_if_present("partial_rotary_factor", &json!(1.0), FULL_ROTATION)
+}
+
+/// Reads the RoPE-related fields of a model with one rotation.
+pub(super) fn read(
+    fields: &mut Fields,
+    head_dim: usize,
+    positions: usize,
+    default_theta: f64,
+) -> Result<Rope, ImportError> {
+    check_full_rotation(fields, head_dim)?;
+    let theta = fields.take_positive("rope_theta")?.unwrap_or(default_theta);
+    let original_length = fields.take_size(ORIGINAL_LENGTH, positions)?;
     // The older key takes precedence over the newer one, and values inside the scaling object over
     // top-level values.
     let older = fields.take_object("rope_scaling")?;
     let newer = fields.take_object("rope_parameters")?;
-    let Some(mut scaling) = older.filter(|o| !o.is_empty()).or(newer) else {
+    let scaling = older.filter(|o| !o.is_empty()).or(newer);
+    scaled_rope(scaling, head_dim, theta, positions, original_length)
+}
+
+/// Computes a rotation from its scaling object and the top-level `theta` and `original_length`.
+fn scaled_rope(
+    scaling: Option<Fields>,
+    head_dim: usize,
+    theta: f64,
+    positions: usize,
+    original_length: Option<usize>,
+) -> Result<Rope, ImportError> {
+    let Some(mut scaling) = scaling else {
         return Ok(unscaled_rope(head_dim, theta, positions));
     };
     for kind in ["full_attention", "sliding_attention"] {
         scaling.require_if_present(kind, &Value::Null, "one rotation for all layers")?;
     }
     scaling.require_if_present("partial_rotary_factor", &json!(1.0), FULL_ROTATION)?;
-    let theta = scaling.take_positive("rope_theta")?.or(theta);
+    let theta = scaling.take_positive("rope_theta")?.unwrap_or(theta);
     let legacy_type = scaling.take("type");
     let kind = scaling
         .take("rope_type")
@@ -71,6 +173,7 @@ pub(super) fn read(
                 .for_each(|f| *f /= factor);
         }
         Some("llama3") => apply_llama3_scaling(&mut rope, &mut scaling)?,
+        Some("yarn") => apply_yarn_scaling(&mut rope, &mut scaling, theta, original_length)?,
         Some("longrope" | "su") => {
             apply_longrope_scaling(&mut rope, &mut scaling, original_length)?
         }
@@ -78,15 +181,14 @@ pub(super) fn read(
             return Err(scaling.unsupported_error(
                 "rope_type",
                 &kind,
-                "default, dynamic, linear, llama3, longrope or su",
+                "default, dynamic, linear, llama3, yarn, longrope or su",
             ));
         }
     }
     Ok(rope)
 }
 
-fn unscaled_rope(head_dim: usize, theta: Option<f64>, positions: usize) -> Rope {
-    let theta = theta.unwrap_or(DEFAULT_THETA);
+fn unscaled_rope(head_dim: usize, theta: f64, positions: usize) -> Rope {
     let inverse = (0..head_dim / 2)
         .map(|i| libm::pow(theta, -((2 * i) as f64) / head_dim as f64))
         .collect();
@@ -94,6 +196,7 @@ fn unscaled_rope(head_dim: usize, theta: Option<f64>, positions: usize) -> Rope 
         inverse_frequencies: inverse,
         amplitude: 1.0,
         positions,
+        second: None,
     }
 }
 
@@ -109,7 +212,7 @@ fn apply_llama3_scaling(rope: &mut Rope, fields: &mut Fields) -> Result<(), Impo
     let factor = take_required(fields, "factor")?;
     let low = take_required(fields, "low_freq_factor")?;
     let high = take_required(fields, "high_freq_factor")?;
-    let original = take_required(fields, "original_max_position_embeddings")?;
+    let original = take_required(fields, ORIGINAL_LENGTH)?;
     if high <= low {
         return Err(fields.unsupported_error(
             "high_freq_factor",
@@ -132,10 +235,10 @@ fn apply_longrope_scaling(
     top_level_length: Option<usize>,
 ) -> Result<(), ImportError> {
     const EXPECTED_FACTORS: &str = "head_dim / 2 positive numbers";
-    let nested_length = fields.take_size("original_max_position_embeddings", rope.positions)?;
+    let nested_length = fields.take_size(ORIGINAL_LENGTH, rope.positions)?;
     let original_length = top_level_length
         .or(nested_length)
-        .ok_or_else(|| fields.missing_error("original_max_position_embeddings", "a number"))?;
+        .ok_or_else(|| fields.missing_error(ORIGINAL_LENGTH, "a number"))?;
     let stretch = rope.positions as f64 / original_length as f64;
     if let Some(factor) = fields
         .take_positive("factor")?
@@ -172,11 +275,53 @@ fn apply_longrope_scaling(
         .unwrap_or(default_amplitude);
     if !rope.amplitude.is_finite() {
         return Err(fields.unsupported_error(
-            "original_max_position_embeddings",
+            ORIGINAL_LENGTH,
             &json!(original_length),
             "a length above 1",
         ));
     }
     rope.positions = original_length;
+    Ok(())
+}
+
+/// Applies YaRN (Peng et al., arXiv:2309.00071): pairs that turn more than `beta_fast` times within
+/// the original length are unchanged, those that turn less than `beta_slow` times are stretched by
+/// `factor`, and those in between are interpolated by their index.
+fn apply_yarn_scaling(
+    rope: &mut Rope,
+    fields: &mut Fields,
+    theta: f64,
+    top_level_length: Option<usize>,
+) -> Result<(), ImportError> {
+    if theta <= 1.0 {
+        return Err(fields.unsupported_error("rope_theta", &json!(theta), "a base above 1"));
+    }
+    let nested_length = fields.take_size(ORIGINAL_LENGTH, MAX_DIMENSION)?;
+    let original = top_level_length.or(nested_length).unwrap_or(rope.positions) as f64;
+    let factor = fields
+        .take_positive("factor")?
+        .unwrap_or(rope.positions as f64 / original);
+    let pairs = rope.inverse_frequencies.len() as f64;
+    let pair_with = |turns: f64| pairs * libm::log(original / (turns * TAU)) / libm::log(theta);
+    let mut low = pair_with(fields.take_positive("beta_fast")?.unwrap_or(32.0)).max(0.0);
+    let mut high =
+        pair_with(fields.take_positive("beta_slow")?.unwrap_or(1.0)).min(2.0 * pairs - 1.0);
+    if fields.take_flag("truncate", true)? {
+        low = low.floor();
+        high = high.ceil();
+    }
+    let ramp_width = if high == low { 0.001 } else { high - low };
+    for (i, f) in rope.inverse_frequencies.iter_mut().enumerate() {
+        let scaled_share = ((i as f64 - low) / ramp_width).clamp(0.0, 1.0);
+        *f *= 1.0 - scaled_share + scaled_share / factor;
+    }
+    let magnitude = |weight: f64| 1.0 + 0.1 * weight * libm::log(factor.max(1.0));
+    let weights = fields
+        .take_positive("mscale")?
+        .zip(fields.take_positive("mscale_all_dim")?);
+    let default_amplitude = weights.map_or(magnitude(1.0), |(a, b)| magnitude(a) / magnitude(b));
+    rope.amplitude = fields
+        .take_positive("attention_factor")?
+        .unwrap_or(default_amplitude);
     Ok(())
 }

@@ -9,6 +9,7 @@
 mod gpt2;
 mod seeded;
 mod tokenizer;
+mod variant;
 
 use crate::toy::Prng;
 use safetensors::{Dtype, tensor::TensorView};
@@ -19,11 +20,12 @@ use std::path::Path;
 
 pub use seeded::{seeded_bytes, write_seeded};
 pub use tokenizer::{BOS, EOS, MIN_VOCAB};
+pub use variant::Variant;
 
 #[doc(hidden)]
 pub use crate::compat::tiny::*;
 
-/// The decoder families.
+/// The decoder families, apart from their newer [`Variant`]s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
     /// `LlamaForCausalLM`.
@@ -189,6 +191,17 @@ impl Options {
 /// Fails if the vocabulary is smaller than [`MIN_VOCAB`], `shards` is zero, or a file cannot be
 /// written.
 pub fn write(family: Family, folder: &Path, seed: u64, options: &Options) -> io::Result<()> {
+    write_settings(family, &config(family, options), folder, options)?;
+    save(&tensors(family, seed, options), options, folder)
+}
+
+/// Checks the options, and writes every file but the weights.
+fn write_settings(
+    family: Family,
+    config: &Value,
+    folder: &Path,
+    options: &Options,
+) -> io::Result<()> {
     if options.vocab < MIN_VOCAB || options.shards == 0 {
         let text = format!(
             "a tiny model needs a vocabulary of at least {MIN_VOCAB} and at least one shard"
@@ -198,7 +211,7 @@ pub fn write(family: Family, folder: &Path, seed: u64, options: &Options) -> io:
     let write_json = |name: &str, value: &Value| {
         std::fs::write(folder.join(name), serde_json::to_vec_pretty(value)?)
     };
-    write_json("config.json", &config(family, options))?;
+    write_json("config.json", config)?;
     write_json(
         "generation_config.json",
         &json!({ "bos_token_id": BOS, "eos_token_id": [EOS, tokenizer::END] }),
@@ -210,8 +223,7 @@ pub fn write(family: Family, folder: &Path, seed: u64, options: &Options) -> io:
     write_json(
         "tokenizer_config.json",
         &tokenizer::tokenizer_config(family, options.positions),
-    )?;
-    save(&tensors(family, seed, options), options, folder)
+    )
 }
 
 /// Returns the `config.json` of a tiny model.
@@ -305,7 +317,19 @@ fn rope_scaling(options: &Options) -> Value {
 /// Map from a tensor's name to its shape and values.
 type Tensors = BTreeMap<String, (Vec<usize>, Vec<f32>)>;
 
-/// Generates the model's tensors. Values are uniform within `spread` of `centre`.
+/// Generates the values of a tensor, uniform within `spread` of `centre`.
+fn uniform(rng: &mut Prng, shape: &[usize], centre: f32, spread: f32) -> Vec<f32> {
+    (0..shape.iter().product())
+        .map(|_| centre + spread * rng.range(-32_768, 32_767) as f32 / 32_768.0)
+        .collect()
+}
+
+/// Returns the spread of uniform weights that preserve the variance of their inputs.
+fn unit_gain_spread(inputs: usize) -> f32 {
+    (3.0 / inputs as f32).sqrt()
+}
+
+/// Generates the model's tensors.
 fn tensors(family: Family, seed: u64, options: &Options) -> Tensors {
     if family == Family::Gpt2 {
         return gpt2::tensors(seed, options);
@@ -314,18 +338,13 @@ fn tensors(family: Family, seed: u64, options: &Options) -> Tensors {
     let mut out = Tensors::new();
     let is_gemma = family == Family::Gemma2;
     let mut add_tensor = |name: &str, shape: &[usize], centre: f32, spread: f32| {
-        let n = shape.iter().product();
-        let data = (0..n)
-            .map(|_| centre + spread * rng.range(-32_768, 32_767) as f32 / 32_768.0)
-            .collect();
+        let data = uniform(&mut rng, shape, centre, spread);
         out.insert(name.to_owned(), (shape.to_vec(), data));
     };
     let width = options.width;
     let ffn = options.ffn;
     let query_width = options.heads * options.head_dim;
     let kv_width = options.kv_heads * options.head_dim;
-    // Uniform weights with this spread preserve the variance of their inputs.
-    let unit_gain_spread = |inputs: usize| (3.0 / inputs as f32).sqrt();
     // Gemma adds 1 to the stored gain of a norm.
     let norm_centre = if is_gemma { 0.0 } else { 1.0 };
     add_tensor(

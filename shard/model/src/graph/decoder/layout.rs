@@ -1,6 +1,7 @@
 //! Maps the parts of a decoder to the names and shapes of checkpoint tensors, for each model
 //! family.
 
+use super::expert_layout::ExpertTensors;
 use crate::import::DecoderConfig;
 use std::ops::Range;
 
@@ -18,7 +19,8 @@ pub struct TensorRef {
 }
 
 /// Locations of a layer's tensors. Shapes are as in [`DecoderLayer`](super::DecoderLayer). Optional
-/// tensors exist only in some model families.
+/// tensors exist only in some model families. In a mixture of experts, `gate` locates the router
+/// and `down` the first expert's projection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecoderLayerTensors {
     /// Gain of the norm before attention.
@@ -109,7 +111,7 @@ impl DecoderLayerTensors {
     }
 }
 
-fn whole_tensor(name: String, shape: &[usize]) -> TensorRef {
+pub(super) fn whole_tensor(name: String, shape: &[usize]) -> TensorRef {
     TensorRef {
         name,
         shape: shape.to_vec(),
@@ -147,9 +149,17 @@ pub(super) fn outer_tensors(config: &DecoderConfig) -> OuterTensors {
 /// Returns the locations of the tensors of layer `l`.
 pub(super) fn layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
     if config.position_table {
-        gpt2_layer(config, l)
-    } else {
-        llama_layer(config, l)
+        return gpt2_layer(config, l);
+    }
+    let dense = llama_layer(config, l);
+    match ExpertTensors::locate(config, l) {
+        Some(mut experts) => DecoderLayerTensors {
+            gate: experts.router,
+            up: None,
+            down: experts.down.swap_remove(0),
+            ..dense
+        },
+        None => dense,
     }
 }
 
@@ -190,10 +200,15 @@ fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
             .qkv_bias
             .then(|| part(&format!("self_attn.{name}_proj.bias"), &[n]))
     };
-    let head_norm = |name: &str| {
+    let head_norm = |name: &str, all_channels: usize| {
+        let channels = if config.qk_norm_per_head() {
+            config.head_dim
+        } else {
+            all_channels
+        };
         config
             .qk_norm
-            .then(|| part(&format!("self_attn.{name}_norm.weight"), &[config.head_dim]))
+            .then(|| part(&format!("self_attn.{name}_norm.weight"), &[channels]))
     };
     let norm = |name: &str| part(&format!("{name}_layernorm.weight"), &[width]);
     // With four norms per layer, `post_attention` normalises the attention output. With two, it is
@@ -218,8 +233,8 @@ fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
         k_bias: bias("k", kv_channels),
         v_bias: bias("v", kv_channels),
         o_bias: None,
-        q_norm: head_norm("q"),
-        k_norm: head_norm("k"),
+        q_norm: head_norm("q", query_channels),
+        k_norm: head_norm("k", kv_channels),
         post_attn_norm: config.post_norms.then(|| norm("post_attention")),
         ffn_norm: norm(ffn_norm),
         ffn_norm_bias: None,

@@ -1,0 +1,184 @@
+//! Runs a mixture of experts in floating point. Each expert computes only the tokens that are
+//! routed to it.
+//!
+//! A token has one *slot* for each of its active experts, in descending order of the router's
+//! logits. A tie goes to the expert with the smaller index.
+
+use super::decoder::DecoderLayer;
+use super::decoder_float::activate_all;
+use super::matmul::PackedMatrix;
+use crate::import::{DecoderConfig, ExpertConfig};
+
+/// The matrices of one expert, with one row per output.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ExpertWeights<'a> {
+    /// Gate projection, `[ffn, d]`.
+    pub gate: &'a [f32],
+    /// Up projection, `[ffn, d]`.
+    pub up: &'a [f32],
+    /// Down projection, `[d, ffn]`.
+    pub down: &'a [f32],
+}
+
+impl DecoderLayer {
+    /// Returns the router, `[experts, d]`. It is empty in a dense layer.
+    #[must_use]
+    pub fn router(&self, config: &DecoderConfig) -> &[f32] {
+        let count = config.experts().map_or(0, |experts| experts.count);
+        &self.gate[self.gate.len() - count * config.width..]
+    }
+
+    /// Returns the matrices of expert `index`, which must be less than the number of experts.
+    #[must_use]
+    pub fn expert(&self, config: &DecoderConfig, index: usize) -> ExpertWeights<'_> {
+        let len = config.ffn * config.width;
+        let [gate, up, down] =
+            [&self.gate, &self.up, &self.down].map(|stack| &stack[index * len..][..len]);
+        ExpertWeights { gate, up, down }
+    }
+}
+
+/// The routes of a sequence's tokens, and their experts' values up to the down projection. The
+/// token is the fastest index.
+#[derive(Clone, Debug, Default)]
+pub struct Routed {
+    /// The chosen experts, `slots x tokens`.
+    pub experts: Vec<usize>,
+    /// Their routing weights, `slots x tokens`.
+    pub weights: Vec<f32>,
+    /// The gate before its activation, `slots x ffn x tokens`.
+    pub gate_pre: Vec<f32>,
+    /// The gate after its activation, `slots x ffn x tokens`.
+    pub gate: Vec<f32>,
+    /// The output of the up projection, `slots x ffn x tokens`.
+    pub up: Vec<f32>,
+    /// The input of the down projection: routing weight times gate times up,
+    /// `slots x ffn x tokens`.
+    pub product: Vec<f32>,
+    ffn: usize,
+    tokens: usize,
+    /// The tokens of each expert.
+    batches: Vec<Batch>,
+}
+
+/// The tokens that are routed to one expert.
+#[derive(Clone, Debug, Default)]
+struct Batch {
+    tokens: Vec<usize>,
+    /// For each token, the index of its slot's first channel in a `slots x ffn x tokens` tensor.
+    starts: Vec<usize>,
+}
+
+/// Routes the tokens of `normed`, the `d x tokens` input of the feed-forward block, and runs their
+/// experts up to the down projection. The result is empty for a dense layer.
+#[must_use]
+pub fn route(
+    config: &DecoderConfig,
+    layer: &DecoderLayer,
+    normed: &[f32],
+    tokens: usize,
+) -> Routed {
+    let Some(experts) = config.experts().filter(|_| tokens > 0) else {
+        return Routed::default();
+    };
+    let logits = PackedMatrix::new(normed, tokens).apply_weights(layer.router(config), None);
+    let mut routed = Routed::choose(experts, &logits, config.ffn);
+    let mut gate = vec![0f32; experts.active * config.ffn * tokens];
+    let mut up = gate.clone();
+    for (index, batch) in routed.used_batches() {
+        let expert = layer.expert(config, index);
+        let inputs = routed.gather(normed, &batch.tokens, config.width);
+        let packed = PackedMatrix::new(&inputs, batch.tokens.len());
+        for (matrix, out) in [(expert.gate, &mut gate), (expert.up, &mut up)] {
+            routed.scatter_add(&packed.apply_weights(matrix, None), &batch.starts, out);
+        }
+    }
+    routed.gate_pre = gate.clone();
+    activate_all(config.activation, &mut gate);
+    routed.product = gate.iter().zip(&up).map(|(g, u)| g * u).collect();
+    for (row, values) in routed.product.chunks_exact_mut(tokens).enumerate() {
+        let weights = &routed.weights[row / config.ffn * tokens..];
+        values.iter_mut().zip(weights).for_each(|(v, w)| *v *= w);
+    }
+    Routed { gate, up, ..routed }
+}
+
+impl Routed {
+    /// Returns the inputs of one expert's down projection, `ffn x` the tokens of that expert.
+    #[must_use]
+    pub fn down_inputs(&self, expert: usize) -> Vec<f32> {
+        self.batches.get(expert).map_or_else(Vec::new, |batch| {
+            self.gather(&self.product, &batch.starts, self.ffn)
+        })
+    }
+
+    /// Returns the sum of the experts' down projections, `d x tokens`.
+    pub(super) fn output(&self, config: &DecoderConfig, layer: &DecoderLayer) -> Vec<f32> {
+        let mut out = vec![0f32; config.width * self.tokens];
+        for (index, batch) in self.used_batches() {
+            let values = PackedMatrix::new(&self.down_inputs(index), batch.tokens.len())
+                .apply_weights(layer.expert(config, index).down, None);
+            self.scatter_add(&values, &batch.tokens, &mut out);
+        }
+        out
+    }
+
+    /// Chooses each token's experts and their weights from the router's `experts x tokens` logits.
+    fn choose(experts: ExpertConfig, logits: &[f32], ffn: usize) -> Self {
+        let tokens = logits.len() / experts.count;
+        let mut routed = Self {
+            experts: vec![0; experts.active * tokens],
+            weights: vec![0.0; experts.active * tokens],
+            ffn,
+            tokens,
+            batches: vec![Batch::default(); experts.count],
+            ..Self::default()
+        };
+        for t in 0..tokens {
+            let logit = |expert: usize| f64::from(logits[expert * tokens + t]);
+            let mut ranking: Vec<usize> = (0..experts.count).collect();
+            ranking.sort_by(|&a, &b| logit(b).total_cmp(&logit(a)));
+            if experts.renormalise {
+                ranking.truncate(experts.active);
+            }
+            let exponential = |expert: usize| libm::exp(logit(expert) - logit(ranking[0]));
+            let total: f64 = ranking.iter().copied().map(exponential).sum();
+            for (slot, &expert) in ranking.iter().take(experts.active).enumerate() {
+                routed.experts[slot * tokens + t] = expert;
+                routed.weights[slot * tokens + t] = (exponential(expert) / total) as f32;
+                routed.batches[expert].tokens.push(t);
+                routed.batches[expert].starts.push(slot * ffn * tokens + t);
+            }
+        }
+        routed
+    }
+
+    /// Iterates over the experts that have tokens.
+    fn used_batches(&self) -> impl Iterator<Item = (usize, &Batch)> {
+        let batches = self.batches.iter().enumerate();
+        batches.filter(|(_, batch)| !batch.tokens.is_empty())
+    }
+
+    /// Copies the columns of `channels` values that begin at `starts`.
+    fn gather(&self, values: &[f32], starts: &[usize], channels: usize) -> Vec<f32> {
+        let mut out = Vec::with_capacity(channels * starts.len());
+        for channel in 0..channels {
+            out.extend(
+                starts
+                    .iter()
+                    .map(|start| values[start + channel * self.tokens]),
+            );
+        }
+        out
+    }
+
+    /// Adds the columns of `values` to the columns of `out` that begin at `starts`.
+    fn scatter_add(&self, values: &[f32], starts: &[usize], out: &mut [f32]) {
+        for (channel, row) in values.chunks_exact(starts.len()).enumerate() {
+            for (start, value) in starts.iter().zip(row) {
+                out[start + channel * self.tokens] += value;
+            }
+        }
+    }
+}
