@@ -475,3 +475,55 @@ fn the_benchmark_registers_the_checkpoint_that_it_can_also_write() {
         ])
         .expect(0);
 }
+
+#[test]
+fn the_rotated_basis_survives_an_outlying_weight_and_is_recomputed() {
+    let sandbox = TestHome::empty();
+    let options = Options {
+        stored: WeightFormat::F32,
+        ..Options::for_family(Family::Llama)
+    };
+    write_checkpoint(&sandbox, Family::Llama, &options);
+    break_quantisation_of_layer_1(&sandbox, options.width);
+    register(&sandbox, "m", &["--basis", "original"]).expect(2);
+    register(&sandbox, "m", &["--basis", "rotated", "--weights", "int8"]).expect(2);
+    let rotated = register(&sandbox, "m", &["--basis", "rotated"]).expect(0);
+    let again = register(&sandbox, "m", &[]).expect(0);
+    assert_eq!(model_id(&rotated), model_id(&again));
+    sandbox.write("bare.obr", &sandbox.read("home/models/m/registered.obr"));
+    for (registration, tries_both) in [("m", false), ("bare.obr", true)] {
+        let checked = sandbox
+            .run(&["model", "check", registration, "--source", "float"])
+            .expect(0);
+        assert_eq!(checked.stderr.contains("trying the other"), tries_both);
+    }
+}
+
+#[test]
+fn layer_features_give_way_to_int8_or_are_refused_with_the_cause() {
+    let sandbox = TestHome::empty();
+    write_checkpoint(
+        &sandbox,
+        Family::Gemma2,
+        &Options::for_family(Family::Gemma2),
+    );
+    let id = |name: &str, args: &[&str]| model_id(&register(&sandbox, name, args).expect(0));
+    let int8 = id("old", &["--weights", "int8"]);
+    assert_eq!(id("old", &[]), int8);
+    assert_eq!(id("format-2", &["--format", "2"]), int8);
+    assert_ne!(id("new", &[]), int8);
+    id("hidden", &["--hidden"]);
+    for [flag, value] in [
+        ["--format", "2"],
+        ["--suite", "poseidon252"],
+        ["--basis", "rotated"],
+    ] {
+        let stderr = register(&sandbox, "m", &["--weights", "int16", flag, value])
+            .expect(2)
+            .stderr;
+        assert!(
+            stderr.contains("norms after its branches") && stderr.contains(flag),
+            "{stderr}"
+        );
+    }
+}

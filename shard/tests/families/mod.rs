@@ -5,4 +5,5 @@
 mod end_to_end;
 mod fidelity;
 mod forged;
+mod int16;
 mod models;

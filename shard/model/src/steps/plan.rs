@@ -65,8 +65,12 @@ pub(crate) fn layer_weights(config: &DecoderConfig) -> u64 {
     // The query and output projections span all heads, and the key and value projections the
     // key/value heads.
     let attention = 2 * (config.heads as u64 + config.kv_heads as u64) * config.head_dim as u64;
-    (config.width as u64)
-        .saturating_mul(attention + config.ffn as u64 * if config.gated { 3 } else { 2 })
+    let block = config.ffn as u64 * if config.gated { 3 } else { 2 };
+    // Each expert also has a row in the router.
+    let feed_forward = config
+        .experts()
+        .map_or(block, |experts| experts.count as u64 * (block + 1));
+    (config.width as u64).saturating_mul(attention + feed_forward)
 }
 
 /// Returns the number of weights in the embedding table, or equally in the head.
@@ -82,15 +86,16 @@ pub(crate) fn step_memory_bytes(
 ) -> u64 {
     let [width, ffn, vocab, chunk_tokens] = [
         config.width,
-        config.ffn,
+        config.ffn * config.experts().map_or(1, |experts| experts.active),
         config.vocab,
         CALIBRATION_SEQUENCE_TOKENS,
     ]
     .map(|n| n as u64);
-    // A segment's weights are in memory both as 4-byte floats and as 2-byte integers.
+    // A segment's weights are in memory both as 4-byte floats and as 2-byte integers. The
+    // integers of experts are copied when they are stacked, with padding.
     let weights = layer_weights(config)
         .max(table_weights(config))
-        .saturating_mul(6);
+        .saturating_mul(if config.experts().is_some() { 8 } else { 6 });
     // Rounding stores the inputs of both branches twice, plus their error-feedback coefficients.
     let rounding = (width + ffn) * (8 * calibration_tokens as u64 + 4096);
     // Measuring stores three copies of both streams, plus the trace or the logits of one chunk.
@@ -251,7 +256,8 @@ impl Plan {
     #[must_use]
     pub fn is_rotated_by_default(&self) -> bool {
         int16::obstacle_to_rotation(&self.config).is_none()
-            && measured_weights(&self.config) > MAX_UNROTATED_WEIGHTS
+            && (self.config.experts().is_some()
+                || measured_weights(&self.config) > MAX_UNROTATED_WEIGHTS)
     }
 
     /// Names an operation for which the model needs layer features, if there is one. Such a model
@@ -369,7 +375,9 @@ impl Plan {
         };
         let weights = match segment {
             0 => (descriptor.embed_inputs() + positions) as u64 * u64::from(descriptor.width),
-            _ if self.is_layer(segment) => layer_weights(&self.config),
+            _ if self.is_layer(segment) => {
+                int16::stored_layer_weights(&self.config, descriptor) as u64
+            }
             _ => descriptor.head_outputs() as u64 * u64::from(descriptor.width),
         };
         2 * weights

@@ -72,7 +72,13 @@ struct Outputs {
 
 /// Runs every step on the checkpoint in `folder`, letting each read only its segment's tensors.
 fn run_steps(folder: &Path) -> (Steps, Outputs) {
-    let plan = Plan::read(folder, &QuantiseOptions::default()).unwrap();
+    run_plan(
+        folder,
+        Plan::read(folder, &QuantiseOptions::default()).unwrap(),
+    )
+}
+
+fn run_plan(folder: &Path, plan: Plan) -> (Steps, Outputs) {
     let source = Arc::new(RestrictedSource {
         folder: folder.to_owned(),
         allowed: Mutex::new(None),
@@ -132,7 +138,14 @@ fn run_steps(folder: &Path) -> (Steps, Outputs) {
 
 #[test]
 fn stepwise_quantisation_matches_whole_model_quantisation() {
-    for family in [Family::Llama, Family::Phi3, Family::Qwen2, Family::Gpt2] {
+    for family in [
+        Family::Llama,
+        Family::Phi3,
+        Family::Qwen2,
+        Family::Gpt2,
+        Family::Qwen3,
+        Family::Gemma2,
+    ] {
         let folder = write_checkpoint(family);
         let (steps, outputs) = run_steps(folder.path());
         let plan = steps.plan();
@@ -185,6 +198,40 @@ fn stepwise_quantisation_matches_whole_model_quantisation() {
             );
         }
     }
+}
+
+/// The digest must be the same on every machine and in every release, as model ids depend on it.
+#[test]
+fn the_rotated_basis_keeps_the_function_and_is_reproducible() {
+    let mixture = write_checkpoint(Family::Llama);
+    let variant = tiny::Variant::Qwen3Moe;
+    variant
+        .write(mixture.path(), 1, &variant.options())
+        .unwrap();
+    let digests = [write_checkpoint(Family::Qwen2), mixture].map(|folder| {
+        let original = Plan::read(folder.path(), &QuantiseOptions::default()).unwrap();
+        let digest = original.clone().with_rotated_basis().unwrap().digest();
+        assert_ne!(digest, original.digest());
+        let (steps, outputs) = run_plan(folder.path(), original.find_by_digest(&digest).unwrap());
+        let plan = steps.plan();
+        let report = plan
+            .assemble(&outputs.descriptions, &outputs.statistics)
+            .unwrap()
+            .fidelity;
+        assert!(
+            report.divergence < 1e-3 && report.layers.iter().all(|layer| layer.worst > 0.999),
+            "{report:?}"
+        );
+        let matrices = &outputs.weights[1].matrices;
+        let low_bytes: Vec<u8> = matrices
+            .iter()
+            .flat_map(|m| &m.data)
+            .map(|&w| w as u8)
+            .collect();
+        assert_eq!(plan.segment_bytes(1), 2 * low_bytes.len() as u64);
+        blake3::hash(&low_bytes).to_hex()
+    });
+    assert_eq!(&digests[0][..16], "DIGEST");
 }
 
 /// Records must be deterministic, because nodes compare them and a registration resumes from them.

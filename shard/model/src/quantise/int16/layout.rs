@@ -3,12 +3,16 @@
 
 use super::super::decoder::{radians_to_turns, row_log};
 use super::super::{NormSpec, QuantiseOptions};
-use crate::import::DecoderConfig;
+use crate::import::{DecoderConfig, ExpertConfig};
 use crate::weights::int16_segment_shapes;
-use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Head, Int16Model, Sections};
+use obelysk_protocol::circuit::descriptor::{
+    Bias, Descriptor, Experts, Int16Head, Int16Model, Sections,
+};
 
 /// Bytes per weight.
 const BYTES_PER_WEIGHT: usize = 2;
+/// Largest default `tile_n_log` with experts. A router's outputs repeat until they fill a tile.
+const MAX_ROUTER_TILE_LOG: u8 = 7;
 
 /// Returns a descriptor with everything filled in except the residual stream's bit width, the
 /// layers and the head.
@@ -31,7 +35,7 @@ pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptio
         hidden_weights: options.hidden_weights,
         hidden_biases: 0,
         learned_positions: config.position_table,
-        frequencies: config.rope.iter().map(|&f| radians_to_turns(f)).collect(),
+        frequencies: to_turns(config.base_rope()),
         layers: Vec::new(),
         head: Int16Head {
             norm: NormSpec { eps: 0 },
@@ -39,12 +43,26 @@ pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptio
             fraction: None,
         },
     };
-    choose_commitment_layout(&mut descriptor, config.gated, options);
+    let layer_weights = projection_weights(&descriptor, config.gated, config.experts());
+    choose_layout_for(&mut descriptor, layer_weights, options);
+    if config.experts().is_some() && options.tile_n_log.is_none() {
+        descriptor.tile_n_log = descriptor.tile_n_log.min(MAX_ROUTER_TILE_LOG);
+    }
     if super::first_feature(config).is_some() {
         with_one_witness(descriptor)
     } else {
         descriptor
     }
+}
+
+/// Returns a layer's rotary frequencies, if they differ from the model's.
+pub(super) fn layer_frequencies(config: &DecoderConfig, layer_index: usize) -> Option<Vec<u64>> {
+    let own = config.layer_rope(layer_index);
+    (own != config.base_rope()).then(|| to_turns(own))
+}
+
+fn to_turns(radians: &[f64]) -> Vec<u64> {
+    radians.iter().copied().map(radians_to_turns).collect()
 }
 
 /// Selects format 3, which layer features need. Hidden weights have one witness already.
@@ -66,6 +84,39 @@ pub(crate) fn choose_commitment_layout(
     gated: bool,
     options: &QuantiseOptions,
 ) {
+    choose_layout_for(
+        descriptor,
+        projection_weights(descriptor, gated, None),
+        options,
+    );
+}
+
+/// Returns the number of integer weights in a layer, with padding, gains and the router.
+pub(crate) fn stored_layer_weights(config: &DecoderConfig, descriptor: &Int16Model) -> usize {
+    let gains = |projections: [Bias; 2]| -> usize {
+        let sides = projections.map(|projection| descriptor.bias_sides(projection));
+        sides.iter().map(|(inputs, outputs)| inputs * outputs).sum()
+    };
+    let router_outputs = config.experts().map_or(0, |experts| {
+        experts
+            .count
+            .next_power_of_two()
+            .max(1 << descriptor.tile_n_log)
+    });
+    projection_weights(descriptor, config.gated, config.experts())
+        + usize::from(config.qk_norm) * gains([Bias::Q, Bias::K])
+        + usize::from(config.post_norms) * gains([Bias::O, Bias::Down])
+        + config.width * router_outputs
+}
+
+/// Returns the number of weights in a layer's projections, with the padding between experts.
+fn projection_weights(
+    descriptor: &Int16Model,
+    gated: bool,
+    experts: Option<ExpertConfig>,
+) -> usize {
+    let stacked =
+        |inputs: usize| experts.map_or(inputs, |experts| experts.count * Experts::stride(inputs));
     let [width, ffn, q_width, kv_width] = [
         descriptor.width,
         descriptor.ffn,
@@ -75,7 +126,11 @@ pub(crate) fn choose_commitment_layout(
     .map(|n| n as usize);
     // A layer has the query and output matrices, the key and value matrices, and two or three
     // feed-forward matrices.
-    let layer_weights = width * (2 * q_width + 2 * kv_width + ffn * if gated { 3 } else { 2 });
+    width * (2 * q_width + 2 * kv_width + stacked(ffn))
+        + stacked(width) * ffn * if gated { 2 } else { 1 }
+}
+
+fn choose_layout_for(descriptor: &mut Int16Model, layer_weights: usize, options: &QuantiseOptions) {
     let embedding_weights: usize = int16_segment_shapes(descriptor, 0)
         .iter()
         .map(|(_, k, n)| k * n)

@@ -34,6 +34,7 @@ use crate::graph::decoder_float::{self, Stage, branch_inputs};
 use crate::import::{DecoderConfig, Imported};
 use crate::weights::{IntegerModel, SegmentWeights, Weights};
 use block_feedback::BlockFeedback;
+use layout::layer_frequencies;
 use obelysk_protocol::circuit::descriptor::{
     Descriptor, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
 };
@@ -41,7 +42,7 @@ use post_norm::BranchOutput;
 
 pub(crate) use basis::{FloatModel, obstacle_to_rotation};
 pub(crate) use embedding_and_head::{quantise_embedding, quantise_head};
-pub(crate) use layout::{choose_commitment_layout, initial_descriptor};
+pub(crate) use layout::{choose_commitment_layout, initial_descriptor, stored_layer_weights};
 pub(crate) use rotation::Rotation;
 pub(crate) use scan::{
     EmbeddingScan, LayerCalibration, LayerScan, ResidualStreams, choose_stream_scales,
@@ -191,9 +192,14 @@ pub(crate) fn check_supported(config: &DecoderConfig) -> Result<(), QuantiseErro
 /// Names an operation for which the model's int16 decoder needs layer features, if there is one.
 pub(crate) fn first_feature(config: &DecoderConfig) -> Option<&'static str> {
     [
+        (config.experts().is_some(), "a mixture of experts"),
         (config.qk_norm, "norms of queries and keys"),
         (config.post_norms, "norms after its branches"),
         (config.score_cap.is_some(), "a soft cap on attention scores"),
+        (
+            (0..config.layers).any(|l| layer_frequencies(config, l).is_some()),
+            "rotary frequencies that differ between layers",
+        ),
     ]
     .into_iter()
     .find_map(|(is_present, name)| is_present.then_some(name))
@@ -294,6 +300,7 @@ impl LayerContext<'_> {
         let stream = scales.format;
         let mut features = LayerFeatures::default();
         features.stream_shift = scales.shift;
+        features.frequencies = layer_frequencies(self.config, self.layer_index);
         features.qk_norm = query_key.norm;
         features.score_cap = query_key.scores.cap;
         let mut feature_matrices = query_key.gains;
@@ -368,27 +375,6 @@ pub(crate) fn norm_spec(config: &DecoderConfig, fraction: i32) -> NormSpec {
 fn integer_epsilon(config: &DecoderConfig, channels: usize, scale: f64) -> u64 {
     let eps = (config.norm_eps * channels as f64 * (scale * scale)).round() as u64;
     eps.clamp(bounds::NORM_EPS_MIN, bounds::NORM_EPS_MAX)
-}
-
-/// Encodes gains, which are laid out like hidden biases.
-fn gain_matrix(
-    model: &Int16Model,
-    kind: obelysk_protocol::circuit::descriptor::FeatureMatrix,
-    gains: &[i32],
-) -> crate::Matrix {
-    use obelysk_protocol::circuit::descriptor::{BIAS_RADIX, Bias};
-    let bias = kind.projection().unwrap_or(Bias::Q);
-    let digits = |&g: &i32| {
-        if matches!(bias, Bias::Q | Bias::K) {
-            g
-        } else {
-            (g & 4095) + BIAS_RADIX as i32 * (g >> 12)
-        }
-    };
-    crate::Matrix {
-        name: kind.name().into(),
-        ..biases::matrix(model, bias, &gains.iter().map(digits).collect::<Vec<_>>())
-    }
 }
 
 #[cfg(test)]

@@ -114,7 +114,7 @@ impl FloatPostNorm<'_> {
         Some(QuantisedPostNorm {
             spec: PostNorm::new(norm_spec(self.context.config, input.fraction).eps, shift),
             input,
-            gains: super::gain_matrix(self.context.descriptor, self.matrix, &gains),
+            gains: crate::gains::matrix(self.context.descriptor, self.matrix, &gains),
         })
     }
 

@@ -8,6 +8,7 @@ use super::folded::{finest_scale, round_biases};
 use super::normed_projection::NormedProjection;
 use super::scores::ScoreFormat;
 use super::{LayerContext, integer_epsilon};
+use crate::check::int16::gains::max_normed_score;
 use obelysk_protocol::circuit::descriptor::{FeatureMatrix, QkNorm};
 use obelysk_protocol::circuit::int16::{READER_TOP, score_bound};
 
@@ -44,11 +45,7 @@ impl LayerContext<'_> {
             if q.iter()
                 .chain(&k)
                 .all(|gain| (-gain_one..gain_one).contains(gain))
-                && q.iter()
-                    .chain(&k)
-                    .map(|g| (f64::from(g.abs()) * 1.975 + 20.0).powi(2))
-                    .fold(0.0, f64::max)
-                    <= score_bound(scores.shift) as f64
+                && max_normed_score(self.descriptor, &q, &k) <= score_bound(scores.shift) as f64
             {
                 return Ok(QueryKey {
                     matrices: [0, 1].map(|i| {
@@ -59,8 +56,8 @@ impl LayerContext<'_> {
                     scores,
                     norm: Some(QkNorm::new(per_head, eps)),
                     gains: vec![
-                        super::gain_matrix(self.descriptor, FeatureMatrix::QGain, &q),
-                        super::gain_matrix(self.descriptor, FeatureMatrix::KGain, &k),
+                        crate::gains::matrix(self.descriptor, FeatureMatrix::QGain, &q),
+                        crate::gains::matrix(self.descriptor, FeatureMatrix::KGain, &k),
                     ],
                 });
             }

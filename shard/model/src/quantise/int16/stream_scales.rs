@@ -66,3 +66,29 @@ impl StreamScales {
         (0..fractions.len()).map(scales).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::stream::StreamFormatSet;
+    use super::*;
+
+    #[test]
+    fn scales_only_coarsen_and_by_at_most_eight_bits_a_layer() {
+        let embedding = EmbeddingScan {
+            max_stream_value: 0.1,
+            max_entry: 0.1,
+        };
+        let layers = [1.0, 1e6, 1.0].map(|max_stream_value| LayerScan {
+            max_stream_value,
+            supported_formats: [StreamFormatSet(u128::MAX); 2],
+            ..LayerScan::default()
+        });
+        let common = StreamFormat::candidates(64, 1e6, 0.1).next().unwrap();
+        let scales = StreamScales::per_segment(64, common, &embedding, &layers);
+        let found: Vec<_> = scales
+            .iter()
+            .map(|s| (s.format.fraction, s.shift))
+            .collect();
+        assert_eq!(found, [(18, 0), (14, 4), (6, 8), (6, 0), (6, 0)]);
+    }
+}

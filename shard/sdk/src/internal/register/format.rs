@@ -2,6 +2,7 @@
 //! models use format 2.
 
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
+use obelysk_protocol::circuit::encode;
 
 /// A version of the descriptor encoding. It determines which sections (optional parts of a
 /// descriptor) are written.
@@ -23,7 +24,7 @@ impl Format {
     /// Returns the format of a descriptor.
     #[doc(hidden)]
     pub fn of(descriptor: &Descriptor) -> Self {
-        if descriptor.sections().is_empty() {
+        if encode::version(descriptor) < 3 {
             Self::V2
         } else {
             Self::V3

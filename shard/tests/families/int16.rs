@@ -1,0 +1,77 @@
+//! Takes each family that needs layer features, or is read only as an int16 decoder, from its
+//! checkpoint to a verified proof.
+
+use super::models::{options, remaining_options, token_chunks};
+use crate::decoder::fixture::ModelFixture;
+use obelysk_model::fidelity::{builtin_text, measure_decoder};
+use obelysk_model::import::import;
+use obelysk_model::infer::generate_batch;
+use obelysk_model::quantise::{QuantiseOptions, quantise_imported};
+use obelysk_model::tiny::{self, Family, Variant};
+use obelysk_model::{IntegerModel, calibrate};
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_shard::kernels::simd::Simd;
+use std::path::Path;
+
+/// Quantises a checkpoint, and asserts that the result follows the float model.
+fn quantise_faithfully(name: &str, folder: &Path, hidden_weights: bool) -> IntegerModel {
+    let imported = import(folder).unwrap();
+    let text: String = calibrate::builtin_sentences().take(8).collect();
+    let options = QuantiseOptions {
+        hidden_weights,
+        ..QuantiseOptions::default()
+    };
+    let (model, float) = quantise_imported(&imported, &text, &options, &|_, _| ())
+        .unwrap_or_else(|error| panic!("{name}: {error}"));
+    let chunks = token_chunks(&imported.tokenizer, &builtin_text(), 64);
+    let report = measure_decoder(&float.graph, &model, float.logit_fraction, &chunks[..3]).unwrap();
+    // A near tie in a router may go to another expert.
+    let limit = if float.graph.config.experts().is_some() {
+        1e-3
+    } else {
+        1e-5
+    };
+    assert!(
+        report.divergence < limit && report.top1_agreement > 0.97,
+        "{name}: {report:?}"
+    );
+    model
+}
+
+fn prove_and_verify(model: IntegerModel) {
+    let prompt = [5, 17, 200, 31, 8, 99];
+    let completions =
+        generate_batch(&model.descriptor, &model.weights, &[&prompt], 3, &[]).unwrap();
+    let input = PublicInput {
+        ids: [&prompt[..], &completions[0]].concat(),
+        sequences: vec![Sequence::greedy(6, 3)],
+        output: Vec::new(),
+    };
+    let backend = Simd::default();
+    ModelFixture::<Blake2s, _>::new(&backend, model).prove_and_verify(&backend, &input);
+}
+
+#[test]
+fn qwen3_and_gemma2_are_proved_with_int16_weights() {
+    for family in [Family::Qwen3, Family::Gemma2] {
+        let quantise = |options, hidden_weights| {
+            let folder = tempfile::tempdir().unwrap();
+            tiny::write(family, folder.path(), 1, &options).unwrap();
+            quantise_faithfully(&format!("{family:?}"), folder.path(), hidden_weights)
+        };
+        quantise(remaining_options(family), true);
+        prove_and_verify(quantise(options(family), false));
+    }
+}
+
+#[test]
+fn every_variant_is_proved_from_its_published_folder() {
+    for variant in Variant::ALL {
+        let name = format!("{variant:?}");
+        let folder = tempfile::tempdir().unwrap();
+        variant.write(folder.path(), 1, &variant.options()).unwrap();
+        quantise_faithfully(&name, folder.path(), true);
+        prove_and_verify(quantise_faithfully(&name, folder.path(), false));
+    }
+}
