@@ -252,7 +252,7 @@ impl LayerContext<'_> {
     /// Returns the residual stream formats for which the output projection can be quantised.
     pub fn attention_formats(&self) -> StreamFormatSet {
         let (_, branch, encodings) = self.prepare_value_output();
-        branch.supported_formats(&encodings)
+        branch.stats().supported_formats(&encodings)
     }
 
     /// Quantises the value and output projections.
@@ -262,6 +262,7 @@ impl LayerContext<'_> {
     ) -> Result<ValueOutput, QuantiseError> {
         let (v, branch, encodings) = self.prepare_value_output();
         let params = branch
+            .stats()
             .choose(stream, &encodings)
             .ok_or_else(|| self.scale_error("o"))?;
         let unit = encodings[params.encoding_index].unit;

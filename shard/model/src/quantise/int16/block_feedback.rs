@@ -28,7 +28,7 @@ struct Block {
 impl BlockFeedback {
     /// Disables feedback, for inputs without calibration data. Each weight is rounded
     /// independently.
-    pub fn none() -> Self {
+    pub const fn none() -> Self {
         Self {
             blocks: Vec::new(),
             residual_energy: 0.0,

@@ -10,10 +10,11 @@
 
 use super::super::QuantiseError;
 use super::LayerContext;
+use super::block_feedback::BlockFeedback;
 use super::folded::{FoldedMatrix, finest_scale, output_bounds, round_biases};
 use super::normed_projection::{NormedProjection, centre};
 use super::stream::{
-    Branch, BranchParams, InputBounds, InputEncoding, StreamFormat, StreamFormatSet,
+    Branch, BranchParams, BranchStats, InputBounds, InputEncoding, StreamFormat, StreamFormatSet,
 };
 use crate::import::HiddenAct;
 use crate::tables::{gelu, gelu_tanh, silu};
@@ -96,7 +97,9 @@ impl ActivationCurve {
 /// One way to quantise the block: an activation curve with the matching down projection.
 struct Candidate<'a> {
     curve: ActivationCurve,
-    branch: Branch<'a>,
+    /// The down projection, or that of each expert.
+    branches: Vec<Branch<'a>>,
+    stats: BranchStats,
     encodings: Vec<InputEncoding>,
 }
 
@@ -120,9 +123,11 @@ impl LayerContext<'_> {
             &self.float_layer.ffn_norm[..],
             self.float_layer.ffn_norm_bias.as_deref(),
         );
+        // The rows of all experts share one scale. The router's rows follow them.
+        let gate_rows = self.config.ffn * self.config.experts().map_or(1, |experts| experts.count);
         let gate = NormedProjection::new(
             self.config,
-            &float_layer.gate,
+            &float_layer.gate[..gate_rows * self.config.width],
             float_layer.gate_bias.as_deref(),
             norm,
         );
@@ -169,7 +174,7 @@ impl LayerContext<'_> {
         let [full, clamped] = self
             .prepare_feed_forward()
             .candidates
-            .map(|candidate| candidate.branch.supported_formats(&candidate.encodings));
+            .map(|candidate| candidate.stats.supported_formats(&candidate.encodings));
         StreamFormatSet(full.0 | clamped.0)
     }
 
@@ -187,7 +192,7 @@ impl LayerContext<'_> {
         } = self.prepare_feed_forward();
         let best: Option<(BranchParams, Candidate<'_>)> = match candidates.map(|candidate| {
             Some((
-                candidate.branch.choose(stream, &candidate.encodings)?,
+                candidate.stats.choose(stream, &candidate.encodings)?,
                 candidate,
             ))
         }) {
@@ -208,9 +213,17 @@ impl LayerContext<'_> {
                 Some(*PRODUCT_SHIFTS.start() + params.encoding_index as u8),
             ),
         };
-        let mut matrices = vec![gate.matrix.round("gate", gate_scale, gate.matrix.outputs())];
-        matrices.extend(up.map(|(m, up_scale)| m.round("up", up_scale, m.outputs())));
-        matrices.push(candidate.branch.round(&params));
+        let round = |name: &str, matrix: &FoldedMatrix<'_>, scale: f64| {
+            let rounded = matrix.round(name, scale, matrix.outputs());
+            self.stack_experts(vec![rounded], self.config.ffn)
+        };
+        let mut matrices = vec![round("gate", &gate.matrix, gate_scale)];
+        matrices.extend(up.map(|(matrix, up_scale)| round("up", &matrix, up_scale)));
+        let down = candidate
+            .branches
+            .iter()
+            .map(|branch| branch.round(&params));
+        matrices.push(self.stack_experts(down.collect(), self.config.width));
         Ok(FeedForward {
             gate_bias: round_biases(&gate.bias, gate_scale),
             activation: candidate.curve.table(table_unit),
@@ -229,7 +242,6 @@ impl LayerContext<'_> {
         up: Option<(&[f64], f64)>,
         clamp: f64,
     ) -> Candidate<'_> {
-        let float_layer = self.float_layer;
         let curve = ActivationCurve::new(self.config.activation, unit, clamp);
         let (bounds, encodings): (Vec<f64>, Vec<InputEncoding>) = match up {
             None => {
@@ -261,6 +273,28 @@ impl LayerContext<'_> {
                 )
             }
         };
+        let branches: Vec<Branch<'_>> = bounds
+            .chunks_exact(self.config.ffn)
+            .enumerate()
+            .map(|(expert, bounds)| self.down_branch(expert, bounds))
+            .collect();
+        let mut stats: Vec<BranchStats> = branches.iter().map(Branch::stats).collect();
+        let stats = match self.config.experts() {
+            Some(experts) => BranchStats::of_mixture(&stats, experts.active),
+            None => stats.swap_remove(0),
+        };
+        Candidate {
+            curve,
+            branches,
+            stats,
+            encodings,
+        }
+    }
+
+    /// Returns an expert's down projection, given the bounds on its inputs. A dense block is expert 0.
+    fn down_branch(&self, expert: usize, bounds: &[f64]) -> Branch<'_> {
+        let float_layer = self.float_layer;
+        let size = self.config.width * self.config.ffn;
         let mut bias: Vec<f64> = float_layer
             .down_bias
             .iter()
@@ -268,24 +302,24 @@ impl LayerContext<'_> {
             .map(|&b| f64::from(b))
             .collect();
         bias.resize(self.descriptor.width as usize, 0.0);
-        let mut matrix =
-            FoldedMatrix::new(&float_layer.down, vec![1.0; self.descriptor.ffn as usize]);
+        let mut matrix = FoldedMatrix::new(
+            &float_layer.down[expert * size..][..size],
+            vec![1.0; self.descriptor.ffn as usize],
+        );
         if self.config.layer_norm {
             centre(&mut bias);
             matrix = matrix.centred();
         }
-        let branch = Branch {
+        Branch {
             name: "down",
             matrix,
             bias,
-            input_bounds: InputBounds::PerInput(bounds),
-            feedback: self.down_feedback,
+            input_bounds: InputBounds::PerInput(bounds.to_vec()),
+            feedback: self
+                .down_feedback
+                .get(expert)
+                .unwrap_or(const { &BlockFeedback::none() }),
             has_one_witness: self.descriptor.has_one_witness(),
-        };
-        Candidate {
-            curve,
-            branch,
-            encodings,
         }
     }
 }

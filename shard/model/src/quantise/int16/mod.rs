@@ -12,6 +12,7 @@ mod balance;
 mod basis;
 mod block_feedback;
 mod embedding_and_head;
+mod experts;
 mod feed_forward;
 mod folded;
 mod layout;
@@ -34,6 +35,7 @@ use crate::graph::decoder_float::{self, Stage, branch_inputs};
 use crate::import::{DecoderConfig, Imported};
 use crate::weights::{IntegerModel, SegmentWeights, Weights};
 use block_feedback::BlockFeedback;
+use experts::ExpertInputs;
 use layout::layer_frequencies;
 use obelysk_protocol::circuit::descriptor::{
     Descriptor, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
@@ -218,8 +220,16 @@ pub(crate) fn quantise_layer(
     let config = &float.graph.config;
     let float_layer = float.layer(layer_index)?;
     let mut branch_outputs = Default::default();
-    let run = |x: &Vec<f32>| {
+    let mut expert_inputs = config
+        .experts()
+        .map(|experts| ExpertInputs::new(experts.count));
+    let run = |(x, token_weights): (&Vec<f32>, &Vec<f64>)| {
         let tokens = x.len() / config.width;
+        if let Some(inputs) = &mut expert_inputs {
+            let (mix, routed) = decoder_float::routes(config, layer_index, &float_layer, x, tokens);
+            inputs.add(&routed, token_weights);
+            return [mix, Vec::new()];
+        }
         if !config.post_norms {
             return branch_inputs(config, layer_index, &float_layer, x, tokens);
         }
@@ -232,11 +242,19 @@ pub(crate) fn quantise_layer(
         decoder_float::layer(config, layer_index, &float_layer, x, tokens, &mut observe);
         inputs
     };
-    let (mix, inner): (Vec<_>, Vec<_>) = input.iter().map(run).map(Into::into).unzip();
+    let (mix, inner): (Vec<_>, Vec<_>) = input
+        .iter()
+        .zip(&calibration.token_weights[1])
+        .map(run)
+        .map(Into::into)
+        .unzip();
     let token_weights =
         [0, 1].map(|i| branch_outputs[i].token_weights(&calibration.token_weights[i]));
     let o_feedback = BlockFeedback::new(&mix, &token_weights[0]);
-    let down_feedback = BlockFeedback::new(&inner, &token_weights[1]);
+    let down_feedback = match expert_inputs {
+        Some(inputs) => inputs.into_feedback(),
+        None => vec![BlockFeedback::new(&inner, &token_weights[1])],
+    };
     drop((mix, inner));
     LayerContext {
         layer_index,
@@ -288,7 +306,8 @@ struct LayerContext<'a> {
     branch_outputs: &'a [BranchOutput; 2],
     /// Error feedback for the two projections into the residual stream, `o` and `down`.
     o_feedback: &'a BlockFeedback,
-    down_feedback: &'a BlockFeedback,
+    /// One entry for each expert, or none before calibration is complete.
+    down_feedback: &'a [BlockFeedback],
 }
 
 impl LayerContext<'_> {
@@ -313,6 +332,10 @@ impl LayerContext<'_> {
             features.post_norms = Some([o.spec, down.spec]);
             branch_formats = [o.input, down.input];
             feature_matrices.extend([o.gains, down.gains]);
+        }
+        if let Some(router) = self.quantise_router()? {
+            features.experts = Some(router.experts);
+            feature_matrices.push(router.matrix);
         }
         let value_output = self.quantise_value_output(branch_formats[0])?;
         let feed_forward = self.quantise_feed_forward(branch_formats[1])?;

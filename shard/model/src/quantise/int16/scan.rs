@@ -140,7 +140,7 @@ pub(crate) fn scan_layer(
         max_activation: scan.max_activation,
         branch_outputs: &branch_outputs,
         o_feedback: &no_feedback,
-        down_feedback: &no_feedback,
+        down_feedback: &[],
     };
     scan.supported_formats = match context.post_norms() {
         Some(norms) => norms.map(|norm| norm.supported_formats()),

@@ -23,6 +23,10 @@ const BITS: std::ops::RangeInclusive<u8> = 24..=28;
 /// values occur at the first token of a text, whichever token that is. Of 6,000 tokens from
 /// SmolLM2's vocabulary, each run alone, none exceeded 1.1 times the observed maximum.
 const HEADROOM: f64 = 2.0;
+/// For an input of magnitude v, the high limb's magnitude is at most `v / 2^a` plus this.
+const LIMB_SLACK: f64 = 2.0;
+/// [`LIMB_SLACK`] for experts, whose inputs are also rounded when they are weighted.
+const ROUTED_LIMB_SLACK: f64 = 2.25;
 /// Magnitude of an input that uses all 16 bits.
 const FULL_RANGE: f64 = 32_768.0;
 
@@ -144,12 +148,21 @@ struct RowStats {
 
 /// Statistics of a branch's weights and inputs, which do not depend on the residual stream's
 /// format.
-struct BranchStats {
+pub(super) struct BranchStats {
     rows: Vec<RowStats>,
     /// Mean of the rows' squared lengths.
     mean_squared_norm: f64,
     /// Sum of the inputs' real bounds.
     total_input_bound: f64,
+    /// Whether every input may use all 16 bits, so that it has no real bound.
+    is_full_range: bool,
+    /// Number of inputs that add up in an accumulator.
+    inputs: usize,
+    /// The most by which roundings raise the magnitude of an input's high limb.
+    limb_slack: f64,
+    /// See [`BlockFeedback::residual_energy`].
+    residual_energy: f64,
+    has_one_witness: bool,
 }
 
 /// Enumerates every combination of input encoding, shift and low limb width for a residual stream
@@ -184,50 +197,8 @@ fn candidate_params(
 }
 
 impl Branch<'_> {
-    /// Returns the residual stream formats for which [`Self::choose`] succeeds.
-    pub fn supported_formats(&self, encodings: &[InputEncoding]) -> StreamFormatSet {
-        let stats = self.stats();
-        StreamFormatSet::from_predicate(|stream| {
-            candidate_params(stream, encodings).any(|params| {
-                self.passes_check(
-                    &stats,
-                    stream,
-                    encodings[params.encoding_index].unit,
-                    &params,
-                )
-            })
-        })
-    }
-
-    /// Returns the parameters with the smallest expected error, or `None` if no choice would pass
-    /// the registration check.
-    pub fn choose(
-        &self,
-        stream: StreamFormat,
-        encodings: &[InputEncoding],
-    ) -> Option<BranchParams> {
-        let stats = self.stats();
-        let mut best: Option<BranchParams> = None;
-        for mut params in candidate_params(stream, encodings) {
-            let unit = encodings[params.encoding_index].unit;
-            params.error = self.expected_error(&stats, stream, unit, &params.spec);
-            if best.as_ref().is_none_or(|best| params.error < best.error)
-                && self.passes_check(&stats, stream, unit, &params)
-            {
-                best = Some(params);
-            }
-        }
-        best.map(|mut params| {
-            params.spec.bias = round_biases(
-                &self.bias,
-                2f64.powi(stream.fraction + i32::from(params.spec.shift)),
-            );
-            params
-        })
-    }
-
     /// Rounds the weights with error feedback. No row may exceed the bounds that rounding to
-    /// nearest guarantees, because [`Self::passes_check`] assumes them.
+    /// nearest guarantees, because [`BranchStats::passes_check`] assumes them.
     pub fn round(&self, params: &BranchParams) -> Matrix {
         let rows = self.stats().rows;
         let rounding_slack = self.matrix.inputs() as f64 / 2.0;
@@ -259,7 +230,7 @@ impl Branch<'_> {
             })
     }
 
-    fn stats(&self) -> BranchStats {
+    pub fn stats(&self) -> BranchStats {
         let bounds = match &self.input_bounds {
             InputBounds::FullRange => &[][..],
             InputBounds::PerInput(bounds) => bounds,
@@ -291,10 +262,7 @@ impl Branch<'_> {
         let rows: Vec<RowStats> = sums
             .into_iter()
             .zip(&self.bias)
-            .map(|(row, &bias)| RowStats {
-                bias: bias.abs(),
-                ..row
-            })
+            .map(|(row, &bias)| RowStats { bias, ..row })
             .collect();
         let mean_squared_norm =
             rows.iter().map(|row| row.squared_norm).sum::<f64>() / rows.len().max(1) as f64;
@@ -302,43 +270,115 @@ impl Branch<'_> {
             rows,
             mean_squared_norm,
             total_input_bound: bounds.iter().sum(),
+            is_full_range: matches!(self.input_bounds, InputBounds::FullRange),
+            inputs: self.matrix.inputs(),
+            limb_slack: LIMB_SLACK,
+            residual_energy: self.feedback.residual_energy,
+            has_one_witness: self.has_one_witness,
         }
+    }
+}
+
+impl BranchStats {
+    /// Combines the statistics of experts, of which a token uses `active`. The experts' weights sum to
+    /// at most 1, so the worst expert bounds an output, but low limbs and roundings add up.
+    pub fn of_mixture(experts: &[Self], active: usize) -> Self {
+        let row = |n: usize| {
+            let worst = |count: usize, statistic: fn(&RowStats) -> f64| {
+                let mut values: Vec<f64> = experts
+                    .iter()
+                    .map(|expert| statistic(&expert.rows[n]))
+                    .collect();
+                values.sort_by(|a, b| b.total_cmp(a));
+                values.iter().take(count).sum()
+            };
+            RowStats {
+                max_one_sided_sum: worst(active, |row| row.max_one_sided_sum),
+                l1_norm: worst(active, |row| row.l1_norm),
+                output_bound: worst(1, |row| row.output_bound),
+                max_weight: worst(1, |row| row.max_weight),
+                squared_norm: worst(active, |row| row.squared_norm),
+                bias: 0.0,
+            }
+        };
+        let each = |statistic: fn(&Self) -> f64| experts.iter().map(statistic);
+        let share = active as f64 / experts.len() as f64;
+        Self {
+            rows: (0..experts[0].rows.len()).map(row).collect(),
+            mean_squared_norm: share * each(|expert| expert.mean_squared_norm).sum::<f64>(),
+            total_input_bound: each(|expert| expert.total_input_bound).fold(0.0, f64::max),
+            inputs: active * experts[0].inputs,
+            limb_slack: ROUTED_LIMB_SLACK,
+            residual_energy: each(|expert| expert.residual_energy).sum(),
+            ..experts[0]
+        }
+    }
+
+    /// Returns the residual stream formats for which [`Self::choose`] succeeds.
+    pub fn supported_formats(&self, encodings: &[InputEncoding]) -> StreamFormatSet {
+        StreamFormatSet::from_predicate(|stream| {
+            candidate_params(stream, encodings).any(|params| {
+                self.passes_check(stream, encodings[params.encoding_index].unit, &params)
+            })
+        })
+    }
+
+    /// Returns the parameters with the smallest expected error, or `None` if no choice would pass
+    /// the registration check.
+    pub fn choose(
+        &self,
+        stream: StreamFormat,
+        encodings: &[InputEncoding],
+    ) -> Option<BranchParams> {
+        let mut best: Option<BranchParams> = None;
+        for mut params in candidate_params(stream, encodings) {
+            let unit = encodings[params.encoding_index].unit;
+            params.error = self.expected_error(stream, unit, &params.spec);
+            if best.as_ref().is_none_or(|best| params.error < best.error)
+                && self.passes_check(stream, unit, &params)
+            {
+                best = Some(params);
+            }
+        }
+        best.map(|mut params| {
+            params.spec.bias = round_biases(
+                &self.rows.iter().map(|row| row.bias).collect::<Vec<_>>(),
+                2f64.powi(stream.fraction + i32::from(params.spec.shift)),
+            );
+            params
+        })
     }
 
     /// Returns whether every row would pass the registration check. It allows for rounding, which
     /// may add half a unit to each weight and one unit to each input.
-    fn passes_check(
-        &self,
-        stats: &BranchStats,
-        stream: StreamFormat,
-        unit: f64,
-        params: &BranchParams,
-    ) -> bool {
+    fn passes_check(&self, stream: StreamFormat, unit: f64, params: &BranchParams) -> bool {
         let limb_base = 2f64.powi(i32::from(params.spec.low));
-        let inputs = self.matrix.inputs() as f64;
+        let inputs = self.inputs as f64;
         let shift_factor = 2f64.powi(i32::from(params.spec.shift));
-        let total_input_bound = match &self.input_bounds {
-            InputBounds::FullRange => inputs * FULL_RANGE,
-            InputBounds::PerInput(_) => stats.total_input_bound / unit,
+        let total_input_bound = if self.is_full_range {
+            inputs * FULL_RANGE
+        } else {
+            self.total_input_bound / unit
         };
-        stats.rows.iter().all(|row| {
-            let output_bound = match self.input_bounds {
-                InputBounds::FullRange => row.l1_norm * FULL_RANGE,
-                InputBounds::PerInput(_) => row.output_bound / unit,
+        self.rows.iter().all(|row| {
+            let output_bound = if self.is_full_range {
+                row.l1_norm * FULL_RANGE
+            } else {
+                row.output_bound / unit
             };
             // The low limb is in `[0, 2^a)`, so the worst case is its maximum on all weights of one
             // sign.
             let low_acc_bound =
                 (row.max_one_sided_sum * params.scale + inputs / 2.0) * (limb_base - 1.0);
-            // For an input of magnitude v, the high limb's magnitude is at most v / 2^a + 2.
-            let high_acc_bound = params.scale * (output_bound / limb_base + 2.0 * row.l1_norm)
+            let high_acc_bound = params.scale
+                * (output_bound / limb_base + self.limb_slack * row.l1_norm)
                 + total_input_bound / limb_base / 2.0
-                + inputs;
+                + self.limb_slack / 2.0 * inputs;
             // The high accumulator also receives the carry from the low one, the bias and the
             // shift's rounding term. The 4 is a margin for rounding. `low_top` and `high_top` are
             // the circuit's limits on the two sums.
             let carry_and_bias_bound = low_acc_bound / limb_base
-                + row.bias * 2f64.powi(stream.fraction) * shift_factor
+                + row.bias.abs() * 2f64.powi(stream.fraction) * shift_factor
                 + shift_factor
                 + 4.0;
             row.max_weight * params.scale < f64::from(MAX_INT16_WEIGHT)
@@ -350,15 +390,9 @@ impl Branch<'_> {
 
     /// Returns the expected squared error per channel. Each rounding error is taken to be uniform
     /// over one unit, so its variance is 1/12.
-    fn expected_error(
-        &self,
-        stats: &BranchStats,
-        stream: StreamFormat,
-        unit: f64,
-        spec: &ResidualProjection,
-    ) -> f64 {
-        let input_error = stats.mean_squared_norm * (unit * 2f64.powi(stream.fraction)).powi(2);
-        let weight_error = self.feedback.residual_energy
+    fn expected_error(&self, stream: StreamFormat, unit: f64, spec: &ResidualProjection) -> f64 {
+        let input_error = self.mean_squared_norm * (unit * 2f64.powi(stream.fraction)).powi(2);
+        let weight_error = self.residual_energy
             / (unit * 2f64.powi(i32::from(spec.low) + i32::from(spec.shift))).powi(2);
         // The bits below the sum's unit are rounded once, and the bits that the shift `t` drops are
         // rounded again.
