@@ -98,7 +98,9 @@ pub fn main() -> ExitCode {
         | Command::Relay(RelayCommand::Serve { .. })
         | Command::Node(NodeCommand::Join(_)) => "info",
         // The GPU backend warns when it falls back to something slower, which must not be silent.
-        _ => "error,obelysk_cuda=warn",
+        Command::Bench(_) => "error,obelysk_cuda=warn",
+        // Nor must a value beyond a model's calibrated range, unless the weights are a benchmark's.
+        _ => "error,obelysk_cuda=warn,obelysk_model=warn",
     };
     log_to_stderr(level, cli.log_format);
     if reports_progress(&cli.command) {

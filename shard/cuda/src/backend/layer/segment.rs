@@ -72,7 +72,11 @@ impl<'a> SegmentShape<'a> {
             WitnessInput::Int8Layer(input) => of_circuit(input.decoder.into(), input.circuit),
             WitnessInput::Int8Head(input) => of_circuit(input.decoder.into(), input.circuit),
             WitnessInput::Int16Embedding(input) => int16(input, 0),
-            WitnessInput::Int16Layer(input) => int16(input, input.layer + 1),
+            WitnessInput::Int16Layer(input)
+                if !input.model.layers.get(input.layer)?.has_features() =>
+            {
+                int16(input, input.layer + 1)
+            }
             WitnessInput::Int16Head(input) => int16(input, input.model.layers.len() + 1),
             _ => return None,
         })

@@ -209,14 +209,20 @@ impl Drop for AcceleratorCache {
 /// description, so that an accelerator can index both without further checks.
 ///
 /// # Errors
-/// Fails if the weights cannot be read or do not fit the descriptor.
+/// Fails if the weights cannot be read or do not fit the descriptor, or if the segment is a layer
+/// with features, which only the CPU runs.
 pub fn checked_segment<'s>(
     descriptor: &Int16Model,
     source: &'s dyn Source,
     index: usize,
 ) -> Result<Segment<'s>, InferError> {
-    if (1..=descriptor.layers.len()).contains(&index) {
-        shape::checked_layer_spec(descriptor, index - 1)?;
+    if (1..=descriptor.layers.len()).contains(&index)
+        && shape::checked_layer_spec(descriptor, index - 1)?.has_features()
+    {
+        return Err(InferError::Kind(
+            descriptor.name.clone(),
+            "an int16 decoder without layer features",
+        ));
     }
     let weights = source.segment(index)?;
     shape::check_matrices(descriptor, &weights, index)?;
