@@ -311,17 +311,7 @@ pub fn forward(
     segment: usize,
     input_state: &[i32],
 ) -> Result<SegmentTrace, JobError> {
-    let expected = if segment == 0 {
-        0
-    } else {
-        hidden_len(model.descriptor(), input)
-    };
-    if input_state.len() != expected {
-        return Err(JobError::Hidden {
-            found: input_state.len(),
-            expected,
-        });
-    }
+    check_state_len(model.descriptor(), input, segment, input_state)?;
     let weights = &*model.segment(segment)?;
     match model.descriptor() {
         Descriptor::Encoder(descriptor) => {
@@ -334,6 +324,27 @@ pub fn forward(
             forward_int16_decoder(weights, descriptor, input, segment, input_state)
         }
     }
+}
+
+/// Checks the length of the hidden state that enters a segment.
+fn check_state_len(
+    descriptor: &Descriptor,
+    input: &PublicInput,
+    segment: usize,
+    input_state: &[i32],
+) -> Result<(), JobError> {
+    let expected = if segment == 0 {
+        0
+    } else {
+        hidden_len(descriptor, input)
+    };
+    if input_state.len() != expected {
+        return Err(JobError::Hidden {
+            found: input_state.len(),
+            expected,
+        });
+    }
+    Ok(())
 }
 
 /// Runs one segment of an encoder.

@@ -3,7 +3,7 @@
 
 use crate::registration::blank_input;
 use obelysk_model::weights::segment_shapes;
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer};
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::field::ZERO;
@@ -71,17 +71,29 @@ pub(super) fn check_model(registered: &Registered) -> Result<(), VerifyError> {
     Ok(())
 }
 
-/// Returns one segment for each distinct circuit. Layers differ only in their attention window.
+/// Returns one segment for each distinct circuit. Layers differ only in their attention window and
+/// in which features they have.
 fn distinct_segments(descriptor: &Descriptor) -> Vec<usize> {
-    let windows = descriptor
+    let structure = |layer: &Int16Layer| {
+        let features = layer.features();
+        (
+            layer.window,
+            features.stream_shift,
+            features.qk_norm.map(|norm| norm.per_head),
+            features.score_cap.is_some(),
+            features.post_norms.is_some(),
+            features
+                .experts
+                .map(|experts| [experts.count, experts.active]),
+        )
+    };
+    let mut seen = BTreeSet::new();
+    let layers = descriptor
         .int16()
         .map_or(&[][..], |descriptor| &descriptor.layers)
         .iter()
-        .map(|layer| layer.window);
-    let mut seen_windows = BTreeSet::new();
-    let layers = windows
         .zip(1..)
-        .filter(|(window, _)| seen_windows.insert(*window))
+        .filter(|(layer, _)| seen.insert(structure(layer)))
         .map(|(_, segment)| segment)
         .collect::<Vec<_>>();
     [vec![0], layers, vec![segment_count(descriptor) - 1]].concat()

@@ -5,7 +5,7 @@
 //! it succeeds, the backend is at fault, and its `report_missed_witness` is called.
 
 use super::values::witness_columns;
-use super::{Backend, JobError, SegmentTrace, forward};
+use super::{Backend, JobError, SegmentTrace, check_state_len, forward};
 use crate::hidden::hidden_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{
@@ -14,9 +14,10 @@ use crate::kernels::layer::{
 };
 use obelysk_model::WeightSource;
 use obelysk_model::infer::decoder::{check_rows, positions_of};
+use obelysk_model::infer::int16::FeatureTrace;
 use obelysk_model::infer::{int16, padded_length};
 use obelysk_protocol::circuit::attention::ExpTables;
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::verifier::aggregate::check_input;
@@ -57,6 +58,12 @@ pub(crate) struct CpuWitness {
     pub output_state: Option<Vec<i32>>,
 }
 
+/// The intermediate values of a segment that ran on the CPU.
+struct CpuTrace {
+    segment: SegmentTrace,
+    features: FeatureTrace,
+}
+
 impl SegmentRun<'_> {
     /// Returns the segment's circuit if the backend computes witnesses and the input is valid.
     /// Otherwise the segment is for the CPU, which also explains what is wrong with an input.
@@ -64,10 +71,12 @@ impl SegmentRun<'_> {
         self.runs_on(backend).then(|| self.circuit().ok())?
     }
 
-    /// Returns whether the backend computes witnesses and the input is valid.
+    /// Returns whether the backend computes this segment's witness and the input is valid.
     pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
-        backend.multiplier().is_some() && self.is_input_valid()
+        backend.multiplier().is_some()
+            && self.layer_with_features().is_none()
+            && self.is_input_valid()
     }
 
     fn circuit(&self) -> Result<Circuit, JobError> {
@@ -205,14 +214,44 @@ impl SegmentRun<'_> {
         if let Some(reason) = missed.filter(|&reason| !was_backend_right(reason)) {
             backend.report_missed_witness(reason);
         }
-        Ok(trace.hidden())
+        Ok(trace.segment.hidden())
     }
 
-    fn trace(&self) -> Result<SegmentTrace, JobError> {
-        forward(self.model, self.input, self.segment, self.input_state)
+    fn trace(&self) -> Result<CpuTrace, JobError> {
+        let Some((model, layer)) = self.layer_with_features() else {
+            return Ok(CpuTrace {
+                segment: forward(self.model, self.input, self.segment, self.input_state)?,
+                features: FeatureTrace::default(),
+            });
+        };
+        check_state_len(
+            self.model.descriptor(),
+            self.input,
+            self.segment,
+            self.input_state,
+        )?;
+        let weights = self.model.segment(self.segment)?;
+        let (trace, features) =
+            int16::layer_with_features(model, layer, &weights, self.input_state, self.input)?;
+        Ok(CpuTrace {
+            segment: SegmentTrace::LanguageLayer(Box::new(trace)),
+            features,
+        })
     }
 
-    fn witness_of(&self, trace: &SegmentTrace) -> Result<CpuWitness, JobError> {
+    /// Returns the model and the layer's index if the segment is a layer with features. Only the
+    /// CPU computes the witness of such a layer.
+    fn layer_with_features(&self) -> Option<(&Int16Model, usize)> {
+        let model = self.model.descriptor().int16()?;
+        let layer = self.segment.checked_sub(1)?;
+        model
+            .layers
+            .get(layer)?
+            .has_features()
+            .then_some((model, layer))
+    }
+
+    fn witness_of(&self, trace: &CpuTrace) -> Result<CpuWitness, JobError> {
         let circuit = self.circuit()?;
         let _span = tracing::info_span!("witness").entered();
         let descriptor = self.model.descriptor();
@@ -222,12 +261,13 @@ impl SegmentRun<'_> {
             self.input,
             self.segment,
             self.input_state,
-            trace,
+            &trace.segment,
+            &trace.features,
         )?;
         Ok(CpuWitness {
             circuit,
             columns,
-            output_state: trace.hidden(),
+            output_state: trace.segment.hidden(),
         })
     }
 }

@@ -9,7 +9,7 @@ use crate::kernels::proof::ProofKernels;
 use crate::prover::commitment::RegisteredOracle;
 use crate::witness::{self, decoder, encoder};
 use obelysk_model::infer::InferError;
-use obelysk_model::infer::int16::{self, padded_rows};
+use obelysk_model::infer::int16::{self, FeatureTrace, padded_rows};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::M31;
@@ -144,6 +144,7 @@ pub(super) fn witness_columns(
     segment: usize,
     input_state: &[i32],
     trace: &SegmentTrace,
+    features: &FeatureTrace,
 ) -> Result<Vec<Vec<M31>>, JobError> {
     let wrong_kind =
         |expected| JobError::from(InferError::Kind(descriptor.name().to_owned(), expected));
@@ -200,7 +201,9 @@ pub(super) fn witness_columns(
                 },
                 _ => return Err(wrong_kind("an int16 decoder")),
             };
-            Ok(witness::int16::columns(d, circuit, input, witness_trace)?)
+            let columns =
+                witness::int16::columns_with_features(d, circuit, input, witness_trace, features)?;
+            Ok(witness::add_multiplicities(circuit, columns)?)
         }
     }
 }

@@ -10,9 +10,10 @@
 
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape, log2_ceil};
-use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector};
+use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
+use std::borrow::Cow;
 
 #[doc(hidden)]
 pub use crate::compat::kernels_proof::*;
@@ -181,6 +182,17 @@ pub trait ProofKernels: Send + Sync + 'static {
     /// p.
     fn in_memory<'a>(&self, _column: &'a Self::Base) -> Option<&'a [M31]> {
         None
+    }
+    /// Returns the `len` elements of a column to the host. Zero may be represented as p. A backend
+    /// with its own memory should override this, because the default reads them one at a time.
+    fn read_column<'a>(&self, column: &'a Self::Base, len: usize) -> Cow<'a, [M31]> {
+        let element = |i: usize| {
+            self.evaluate(column, &self.sparse_vector(len, &[(i, ONE)]))
+                .0
+                .0
+        };
+        self.in_memory(column)
+            .map_or_else(|| (0..len).map(element).collect(), |all| all[..len].into())
     }
     /// Returns whether the backend can read parts of this column with [`Self::gather_runs`].
     fn gathers_runs(&self, column: &Self::Base) -> bool {

@@ -11,6 +11,7 @@ pub mod logup;
 pub mod masked;
 pub mod opening;
 pub mod product;
+mod routed_product;
 pub mod segment;
 mod sparse_product;
 mod value_tree;

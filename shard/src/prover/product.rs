@@ -7,6 +7,7 @@
 //! token and output variables are already fixed to `rho`, the point that the lookup argument left.
 
 use super::blinder::Blinder;
+use super::routed_product::RoutedProduct;
 use super::sparse_product::SparseProduct;
 use crate::kernels::proof::{
     EqVector, Evals, FoldedWeights, ProofKernels, Sum, Weights, join_all_digits,
@@ -20,7 +21,7 @@ use obelysk_protocol::verifier::product::{
     ProductProof, absorb_accumulators, absorb_claims, powers,
 };
 use obelysk_protocol::verifier::sumcheck;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[doc(hidden)]
 pub use crate::compat::prover_product::*;
@@ -33,7 +34,7 @@ struct FactorVectors<'a, E> {
     tiles: Vec<E>,
     /// The eq factors. Products share those that are equal.
     eqs: Vec<E>,
-    /// The other public factors.
+    /// The other public factors, and the gathered inputs of routed products.
     public: Vec<E>,
     /// The factors of each product.
     product_factors: Vec<Vec<FactorIndex>>,
@@ -140,6 +141,7 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
             [vectors.public[*index], vectors.claims[sparse.claim_index]] =
                 sparse.remaining_vectors(backend, columns, &points.kappa)?;
         }
+        start_token_rounds(backend, circuit, points, columns, &mut vectors)?;
         rounds.push(poly);
     }
     let final_values = backend.round_sums(
@@ -169,6 +171,55 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     Ok((proof, Some(backend.all_tile_values(&vectors.tiles, low))))
 }
 
+/// Switches the routed products whose channels and experts have just been bound to vectors over the
+/// tokens. Their matrix is a constant by now, and scales the eq factor.
+fn start_token_rounds<K: ProofKernels>(
+    backend: &K,
+    circuit: &Circuit,
+    points: &Points,
+    columns: &[K::Base],
+    vectors: &mut FactorVectors<'_, K::Ext>,
+) -> Result<(), VerifyError> {
+    let mut claims = BTreeMap::new();
+    let mut scaled_eqs = BTreeMap::new();
+    for (product, factors) in circuit.products.iter().zip(&mut vectors.product_factors) {
+        let is_due = |routed: &RoutedProduct| routed.first_token_var == points.kappa.len();
+        let Some(routed) = RoutedProduct::detect(product).filter(is_due) else {
+            continue;
+        };
+        let token_point = points.rho_range(0, circuit.token_log)?;
+        let eq = *scaled_eqs.entry(routed.matrix).or_insert_with(|| {
+            let weight = backend.first(&vectors.weights[routed.matrix]);
+            let eq: Vec<QM31> = eq_vector(token_point).iter().map(|&v| v * weight).collect();
+            vectors.public.push(backend.vector(&eq));
+            vectors.public.len() - 1
+        });
+        *factors = vec![FactorIndex::Public(eq)];
+        for claim in [routed.route, routed.input] {
+            claims.insert(claim, routed.over_tokens(&circuit.claims[claim]));
+            factors.push(FactorIndex::Claim(claim));
+        }
+    }
+    if claims.is_empty() {
+        return Ok(());
+    }
+    let bound = Points {
+        rho: points.kappa.clone(),
+        ..Points::default()
+    };
+    let evals: Vec<_> = claims
+        .values()
+        .map(|eval| (eval, circuit.token_log))
+        .collect();
+    for (&claim, vector) in claims
+        .keys()
+        .zip(backend.claim_vectors(&evals, columns, &bound)?)
+    {
+        vectors.claims[claim] = vector;
+    }
+    Ok(())
+}
+
 /// Computes every product's polynomial for round j, which follows challenge `r`. A product whose
 /// variables run out at round j gets its value, followed by zeros.
 fn compute_round_evals<K: ProofKernels>(
@@ -192,14 +243,14 @@ fn compute_round_evals<K: ProofKernels>(
         }
     }
     let mut values = backend.round_sums(&sums).into_iter();
-    for (product, e) in circuit.products.iter().zip(evals) {
+    for (m, (product, e)) in circuit.products.iter().zip(evals).enumerate() {
         if j < product.vars {
             *e = values.next().unwrap_or_default();
         } else if j == product.vars {
             *e = [
                 values
                     .by_ref()
-                    .take(product.factors.len())
+                    .take(vectors.product_factors[m].len())
                     .fold(ONE, |product, first| product * first[0]),
                 ZERO,
                 ZERO,
@@ -250,12 +301,14 @@ fn build_vectors<'a, K: ProofKernels>(
         .iter()
         .map(|product| SparseProduct::detect(backend, circuit, product, points, columns))
         .collect::<Result<_, _>>()?;
-    let mut sparse_claims: Vec<usize> = sparse
+    let routed = circuit.products.iter().filter_map(RoutedProduct::detect);
+    // These claims get their vectors later.
+    let sparse_claims: BTreeSet<usize> = sparse
         .iter()
         .flatten()
         .map(|product| product.claim_index)
+        .chain(routed.flat_map(|product| [product.route, product.input]))
         .collect();
-    sparse_claims.sort_unstable();
     // Going backwards leaves the variable count of each claim's first reader.
     let mut claim_vars = vec![0; circuit.claims.len()];
     for product in circuit.products.iter().rev() {
@@ -281,7 +334,23 @@ fn build_vectors<'a, K: ProofKernels>(
     let mut public = Vec::new();
     let mut terms = Vec::with_capacity(circuit.products.len());
     let mut sparse_products = Vec::new();
+    // The gate, the up projection and their output blocks share a gathered input.
+    let mut gathered = BTreeMap::new();
     for (product, sparse) in circuit.products.iter().zip(sparse) {
+        if let Some(routed) = RoutedProduct::detect(product) {
+            let token_point = points.rho_range(0, circuit.token_log)?;
+            let index = *gathered
+                .entry((routed.route, routed.input))
+                .or_insert_with(|| {
+                    public.push(routed.gather(backend, circuit, columns, &eq_vector(token_point)));
+                    public.len() - 1
+                });
+            terms.push(vec![
+                FactorIndex::Public(index),
+                FactorIndex::Weight(routed.matrix),
+            ]);
+            continue;
+        }
         if let Some(sparse) = sparse {
             let [selection, values] = sparse.initial_vectors(backend, columns);
             claims[sparse.claim_index] = values;

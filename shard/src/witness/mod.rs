@@ -205,7 +205,7 @@ fn write_in_parallel(len: usize, write: &(dyn Fn(usize, &mut [M31]) + Sync)) -> 
 }
 
 /// Adds the multiplicity columns.
-fn add_multiplicities(
+pub(crate) fn add_multiplicities(
     circuit: &Circuit,
     mut columns: Vec<Vec<M31>>,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {

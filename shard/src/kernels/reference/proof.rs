@@ -10,6 +10,7 @@ use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, fold, inner, sign
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::product::powers;
+use std::borrow::Cow;
 
 /// The sumcheck state of a chip group: monomials over full-length extension vectors.
 pub struct Chip {
@@ -239,6 +240,10 @@ impl ProofKernels for Reference {
 
     fn gkr_end(&self, layer: Layer, bind: QM31) -> [QM31; 4] {
         layer.parts.map(|p| fold(&p, bind)[0])
+    }
+
+    fn read_column<'a>(&self, column: &'a Vec<M31>, len: usize) -> Cow<'a, [M31]> {
+        column[..len].into()
     }
 
     fn claim_vector(

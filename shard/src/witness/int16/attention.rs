@@ -6,15 +6,15 @@
 //! `lambda - (score >> shift)`, where `lambda` is the query's softmax offset; `before` is the
 //! previous entry. The `turn` columns hold queries and keys after the rotary embedding.
 
-use super::super::{ColumnBuilder, centred};
+use super::super::{ColumnBuilder, centred, column};
 use super::fill_projection;
+use super::softmax::{SoftmaxTables, fill_normaliser};
 use obelysk_model::infer::int16::Int16LayerTrace;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
-use obelysk_protocol::circuit::int16::{EXP_LOG, MASS_LOG, visible};
-use obelysk_protocol::circuit::{PublicInput, TokenBlocks, exp_tables};
+use obelysk_protocol::circuit::int16::{ScoreCapTable, visible};
+use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::field::{M31, signed};
-use std::sync::Arc;
 
 /// The inputs from which the score columns of all heads are computed.
 struct ScoreInputs<'a> {
@@ -23,8 +23,8 @@ struct ScoreInputs<'a> {
     visible_keys: &'a [(u32, u32)],
     rows: TokenBlocks,
     shift: u8,
-    /// The exponential tables for the columns `p` and `before`.
-    tables: [Arc<Vec<i32>>; 2],
+    tables: SoftmaxTables,
+    cap: Option<ScoreCapTable>,
 }
 
 /// One key's slice of the columns for a pair of row blocks: the index into the exponential table,
@@ -50,16 +50,14 @@ impl ScoreInputs<'_> {
             if !(from as usize..end as usize).contains(&key) {
                 continue;
             }
-            let table_index = i64::from(lambda[i]) - i64::from(score >> self.shift);
-            let low = table_index & ((1 << EXP_LOG) - 1);
-            let high = table_index >> EXP_LOG;
-            index[i] = signed(low);
-            if high == 0 {
-                p[i] = signed(self.tables[0][low as usize].into());
-                before[i] = signed(self.tables[1][low as usize].into());
-            } else {
-                beyond[i] = signed(1);
-            }
+            let score = self.cap.as_ref().map_or(score, |cap| cap.apply(score));
+            let cell = self
+                .tables
+                .cell(i64::from(lambda[i]) - i64::from(score >> self.shift));
+            index[i] = signed(cell.index);
+            beyond[i] = signed(cell.beyond);
+            p[i] = signed(cell.p);
+            before[i] = signed(cell.before);
         }
     }
 }
@@ -85,7 +83,8 @@ pub(super) fn fill(
         visible_keys: &visible_keys,
         rows,
         shift: spec.score_shift,
-        tables: exp_tables().language,
+        tables: SoftmaxTables::new(),
+        cap: spec.features().score_cap.map(ScoreCapTable::new),
     };
     let heads_log = model.order().low_log();
     for block in 0..rows.count {
@@ -127,18 +126,10 @@ fn fill_head_block(
     let head_and_query = |r: usize| (first_head + (r >> log), first + (r & ((1 << log) - 1)));
     let lambda = |r: usize| {
         let (head, i) = head_and_query(r);
-        i64::from(inputs.trace.lambda[head * inputs.visible_keys.len() + i])
+        inputs.trace.lambda[head * inputs.visible_keys.len() + i]
     };
     let row = block * groups + group;
-    builder.set(
-        &format!("lambda.{row}.0"),
-        (0..rows).map(|r| lambda(r) & 0xffff),
-    );
-    builder.set(
-        &format!("lambda.{row}.1"),
-        (0..rows).map(|r| lambda(r) >> 16),
-    );
-    let mut sums = vec![(0i64, 0i64); rows];
+    let mut sums = vec![[0i64; 2]; rows];
     for key_block in 0..=block {
         let name = format!("score.{block}.{key_block}.{group}");
         if !builder.has_column(&format!("{name}.p")) {
@@ -165,8 +156,11 @@ fn fill_head_block(
             .zip(columns[3].chunks_exact(rows))
         {
             for (sum, (p, before)) in sums.iter_mut().zip(p.iter().zip(before)) {
-                *sum = (sum.0 + centred(*p), sum.1 + centred(*before));
+                *sum = [sum[0] + centred(*p), sum[1] + centred(*before)];
             }
+        }
+        if let Some(cap) = &inputs.cap {
+            fill_soft_cap(builder, &name, cap, &columns[4]);
         }
         for (column, values) in ["index", "beyond", "p", "before", "sum"]
             .into_iter()
@@ -175,14 +169,26 @@ fn fill_head_block(
             builder.set_elements(&format!("{name}.{column}"), values);
         }
     }
-    // Both slacks must be non-negative: the sum of `p` is at most `2^MASS_LOG`, and the sum of
-    // `before` exceeds it. So `lambda` is the smallest offset that fits.
-    builder.set(
-        &format!("mass.{row}.below"),
-        sums.iter().map(|s| (1 << MASS_LOG) - s.0),
+    let lambda: Vec<i32> = (0..rows).map(lambda).collect();
+    fill_normaliser(
+        builder,
+        &format!("lambda.{row}"),
+        &format!("mass.{row}"),
+        &lambda,
+        &sums,
     );
-    builder.set(
-        &format!("mass.{row}.above"),
-        sums.iter().map(|s| s.1 - (1 << MASS_LOG) - 1),
-    );
+}
+
+/// Fills the soft cap's columns for a column of scores, including the masked ones.
+fn fill_soft_cap(builder: &mut ColumnBuilder<'_>, name: &str, cap: &ScoreCapTable, scores: &[M31]) {
+    for (part, suffix) in ["point", "offset", "value", "slope"]
+        .into_iter()
+        .enumerate()
+    {
+        let values = column(scores.len(), |k| {
+            let score = cap.locate(centred(scores[k]) as i32);
+            [score.point, score.offset, score.value, score.slope][part].into()
+        });
+        builder.set_elements(&format!("{name}.cap.{suffix}"), values);
+    }
 }

@@ -6,13 +6,17 @@
 //! every block of rows.
 
 mod attention;
+mod experts;
+mod features;
 mod head;
 mod hidden_text;
 mod norm;
+mod softmax;
 
 use super::{ColumnBuilder, WitnessError, add_multiplicities, write_cells, write_in_parallel};
 use obelysk_model::infer::int16::{
-    Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, ProjectionTrace, ResidualAddTrace,
+    FeatureTrace, Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, ProjectionTrace,
+    ResidualAddTrace,
 };
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, ResidualProjection};
 use obelysk_protocol::circuit::{Circuit, PublicInput, TokenBlocks};
@@ -75,6 +79,21 @@ pub fn columns_without_multiplicities(
     input: &PublicInput,
     trace: Trace<'_>,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
+    columns_with_features(model, circuit, input, trace, &FeatureTrace::default())
+}
+
+/// Like [`columns_without_multiplicities`], but also for a layer with features, whose intermediate
+/// values are in `features`.
+///
+/// # Errors
+/// [`WitnessError::Column`] if the circuit and the traces do not match.
+pub fn columns_with_features(
+    model: &Int16Model,
+    circuit: &Circuit,
+    input: &PublicInput,
+    trace: Trace<'_>,
+    features: &FeatureTrace,
+) -> Result<Vec<Vec<M31>>, WitnessError> {
     let mut builder = ColumnBuilder::new(circuit);
     let rows = TokenBlocks::blocks(input.tokens());
     hidden_text::fill_token_list(&mut builder, input);
@@ -97,26 +116,7 @@ pub fn columns_without_multiplicities(
             input: x,
             trace: t,
         } => {
-            builder.set_cells(rows, "input.x", "", x);
-            builder.set_cells(rows, "input.u", "", &t.u);
-            attention::fill(&mut builder, model, spec, input, rows, t);
-            fill_residual_add(&mut builder, rows, "attn", &spec.o, x, &t.attn);
-            norm::fill(
-                &mut builder,
-                rows,
-                "ffn_norm",
-                &t.attn.x,
-                &t.ffn_norm,
-                spec.ffn_norm.eps,
-            );
-            fill_feed_forward(&mut builder, rows, spec, t);
-            fill_residual_add(&mut builder, rows, "ffn", &spec.down, &t.attn.x, &t.ffn);
-            let eps = model
-                .layers
-                .iter()
-                .position(|l| std::ptr::eq(l, spec))
-                .map_or(0, |l| model.norm_before(l + 1).eps);
-            norm::fill(&mut builder, rows, "next_norm", &t.ffn.x, &t.norm, eps);
+            fill_layer(&mut builder, model, input, spec, x, t, features);
         }
         Trace::Head {
             input: x,
@@ -129,6 +129,62 @@ pub fn columns_without_multiplicities(
         }
     }
     builder.finish()
+}
+
+/// Fills the columns of a transformer layer whose incoming stream is `x`.
+fn fill_layer(
+    builder: &mut ColumnBuilder<'_>,
+    model: &Int16Model,
+    input: &PublicInput,
+    spec: &Int16Layer,
+    x: &[i32],
+    trace: &Int16LayerTrace,
+    feature_trace: &FeatureTrace,
+) {
+    let rows = TokenBlocks::blocks(input.tokens());
+    let features = spec.features();
+    builder.set_cells(rows, "input.x", "", x);
+    builder.set_cells(rows, "input.u", "", &trace.u);
+    if let Some((norm, traces)) = features.qk_norm.zip(feature_trace.qk_norm.as_ref()) {
+        for (side, (projection, normed)) in trace.qkv.iter().zip(traces).enumerate() {
+            features::fill_qk_norm(builder, model, rows, norm, side, &projection.y, normed);
+        }
+    }
+    attention::fill(builder, model, spec, input, rows, trace);
+    let x = features::fill_shifted_stream(builder, rows, x, features.stream_shift);
+    let mut additions = [spec.o.clone(), spec.down.clone()];
+    if let Some((norms, traces)) = features.post_norms.zip(feature_trace.post_norms.as_ref()) {
+        for (i, (branch, projection)) in [("attn", "o"), ("ffn", "down")].into_iter().enumerate() {
+            let spec = std::mem::replace(&mut additions[i], norms[i].addition());
+            features::fill_post_norm(
+                builder,
+                rows,
+                branch,
+                projection,
+                &spec,
+                norms[i].eps,
+                &traces[i],
+            );
+        }
+    }
+    let middle = &trace.attn.x;
+    fill_residual_add(builder, rows, "attn", &additions[0], &x, &trace.attn);
+    norm::fill(
+        builder,
+        rows,
+        "ffn_norm",
+        middle,
+        &trace.ffn_norm,
+        spec.ffn_norm.eps,
+    );
+    match features.experts.zip(feature_trace.experts.as_ref()) {
+        Some((experts, trace)) => experts::fill(builder, rows, spec, experts, trace),
+        None => fill_feed_forward(builder, rows, spec, trace),
+    }
+    fill_residual_add(builder, rows, "ffn", &additions[1], middle, &trace.ffn);
+    let index = model.layers.iter().position(|l| std::ptr::eq(l, spec));
+    let eps = index.map_or(0, |l| model.norm_before(l + 1).eps);
+    norm::fill(builder, rows, "next_norm", &trace.ffn.x, &trace.norm, eps);
 }
 
 /// One block of rows in a channel-major array.
@@ -258,12 +314,21 @@ fn fill_feed_forward(
         fill_projection(builder, rows, "up", &trace.up);
         builder.set_cells(rows, "inner", ".g", &trace.act);
     }
-    let inner = &trace.inner;
-    let low_bits = spec.down.low;
-    builder.set_cells_with(rows, "inner", ".0", inner.len(), |k| {
+    fill_inner_limbs(builder, rows, "inner", &trace.inner, spec.down.low);
+}
+
+/// Fills the two limbs of the down projection's inputs.
+fn fill_inner_limbs(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    name: &str,
+    inner: &[i32],
+    low_bits: u8,
+) {
+    builder.set_cells_with(rows, name, ".0", inner.len(), |k| {
         (inner[k] & ((1 << low_bits) - 1)).into()
     });
-    builder.set_cells_with(rows, "inner", ".1", inner.len(), |k| {
+    builder.set_cells_with(rows, name, ".1", inner.len(), |k| {
         (inner[k] >> low_bits).into()
     });
 }
@@ -305,7 +370,10 @@ fn fill_residual_add(
         builder.set_row_block(row_block, &name, ".x2", 0, |k| (trace.x[k] >> 16).into());
         builder.set_row_block(row_block, &name, ".wrap", 0, wrap);
         builder.set_row_block(row_block, &name, ".top", 0, |k| carry(k) >> 16);
-        builder.set_row_block(row_block, &name, ".low", 0, |k| trace.low[k].into());
-        builder.set_row_block(row_block, &name, ".high", 0, |k| trace.high[k].into());
+        // After a post-norm, the accumulators are expressions and have no rows to fill.
+        if builder.has_column(&format!("{name}.0.low")) {
+            builder.set_row_block(row_block, &name, ".low", 0, |k| trace.low[k].into());
+            builder.set_row_block(row_block, &name, ".high", 0, |k| trace.high[k].into());
+        }
     }
 }

@@ -23,53 +23,73 @@ pub(super) fn fill(
     eps: u64,
 ) {
     for block in 0..rows.count {
-        let name = format!("{name}.{block}");
-        builder.set_row_block(
-            RowBlock {
-                rows,
-                block,
-                channels: x.len() / rows.rows(),
-            },
-            &name,
-            ".u",
-            0,
-            |k| trace.u[k].into(),
+        fill_block(
+            builder,
+            rows,
+            block,
+            &format!("{name}.{block}"),
+            x,
+            trace,
+            eps,
         );
-        let first = block << rows.log;
-        let mut set_row_column = |column: &str, value: &dyn Fn(usize) -> i64| {
-            builder.set(
-                &format!("{name}.row.{column}"),
-                (first..first + (1 << rows.log)).map(value),
-            );
-        };
-        // The 64-bit sum of squares, as 32 base-4 digits.
-        for k in 0..32 {
-            set_row_column(&format!("g{k}"), &|i| (trace.s[i] >> (2 * k) & 3) as i64);
-        }
-        // One-hot flags for `sigma`.
-        for sigma in SIGMA {
-            set_row_column(&format!("o{sigma}"), &|i| {
-                (usize::from(trace.sigma[i]) == sigma).into()
-            });
-        }
-        set_row_column("recip", &|i| trace.recip[i].into());
-        set_row_column("r1", &|i| (trace.mantissa[i] >> 8).into());
-        set_row_column("r0", &|i| (trace.mantissa[i] & 255).into());
-        set_row_column("r1.top", &|i| (trace.mantissa[i] >> 24).into());
-        // For `sigma` above `EXACT`, the scale is `recip` shifted right, with remainder `rest`.
-        let dropped_bits = |i: usize| usize::from(trace.sigma[i]).saturating_sub(EXACT);
-        set_row_column("quotient", &|i| {
-            if dropped_bits(i) == 0 {
-                0
-            } else {
-                (trace.recip[i] >> dropped_bits(i)).into()
-            }
-        });
-        set_row_column("rest", &|i| {
-            (trace.recip[i] & ((1 << dropped_bits(i)) - 1)).into()
-        });
-        fill_squares(builder, &name, x, rows, first, trace, eps);
     }
+}
+
+/// Like [`fill`], for one block of rows.
+pub(super) fn fill_block(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    block: usize,
+    name: &str,
+    x: &[i32],
+    trace: &NormTrace,
+    eps: u64,
+) {
+    builder.set_row_block(
+        RowBlock {
+            rows,
+            block,
+            channels: x.len() / rows.rows(),
+        },
+        name,
+        ".u",
+        0,
+        |k| trace.u[k].into(),
+    );
+    let first = block << rows.log;
+    let mut set_row_column = |column: &str, value: &dyn Fn(usize) -> i64| {
+        builder.set(
+            &format!("{name}.row.{column}"),
+            (first..first + (1 << rows.log)).map(value),
+        );
+    };
+    // The 64-bit sum of squares, as 32 base-4 digits.
+    for k in 0..32 {
+        set_row_column(&format!("g{k}"), &|i| (trace.s[i] >> (2 * k) & 3) as i64);
+    }
+    // One-hot flags for `sigma`.
+    for sigma in SIGMA {
+        set_row_column(&format!("o{sigma}"), &|i| {
+            (usize::from(trace.sigma[i]) == sigma).into()
+        });
+    }
+    set_row_column("recip", &|i| trace.recip[i].into());
+    set_row_column("r1", &|i| (trace.mantissa[i] >> 8).into());
+    set_row_column("r0", &|i| (trace.mantissa[i] & 255).into());
+    set_row_column("r1.top", &|i| (trace.mantissa[i] >> 24).into());
+    // For `sigma` above `EXACT`, the scale is `recip` shifted right, with remainder `rest`.
+    let dropped_bits = |i: usize| usize::from(trace.sigma[i]).saturating_sub(EXACT);
+    set_row_column("quotient", &|i| {
+        if dropped_bits(i) == 0 {
+            0
+        } else {
+            (trace.recip[i] >> dropped_bits(i)).into()
+        }
+    });
+    set_row_column("rest", &|i| {
+        (trace.recip[i] & ((1 << dropped_bits(i)) - 1)).into()
+    });
+    fill_squares(builder, name, x, rows, first, trace, eps);
 }
 
 /// Fills the sum of squares: the sums of limb products, their low and high parts, and the carries

@@ -1,0 +1,143 @@
+//! Fills the columns of a layer's optional norms and of its stream shift.
+
+use super::{ColumnBuilder, fill_residual_add, norm};
+use obelysk_model::infer::int16::{NormTrace, PostNormTrace, QkNormTrace};
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::descriptor::{
+    Bias, Int16Model, PostNorm, QkNorm, ResidualProjection,
+};
+use obelysk_protocol::circuit::shape::Blocks;
+use std::borrow::Cow;
+
+/// Rounds `shift` bits off the stream `x`, fills the result's limbs and returns it.
+pub(super) fn fill_shifted_stream<'a>(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    x: &'a [i32],
+    shift: u8,
+) -> Cow<'a, [i32]> {
+    if shift == 0 {
+        return x.into();
+    }
+    let x: Vec<i32> = x
+        .iter()
+        .map(|x| x.wrapping_add(1 << (shift - 1)) >> shift)
+        .collect();
+    builder.set_cells_with(rows, "shifted", ".0", x.len(), |k| (x[k] & 0xffff).into());
+    builder.set_cells_with(rows, "shifted", ".1", x.len(), |k| (x[k] >> 16).into());
+    x.into()
+}
+
+/// Fills one limb of a projection's gains, which is the same in every row of a token block.
+fn fill_gains(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    projection: &str,
+    limb: usize,
+    gains: &[i32],
+) {
+    let rows = TokenBlocks { count: 1, ..rows };
+    for suffix in [format!(".{limb}"), format!(".{limb}.sum")] {
+        let name = format!("{projection}.gain");
+        builder.set_cells_with(rows, &name, &suffix, gains.len() << rows.log, |k| {
+            gains[k >> rows.log].into()
+        });
+    }
+}
+
+/// Fills the columns between a branch's projection and its addition to the stream.
+pub(super) fn fill_post_norm(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    branch: &str,
+    projection: &str,
+    spec: &ResidualProjection,
+    eps: u64,
+    trace: &PostNormTrace,
+) {
+    let output = &trace.branch.x;
+    let zeros = vec![0; output.len()];
+    fill_residual_add(
+        builder,
+        rows,
+        &format!("{branch}_branch"),
+        spec,
+        &zeros,
+        &trace.branch,
+    );
+    norm::fill(
+        builder,
+        rows,
+        &format!("{branch}_post_norm"),
+        output,
+        &trace.norm,
+        eps,
+    );
+    let limbs = |&gain: &i32| {
+        (
+            gain & ((1 << PostNorm::LOW_LOG) - 1),
+            gain >> PostNorm::LOW_LOG,
+        )
+    };
+    let (low, high): (Vec<i32>, Vec<i32>) = trace.gains.iter().map(limbs).unzip();
+    fill_gains(builder, rows, projection, 0, &low);
+    fill_gains(builder, rows, projection, 1, &high);
+}
+
+/// Fills the norm of the queries (`side` 0) or keys (`side` 1), whose projection is `y`.
+pub(super) fn fill_qk_norm(
+    builder: &mut ColumnBuilder<'_>,
+    model: &Int16Model,
+    rows: TokenBlocks,
+    spec: QkNorm,
+    side: usize,
+    y: &[i16],
+    trace: &QkNormTrace,
+) {
+    let name = ["q", "k"][side];
+    fill_gains(builder, rows, name, 0, &trace.gains);
+    builder.set_cells_with(rows, name, ".low", y.len(), |k| (y[k] & 255).into());
+    builder.set_cells_with(rows, name, ".high", y.len(), |k| (y[k] >> 8).into());
+    builder.set_cells(rows, name, ".scaled", &trace.scaled);
+    let Blocks { count, log } = model.blocks_of([Bias::Q, Bias::K][side]);
+    let groups = if spec.per_head {
+        count / model.qk_parts()
+    } else {
+        1
+    };
+    let heads_log = if spec.per_head {
+        model.order().low_log()
+    } else {
+        0
+    };
+    // Heads are the low bits of a channel, so a group's cells are one block of rows (token, head).
+    let norm_rows = TokenBlocks {
+        log: rows.log + heads_log,
+        count: 1,
+    };
+    for group in 0..groups {
+        let members = (group..count).step_by(groups);
+        let channels: Vec<usize> = members.flat_map(|i| i << log..(i + 1) << log).collect();
+        let heads: Vec<usize> = (group << heads_log..(group + 1) << heads_log).collect();
+        for block in 0..rows.count {
+            let y = cells(y, rows, block, &channels);
+            let x: Vec<i32> = y.into_iter().map(|y| i32::from(y) << 8).collect();
+            let norm = NormTrace {
+                s: cells(&trace.norm.s, rows, block, &heads),
+                sigma: cells(&trace.norm.sigma, rows, block, &heads),
+                recip: cells(&trace.norm.recip, rows, block, &heads),
+                mantissa: cells(&trace.norm.mantissa, rows, block, &heads),
+                u: cells(&trace.norm.u, rows, block, &channels),
+            };
+            let name = format!("{name}_norm.{block}.{group}");
+            norm::fill_block(builder, norm_rows, 0, &name, &x, &norm, spec.eps[side]);
+        }
+    }
+}
+
+/// Returns one token block of some channels of a channel-major array.
+fn cells<T: Copy>(values: &[T], rows: TokenBlocks, block: usize, channels: &[usize]) -> Vec<T> {
+    let run =
+        |channel: &usize| &values[channel * rows.rows() + (block << rows.log)..][..1 << rows.log];
+    channels.iter().flat_map(run).copied().collect()
+}
