@@ -12,6 +12,7 @@ use super::segment::{
     log2_ceil,
 };
 use super::table::{MAX_TUPLE, Table, TableColumn};
+use std::collections::BTreeSet;
 
 /// The result of a check. The error describes the invalid reference.
 type WiringResult = Result<(), &'static str>;
@@ -30,8 +31,9 @@ pub(super) fn check(circuit: &Circuit) -> Result<(), BuildError> {
     for t in &circuit.tables {
         check_table(circuit, t).map_err(|reason| dangling(&t.name, reason))?;
     }
+    let kappa_len = circuit.product_vars();
     for r in &circuit.relations {
-        check_relation(circuit, r).map_err(|reason| dangling(&r.name, reason))?;
+        check_relation(circuit, r, kappa_len).map_err(|reason| dangling(&r.name, reason))?;
     }
     for p in &circuit.products {
         check_product(circuit, p).map_err(|reason| dangling(&p.name, reason))?;
@@ -124,17 +126,17 @@ fn has_rows(column: &TableColumn, log_size: usize) -> bool {
     }
 }
 
-fn check_relation(circuit: &Circuit, relation: &Relation) -> WiringResult {
+fn check_relation(circuit: &Circuit, relation: &Relation, kappa_len: usize) -> WiringResult {
     relation
         .terms
         .iter()
-        .try_for_each(|(_, e)| check_eval(circuit, e))?;
+        .try_for_each(|(_, e)| check_eval(circuit, e, kappa_len))?;
     if let Some((_, blocks, hi)) = &relation.constant {
         require(
             checked_pow2(hi.len()).is_some_and(|max_blocks| *blocks <= max_blocks),
             "more blocks than its coordinates can index",
         )?;
-        check_coordinates(hi, circuit.product_vars())?;
+        check_coordinates(hi, kappa_len)?;
     }
     relation
         .values
@@ -154,7 +156,7 @@ fn check_relation(circuit: &Circuit, relation: &Relation) -> WiringResult {
         })
 }
 
-fn check_eval(circuit: &Circuit, evaluation: &Eval) -> WiringResult {
+fn check_eval(circuit: &Circuit, evaluation: &Eval, kappa_len: usize) -> WiringResult {
     let fits = |&b: &u32| {
         circuit
             .columns
@@ -170,8 +172,8 @@ fn check_eval(circuit: &Circuit, evaluation: &Eval) -> WiringResult {
             .is_some_and(|max_blocks| evaluation.blocks.len() <= max_blocks),
         "more blocks than its coordinates can index",
     )?;
-    check_coordinates(&evaluation.lo, circuit.product_vars())?;
-    check_coordinates(&evaluation.hi, circuit.product_vars())
+    check_coordinates(&evaluation.lo, kappa_len)?;
+    check_coordinates(&evaluation.hi, kappa_len)
 }
 
 /// Checks that all coordinates exist. Only `kappa`, the product sumcheck's point, is limited here,
@@ -195,9 +197,7 @@ fn check_product(circuit: &Circuit, product: &Product) -> WiringResult {
                 .claims
                 .get(*i)
                 .ok_or("an input claim that does not exist")?;
-            check_eval(circuit, e)?;
-            check_coordinates(&e.lo, product.vars)?;
-            check_coordinates(&e.hi, product.vars)
+            check_eval(circuit, e, product.vars)
         }
         Factor::Weight(m) => {
             let m = circuit
@@ -276,10 +276,7 @@ fn check_sum(circuit: &Circuit, product: usize, log_size: usize) -> WiringResult
 }
 
 fn check_selection(circuit: &Circuit, selection: &Selection, vars: usize) -> WiringResult {
-    require(
-        selection.vars <= vars && circuit.token_log <= circuit.rho_len(),
-        "variables that are not summed or drawn",
-    )?;
+    require(selection.vars <= vars, "variables that are not summed")?;
     let rows = checked_pow2(circuit.token_log).unwrap_or(0);
     let entries = checked_pow2(selection.vars).unwrap_or(0);
     let fits = |&(t, k): &(u32, u32)| (t as usize) < rows && (k as usize) < entries;
@@ -301,14 +298,19 @@ fn check_sizes(circuit: &Circuit) -> WiringResult {
         rows.into_iter().all(|n| n <= widest),
         "a constraint or lookup with more rows than any column",
     )?;
-    let is_tied = |i: usize| {
-        circuit
-            .relations
-            .iter()
-            .any(|r| r.values.iter().any(|(_, v)| *v == Value::Claim(i)))
-    };
     require(
-        (0..circuit.claims.len()).all(is_tied),
+        circuit.selections.is_empty() || circuit.token_log <= circuit.rho_len(),
+        "token variables that are not drawn",
+    )?;
+    let values = circuit.relations.iter().flat_map(|r| &r.values);
+    let tied: BTreeSet<usize> = values
+        .filter_map(|(_, value)| match value {
+            Value::Claim(i) => Some(*i),
+            _ => None,
+        })
+        .collect();
+    require(
+        (0..circuit.claims.len()).all(|i| tied.contains(&i)),
         "an input claim that no relation ties to columns",
     )?;
     let is_whole_tiles = |n: usize, log: usize| {

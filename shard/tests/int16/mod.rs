@@ -3,6 +3,9 @@
 
 mod biases;
 mod end_to_end;
+mod feature_layer;
+mod features;
+mod forged_features;
 mod hidden_aggregated;
 mod hidden_text;
 mod hiding;

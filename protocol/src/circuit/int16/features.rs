@@ -7,7 +7,9 @@ use super::super::descriptor::{
 use super::super::expr::Expr;
 use super::super::segment::{Factor, MatrixShape, log2_ceil};
 use super::super::shape::tiled;
+use super::rope::MAX_FREQUENCY_SETS;
 use super::{StreamBits, residual};
+use std::collections::BTreeSet;
 
 /// Checks the ranges of a layer's features, and that they suit the model.
 pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static str> {
@@ -38,6 +40,23 @@ pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'stat
     features
         .experts
         .map_or(Ok(()), |experts| check_experts(model, layer, experts))
+}
+
+/// Limits the number of distinct sets of rotary frequencies, because the verifier computes a table
+/// over all positions for each.
+pub(super) fn check_frequency_sets(model: &Int16Model) -> Result<(), &'static str> {
+    let frequencies = |layer: &Int16Layer| {
+        layer
+            .features()
+            .frequencies
+            .unwrap_or_else(|| model.frequencies.clone())
+    };
+    let sets: BTreeSet<Vec<u64>> = model.layers.iter().map(frequencies).collect();
+    if sets.len() <= MAX_FREQUENCY_SETS {
+        Ok(())
+    } else {
+        Err("the layers have more than two different sets of rotary frequencies")
+    }
 }
 
 fn check_experts(

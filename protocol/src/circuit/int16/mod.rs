@@ -169,7 +169,10 @@ pub fn build(
     // Only this segment's layer is validated. A caller that builds all segments thereby validates
     // all layers.
     check_sizes(model)
-        .and_then(|()| layer.map_or(Ok(()), |layer| check_layer(model, layer)))
+        .and_then(|()| match layer {
+            Some(layer) => check_layer(model, layer),
+            None => features::check_frequency_sets(model),
+        })
         .and_then(|()| check_sampling())
         .map_err(|reason| BuildError::Shape {
             segment: model.name.clone(),
@@ -389,6 +392,7 @@ fn tie_to_boundary(
 /// A description of the first problem found.
 pub fn dimensions(model: &Int16Model) -> Result<(), &'static str> {
     check_sizes(model)?;
+    features::check_frequency_sets(model)?;
     model
         .layers
         .iter()

@@ -20,8 +20,8 @@ pub const UNIT_LOG: usize = 14;
 /// part is at `t + (j << rows)`.
 pub type RopeTable = [Arc<Vec<i32>>; 2];
 
-/// Number of cached results. The layers of a published model have at most two sets of frequencies.
-const MAX_CACHED: usize = 2;
+/// Maximum number of distinct sets of frequencies among a model's layers. The cache holds them all.
+pub(super) const MAX_FREQUENCY_SETS: usize = 2;
 
 /// A recent result of [`rope_tables`], with the arguments that produced it.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl RopeCache {
             return entry.tables.clone();
         }
         let tables = Arc::new(rope_tables(frequencies, positions, rows, part));
-        entries.truncate(MAX_CACHED - 1);
+        entries.truncate(MAX_FREQUENCY_SETS - 1);
         entries.insert(
             0,
             CacheEntry {

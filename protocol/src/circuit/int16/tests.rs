@@ -1,6 +1,8 @@
 //! Tests that int16 decoder circuits build for the shapes of published models, and that their cost
 //! scales with the number of tokens.
 
+mod features;
+
 use super::super::descriptor::{
     Descriptor, HeadOrder, Int16Head, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };

@@ -1,0 +1,116 @@
+//! Provides one toy layer with features, whose witness a test can falsify and then prove.
+
+use crate::common::{NaiveGrinder, assert_segment_verifies, segment_input_at, violated_equations};
+use crate::equations::{Columns, recount};
+use obelysk_model::IntegerModel;
+use obelysk_model::check::check;
+use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, embed, layer_with_features};
+use obelysk_model::toy::{Int16Toy, int16_of, int16_with_features};
+use obelysk_protocol::circuit::descriptor::LayerFeatures;
+use obelysk_protocol::circuit::{self, Circuit, PublicInput, Sequence, exp_tables};
+use obelysk_protocol::transcript::{Blake2s, Transcript};
+use obelysk_protocol::verifier::segment::{SegmentInput, verify};
+use obelysk_shard::kernels::proof::ProofKernels as _;
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::prover::segment::prove;
+use obelysk_shard::registration::matrix_rows;
+use obelysk_shard::witness::int16::{Trace, columns_with_features};
+
+/// Returns the features that `set` switches on.
+pub fn only(set: impl FnOnce(&mut LayerFeatures)) -> LayerFeatures {
+    let mut features = LayerFeatures::default();
+    set(&mut features);
+    features
+}
+
+/// The first layer of a toy model, with its circuit and its incoming stream.
+pub struct FeatureLayer {
+    pub model: IntegerModel,
+    pub circuit: Circuit,
+    input: PublicInput,
+    x: Vec<i32>,
+}
+
+/// The intermediate values of a layer.
+pub struct LayerRun {
+    pub trace: Int16LayerTrace,
+    pub features: FeatureTrace,
+}
+
+impl FeatureLayer {
+    pub fn new(toy: &Int16Toy, features: LayerFeatures, tokens: u32) -> Self {
+        let model = int16_with_features(&Int16Toy { layers: 1, ..*toy }, &[features]);
+        check(&model.descriptor, &model.weights).unwrap();
+        let input = PublicInput {
+            ids: (0..=tokens).map(|t| (5 * t + 3) % toy.vocab).collect(),
+            sequences: vec![Sequence::greedy(tokens, 1)],
+            output: Vec::new(),
+        };
+        Self {
+            circuit: circuit::build(&model.descriptor, &exp_tables(), &input, 1).unwrap(),
+            x: embed(int16_of(&model), &model.weights.segments[0], &input)
+                .unwrap()
+                .x,
+            model,
+            input,
+        }
+    }
+
+    /// Runs a copy of the model after `change`, so that all later steps follow from a false one.
+    pub fn run(&self, change: impl FnOnce(&mut IntegerModel)) -> LayerRun {
+        let mut model = self.model.clone();
+        change(&mut model);
+        let weights = &model.weights.segments[1];
+        let (trace, features) =
+            layer_with_features(int16_of(&model), 0, weights, &self.x, &self.input).unwrap();
+        LayerRun { trace, features }
+    }
+
+    pub fn columns(&self, run: &LayerRun) -> Columns {
+        let model = int16_of(&self.model);
+        let trace = Trace::Layer {
+            spec: &model.layers[0],
+            input: &self.x,
+            trace: &run.trace,
+        };
+        columns_with_features(model, &self.circuit, &self.input, trace, &run.features).unwrap()
+    }
+
+    fn segment_input(&self, run: &LayerRun) -> SegmentInput<'_> {
+        let states = [&self.x, &run.trace.ffn.x];
+        segment_input_at(&self.model, &self.circuit, 1, &self.input, |l| states[l])
+    }
+
+    pub fn assert_verifies(&self) {
+        let run = self.run(|_| ());
+        let mut columns = self.columns(&run);
+        recount(&self.circuit, &mut columns);
+        let label = format!("{:?}", int16_of(&self.model).layers[0].features());
+        assert_segment_verifies(&self.model, &self.segment_input(&run), &columns, 1, &label);
+    }
+
+    /// Proves false columns, asserts that the verifier rejects them, and returns the names of the
+    /// equations that they violate.
+    pub fn rejected(&self, run: &LayerRun, mut columns: Columns) -> Vec<String> {
+        recount(&self.circuit, &mut columns);
+        let input = self.segment_input(run);
+        let backend = Simd::default();
+        let backend_columns: Vec<_> = columns.iter().map(|v| backend.column(v)).collect();
+        let matrices = matrix_rows(&self.circuit, &self.model.weights.segments[1].matrices);
+        let transcript = || Transcript::<Blake2s>::new("t");
+        let (proof, _) = prove(
+            &mut transcript(),
+            &backend,
+            &input,
+            &backend_columns,
+            &matrices,
+            &NaiveGrinder,
+        )
+        .unwrap();
+        assert!(
+            verify(&mut transcript(), &input, &proof).is_err(),
+            "the forgery was accepted"
+        );
+        violated_equations(&self.model, &input, &columns, 1)
+    }
+}

@@ -1,0 +1,89 @@
+//! Proves toy models with layer features: each feature alone and all together, on both backends and
+//! with hidden weights.
+
+use super::feature_layer::{FeatureLayer, only};
+use super::padded_prover::Registrar;
+use super::toys::{SEQUENCE_LENGTHS, input, toys};
+use crate::common::{assert_proof_is_deterministic, at_half_rate, with_cheap_code};
+use crate::decoder::fixture::ModelFixture;
+use obelysk_model::IntegerModel;
+use obelysk_model::toy::{Int16Toy, all_features, int16_with_features};
+use obelysk_protocol::circuit::descriptor::{Experts, LayerFeatures, QkNorm};
+use obelysk_protocol::masks::Key;
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::aggregate::verify_reduced;
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::kernels::simd::Simd;
+
+fn with_all_features(toy: &Int16Toy) -> IntegerModel {
+    int16_with_features(toy, &[all_features(toy), LayerFeatures::default()])
+}
+
+#[test]
+fn each_feature_verifies_alone() {
+    let toy = Int16Toy {
+        kv_heads: 6,
+        width: 24,
+        ffn: 40,
+        ..toys()[0]
+    };
+    let all = all_features(&toy);
+    for features in [
+        only(|f| f.stream_shift = 1),
+        only(|f| f.stream_shift = 8),
+        only(|f| f.frequencies = all.frequencies),
+        only(|f| f.qk_norm = all.qk_norm),
+        only(|f| f.qk_norm = Some(QkNorm::new(false, [1 << 14, 1 << 40]))),
+        only(|f| f.score_cap = all.score_cap),
+        only(|f| f.post_norms = all.post_norms),
+        only(|f| f.experts = Some(Experts::new(2, 1, true, 12))),
+        only(|f| f.experts = Some(Experts::new(5, 5, true, 1))),
+        only(|f| f.experts = Some(Experts::new(40, 3, false, 11))),
+    ] {
+        FeatureLayer::new(&toy, features, 5).assert_verifies();
+    }
+}
+
+#[test]
+fn all_features_verify_together_for_any_shape_and_length() {
+    for (toy, tokens) in toys().iter().zip([1, 2, 130, 17]) {
+        FeatureLayer::new(toy, all_features(toy), tokens).assert_verifies();
+    }
+}
+
+#[test]
+fn sampled_batch_verifies_in_every_mode() {
+    let backend = Simd::default();
+    let model = with_cheap_code(with_all_features(&toys()[2]));
+    let fixture = ModelFixture::<Blake2s, _>::new(&backend, model);
+    let input = input(&fixture.model, SEQUENCE_LENGTHS[2], 1);
+    for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
+        fixture.prove_and_verify_in(&backend, &input, mode);
+    }
+}
+
+#[test]
+fn proof_does_not_depend_on_backend_or_threads() {
+    let model = with_cheap_code(with_all_features(&toys()[0]));
+    let input = input(&model, SEQUENCE_LENGTHS[1], 1);
+    assert_proof_is_deterministic(&model, &input, "all features");
+}
+
+#[test]
+fn hidden_weights_gains_and_biases_verify() {
+    let toy = Int16Toy {
+        hidden_weights: true,
+        biases: true,
+        ..toys()[0]
+    };
+    let model = at_half_rate(with_all_features(&toy), 17);
+    let input = input(&model, SEQUENCE_LENGTHS[1], 1);
+    let registrar = Registrar::new::<Blake2s>(model, Key::new([1; 32]));
+    let proved = registrar
+        .prover()
+        .prove::<Blake2s>(&input, &Key::new([2; 32]), &|_, _, _| ());
+    let registered = Registered::read(&registrar.registered.write()).unwrap();
+    let verified = verify_reduced::<Blake2s>(&registered, &proved.unwrap().0.write()).unwrap();
+    assert_eq!(verified.ids, input.ids);
+}
