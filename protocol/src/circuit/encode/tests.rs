@@ -1,6 +1,7 @@
 //! Tests that each descriptor has exactly one encoding, and that no other bytes decode.
 
 use super::*;
+use crate::circuit::descriptor::Sections;
 use crate::circuit::descriptor::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Descriptor, EmbedSpec, Encoder, Head,
     HeadNorm, Int16Head, Int16Layer, Int16Model, LayerSpec, NormSpec, OutputSpec, Requant,
