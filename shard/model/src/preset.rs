@@ -9,7 +9,7 @@ use serde::Deserialize;
 use thiserror::Error;
 
 /// The built-in preset files, by model name.
-const FILES: [(&str, &str); 12] = [
+const FILES: [(&str, &str); 13] = [
     (
         "smollm2",
         include_str!("../../../configs/models/smollm2.toml"),
@@ -21,6 +21,10 @@ const FILES: [(&str, &str); 12] = [
     (
         "smollm2-1.7b",
         include_str!("../../../configs/models/smollm2-1.7b.toml"),
+    ),
+    (
+        "smollm3",
+        include_str!("../../../configs/models/smollm3.toml"),
     ),
     ("gpt2", include_str!("../../../configs/models/gpt2.toml")),
     (
@@ -60,13 +64,14 @@ const FILES: [(&str, &str); 12] = [
 pub const TEMPLATE: &str = include_str!("../../../configs/models/custom.toml");
 
 /// Architectures that presets support.
-const ARCHITECTURES: [&str; 7] = [
+const ARCHITECTURES: [&str; 8] = [
     "LlamaForCausalLM",
     "Qwen2ForCausalLM",
     "Qwen3ForCausalLM",
     "MistralForCausalLM",
     "Phi3ForCausalLM",
     "Gemma2ForCausalLM",
+    "SmolLM3ForCausalLM",
     GPT2,
 ];
 /// The only supported architecture with a learned position table and biases on every layer.

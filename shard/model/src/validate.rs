@@ -19,7 +19,7 @@ use crate::chat::{ChatTemplate, Message};
 use crate::fetch::{self, Record};
 use crate::graph::Graph;
 use crate::graph::decoder::DecoderGraph;
-use crate::import::{Config, DecoderConfig, Imported, file, import};
+use crate::import::{Config, DecoderConfig, Imported, dequantised_from, file, import};
 use crate::preset::{Preset, PresetError};
 use crate::source::{StoredModel, WeightSource as _};
 use crate::steps::{layer_weights, table_weights};
@@ -167,7 +167,7 @@ pub fn folder(folder: &Path, preset: Option<&Preset>, options: EstimateOptions) 
             if let Some(preset) = preset {
                 validation.add("preset", check_preset(preset, config));
             }
-            validation.add("shapes and formats", check_shapes(&imported));
+            validation.add("shapes and formats", check_shapes(folder, &imported));
             validation.estimate_from_config(config, options);
         }
     }
@@ -291,8 +291,18 @@ fn describe_config(config: &Config) -> String {
         }
         Config::Decoder(c) => format!(
             "{architecture}: {} layers, width {}, {} heads of {} ({} key heads), inner width {}, \
-             vocabulary {}",
-            c.layers, c.width, c.heads, c.head_dim, c.kv_heads, c.ffn, c.vocab
+             vocabulary {}{}",
+            c.layers,
+            c.width,
+            c.heads,
+            c.head_dim,
+            c.kv_heads,
+            c.ffn,
+            c.vocab,
+            c.experts().map_or_else(String::new, |experts| format!(
+                ", {} of {} experts per token",
+                experts.active, experts.count
+            ))
         ),
     }
 }
@@ -380,13 +390,17 @@ fn check_preset_dimensions(
 }
 
 /// Checks the tensors' shapes and number formats by building the model's graph.
-fn check_shapes(imported: &Imported) -> Result<String, crate::import::ImportError> {
+fn check_shapes(folder: &Path, imported: &Imported) -> Result<String, crate::import::ImportError> {
     let head_is_untied = match &imported.config {
         Config::Encoder(_) => Graph::build(imported).map(|_| false)?,
         Config::Decoder(config) => DecoderGraph::build(imported)?.config.tied != config.tied,
     };
+    let format = match dequantised_from(folder)? {
+        Some(format) => format!(", dequantised from {format}"),
+        None => " and in a float format".to_owned(),
+    };
     let detail = format!(
-        "{} tensors, all with the shapes of the config and in a float format",
+        "{} tensors, all with the shapes of the config{format}",
         imported.tensors.names().count()
     );
     // Older releases of transformers use the embedding as the head even in this case.

@@ -17,14 +17,14 @@ fn write_model(family: Family, options: Options) -> TempDir {
     folder
 }
 
-fn edit_json(folder: &Path, file: &str, change: impl FnOnce(&mut Value)) {
+pub(crate) fn edit_json(folder: &Path, file: &str, change: impl FnOnce(&mut Value)) {
     let mut value = serde_json::from_slice(&std::fs::read(folder.join(file)).unwrap()).unwrap();
     change(&mut value);
     std::fs::write(folder.join(file), value.to_string()).unwrap();
 }
 
 /// Replaces the tensors of a single-file checkpoint.
-fn rewrite_tensors(
+pub(crate) fn rewrite_tensors(
     folder: &Path,
     change: impl Fn(&str, Dtype, Vec<usize>, Vec<u8>) -> Vec<(String, Dtype, Vec<usize>, Vec<u8>)>,
 ) {
@@ -44,7 +44,7 @@ fn rewrite_tensors(
     std::fs::write(path, safetensors::serialize(views, None).unwrap()).unwrap();
 }
 
-fn import_and_build(folder: &Path) -> Result<(Imported, DecoderGraph), ImportError> {
+pub(crate) fn import_and_build(folder: &Path) -> Result<(Imported, DecoderGraph), ImportError> {
     let imported = import(folder)?;
     let graph = DecoderGraph::build(&imported)?;
     Ok((imported, graph))
@@ -70,14 +70,18 @@ fn import_error(family: Family, change: impl FnOnce(&mut Value)) -> String {
 #[test]
 fn unsupported_settings_are_rejected_with_their_value() {
     use Family::{Gemma2, Gpt2, Llama, Mistral, Phi3, Qwen3};
-    let yarn =
-        json!({ "rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 128 });
+    let unknown = json!({ "rope_type": "mrope" });
     let incomplete = json!({ "rope_type": "llama3", "factor": 8.0 });
     let short = json!({ "type": "longrope", "short_factor": [1.0], "long_factor": [1.0] });
     let nested = json!({ "full_attention": { "rope_type": "default" } });
     let types = json!(["sliding_attention", "full_attention"]);
     for (family, field, value, expected_words) in [
-        (Llama, "rope_scaling", yarn, "rope_scaling.rope_type yarn"),
+        (
+            Llama,
+            "rope_scaling",
+            unknown,
+            "rope_scaling.rope_type mrope",
+        ),
         (
             Llama,
             "rope_scaling",
@@ -142,8 +146,8 @@ fn unsupported_settings_are_rejected_with_their_value() {
         (
             Llama,
             "architectures",
-            json!(["MixtralForCausalLM"]),
-            "MixtralForCausalLM",
+            json!(["MambaForCausalLM"]),
+            "MambaForCausalLM",
         ),
         (
             Llama,

@@ -426,14 +426,14 @@ fn weights_of_unusable_models_are_not_downloaded() {
     for (name, text, expected_words) in [
         (
             "config.json",
-            r#"{"architectures": ["MixtralForCausalLM"]}"#,
-            "MixtralForCausalLM LlamaForCausalLM",
+            r#"{"architectures": ["MambaForCausalLM"]}"#,
+            "MambaForCausalLM LlamaForCausalLM",
         ),
         ("config.json", quantised, "config.json quantised gptq bf16"),
         (
             "config.json",
-            r#"{"model_type": "llama", "rope_scaling": {"type": "yarn"}}"#,
-            "config.json rope_scaling.rope_type yarn linear",
+            r#"{"model_type": "llama", "rope_scaling": {"type": "mrope"}}"#,
+            "config.json rope_scaling.rope_type mrope linear",
         ),
         ("config.json", web_page, "config.json web page proxy"),
         ("tokenizer.json", web_page, "tokenizer.json web page proxy"),

@@ -4,6 +4,7 @@
 mod decoder_float;
 mod decoder_import;
 mod encoder;
+mod families;
 mod fetch_hub;
 mod float_oracle;
 mod fp8;

@@ -5,6 +5,7 @@
 //! `model_type` alone decides, as in `transformers`.
 
 use super::ImportError;
+use super::error::{quote, unsupported_file};
 use super::fields::Fields;
 
 /// A supported model family.
@@ -99,6 +100,7 @@ impl Family {
             (None, None) => None,
         };
         let Some(&(architecture, expected_type, family)) = found else {
+            reject_with_cause(model_type.as_deref().unwrap_or_default(), fields)?;
             let name = named_architecture
                 .or(model_type)
                 .unwrap_or_else(|| "(none named in config.json)".to_owned());
@@ -244,6 +246,27 @@ impl Family {
             },
         }
     }
+}
+
+/// Rejects a model of an unsupported type, if it is known what the circuits lack for it.
+fn reject_with_cause(model_type: &str, fields: &Fields) -> Result<(), ImportError> {
+    let is_vision = ["vision_config", "patch_size", "image_size", "num_channels"]
+        .iter()
+        .any(|name| fields.has(name));
+    let cause = match model_type {
+        "llama4" | "llama4_text" => "has shared experts, a sigmoid router and chunked attention",
+        "gpt_oss" => "has attention sinks, and experts with biases and clamping",
+        "qwen2_moe" | "granitemoeshared" | "deepseek_v2" | "deepseek_v3" => "has shared experts",
+        "granitemoehybrid" => "has shared experts or Mamba layers",
+        _ if is_vision => "is a vision model",
+        _ => return Ok(()),
+    };
+    let problem = format!(
+        "has the model type {}, which is not supported because it {cause}; use a text model of a \
+         family in docs/model-reference.md",
+        quote(model_type)
+    );
+    Err(unsupported_file(fields.file(), problem))
 }
 
 /// Rejects unsupported values of the settings that `transformers` reads for every model.

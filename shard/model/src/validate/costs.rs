@@ -4,7 +4,8 @@
 //! The estimates are linear in the sizes in [`ResourceEstimate`]. The coefficients were fitted to
 //! measurements on CPUs with AVX2 and AVX-512, and are meant to be accurate within a factor of two.
 
-use super::{ResourceEstimate, SegmentEstimate};
+use super::resources::active_share;
+use super::{ResourceEstimate, SegmentEstimate, default_outline};
 use crate::import::{Config, DecoderConfig};
 use crate::manifest::Texts;
 use crate::quantise::int16::{CALIBRATION_SEQUENCE_TOKENS, MAX_CALIBRATION_SEQUENCES};
@@ -85,6 +86,8 @@ struct Workload {
     layers: usize,
     width: usize,
     ffn: usize,
+    /// Share of a layer's weights that each token is multiplied by.
+    active_share: f64,
     calibration_tokens: usize,
     test_tokens: usize,
 }
@@ -96,6 +99,7 @@ impl Workload {
             layers,
             width,
             ffn,
+            active_share: 1.0,
             calibration_tokens: CALIBRATION_TOKENS,
             test_tokens: TEST_TOKENS,
         }
@@ -112,6 +116,7 @@ impl Costs {
                 estimate,
                 commit_cost(estimate),
                 descriptor.generates(),
+                active_share(&descriptor),
             ));
         }
         match crate::import::read_config_and_tokenizer(folder).ok()? {
@@ -122,6 +127,7 @@ impl Costs {
                     Workload::with_builtin_texts(config.layers, config.width, config.ffn),
                 ),
                 false,
+                1.0,
             )),
             (Config::Decoder(config), tokenizer) => {
                 let texts = Texts::from_folder(folder).ok()?;
@@ -167,6 +173,11 @@ impl Costs {
         estimate: &ResourceEstimate,
         workload: Workload,
     ) -> Self {
+        let outline = default_outline(&Config::Decoder(config.clone()));
+        let workload = Workload {
+            active_share: outline.as_ref().map_or(1.0, active_share),
+            ..workload
+        };
         Self::new(
             estimate,
             if estimate.weight_bits == 16 {
@@ -175,14 +186,20 @@ impl Costs {
                 in_memory_registration_cost(estimate, workload)
             },
             true,
+            workload.active_share,
         )
     }
 
-    fn new(estimate: &ResourceEstimate, register: Cost, is_decoder: bool) -> Self {
+    fn new(
+        estimate: &ResourceEstimate,
+        register: Cost,
+        is_decoder: bool,
+        active_share: f64,
+    ) -> Self {
         Self {
             register,
-            generate: is_decoder.then(|| generation_cost(estimate)),
-            prove: proving_cost(estimate),
+            generate: is_decoder.then(|| generation_cost(estimate, active_share)),
+            prove: proving_cost(estimate, active_share),
         }
     }
 }
@@ -202,8 +219,8 @@ fn weight_count(estimate: &ResourceEstimate, kinds: &[&str]) -> f64 {
 
 /// Returns the number of weights that every token is multiplied by. This excludes the embedding,
 /// which is only looked up.
-fn matmul_weight_count(estimate: &ResourceEstimate) -> f64 {
-    weight_count(estimate, &["layer", "head"])
+fn matmul_weight_count(estimate: &ResourceEstimate, active_share: f64) -> f64 {
+    active_share * weight_count(estimate, &["layer"]) + weight_count(estimate, &["head"])
 }
 
 fn max_over_segments(estimate: &ResourceEstimate, bytes: impl Fn(&SegmentEstimate) -> u64) -> u64 {
@@ -239,10 +256,11 @@ fn commit_cost(estimate: &ResourceEstimate) -> Cost {
 fn forward_pass_seconds(estimate: &ResourceEstimate, workload: Workload) -> f64 {
     let calibration = 2.0
         * FLOAT_PRODUCT_SECONDS
+        * workload.active_share
         * weight_count(estimate, &["layer"])
         * workload.calibration_tokens as f64;
     let test = (FLOAT_PRODUCT_SECONDS + INTEGER_PRODUCT_SECONDS)
-        * matmul_weight_count(estimate)
+        * matmul_weight_count(estimate, workload.active_share)
         * workload.test_tokens as f64;
     let tokens = 2 * workload.calibration_tokens + workload.test_tokens;
     calibration
@@ -314,10 +332,12 @@ fn in_memory_registration_cost(estimate: &ResourceEstimate, workload: Workload) 
     }
 }
 
-fn generation_cost(estimate: &ResourceEstimate) -> Cost {
+fn generation_cost(estimate: &ResourceEstimate, active_share: f64) -> Cost {
     Cost {
         core_seconds: LOAD_WEIGHT_SECONDS * estimate.parameters as f64
-            + DECODE_PRODUCT_SECONDS * matmul_weight_count(estimate) * estimate.tokens as f64,
+            + DECODE_PRODUCT_SECONDS
+                * matmul_weight_count(estimate, active_share)
+                * estimate.tokens as f64,
         // While a segment is loaded, its file is in memory too.
         memory_bytes: estimate.weight_bytes.saturating_add(
             BASE_BYTES + max_over_segments(estimate, |segment| segment.weight_bytes),
@@ -326,7 +346,7 @@ fn generation_cost(estimate: &ResourceEstimate) -> Cost {
     }
 }
 
-fn proving_cost(estimate: &ResourceEstimate) -> Cost {
+fn proving_cost(estimate: &ResourceEstimate, active_share: f64) -> Cost {
     let segment_seconds = |segment: &SegmentEstimate| {
         segment.count as f64
             * (PROVE_SEGMENT_SECONDS
@@ -335,7 +355,9 @@ fn proving_cost(estimate: &ResourceEstimate) -> Cost {
     };
     Cost {
         core_seconds: estimate.segments.iter().map(segment_seconds).sum::<f64>()
-            + PROVE_PRODUCT_SECONDS * matmul_weight_count(estimate) * estimate.tokens as f64,
+            + PROVE_PRODUCT_SECONDS
+                * matmul_weight_count(estimate, active_share)
+                * estimate.tokens as f64,
         memory_bytes: estimate.memory_bytes,
         disk_bytes: estimate
             .weight_bytes

@@ -8,14 +8,17 @@ use crate::preset::Preset;
 use crate::quantise::{QuantiseOptions, decoder, int16};
 use crate::tables::{gate_table, gelu, gelu_table, gelu_tanh, score_cap_table, silu};
 use obelysk_protocol::circuit::descriptor::{
-    Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Descriptor, EmbedSpec, Encoder, Head,
-    HeadNorm, Int16Head, Int16Layer, Int16Model, LayerSpec, NormSpec, OutputSpec, Requant,
-    Residual, ResidualProjection, Rotary, Rotated, ScoreCap, Stop,
+    Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Descriptor, EmbedSpec, Encoder,
+    Experts, Head, HeadNorm, Int16Head, Int16Layer, Int16Model, LayerFeatures, LayerSpec, NormSpec,
+    OutputSpec, PostNorm, QkNorm, Requant, Residual, ResidualProjection, Rotary, Rotated, ScoreCap,
+    SoftCap, Stop,
 };
 use obelysk_protocol::circuit::rotary::rotation_bounds;
 
 /// Number of bits dropped from attention scores. It determines the value range of queries and keys.
 const SCORE_SHIFT: u8 = 7;
+/// A soft cap of 50 whose slope at zero is 1.
+const SCORE_CAP: SoftCap = SoftCap::new(50 << (10 + SCORE_SHIFT), u64::MAX - u64::MAX / 400);
 /// Context length assumed for a preset without learned position embeddings. It exceeds what any
 /// proof covers.
 const PRESET_POSITIONS: usize = 4096;
@@ -206,12 +209,33 @@ fn int16_model(config: &DecoderConfig) -> Int16Model {
         gated: config.gated.then_some(12),
         down: residual_projection(10),
     }];
+    descriptor.layers[0].set_features(&layer_features(config));
     descriptor.head = Int16Head {
         norm: norm(),
         bias: Vec::new(),
         fraction: None,
     };
     descriptor
+}
+
+/// Returns the features that change the size of a layer's circuit.
+fn layer_features(config: &DecoderConfig) -> LayerFeatures {
+    let eps = norm().eps;
+    let mut features = LayerFeatures::default();
+    features.qk_norm = config
+        .qk_norm
+        .then(|| QkNorm::new(config.qk_norm_per_head(), [eps; 2]));
+    features.score_cap = config.score_cap.map(|_| SCORE_CAP);
+    features.post_norms = config.post_norms.then_some([PostNorm::new(eps, 1); 2]);
+    features.experts = config.experts().map(|experts| {
+        Experts::new(
+            experts.count as u32,
+            experts.active as u32,
+            experts.renormalise,
+            SCORE_SHIFT,
+        )
+    });
+    features
 }
 
 fn int8_decoder(config: &DecoderConfig) -> Decoder {

@@ -10,9 +10,10 @@
 //!             values    codewords                  hash tree    LogUp                  weights
 //! disk      = w N   +  32 2^(h+b)
 //!             weights  hash tree without its leaves
-//! core-s    = N x tokens / rate
+//! core-s    = N x tokens / rate, counting only a token's active experts
 //! ```
 
+use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{BuildError, PublicInput, Sequence, build, exp_tables};
@@ -127,6 +128,8 @@ impl ResourceEstimate {
         let weight_bytes = sum(|s| s.weight_bytes);
         let weight_size = bytes_per_weight(descriptor);
         let parameters = weight_bytes / weight_size;
+        let layer_bytes = sum(|s| if s.name == "layer" { s.weight_bytes } else { 0 });
+        let idle = (1.0 - active_share(descriptor)) * (layer_bytes / weight_size) as f64;
         let largest = segments.iter().max_by_key(|s| s.memory_bytes);
         Ok(Self {
             tokens: input.tokens() as u64,
@@ -136,11 +139,30 @@ impl ResourceEstimate {
             memory_bytes: largest.map_or(0, |s| s.memory_bytes),
             weight_bytes,
             codeword_bytes: sum(|s| s.codeword_bytes),
-            core_seconds: parameters as f64 * input.tokens() as f64 / rate,
+            core_seconds: (parameters as f64 - idle) * input.tokens() as f64 / rate,
             rate,
             segments,
         })
     }
+}
+
+/// Returns the share of the first layer's weights that each token is multiplied by. It is 1 unless
+/// the layer has experts.
+pub(super) fn active_share(descriptor: &Descriptor) -> f64 {
+    let share = descriptor.int16().and_then(|model| {
+        let layer = model.layers.first()?;
+        let active_experts = f64::from(layer.features().experts?.active);
+        let [gate, down] = model
+            .feed_forward_sides(layer)
+            .map(|shape| shape.inputs as f64 * shape.outputs as f64);
+        let active = 3.0 * active_experts * f64::from(model.width) * f64::from(model.ffn);
+        let total: f64 = segment_shapes(descriptor, 1)
+            .iter()
+            .map(|&(_, inputs, outputs)| inputs as f64 * outputs as f64)
+            .sum();
+        Some((total - 2.0 * gate - down + active) / total)
+    });
+    share.unwrap_or(1.0)
 }
 
 /// Builds a dummy public input of `tokens` tokens; circuits depend only on its shape. For a

@@ -55,11 +55,24 @@ fn intact_models_pass() {
             estimate.segments[1].count,
             Options::for_family(family).layers as u64
         );
-        let int8_only = matches!(family, Family::Qwen3 | Family::Gemma2);
+        assert_eq!(estimate.weight_bits, 16, "{family:?}");
+    }
+}
+
+#[test]
+fn newer_families_pass_and_idle_experts_cost_no_time_per_token() {
+    for variant in tiny::Variant::ALL {
+        let base = tempfile::tempdir().unwrap();
+        variant.write(base.path(), 1, &variant.options()).unwrap();
+        let validation = super::folder(base.path(), None, OPTIONS);
+        assert!(validation.passed(), "{variant:?}: {validation:?}");
+        let (_, config) = outcome(&validation, "config and headers");
+        let estimate = validation.needs.unwrap();
+        let dense_seconds = (estimate.parameters * estimate.tokens) as f64 / estimate.rate;
         assert_eq!(
-            estimate.weight_bits,
-            if int8_only { 8 } else { 16 },
-            "{family:?}"
+            estimate.core_seconds < 0.9 * dense_seconds,
+            config.contains("2 of 5 experts"),
+            "{variant:?}"
         );
     }
 }
@@ -350,19 +363,10 @@ fn presets_can_be_estimated_without_downloading_them() {
         let estimate = validation
             .needs
             .unwrap_or_else(|| panic!("{}: {:?}", preset.name, validation.checks));
-        let is_int8 = ["qwen3-14b", "gemma2-9b"].contains(&preset.name.as_str());
-        assert_eq!(
-            estimate.weight_bits,
-            if is_int8 { 8 } else { 16 },
-            "{}",
-            preset.name
-        );
-        // An int8 decoder stores its embedding as two limbs, and a tied head is stored a second
-        // time.
+        assert_eq!(estimate.weight_bits, 16, "{}", preset.name);
+        // A tied head is stored a second time.
         let table_size = preset.vocab * preset.width;
-        let stored_weights = preset.parameters
-            + if is_int8 { table_size } else { 0 }
-            + if preset.tied { table_size } else { 0 };
+        let stored_weights = preset.parameters + if preset.tied { table_size } else { 0 };
         let ratio = estimate.parameters as f64 / stored_weights as f64;
         assert!((0.99..1.05).contains(&ratio), "{}: {ratio}", preset.name);
         assert!(estimate.memory_bytes > 1 << 28, "{}", preset.name);

@@ -22,6 +22,7 @@ pub(super) enum TokenizerClass {
     Generic,
     Bert,
     Gpt2,
+    GptNeoX,
     Qwen2,
     Llama,
     Gemma,
@@ -31,21 +32,26 @@ impl TokenizerClass {
     /// Selects the class for a model's `config.json` and `tokenizer_config.json`.
     pub(super) fn select(model_config: &RawObject, config: &RawObject) -> Self {
         let declared = [config, model_config].map(|file| get(file, "tokenizer_class"));
-        let declared = declared.iter().find_map(Value::as_str).map(Self::from_name);
+        let name = declared.iter().find_map(Value::as_str);
+        let declared = name.map(Self::from_name);
         let has_custom_code = config.contains_key("auto_map");
         match (get(model_config, "model_type").as_str(), declared) {
+            // Other model types keep the generic class under this name, and so keep their ids.
+            (Some("olmoe"), _) if name.is_none_or(|name| name.starts_with("GPTNeoX")) => {
+                Self::GptNeoX
+            }
             (_, Some(class)) if has_custom_code => class,
             // transformers 5 forces its Qwen2 class even on a publisher who declares that the file
             // is to be used as it is.
             (_, Some(Self::Generic)) => Self::Generic,
             // These model types override the declared class.
-            (Some("mistral" | "phi3"), _) => Self::Generic,
+            (Some("mistral" | "mixtral" | "phi3" | "granite" | "granitemoe"), _) => Self::Generic,
             (Some("qwen2"), _) => Self::Qwen2,
             (_, Some(class)) => class,
-            (Some("qwen3"), None) => Self::Qwen2,
+            (Some("qwen3" | "qwen3_moe"), None) => Self::Qwen2,
             (Some("bert"), None) => Self::Bert,
             (Some("gpt2"), None) => Self::Gpt2,
-            (Some("gemma2"), None) => Self::Gemma,
+            (Some("gemma2" | "gemma3_text"), None) => Self::Gemma,
             _ => Self::Generic,
         }
     }
@@ -71,7 +77,7 @@ impl TokenizerClass {
         match self {
             Self::Generic => true,
             Self::Bert => matches!(model, ModelWrapper::WordPiece(_)),
-            Self::Gpt2 | Self::Qwen2 => is_bpe && is_byte_level,
+            Self::Gpt2 | Self::GptNeoX | Self::Qwen2 => is_bpe && is_byte_level,
             Self::Llama | Self::Gemma => is_bpe && !is_byte_level,
         }
     }
@@ -91,6 +97,12 @@ impl TokenizerClass {
                 ("bos_token", END_OF_TEXT),
                 ("eos_token", END_OF_TEXT),
                 ("unk_token", END_OF_TEXT),
+            ],
+            Self::GptNeoX => &[
+                ("bos_token", END_OF_TEXT),
+                ("eos_token", END_OF_TEXT),
+                ("unk_token", END_OF_TEXT),
+                ("pad_token", "<|padding|>"),
             ],
             Self::Qwen2 => &[
                 ("eos_token", END_OF_TEXT),
@@ -139,6 +151,10 @@ impl TokenizerClass {
             }
             Self::Gpt2 => {
                 file.set_part("normalizer", &Value::Null);
+                file.set_part("pre_tokenizer", &byte_level(true));
+            }
+            Self::GptNeoX => {
+                file.set_part("normalizer", &json!({ "type": "NFC" }));
                 file.set_part("pre_tokenizer", &byte_level(true));
             }
             Self::Qwen2 => {

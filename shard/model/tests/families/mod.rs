@@ -1,0 +1,150 @@
+//! Tests the import of mixtures of experts, Granite, Gemma 3, SmolLM3 and YaRN.
+//! `tests/transformers/families.py` writes the reference data in this folder.
+
+use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
+use obelysk_model::graph::decoder_float::{Stage, forward};
+use obelysk_model::import::ImportError;
+use obelysk_model::tiny::Variant;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::path::Path;
+use tempfile::TempDir;
+
+/// Equivalent forms of a `config.json`, a text, and its last token's logits in `transformers`.
+#[derive(Deserialize)]
+struct Case {
+    configs: Vec<Value>,
+    ids: Vec<u32>,
+    logits: Vec<f32>,
+}
+
+fn write_model(variant: Variant) -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    variant.write(folder.path(), 1, &variant.options()).unwrap();
+    folder
+}
+
+fn assert_refused(folder: &Path, phrase: &str) {
+    let message = import_and_build(folder).err().expect(phrase).to_string();
+    assert!(message.contains(phrase), "{phrase}: {message}");
+}
+
+#[test]
+fn logits_match_transformers() {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families");
+    // Only this model's tokenizer is kept.
+    let folder = write_model(Variant::Granite);
+    for line in std::fs::read_to_string(data.join("cases.jsonl"))
+        .unwrap()
+        .lines()
+    {
+        let case: Case = serde_json::from_str(line).unwrap();
+        for config in case.configs {
+            let weights = format!("{}.safetensors", config["model_type"].as_str().unwrap());
+            std::fs::copy(data.join(weights), folder.path().join("model.safetensors")).unwrap();
+            std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+            let (_, graph) = import_and_build(folder.path()).unwrap();
+            let logits = forward(&graph, &case.ids, &mut |_, _, _, _| ()).unwrap();
+            let last = &logits[logits.len() - graph.config.vocab..];
+            for (ours, theirs) in last.iter().zip(&case.logits) {
+                assert!((ours - theirs).abs() < 2e-5, "{ours}, {theirs}: {config}");
+            }
+        }
+    }
+}
+
+#[test]
+fn tiny_variants_run_only_their_active_experts_and_have_no_int8_form() {
+    for variant in Variant::ALL {
+        let folder = write_model(variant);
+        let (_, graph) = import_and_build(folder.path()).unwrap();
+        let slots = graph.config.experts().map_or(1, |experts| experts.active);
+        let mut products = 0;
+        // With one token, most experts have nothing to do.
+        let logits = forward(&graph, &[7], &mut |_, stage, values, _| {
+            if stage == Stage::Product {
+                products = values.len();
+            }
+        });
+        assert!(logits.unwrap().iter().all(|logit| logit.is_finite()));
+        assert_eq!(products, slots * variant.options().ffn, "{variant:?}");
+        assert!(matches!(
+            graph.layer(0),
+            Err(ImportError::NotQuantisable(_))
+        ));
+    }
+}
+
+#[test]
+fn unsupported_settings_are_refused_with_their_cause() {
+    use Variant::{Gemma3, Granite, GraniteMoe, Mixtral, Olmoe, Qwen3Moe, SmolLm3};
+    for (variant, field, value, phrase) in [
+        (GraniteMoe, "num_local_experts", json!(4), "4 experts"),
+        (Mixtral, "num_local_experts", json!(8), "routes to 5"),
+        (Olmoe, "num_experts", json!(1u64 << 40), "2 to 256"),
+        (Olmoe, "num_experts", json!(1), "2 to 256"),
+        (Olmoe, "num_local_experts", json!(6), "the same number"),
+        (Olmoe, "num_experts_per_tok", json!(6), "per token"),
+        (Olmoe, "num_experts_per_tok", json!(0), "positive"),
+        (Olmoe, "clip_qkv", json!(8.0), "clip_qkv"),
+        (Qwen3Moe, "mlp_only_layers", json!([0]), "every layer"),
+        (Qwen3Moe, "decoder_sparse_step", json!(2), "every layer"),
+        (Qwen3Moe, "n_shared_experts", json!(1), "shared experts"),
+        (Granite, "mlp_bias", json!(true), "mlp_bias"),
+        (Granite, "logits_scaling", json!(1e-99), "logits_scaling"),
+        (Gemma3, "sliding_window", json!(null), "sliding_window"),
+        (Gemma3, "rope_parameters", json!({}), "no rope_scaling"),
+        (SmolLm3, "no_rope_layers", json!([1]), "each layer"),
+    ] {
+        let folder = write_model(variant);
+        edit_json(folder.path(), "config.json", |config| config[field] = value);
+        assert_refused(folder.path(), phrase);
+    }
+}
+
+#[test]
+fn unsupported_families_are_refused_from_their_config_alone() {
+    let folder = tempfile::tempdir().unwrap();
+    for (config, phrase) in [
+        (
+            json!({ "model_type": "gemma3", "vision_config": {} }),
+            "vision model",
+        ),
+        (
+            json!({ "model_type": "vit", "patch_size": 16 }),
+            "vision model",
+        ),
+        (
+            json!({ "model_type": "llama4", "vision_config": {} }),
+            "chunked attention",
+        ),
+        (json!({ "model_type": "gpt_oss" }), "attention sinks"),
+        (json!({ "model_type": "qwen2_moe" }), "shared experts"),
+        (
+            json!({ "model_type": "olmoe", "num_experts_per_tok": 17 }),
+            "at most 16",
+        ),
+    ] {
+        std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+        assert_refused(folder.path(), phrase);
+    }
+}
+
+#[test]
+fn missing_and_surplus_experts_are_named() {
+    const LAST: &str = "model.layers.1.mlp.experts.4.up_proj.weight";
+    const SURPLUS: &str = "model.layers.1.mlp.experts.5.up_proj.weight";
+    for (replacements, culprit) in [(vec![], LAST), (vec![LAST, SURPLUS], SURPLUS)] {
+        let folder = write_model(Variant::Olmoe);
+        rewrite_tensors(folder.path(), |name, dtype, shape, bytes| {
+            let names = if name == LAST {
+                replacements.clone()
+            } else {
+                vec![name]
+            };
+            let copy = |name: &str| (name.to_owned(), dtype, shape.clone(), bytes.clone());
+            names.into_iter().map(copy).collect()
+        });
+        assert_refused(folder.path(), culprit);
+    }
+}

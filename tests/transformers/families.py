@@ -1,0 +1,87 @@
+"""Writes the reference data of shard/model/tests/families: tiny random checkpoints, and their logits in transformers.
+
+Run it by hand after adding a case. It needs torch and transformers.
+"""
+
+import json
+import shutil
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+Settings = dict[str, Any]
+
+OUT = Path(__file__).resolve().parents[2] / "shard/model/tests/families"
+IDS = [3, 1, 4, 1, 5, 7, 2, 6, 5, 3, 0, 2]
+SHAPE = {"vocab_size": 8, "hidden_size": 16, "intermediate_size": 6, "num_hidden_layers": 2}
+SHAPE |= {"num_attention_heads": 2, "num_key_value_heads": 1, "max_position_embeddings": 4096}
+NO_TOKENS = dict.fromkeys(["bos_token_id", "eos_token_id", "pad_token_id"])
+MULTIPLIERS = {"embedding_multiplier": 3, "attention_multiplier": 0.2, "residual_multiplier": 0.22, "logits_scaling": 0.6}
+WINDOW = {"use_sliding_window": True, "sliding_window": 4}
+
+
+def yarn(**settings: float) -> Settings:
+    return {"rope_theta": 50.0, "rope_scaling": {"rope_type": "yarn", "factor": 4.0} | settings}
+
+
+YARN = yarn(original_max_position_embeddings=256)
+# For each model type: the checkpoint's settings, then changes that are tried with the same weights.
+FAMILIES: dict[str, list[Settings]] = {
+    "granite": [
+        {},
+        MULTIPLIERS,
+        YARN,
+        yarn(mscale=2.0, mscale_all_dim=0.5),
+        yarn(original_max_position_embeddings=64, beta_fast=8, beta_slow=2, truncate=False, attention_factor=0.9),
+    ],
+    "granitemoe": [{"num_local_experts": 5, "tie_word_embeddings": True} | MULTIPLIERS],
+    "mixtral": [{"num_local_experts": 3}, {"sliding_window": 4, "num_experts_per_tok": 1}],
+    "qwen3_moe": [
+        {"num_experts": 4, "num_experts_per_tok": 3, "moe_intermediate_size": 4, "head_dim": 12},
+        {"norm_topk_prob": True} | WINDOW | YARN,
+    ],
+    "olmoe": [{"num_experts": 4, "num_experts_per_tok": 2, "num_attention_heads": 4, "num_key_value_heads": 2}],
+    "gemma3_text": [
+        {"head_dim": 12, "query_pre_attn_scalar": 9, "sliding_window": 4, "sliding_window_pattern": 2},
+        {"rope_local_base_freq": 30.0, "rope_scaling": {"rope_type": "linear", "factor": 8.0}},
+        {"attn_logit_softcapping": 1.0, "final_logit_softcapping": 2.0} | YARN,
+    ],
+    "smollm3": [{"no_rope_layer_interval": 2}, {"no_rope_layers": [0, 1]} | WINDOW | YARN],
+}
+
+
+def write_checkpoint(settings: Settings, folder: Path) -> None:
+    torch.manual_seed(0)
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**settings))
+    for weight in model.parameters():
+        weight += 0.3 * torch.randn_like(weight)
+    model.bfloat16().save_pretrained(folder)
+
+
+def run(settings: Settings, folder: Path) -> Settings:
+    """Returns the last token's logits, with the settings both as they are published and as transformers saves them."""
+    (folder / "config.json").write_text(json.dumps(settings))
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, attn_implementation="eager")
+    logits = model(torch.tensor([IDS]), use_cache=False).logits[0, -1].tolist()
+    saved = json.loads(model.config.to_json_string())
+    return {"configs": [settings, saved], "ids": IDS, "logits": [round(logit, 6) for logit in logits]}
+
+
+@torch.no_grad()
+def main() -> None:
+    cases: list[Settings] = []
+    for model_type, (own, *changes) in FAMILIES.items():
+        settings = {"model_type": model_type} | SHAPE | NO_TOKENS | own
+        with TemporaryDirectory() as name:
+            folder = Path(name)
+            write_checkpoint(settings, folder)
+            shutil.copyfile(folder / "model.safetensors", OUT / f"{model_type}.safetensors")
+            cases.extend(run(settings | change, folder) for change in [{}, *changes])
+    (OUT / "cases.jsonl").write_text("".join(json.dumps(case) + "\n" for case in cases))
+
+
+if __name__ == "__main__":
+    main()
