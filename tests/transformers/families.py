@@ -16,7 +16,7 @@ Settings = dict[str, Any]
 
 OUT = Path(__file__).resolve().parents[2] / "shard/model/tests/families"
 IDS = [3, 1, 4, 1, 5, 7, 2, 6, 5, 3, 0, 2]
-SHAPE = {"vocab_size": 8, "hidden_size": 16, "intermediate_size": 6, "num_hidden_layers": 2}
+SHAPE = {"vocab_size": 8, "hidden_size": 16, "intermediate_size": 12, "num_hidden_layers": 2}
 SHAPE |= {"num_attention_heads": 2, "num_key_value_heads": 1, "max_position_embeddings": 4096}
 NO_TOKENS = dict.fromkeys(["bos_token_id", "eos_token_id", "pad_token_id"])
 MULTIPLIERS = {"embedding_multiplier": 3, "attention_multiplier": 0.2, "residual_multiplier": 0.22, "logits_scaling": 0.6}

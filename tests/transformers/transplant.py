@@ -1,8 +1,10 @@
-"""Moves SmolLM2's trained weights into the layout of Qwen3, Gemma 2 or Gemma 3, to test quantisation on them.
+"""Moves SmolLM2's trained weights into the layout of Qwen3 or Gemma 2, to test quantisation on them.
 
 The gains of the added norms are fitted in one pass over the calibration text, so that each norm changes its input as
-little as it can. The first token keeps an activation of at least 20,000 in the residual stream. Run it by hand; it needs
-torch and transformers.
+little as it can. Gemma's branches are scaled down until the epsilon of their norms matters, which keeps the model
+usable. The first token has an activation of at least 20,000 in the residual stream.
+
+Run it by hand. It needs torch and transformers.
 """
 
 import argparse
@@ -20,6 +22,9 @@ MASSIVE = 20_000
 # Numbers of stream channels that carry a massive activation, and of inner channels that produce it.
 MASSIVE_OUTPUTS = 16
 MASSIVE_INPUTS = 8
+# Mean square of a branch's largest token, as a multiple of its norm's epsilon. SmolLM2 relies on the sizes of its
+# branches, and a larger value erases more of them.
+BRANCH_POWER = 4
 # silu(x) is close to GELU_SCALE * gelu(x / GELU_SCALE).
 GELU_SCALE = 1.702
 SHARED_SETTINGS = (
@@ -55,56 +60,52 @@ def gemma_weights(source: Any) -> dict[str, Tensor]:
 
 def convert(source: Any, layout: str) -> Any:
     settings = {name: getattr(source.config, name) for name in SHARED_SETTINGS}
-    if layout != "qwen3":
+    if layout == "gemma2":
         settings["query_pre_attn_scalar"] = source.config.head_dim
-    if layout == "gemma3_text":
-        # The two kinds of layer get different frequencies, both close to the trained ones.
-        rope = source.config.rope_parameters
-        slower = rope | {"rope_theta": 1.1 * rope["rope_theta"]}
-        settings["rope_parameters"] = {"sliding_attention": rope, "full_attention": slower}
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(layout, **settings), attn_implementation="eager")
     model.load_state_dict(source.state_dict() if layout == "qwen3" else gemma_weights(source), strict=False)
     return model.eval()
 
 
-def normalise(x: Tensor) -> Tensor:
-    return x * x.square().mean(-1, keepdim=True).rsqrt()
+def normalise(x: Tensor, eps: float) -> Tensor:
+    return x * (x.square().mean(-1, keepdim=True) + eps).rsqrt()
 
 
-def best_gain(x: Tensor, target: Tensor) -> Tensor:
-    """Returns the gain per channel with which the norm of `x` is closest to `target`, by least squares."""
-    normed = normalise(x).flatten(0, -2)
-    return (normed * target.flatten(0, -2)).sum(0) / normed.square().sum(0)
+def best_gain(normed: Tensor, target: Tensor) -> Tensor:
+    """Returns the gain per channel that brings `normed` closest to `target`, by least squares."""
+    return (normed * target).flatten(0, -2).sum(0) / normed.square().flatten(0, -2).sum(0)
 
 
-def fit_head_norm(offset: float, norm: Any, inputs: tuple[Tensor]) -> None:
-    norm.weight.copy_(best_gain(inputs[0], inputs[0]) - offset)
+def fit_head_norm(norm: Any, inputs: tuple[Tensor]) -> None:
+    norm.weight.copy_(best_gain(normalise(inputs[0], 0), inputs[0]))
 
 
 def fit_post_norm(norm: Any, projection: Any, inputs: tuple[Tensor]) -> None:
     """Fits the norm after `projection` to all tokens but the first, and lets the first token's outliers through."""
-    first, rest = inputs[0][:, 0], inputs[0][:, 1:]
     weight = projection.weight
-    target = rest @ weight.T
-    sizes = (first @ weight.T).abs().mean(0)
-    if sizes.max() > MASSIVE / 2:
-        # A norm bounds its outputs, so a massive channel needs small weights and a large gain, as in trained Gemmas.
-        outputs = sizes.topk(MASSIVE_OUTPUTS).indices
-        producers = first.abs().mean(0).topk(MASSIVE_INPUTS).indices
-        rows = weight[outputs] * (3 * target.std() / sizes[outputs, None])
+    target = inputs[0] @ weight.T
+    sizes, outputs = target[:, 0].abs().mean(0).topk(MASSIVE_OUTPUTS)
+    producers = inputs[0][:, 0].abs().mean(0).topk(MASSIVE_INPUTS).indices
+    if sizes[0] > MASSIVE / 4:
+        # A norm bounds its outputs, so a massive channel needs small weights and a large gain.
+        boost = 2 * MASSIVE / sizes[0]
+        rows = weight[outputs] * (3 * target[:, 1:].std() / (boost * sizes[:, None]))
+        rows[:, producers] *= boost
         weight[:, producers] = 0
         weight[outputs] = rows
-    norm.weight.copy_(best_gain(rest @ weight.T, target) - 1)
+    branch = inputs[0] @ weight.T
+    scale = (BRANCH_POWER * norm.eps / branch.square().mean(-1).max()).sqrt()
+    weight *= scale
+    norm.weight.copy_(best_gain(normalise(scale * branch[:, 1:], norm.eps), target[:, 1:]) - 1)
 
 
 def fit(model: Any, layout: str, ids: Tensor) -> None:
     hooks = []
     for layer in model.model.layers:
         attention = layer.self_attn
-        if layout != "gemma2":
-            hook = partial(fit_head_norm, float(layout != "qwen3"))
-            hooks += [norm.register_forward_pre_hook(hook) for norm in (attention.q_norm, attention.k_norm)]
-        if layout != "qwen3":
+        if layout == "qwen3":
+            hooks += [norm.register_forward_pre_hook(fit_head_norm) for norm in (attention.q_norm, attention.k_norm)]
+        else:
             for projection, norm in (
                 (attention.o_proj, layer.post_attention_layernorm),
                 (layer.mlp.down_proj, layer.post_feedforward_layernorm),
@@ -128,7 +129,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkpoint", type=Path, help="SmolLM2-135M's folder")
     parser.add_argument("out", type=Path, help="receives a folder smollm2-as-LAYOUT for each layout")
-    parser.add_argument("layouts", nargs="+", choices=["qwen3", "gemma2", "gemma3_text"])
+    parser.add_argument("layouts", nargs="+", choices=["qwen3", "gemma2"])
     args = parser.parse_args()
 
     source = AutoModelForCausalLM.from_pretrained(args.checkpoint, dtype=torch.float32)
@@ -138,7 +139,8 @@ def main() -> None:
     for layout in args.layouts:
         model = convert(source, layout)
         fit(model, layout, calibration)
-        report(layout, model, held_out)
+        if report(layout, model, held_out) < MASSIVE:
+            raise SystemExit("the massive activation was lost")
         folder = args.out / f"smollm2-as-{layout}"
         model.save_pretrained(folder)
         for name in ("tokenizer.json", "tokenizer_config.json", "generation_config.json"):

@@ -110,7 +110,8 @@ fn read_architecture(
     }
     Architecture::from_name(&name).ok_or_else(|| {
         metadata.error(format!(
-            "has the architecture {}, which cannot be read from GGUF; supported: {}",
+            "has the architecture {}, which cannot be read from GGUF; supported: {}; for other \
+             families, use the original checkpoint in safetensors",
             quote(&name),
             Architecture::ALL.map(Architecture::name).join(", ")
         ))
