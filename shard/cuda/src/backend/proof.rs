@@ -24,6 +24,7 @@ use obelysk_shard::kernels::proof::{
     Combination, EqVector, Evals, FoldedWeights, MatrixLocation, ProofKernels, ResidentWeights,
     Sum, join_all_digits,
 };
+use std::borrow::Cow;
 
 impl<D: Device> CudaBackend<D> {
     /// Halves vectors on this GPU or on its group.
@@ -61,6 +62,12 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
                 .unwrap_or(data),
             len: values.len(),
         }
+    }
+
+    fn read_column<'a>(&self, column: &'a Column<D>, len: usize) -> Cow<'a, [M31]> {
+        let mut values = column.to_host();
+        values.truncate(len);
+        Cow::Owned(values)
     }
 
     // A group proves sparse products as dense ones, which it shards.

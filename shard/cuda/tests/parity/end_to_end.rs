@@ -232,6 +232,24 @@ fn format_3_layers_run_on_the_device_and_match_the_cpu() {
     );
 }
 
+/// Only the CPU computes the witness of such a layer, which must not count as the device's fault.
+#[test]
+fn proof_of_a_layer_with_features_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let config = Int16Toy {
+        layers: 1,
+        ..Int16Toy::default()
+    };
+    let job = Job::decoder(toy::int16_with_features(
+        &config,
+        &[toy::all_features(&config)],
+    ));
+    let backend = CudaBackend::new(host.with_thread_order(3));
+    job.assert_matches_cpu(&backend, Mode::Aggregated);
+    let launched = backend.device().launched();
+    assert!(launched.contains("claim_vectors") && !launched.contains("block_softmax"));
+}
+
 /// Asserts that a proof with hidden weights equals the CPU's, including its random masking symbols.
 fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security: SecurityParams) {
     let mut model = toy::int16(&Int16Toy {

@@ -34,8 +34,8 @@ pub(super) enum Overflow {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "layer {layer} of {model:?} exceeded its calibrated range: {}. Proofs remain valid, but the \
-     output may differ from the float model's. Register the model again with calibration text that \
-     resembles this input",
+     output may differ from the float model's. Register the model again with a calibration.txt \
+     that resembles this input",
     match overflow {
         Overflow::Stream => "the residual stream wrapped around",
         Overflow::Branch => "a branch's output wrapped around",
