@@ -73,8 +73,8 @@ pub(crate) fn join_digits(matrix: &Matrix, radix: i32) -> impl Iterator<Item = i
             .map_or(0, |(&low, &high)| i32::from(low) + 256 * i32::from(high))
     };
     let value = move |i: usize| {
-        // Value `i` is in row `i % outputs`. Its two digits are adjacent, low first, and each run of
-        // `outputs` values takes the next two inputs.
+        // Value `i` is in row `i % outputs`. Its two digits are adjacent, low first, and each run
+        // of `outputs` values takes the next two inputs.
         let index = i % matrix.outputs * matrix.inputs + 2 * (i / matrix.outputs);
         digit(index).wrapping_add(radix.wrapping_mul(digit(index + 1)))
     };

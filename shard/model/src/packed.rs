@@ -315,8 +315,8 @@ impl PackedMatrix {
             .collect()
     }
 
-    /// Computes `out[n][t] = sum_k w[n][first + k] x[k][t]`, and reads only the groups of inputs that
-    /// this needs.
+    /// Computes `out[n][t] = sum_k w[n][first + k] x[k][t]`, and reads only the groups of inputs
+    /// that this needs.
     pub(crate) fn multiply_inputs(&self, first: usize, x: &[i16], column_count: usize) -> Vec<i32> {
         let inputs = first / GROUP * GROUP..stride(first + x.len() / column_count);
         let mut columns = vec![0i16; column_count * inputs.len()];

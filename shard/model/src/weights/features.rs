@@ -41,8 +41,8 @@ impl<'a, M> LayerMatrices<'a, M> {
     }
 }
 
-/// Stacks experts of `inputs` inputs along the input axis, with zero padding between them. `weights`
-/// is indexed by `[expert][output][input]`.
+/// Stacks experts of `inputs` inputs along the input axis, with zero padding between them.
+/// `weights` is indexed by `[expert][output][input]`.
 pub(crate) fn stacked_matrix(name: &str, inputs: usize, outputs: usize, weights: &[i16]) -> Matrix {
     let stride = Experts::stride(inputs);
     let stacked_inputs = weights.len() / (inputs * outputs) * stride;

@@ -92,7 +92,8 @@ fn check_zeros(at: &str, channel: usize, first: usize, weights: &[i16]) -> Check
     }
 }
 
-/// Returns the `inputs` weights of every expert for one output, and checks the padding between them.
+/// Returns the `inputs` weights of every expert for one output, and checks the padding between
+/// them.
 fn unpadded_row(
     at: &str,
     matrix: &Matrix,
@@ -128,8 +129,9 @@ fn check_stacked_reader(at: &str, matrix: &Matrix, width: usize) -> Result<Vec<i
 /// Like [`limb_sum_bounds`], for the sum over a token's experts. `row` and `reach` hold all experts
 /// without padding, `reach` is for an expert of weight 1, and products drop `shift` bits.
 ///
-/// Low limbs are arbitrary, so the worst experts add up. High limbs are proportional to the experts'
-/// weights, whose sum is at most 1, so only the worst expert counts, and the roundings of each slot.
+/// Low limbs are arbitrary, so the worst experts add up. High limbs are proportional to the
+/// experts' weights, whose sum is at most 1, so only the worst expert counts, and the roundings of
+/// each slot.
 pub(crate) fn routed_limb_sum_bounds(
     experts: Experts,
     shift: u8,

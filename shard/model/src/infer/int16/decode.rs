@@ -397,8 +397,9 @@ impl<'a> ForwardPass<'a> {
         multiply_all([o], &inputs)
     }
 
-    /// Rounds the accumulators of the queries (`kind` 0), keys (1) or values (2), and returns them row
-    /// by row, grouped by head. Queries and keys are normalised and rotated if the layer says so.
+    /// Rounds the accumulators of the queries (`kind` 0), keys (1) or values (2), and returns them
+    /// row by row, grouped by head. Queries and keys are normalised and rotated if the layer says
+    /// so.
     fn gather_heads(&self, layer: &Layer<'_>, kind: usize, acc: &[i32], bias: &[i32]) -> Vec<i16> {
         let order = &self.channel_orders[kind];
         let token_count = self.tokens.len();
@@ -505,8 +506,8 @@ impl<'a> ForwardPass<'a> {
         out
     }
 
-    /// Runs a dense feed-forward block on the normalised stream `u`, and returns the accumulators of
-    /// its down projection.
+    /// Runs a dense feed-forward block on the normalised stream `u`, and returns the accumulators
+    /// of its down projection.
     fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Vec<i32> {
         let spec = layer.spec;
         let token_count = self.tokens.len();

@@ -248,8 +248,8 @@ fn run_expert<M: StackedMatrix>(
     }
 }
 
-/// Multiplies an activation by the weighted up projection, whose fractional bits meet a coarser copy
-/// of the activation.
+/// Multiplies an activation by the weighted up projection, whose fractional bits meet a coarser
+/// copy of the activation.
 #[inline(always)]
 const fn weighted_product(activation: i32, weighted: i32) -> i32 {
     let whole = weighted >> WEIGHTED_FRACTION_LOG;

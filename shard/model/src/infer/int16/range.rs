@@ -131,8 +131,8 @@ mod tests {
     use crate::toy::{self, Int16Toy};
     use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer, LayerFeatures};
 
-    /// Changes layer 1 of a toy, and asserts that a forward pass and generation each give exactly the
-    /// expected warning.
+    /// Changes layer 1 of a toy, and asserts that a forward pass and generation each give exactly
+    /// the expected warning.
     fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected: Option<&str>) {
         for generates in [false, true] {
             let toy = Int16Toy::default();

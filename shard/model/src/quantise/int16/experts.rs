@@ -113,8 +113,8 @@ impl LayerContext<'_> {
         }))
     }
 
-    /// Builds a projection of `outputs` outputs from `parts`, whose rows are those of one expert after
-    /// another. A dense block has one part, which is returned as it is.
+    /// Builds a projection of `outputs` outputs from `parts`, whose rows are those of one expert
+    /// after another. A dense block has one part, which is returned as it is.
     pub fn stack_experts(&self, mut parts: Vec<Matrix>, outputs: usize) -> Matrix {
         if self.config.experts().is_none() {
             return parts.swap_remove(0);

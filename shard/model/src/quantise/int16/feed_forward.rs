@@ -291,7 +291,8 @@ impl LayerContext<'_> {
         }
     }
 
-    /// Returns an expert's down projection, given the bounds on its inputs. A dense block is expert 0.
+    /// Returns an expert's down projection, given the bounds on its inputs. A dense block is expert
+    /// 0.
     fn down_branch(&self, expert: usize, bounds: &[f64]) -> Branch<'_> {
         let float_layer = self.float_layer;
         let size = self.config.width * self.config.ffn;

@@ -280,8 +280,8 @@ impl Branch<'_> {
 }
 
 impl BranchStats {
-    /// Combines the statistics of experts, of which a token uses `active`. The experts' weights sum to
-    /// at most 1, so the worst expert bounds an output, but low limbs and roundings add up.
+    /// Combines the statistics of experts, of which a token uses `active`. The experts' weights sum
+    /// to at most 1, so the worst expert bounds an output, but low limbs and roundings add up.
     pub fn of_mixture(experts: &[Self], active: usize) -> Self {
         let row = |n: usize| {
             let worst = |count: usize, statistic: fn(&RowStats) -> f64| {
