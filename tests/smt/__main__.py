@@ -1,6 +1,7 @@
 """Proves with z3 that every gadget of the exported circuits has at most one witness: python3 tests/smt CIRCUITS.jsonl.
 
-Exits with 1 if a gadget has two witnesses, the solver gives no answer, a column belongs to no gadget, or the control passes.
+Exits with 1 if a gadget has two witnesses or exceeds its bound, the solver gives no answer, a column belongs to no gadget, or the
+control passes.
 """
 
 import argparse
@@ -15,7 +16,7 @@ from pathlib import Path
 import circuits
 import gadgets
 import z3
-from circuits import Circuit, Equation
+from circuits import Circuit, Equation, Interval
 from gadgets import Gadget
 from query import Query, UnsupportedError, Witness
 
@@ -34,6 +35,11 @@ class Instance:
 
     def add_witness(self, query: Query) -> Witness:
         return Witness(query, self.circuit, self.cells, self.equations)
+
+    def with_input_constraints(self) -> "Instance":
+        inputs = set[int]().union(*(equation.variables for equation in self.equations)) - set(self.cells)
+        constraints = [e for e in self.circuit.equations if e.table is None and e.variables <= inputs]
+        return Instance(self.circuit, self.cells, self.equations + constraints)
 
     def __str__(self) -> str:
         first = self.circuit.variables[self.cells[0]]
@@ -101,6 +107,8 @@ class Checker:
             self.failures.append(f"{gadget.name}: {'two witnesses' if answer == 'sat' else 'no answer'} for {instance}")
 
     def check_instance(self, gadget: Gadget, instance: Instance, outputs: list[int]) -> None:
+        if gadget.constrained_inputs:
+            instance = instance.with_input_constraints()
         query = Query(gadget.bounded_inputs)
         first = instance.add_witness(query)
         # Contradictory equations would have no second witness either.
@@ -108,6 +116,16 @@ class Checker:
             self.failures.append(f"{gadget.name}: no witness at all was found for {instance}")
         query.require(instance.add_witness(query).differs_from(first, outputs))
         self.expect_unsatisfiable(query, gadget, instance)
+        if gadget.bound is not None:
+            self.prove_bound(gadget, instance, outputs, gadget.bound)
+
+    def prove_bound(self, gadget: Gadget, instance: Instance, outputs: list[int], bound: Interval) -> None:
+        query = Query(gadget.bounded_inputs)
+        query.require(instance.add_witness(query).leaves(bound, outputs))
+        if self.solve(query) == "unsat":
+            instance.circuit.intervals.update(dict.fromkeys(outputs, bound))
+        else:
+            self.failures.append(f"{gadget.name}: the bound {bound} was not proved for {instance}")
 
     def check_circuit(self, circuit: Circuit) -> None:
         fixed = set(circuit.inputs)
@@ -119,6 +137,8 @@ class Checker:
             scratch = matching(circuit, gadget.scratch)
             padded = matching(circuit, gadget.padded)
             own = columns | scratch
+            if not own:
+                continue
             cells = {
                 v for v, cell in enumerate(circuit.variables) if cell.column in own and (v in read or cell.column not in padded)
             }

@@ -21,6 +21,10 @@ class Gadget:
     padded: str = ""
     # Whether the argument needs the bounds of the gadget's inputs. Otherwise an input may be any residue mod p.
     bounded_inputs: bool = False
+    # Whether it also needs the constraints among those inputs, such as that one of several bits is set.
+    constrained_inputs: bool = False
+    # A bound on the columns that no lookup states. The solver proves it before later gadgets may use it.
+    bound: Interval | None = None
 
 
 # The only fact that is assumed instead of exported. A mix is sum_j p_j v_j, where the attention weights p_j are not negative
@@ -53,6 +57,33 @@ def residual_stream(name: str) -> Gadget:
     return Gadget("residual stream", rf"{name}\.\d+\.\d+\.(x0|x1|x2|wrap|top)")
 
 
+def branch(name: str) -> list[Gadget]:
+    """A branch's addition to the stream, after its post-norm if it has one."""
+    return [residual_stream(f"{name}_branch"), *norm(f"{name}_post_norm"), residual_stream(name)]
+
+
+QK_NORM = [
+    Gadget("QK norm: bytes", r"[qk]\.\d+\.(low|high)"),
+    *norm(r"[qk]_norm\.\d+"),
+    Gadget("QK norm: product with the gain", r"[qk]\.\d+\.scaled"),
+]
+
+ROUTER = [
+    Gadget("router: logits", r"router\.\d+\.logit\.[01]"),
+    # Keys have 29 bits, but the ranking needs only this looser bound.
+    Gadget("router: keys", r"router\.\d+\.key", bounded_inputs=True, bound=(-(2**29), 2**29)),
+    Gadget("router: ranking", r"router\.\d+\.(selected\d+|unused|key\d+|gap\d*)", bounded_inputs=True),
+    Gadget("router: softmax", r"router\.\d+\.(lambda\.[01]|index|beyond|p|before|mass\.(below|above))"),
+    Gadget("router: slot weights", r"router\.\d+\.weight\d+", bounded_inputs=True, constrained_inputs=True, bound=(0, 2**15)),
+]
+
+EXPERTS = [
+    Gadget("experts: projection", r"slot\d+\.(gate|up)\.\d+\.y"),
+    Gadget("experts: activation", r"slot\d+\.inner\.\d+\.(g|coarse)"),
+    Gadget("experts: weighting", r"slot\d+\.inner\.\d+\.(whole|fraction)", bounded_inputs=True),
+    Gadget("experts: gated product", r"slot\d+\.inner\.\d+\.[01]", bounded_inputs=True),
+]
+
 EMBEDDING = [
     Gadget("hidden token", r"token\.\d+\.(id|hot\.\d+)"),
     Gadget("embedding", r"x\.\d+\.[012]"),
@@ -60,8 +91,12 @@ EMBEDDING = [
 ]
 
 LAYER = [
+    Gadget("stream shift", r"shifted\.\d+\.[01]"),
+    Gadget("gains", r"(q|k|o|down)\.gain\.\d+\.[01]"),
     Gadget("projection", r"[qkv]\.\d+\.y"),
+    *QK_NORM,
     Gadget("rotation", r"[qk]\.turn\.\d+"),
+    Gadget("soft cap", r"score\.\d+\.\d+\.\d+\.cap\.(point|value|slope|offset)"),
     Gadget(
         "attention weights",
         r"lambda\.\d+\.[01]|score\.\d+\.\d+\.\d+\.(index|beyond|p|before)|mass\.\d+\.(below|above)",
@@ -69,12 +104,14 @@ LAYER = [
         padded=r"score\.\d+\.\d+\.\d+\.(index|beyond)",
     ),
     Gadget("mix", r"mix\.\d+\.[01]", bounded_inputs=True),
-    residual_stream("attn"),
+    *branch("attn"),
     *norm("ffn_norm"),
     Gadget("projection", r"(gate|up)\.\d+\.y"),
     Gadget("activation", r"inner\.\d+\.g"),
     Gadget("activation or gated product", r"inner\.\d+\.[01]", bounded_inputs=True),
-    residual_stream("ffn"),
+    *ROUTER,
+    *EXPERTS,
+    *branch("ffn"),
     *norm("next_norm"),
 ]
 

@@ -210,6 +210,11 @@ class Witness:
     def differs_from(self, other: "Witness", cells: list[int]) -> str:
         return any_of([f"(not {is_multiple(total([self.cells[c], other.cells[c].times(-1)]))})" for c in cells])
 
+    def leaves(self, interval: Interval, cells: list[int]) -> str:
+        """That one of the cells has no representative in the interval. Must not be negated."""
+        outside = self.query.integer((interval[1] + 1, interval[0] + P - 1))
+        return any_of([is_multiple(total([self.cells[c], outside.times(-1)])) for c in cells])
+
     def vanishes(self, polynomial: Polynomial) -> str:
         if any(len(key) > 1 for key in polynomial):
             for factor in next(iter(polynomial)):

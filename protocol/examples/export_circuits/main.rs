@@ -3,6 +3,7 @@
 //!
 //! Each line is a lookup table or a circuit. Circuits refer to tables by their order in the output.
 
+mod features;
 mod models;
 mod tables;
 mod unroll;
@@ -19,7 +20,7 @@ fn main() -> Result<()> {
     let mut out = BufWriter::new(std::io::stdout().lock());
     let mut printed_table_ids = BTreeMap::new();
     for kind in [CircuitVariant::OneWitness, CircuitVariant::Control] {
-        models::for_each_case(kind, &mut |case| {
+        let mut export = |case: Case| {
             let mut table_ids = Vec::new();
             for table in &case.circuit.tables {
                 let table = tables::TableContents::from_table(table)?;
@@ -34,7 +35,11 @@ fn main() -> Result<()> {
                 r#"{{"circuit":{}}}"#,
                 circuit_json(kind, &case, &table_ids)?
             )?)
-        })?;
+        };
+        models::for_each_case(kind, &mut export)?;
+        if kind == CircuitVariant::OneWitness {
+            features::for_each_case(&mut export)?;
+        }
     }
     Ok(out.flush()?)
 }

@@ -21,7 +21,7 @@ pub enum CircuitVariant {
 }
 
 /// Builds a circuit under test. No other function selects the circuit variant.
-fn build_circuit(
+pub fn build_circuit(
     variant: CircuitVariant,
     model: &Int16Model,
     input: &PublicInput,
@@ -36,6 +36,14 @@ fn build_circuit(
     circuit::build(&descriptor, &circuit::exp_tables(), input, segment)
 }
 
+/// Builds the circuit of a model's only layer.
+pub fn build_layer(
+    variant: CircuitVariant,
+    model: &Int16Model,
+) -> std::result::Result<Circuit, BuildError> {
+    build_circuit(variant, model, &two_token_input([0, 1, 2], None), LAYER)
+}
+
 /// One circuit to export.
 pub struct Case {
     /// Describes the model. Heads of the same model differ only in `stated_token`.
@@ -47,35 +55,46 @@ pub struct Case {
 
 /// Segment indices of a model with one layer.
 const EMBEDDING: usize = 0;
-const LAYER: usize = 1;
+pub const LAYER: usize = 1;
 const HEAD: usize = 2;
 /// The vocabulary size. The three tokens fill two blocks of two logits, and the fourth logit is
 /// padding.
 const VOCABULARY: u32 = 3;
 /// The admitted parameter ranges; [`check_ranges`] compares them with the verifier's.
-const STREAM_BITS: RangeInclusive<u8> = 24..=28;
+pub const STREAM_BITS: RangeInclusive<u8> = 24..=28;
 const LIMB_BITS: RangeInclusive<u8> = 5..=12;
 const PRODUCT_SHIFTS: RangeInclusive<u8> = 1..=14;
-const SCORE_SHIFTS: RangeInclusive<u8> = 1..=12;
+pub const SCORE_SHIFTS: RangeInclusive<u8> = 1..=12;
 const ATTENTION_LIMB_BITS: u8 = 8;
 const MAX_ACTIVATION: i32 = (1 << 20) - 1;
 
 /// The parameters that change a layer's equations.
 #[derive(Clone, Copy, Debug)]
-struct Shifts {
+pub struct Shifts {
     /// Bit width of the residual stream.
-    stream_bits: u8,
+    pub stream_bits: u8,
     /// Bits dropped from a projection's sum before it is added to the residual stream.
-    stream_shift: u8,
+    pub stream_shift: u8,
     /// Bits in the low limb of the input of the feed-forward network's down projection.
-    limb_bits: u8,
+    pub limb_bits: u8,
     /// Bits in the low limb of the input of the attention's output projection.
     attention_limb_bits: u8,
     /// Bits dropped from an attention score before the exponential.
-    score_shift: u8,
+    pub score_shift: u8,
     /// Bits dropped from the product of the gate's activation and the second projection. `None`
     /// gives a model like GPT-2: no gate and no rotation, but biases and learned positions.
-    product_shift: Option<u8>,
+    pub product_shift: Option<u8>,
+}
+
+impl Shifts {
+    /// Returns these shifts with the stream that admits every limb.
+    pub const fn with_largest_stream(self) -> Self {
+        Self {
+            stream_bits: *STREAM_BITS.end(),
+            stream_shift: 0,
+            ..self
+        }
+    }
 }
 
 /// Baseline parameters of a GPT-2-like layer.
@@ -88,13 +107,13 @@ const UNGATED: Shifts = Shifts {
     product_shift: None,
 };
 /// Baseline parameters of a layer with a gated feed-forward network and rotary positions.
-const GATED: Shifts = Shifts {
+pub const GATED: Shifts = Shifts {
     product_shift: Some(6),
     ..UNGATED
 };
 
 /// Returns a one-layer decoder whose activation table is clamped to `max_activation`.
-fn tiny_model(shifts: Shifts, max_activation: i32) -> Int16Model {
+pub fn tiny_model(shifts: Shifts, max_activation: i32) -> Int16Model {
     let is_ungated = shifts.product_shift.is_none();
     let bias = |channels: u32| {
         if is_ungated {
@@ -185,25 +204,19 @@ pub fn for_each_case(
         CircuitVariant::OneWitness => all_shifts(),
         CircuitVariant::Control => vec![UNGATED, GATED],
     };
+    let mut limit = 1;
     for mut shifts in layer_shifts {
         // The builder refuses the smallest limbs with the smallest streams. Their other shifts are
         // exported with the largest stream.
-        if let Err(BuildError::Wraps { .. }) = build_circuit(
-            variant,
-            &tiny_model(shifts, 1),
-            &two_token_input([0, 1, 2], None),
-            LAYER,
-        ) {
-            shifts = Shifts {
-                stream_bits: *STREAM_BITS.end(),
-                stream_shift: 0,
-                ..shifts
-            };
+        if let Err(BuildError::Wraps { .. }) = build_layer(variant, &tiny_model(shifts, 1)) {
+            shifts = shifts.with_largest_stream();
         }
         add(
             format!("{shifts:?}"),
             None,
-            layer_with_largest_activation(variant, shifts)?,
+            layer_with_largest_activation(&mut limit, &|limit| {
+                build_layer(variant, &tiny_model(shifts, limit))
+            })?,
         )?;
     }
     if variant == CircuitVariant::OneWitness {
@@ -300,7 +313,7 @@ fn listed_input(anchor: u32, sampling: Option<Sampling>) -> PublicInput {
 
 /// Returns every combination of stream bits, stream shift and limb bits. They also cover every pair
 /// of limb bits and product shift, and every score shift.
-fn all_shifts() -> Vec<Shifts> {
+pub fn all_shifts() -> Vec<Shifts> {
     let streams =
         STREAM_BITS.flat_map(|bits| (0..=STREAM_BITS.end() - bits).map(move |shift| (bits, shift)));
     let product_shifts = PRODUCT_SHIFTS.map(Some).chain([None]);
@@ -357,15 +370,10 @@ fn check_ranges(variant: CircuitVariant) -> Result<()> {
         product_shift: Some(shift),
         ..UNGATED
     }));
-    match out_of_range_shifts.into_iter().find(|&shifts| {
-        build_circuit(
-            variant,
-            &tiny_model(shifts, 1),
-            &two_token_input([0, 1, 2], None),
-            LAYER,
-        )
-        .is_ok()
-    }) {
+    match out_of_range_shifts
+        .into_iter()
+        .find(|&shifts| build_layer(variant, &tiny_model(shifts, 1)).is_ok())
+    {
         Some(shifts) => Err(format!(
             "the verifier admits {shifts:?}, which is not exported: widen the ranges"
         )
@@ -375,16 +383,14 @@ fn check_ranges(variant: CircuitVariant) -> Result<()> {
 }
 
 /// The gated product has a unique witness only because the builder limits the activation, so the
-/// layer is exported at that limit.
-fn layer_with_largest_activation(variant: CircuitVariant, shifts: Shifts) -> Result<Circuit> {
-    let layer = |max_activation| {
-        build_circuit(
-            variant,
-            &tiny_model(shifts, max_activation),
-            &two_token_input([0, 1, 2], None),
-            LAYER,
-        )
-    };
+/// layer is exported at that limit. `limit` holds the previous layer's, which is usually the same.
+pub fn layer_with_largest_activation(
+    limit: &mut i32,
+    layer: &dyn Fn(i32) -> std::result::Result<Circuit, BuildError>,
+) -> Result<Circuit> {
+    if let (Ok(circuit), Err(_)) = (layer(*limit), layer(*limit + 1)) {
+        return Ok(circuit);
+    }
     let mut admitted = 1;
     let mut refused = MAX_ACTIVATION + 1;
     while refused - admitted > 1 {
@@ -395,6 +401,7 @@ fn layer_with_largest_activation(variant: CircuitVariant, shifts: Shifts) -> Res
             refused = middle;
         }
     }
+    *limit = admitted;
     Ok(layer(admitted)?)
 }
 

@@ -1,0 +1,150 @@
+//! Chooses the layers with features (`docs/layer-features.md`) to export for the SMT check.
+
+use crate::Result;
+use crate::models::{
+    Case, CircuitVariant, GATED, LAYER, SCORE_SHIFTS, STREAM_BITS, Shifts, all_shifts,
+    build_circuit, build_layer, layer_with_largest_activation, tiny_model,
+};
+use obelysk_protocol::circuit::descriptor::{
+    Experts, Int16Model, LayerFeatures, PostNorm, QkNorm, SoftCap,
+};
+use obelysk_protocol::circuit::{BuildError, Circuit, PublicInput, Sequence};
+
+/// The verifier rejects features in any other variant.
+const VARIANT: CircuitVariant = CircuitVariant::OneWitness;
+const EPS: u64 = 1 << 20;
+/// With larger limbs, post-norms would only repeat the queries of plain layers.
+const MAX_POST_NORM_LIMB_BITS: u8 = 6;
+
+/// Builds every layer with features, and passes each to `export`.
+pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
+    check_ranges()?;
+    let mut add = |model: String, circuit: Circuit| {
+        export(Case {
+            model,
+            stated_token: None,
+            circuit,
+        })
+    };
+    // One token halves the checker's work. The later models have two.
+    let input = PublicInput {
+        ids: vec![0, 1],
+        sequences: vec![Sequence::greedy(1, 1)],
+        output: Vec::new(),
+    };
+    let build = |model: Int16Model| build_circuit(VARIANT, &model, &input, LAYER);
+    let mut limit = 1;
+    let dropped_bits = (1..=LayerFeatures::MAX_STREAM_SHIFT).cycle();
+    for (index, (mut shifts, dropped)) in all_shifts().into_iter().zip(dropped_bits).enumerate() {
+        // The score shifts repeat, so each meets both kinds of softmax.
+        let renormalise = (index / SCORE_SHIFTS.len()).is_multiple_of(2);
+        let model = |shifts: Shifts, max_activation| {
+            with_features(tiny_model(shifts, max_activation), |features| {
+                features.stream_shift = dropped;
+                features.post_norms = (shifts.limb_bits <= MAX_POST_NORM_LIMB_BITS)
+                    .then_some([PostNorm::new(EPS, shifts.stream_shift); 2]);
+                features.experts = shifts
+                    .product_shift
+                    .map(|_| Experts::new(2, 1, renormalise, shifts.score_shift));
+            })
+        };
+        // A post-norm's zero stream admits some limbs that a plain layer refuses, but not all.
+        if let Err(BuildError::Wraps { .. }) = build(model(shifts, 1)) {
+            shifts = shifts.with_largest_stream();
+        }
+        add(
+            format!("{shifts:?}, {:?}", model(shifts, 1).layers[0].features()),
+            layer_with_largest_activation(&mut limit, &|limit| build(model(shifts, limit)))?,
+        )?;
+    }
+    for model in attention_models().into_iter().chain(router_models()) {
+        add(
+            format!("{} heads, {:?}", model.heads, model.layers[0].features()),
+            build_layer(VARIANT, &model)?,
+        )?;
+    }
+    Ok(())
+}
+
+fn with_features(mut model: Int16Model, edit: impl FnOnce(&mut LayerFeatures)) -> Int16Model {
+    let mut features = LayerFeatures::default();
+    edit(&mut features);
+    model.layers[0].set_features(&features);
+    model
+}
+
+/// Returns models with both kinds of QK norm, and one with a soft cap and its own frequencies.
+fn attention_models() -> Vec<Int16Model> {
+    let qk_norm = |per_head, heads, kv_heads, head_dim: u32| {
+        let model = Int16Model {
+            heads,
+            kv_heads,
+            head_dim,
+            frequencies: vec![1 << 58; head_dim as usize / 2],
+            ..tiny_model(GATED, 1)
+        };
+        with_features(model, |features| {
+            features.qk_norm = Some(QkNorm::new(per_head, [EPS; 2]));
+        })
+    };
+    let capped = with_features(tiny_model(GATED, 1), |features| {
+        features.frequencies = Some(vec![0, 1 << 60]);
+        features.score_cap = Some(SoftCap::new(SoftCap::MAX_CAP, u64::MAX << 53));
+    });
+    vec![
+        qk_norm(true, 4, 2, 4),
+        qk_norm(false, 4, 2, 4),
+        // The ranges of the sums of squares grow with the number of channels.
+        qk_norm(false, 4, 1, 1 << 12),
+        capped,
+    ]
+}
+
+/// Returns models with several slots. Four experts of two tokens fill the exported rows.
+fn router_models() -> Vec<Int16Model> {
+    let mixture = |model, count, active, renormalise| {
+        with_features(model, |features| {
+            features.experts = Some(Experts::new(count, active, renormalise, GATED.score_shift));
+        })
+    };
+    // The router of two experts repeats its outputs to fill this tile.
+    let wide_tile = Int16Model {
+        width: 4,
+        ffn: 4,
+        head_dim: 8,
+        frequencies: vec![1 << 58; 4],
+        tile_n_log: 2,
+        ..tiny_model(GATED, 1)
+    };
+    vec![
+        // Three experts are padded to four.
+        mixture(tiny_model(GATED, 1), 3, 2, true),
+        mixture(tiny_model(GATED, 1), 3, 2, false),
+        mixture(tiny_model(GATED, 1), 4, 3, true),
+        mixture(wide_tile, 2, 2, true),
+    ]
+}
+
+/// Fails if the verifier admits a shift just outside the exported ranges.
+fn check_ranges() -> Result<()> {
+    let edits: [fn(&mut LayerFeatures); 4] = [
+        |features| features.stream_shift = LayerFeatures::MAX_STREAM_SHIFT + 1,
+        |features| features.experts = Some(Experts::new(2, 1, true, SCORE_SHIFTS.start() - 1)),
+        |features| features.experts = Some(Experts::new(2, 1, true, SCORE_SHIFTS.end() + 1)),
+        |features| {
+            let shift = STREAM_BITS.end() - GATED.stream_bits + 1;
+            features.post_norms = Some([PostNorm::new(EPS, shift); 2]);
+        },
+    ];
+    for edit in edits {
+        let model = with_features(tiny_model(GATED, 1), edit);
+        if build_layer(VARIANT, &model).is_ok() {
+            let features = model.layers[0].features();
+            return Err(format!(
+                "the verifier admits {features:?}, which is not exported: widen the ranges"
+            )
+            .into());
+        }
+    }
+    Ok(())
+}
