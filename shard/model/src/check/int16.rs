@@ -5,6 +5,7 @@
 //! that row's output. Passed through the activation, these bounds limit each input of the down
 //! projection. The largest singular values of a head's query and key matrices bound its scores.
 
+pub(crate) mod blocks;
 mod experts;
 pub(crate) mod gains;
 
@@ -226,6 +227,7 @@ fn check_layer(
         &layer.o,
         hidden_biases.hidden_or(Bias::O, &layer.o.bias),
         &vec![1 << 15; matrices[int16_slot::O].inputs],
+        None,
     )?;
     for (norm, kind) in features.post_norms.iter().flatten().zip(POST) {
         checked_gains(descriptor, at, layer_matrices, kind, norm.eps)?;
@@ -249,14 +251,26 @@ fn check_layer(
     } else {
         Vec::new()
     };
-    check_residual_projection(
-        descriptor,
-        &format!("{at} down"),
-        layer_matrices.down(),
-        &layer.down,
-        hidden_biases.hidden_or(Bias::Down, &layer.down.bias),
-        &down_input_bounds(layer, &gate, &up),
-    )
+    let check_down = |block_reach: Option<&[f64]>| {
+        check_residual_projection(
+            descriptor,
+            &format!("{at} down"),
+            layer_matrices.down(),
+            &layer.down,
+            hidden_biases.hidden_or(Bias::Down, &layer.down.bias),
+            &down_input_bounds(layer, &gate, &up),
+            block_reach,
+        )
+    };
+    match check_down(None) {
+        // The tighter bound takes longer, so it is computed only when it is needed.
+        Err(_) if layer.gated.is_some() => {
+            let lengths = blocks::block_lengths(&matrices[int16_slot::UP]);
+            let reach = down_input_bounds(layer, &gate, &lengths);
+            check_down(Some(&reach.iter().map(|&r| r as f64).collect::<Vec<_>>()))
+        }
+        result => result,
+    }
 }
 
 /// Checks that the accumulators of a reader (a matrix whose input is a norm's output) are at most
@@ -399,7 +413,8 @@ pub(crate) fn down_input_bounds(layer: &Int16Layer, gate: &[i64], up: &[i64]) ->
 
 /// Checks both accumulators of a projection into the residual stream, whose inputs have magnitudes
 /// up to `reach`. Each input is split into a low limb of `projection.low` bits and a high limb,
-/// with one accumulator for each.
+/// with one accumulator for each. `block_reach` gives a second bound on the high one:
+/// see [`blocks`].
 fn check_residual_projection(
     descriptor: &Int16Model,
     at: &str,
@@ -407,10 +422,15 @@ fn check_residual_projection(
     projection: &ResidualProjection,
     bias: &[i32],
     reach: &[i64],
+    block_reach: Option<&[f64]>,
 ) -> CheckResult {
     let check = |channel: usize| {
         let bias = bias.get(channel).copied().unwrap_or(0);
-        let bounds = limb_sum_bounds(&int16_row(matrix, channel), projection.low, reach);
+        let row = int16_row(matrix, channel);
+        let mut bounds = limb_sum_bounds(&row, projection.low, reach);
+        if let Some(reach) = block_reach {
+            bounds[1] = bounds[1].min(blocks::high_sum_bound(&row, projection.low, reach));
+        }
         check_limb_sums(descriptor, at, channel, projection, bias, bounds)
     };
     (0..matrix.outputs).into_par_iter().try_for_each(check)

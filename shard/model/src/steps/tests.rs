@@ -231,7 +231,7 @@ fn the_rotated_basis_keeps_the_function_and_is_reproducible() {
         assert_eq!(plan.segment_bytes(1), 2 * low_bytes.len() as u64);
         blake3::hash(&low_bytes).to_hex()
     });
-    assert_eq!(&digests[0][..16], "DIGEST");
+    assert_eq!(&digests[0][..16], "62bd384bc2f8a376");
 }
 
 /// Records must be deterministic, because nodes compare them and a registration resumes from them.

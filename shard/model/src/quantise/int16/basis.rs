@@ -22,6 +22,15 @@ pub(crate) struct FloatModel<'a> {
 }
 
 impl FloatModel<'_> {
+    /// Returns whether the down projection is scaled to the check's tighter bound, by blocks of
+    /// channels. Models that earlier releases can register keep the looser one, and their ids.
+    pub(super) fn bounds_by_block(&self) -> bool {
+        let config = &self.graph.config;
+        config.gated
+            && config.experts().is_none()
+            && (self.rotation.is_some() || super::first_feature(config).is_some())
+    }
+
     /// Reads a layer. In the rotated basis, its inner channels are also balanced.
     pub(super) fn layer(&self, index: usize) -> Result<DecoderLayer, ImportError> {
         let config = &self.graph.config;

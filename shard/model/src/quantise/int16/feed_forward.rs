@@ -16,6 +16,7 @@ use super::normed_projection::{NormedProjection, centre};
 use super::stream::{
     Branch, BranchParams, BranchStats, InputBounds, InputEncoding, StreamFormat, StreamFormatSet,
 };
+use crate::check::int16::blocks::block_lengths;
 use crate::import::HiddenAct;
 use crate::tables::{gelu, gelu_tanh, silu};
 use crate::weights::Matrix;
@@ -145,10 +146,13 @@ impl LayerContext<'_> {
             (m, up_scale)
         });
         let bounds = up.as_ref().map(|(m, up_scale)| {
-            (
-                output_bounds(m, &[], *up_scale),
-                f64::from(HALF_TABLE) / up_scale,
-            )
+            let bounds = if self.bounds_by_block {
+                let lengths = block_lengths(&m.round("up", *up_scale, m.outputs()));
+                lengths.into_iter().map(|length| length as f64).collect()
+            } else {
+                output_bounds(m, &[], *up_scale)
+            };
+            (bounds, f64::from(HALF_TABLE) / up_scale)
         });
         let build = |clamp: f64| {
             self.build_candidate(
@@ -315,7 +319,11 @@ impl LayerContext<'_> {
             name: "down",
             matrix,
             bias,
-            input_bounds: InputBounds::PerInput(bounds.to_vec()),
+            input_bounds: if self.bounds_by_block {
+                InputBounds::PerBlock(bounds.to_vec())
+            } else {
+                InputBounds::PerInput(bounds.to_vec())
+            },
             feedback: self
                 .down_feedback
                 .get(expert)

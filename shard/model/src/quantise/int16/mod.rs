@@ -263,6 +263,7 @@ pub(crate) fn quantise_layer(
         float_layer: &float_layer,
         max_activation: calibration.max_activation,
         branch_outputs: &branch_outputs,
+        bounds_by_block: float.bounds_by_block(),
         o_feedback: &o_feedback,
         down_feedback: &down_feedback,
     }
@@ -302,6 +303,8 @@ struct LayerContext<'a> {
     float_layer: &'a DecoderLayer,
     /// Largest activation observed in calibration.
     max_activation: f64,
+    /// See [`FloatModel::bounds_by_block`].
+    bounds_by_block: bool,
     /// The outputs of `o` and `down` in calibration, if norms follow them.
     branch_outputs: &'a [BranchOutput; 2],
     /// Error feedback for the two projections into the residual stream, `o` and `down`.

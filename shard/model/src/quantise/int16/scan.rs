@@ -139,6 +139,7 @@ pub(crate) fn scan_layer(
         float_layer: &float_layer,
         max_activation: scan.max_activation,
         branch_outputs: &branch_outputs,
+        bounds_by_block: float.bounds_by_block(),
         o_feedback: &no_feedback,
         down_feedback: &[],
     };

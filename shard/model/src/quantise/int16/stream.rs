@@ -9,6 +9,7 @@
 
 use super::block_feedback::BlockFeedback;
 use super::folded::{FoldedMatrix, round_biases};
+use crate::check::int16::blocks::product_bound;
 use crate::weights::{MAX_INT16_WEIGHT, Matrix};
 use obelysk_protocol::circuit::descriptor::ResidualProjection;
 use obelysk_protocol::circuit::int16::{StreamBits, high_top, low_top};
@@ -97,6 +98,8 @@ pub(super) enum InputBounds {
     FullRange,
     /// A real-valued bound for each input.
     PerInput(Vec<f64>),
+    /// The real-valued reach of each input, as [`product_bound`] takes it.
+    PerBlock(Vec<f64>),
 }
 
 /// A projection into the residual stream (`o` or `down`), before rounding.
@@ -200,16 +203,16 @@ impl Branch<'_> {
     /// Rounds the weights with error feedback. No row may exceed the bounds that rounding to
     /// nearest guarantees, because [`BranchStats::passes_check`] assumes them.
     pub fn round(&self, params: &BranchParams) -> Matrix {
-        let rows = self.stats().rows;
+        let stats = self.stats();
         let rounding_slack = self.matrix.inputs() as f64 / 2.0;
         let bounds = match &self.input_bounds {
             InputBounds::FullRange => vec![FULL_RANGE; self.matrix.inputs()],
-            InputBounds::PerInput(bounds) => bounds.clone(),
+            InputBounds::PerInput(bounds) | InputBounds::PerBlock(bounds) => bounds.clone(),
         };
-        let total_bound: f64 = bounds.iter().sum();
+        let total_bound = self.total_bound(&bounds);
         self.matrix
             .round_with_feedback(self.name, params.scale, self.feedback, |n, weights| {
-                let row = &rows[n];
+                let row = &stats.rows[n];
                 let scale = params.scale;
                 // Sum the positive and the negative rounded weights separately, and bound the row's
                 // output. Each result may exceed its scaled float value by half a unit per weight.
@@ -218,6 +221,9 @@ impl Branch<'_> {
                 for (&w, bounds) in weights.iter().zip(&bounds) {
                     sums[usize::from(w < 0)] += f64::from(w).abs();
                     output_bound += f64::from(w).abs() * bounds;
+                }
+                if let InputBounds::PerBlock(reach) = &self.input_bounds {
+                    output_bound = product_bound(weights, reach);
                 }
                 let float_bound = if let InputBounds::FullRange = self.input_bounds {
                     row.l1_norm * FULL_RANGE
@@ -230,10 +236,18 @@ impl Branch<'_> {
             })
     }
 
+    /// Bounds the output of a row whose weights are all 1.
+    fn total_bound(&self, bounds: &[f64]) -> f64 {
+        match self.input_bounds {
+            InputBounds::PerBlock(_) => product_bound(&vec![1.0; bounds.len()], bounds),
+            _ => bounds.iter().sum(),
+        }
+    }
+
     pub fn stats(&self) -> BranchStats {
         let bounds = match &self.input_bounds {
             InputBounds::FullRange => &[][..],
-            InputBounds::PerInput(bounds) => bounds,
+            InputBounds::PerInput(bounds) | InputBounds::PerBlock(bounds) => bounds,
         };
         let sums = self.matrix.map_rows(|row| {
             let mut positive_sum = 0f64;
@@ -253,6 +267,9 @@ impl Branch<'_> {
                 out.max_weight = out.max_weight.max(w.abs());
                 out.squared_norm += w * w;
             }
+            if let InputBounds::PerBlock(reach) = &self.input_bounds {
+                out.output_bound = product_bound(row, reach);
+            }
             RowStats {
                 max_one_sided_sum: positive_sum.max(negative_sum),
                 l1_norm: positive_sum + negative_sum,
@@ -269,7 +286,7 @@ impl Branch<'_> {
         BranchStats {
             rows,
             mean_squared_norm,
-            total_input_bound: bounds.iter().sum(),
+            total_input_bound: self.total_bound(bounds),
             is_full_range: matches!(self.input_bounds, InputBounds::FullRange),
             inputs: self.matrix.inputs(),
             limb_slack: LIMB_SLACK,
