@@ -13,8 +13,12 @@ use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::local::prove_with_mode;
+use obelysk_shard::registration::register;
+use std::fs;
 
 fn with_all_features(toy: &Int16Toy) -> IntegerModel {
     int16_with_features(toy, &[all_features(toy), LayerFeatures::default()])
@@ -86,4 +90,38 @@ fn hidden_weights_gains_and_biases_verify() {
     let registered = Registered::read(&registrar.registered.write()).unwrap();
     let verified = verify_reduced::<Blake2s>(&registered, &proved.unwrap().0.write()).unwrap();
     assert_eq!(verified.ids, input.ids);
+}
+
+/// Tests run in their package's folder.
+const GOLDEN: &str = "../tests/golden";
+
+#[test]
+fn golden_proof_with_all_features_verifies() {
+    let read = |name: &str| fs::read(format!("{GOLDEN}/features-1/proofs/{name}")).unwrap();
+    let registered = Registered::read(&read("registered.obr")).unwrap();
+    assert!(registered.write() == read("registered.obr"));
+    let features = registered.descriptor.int16().unwrap().layers[0].features();
+    assert_eq!(features.experts, Some(Experts::new(3, 2, true, 11)));
+    verify_reduced::<Blake2s>(&registered, &read("features-2.obk")).unwrap();
+}
+
+#[test]
+#[ignore = "writes golden files"]
+fn write_golden_proof_with_all_features() {
+    let backend = Simd::default();
+    let model = at_half_rate(with_all_features(&toys()[0]), 15);
+    let input = input(&model, SEQUENCE_LENGTHS[1], 1);
+    let dir = tempfile::tempdir().unwrap();
+    let security = SecurityParams::standard(1).joint();
+    let registered =
+        register::<Blake2s, _>(&backend, &model, security, [7; 32], dir.path(), &|_| ()).unwrap();
+    fs::create_dir_all(format!("{GOLDEN}/new")).unwrap();
+    fs::write(format!("{GOLDEN}/new/registered.obr"), registered.write()).unwrap();
+    let loaded = LoadedModel::<Blake2s, _>::new(registered, model, dir.path().to_path_buf());
+    let proved = prove_with_mode(&backend, &loaded, &input, Mode::Aggregated, &|_, _, _| ());
+    fs::write(
+        format!("{GOLDEN}/new/features-2.obk"),
+        proved.unwrap().0.write(),
+    )
+    .unwrap();
 }
