@@ -441,6 +441,9 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         let row = |entry: &soundness::Entry| json!({ "segment": entry.segment, "challenge": entry.challenge, "bits": entry.bits, "grinding": entry.grinding });
         budget.iter().map(row).collect()
     };
+    let experts = descriptor
+        .int16()
+        .and_then(|model| model.layers.first()?.features().experts);
     out.json(&json!({
         "model_id": hex(&model.id), "name": name, "folder": model.path, "manifest": hex(&registered.manifest),
         "vocab": descriptor.vocab(), "positions": descriptor.positions(), "width": descriptor.width(), "heads": descriptor.heads(), "head_dim": descriptor.head_dim(),
@@ -450,6 +453,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
         "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": joint_bits, "joint_security": table(&joint_budget), "fidelity": fidelity,
         "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees,
+        "experts": experts.map(|experts| json!({ "count": experts.count, "active": experts.active })),
     }));
     out.heading(&format!("{name} ({})", model.path.display()));
     out.field("model id", hex(&model.id));
@@ -477,6 +481,12 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
             descriptor.layer_count()
         ),
     );
+    if let Some(experts) = experts {
+        out.field(
+            "experts",
+            format_args!("{} of {} for each token", experts.active, experts.count),
+        );
+    }
     out.field(
         "input",
         format_args!(
