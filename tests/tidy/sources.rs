@@ -47,7 +47,7 @@ fn production_files(folders: &[&str]) -> Vec<String> {
     folders
         .iter()
         .flat_map(|folder| files(folder, ".rs"))
-        .filter(|file| !file.ends_with("/tests.rs"))
+        .filter(|file| !file.ends_with("/tests.rs") && !file.contains("/tests/"))
         .collect()
 }
 
