@@ -5,7 +5,7 @@
 //! after the 65,536 entries of its activation table. Earlier releases reject a longer table, so no
 //! valid layer changes its meaning. No other file depends on where the words are.
 
-use super::{Bias, Int16Layer, Int16Model};
+use super::{Bias, Int16Layer, Int16Model, Slice};
 use crate::circuit::encode::ACTIVATION_ROWS;
 use crate::circuit::segment::MatrixShape;
 
@@ -25,6 +25,16 @@ pub struct LayerFeatures {
     pub post_norms: Option<[PostNorm; 2]>,
     /// Routed experts in place of the dense feed-forward block.
     pub experts: Option<Experts>,
+    /// The part of a transformer layer that this layer is limited to.
+    pub slice: Option<Slice>,
+    /// For each query head in proof order, a logit with 10 fractional bits that takes part in its
+    /// softmax but has no value. Empty without such attention sinks.
+    pub sinks: Vec<i32>,
+    /// Biases added to the value accumulators, in proof order, or empty. Without sinks, attention
+    /// weights sum to one, and these biases can be folded into the output projection's.
+    pub v_bias: Vec<i32>,
+    /// A bias on the router's accumulator for each expert, or empty.
+    pub router_bias: Vec<i32>,
 }
 
 /// RMSNorms of the queries and keys. Their gains are weights.
@@ -117,6 +127,13 @@ pub struct Experts {
     pub renormalise: bool,
     /// The router's accumulators have `16 + logit_shift` fractional bits.
     pub logit_shift: u8,
+    /// Whether the weight is the sigmoid of the logit, and scales the expert's input instead of its
+    /// output. Requires one slot, `renormalise`, and neither biases nor a clamp.
+    pub scales_input: bool,
+    /// Whether the gate and up projections have biases, which are weights.
+    pub has_biases: bool,
+    /// The smallest and largest value to which the up projection is clamped.
+    pub up_clamp: Option<[i16; 2]>,
 }
 
 impl Experts {
@@ -137,6 +154,9 @@ impl Experts {
             active,
             renormalise,
             logit_shift,
+            scales_input: false,
+            has_biases: false,
+            up_clamp: None,
         }
     }
 
@@ -168,17 +188,29 @@ pub enum FeatureMatrix {
     DownGain,
     /// The router of a mixture of experts.
     Router,
+    /// The experts' gate biases, in the unit of the projection's output. Input e is expert e.
+    GateBias,
+    /// The experts' up biases, likewise.
+    UpBias,
 }
 
 impl FeatureMatrix {
     /// Returns the matrix's name within its segment.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        ["q.gain", "k.gain", "o.gain", "down.gain", "router"][self as usize]
+        [
+            "q.gain",
+            "k.gain",
+            "o.gain",
+            "down.gain",
+            "router",
+            "gate.offset",
+            "up.offset",
+        ][self as usize]
     }
 
-    /// Returns the projection whose outputs these gains apply to, or `None` for the router. The
-    /// gains are laid out like that projection's hidden biases.
+    /// Returns the projection whose outputs these gains apply to, or `None` for other matrices.
+    /// The gains are laid out like that projection's hidden biases.
     #[must_use]
     pub const fn projection(self) -> Option<Bias> {
         match self {
@@ -186,7 +218,7 @@ impl FeatureMatrix {
             Self::KGain => Some(Bias::K),
             Self::OGain => Some(Bias::O),
             Self::DownGain => Some(Bias::Down),
-            Self::Router => None,
+            Self::Router | Self::GateBias | Self::UpBias => None,
         }
     }
 }
@@ -242,13 +274,22 @@ impl Int16Model {
     #[must_use]
     pub fn feature_matrices(&self, layer: &Int16Layer) -> Vec<(FeatureMatrix, MatrixShape)> {
         let features = layer.features();
-        let router_outputs = features.experts.map_or(0, |experts| {
-            experts.padded_count().max(1 << self.tile_n_log.min(31))
-        });
+        let expert_side = |tile_log: u8| {
+            (features.experts).map_or(0, |experts| {
+                experts.padded_count().max(1 << tile_log.min(31))
+            })
+        };
+        let has_biases = features.experts.is_some_and(|experts| experts.has_biases);
         let with_shape = |matrix: FeatureMatrix| {
             let (inputs, outputs) = match matrix.projection() {
                 Some(projection) => self.bias_sides(projection),
-                None => (self.width as usize, router_outputs),
+                None if matrix == FeatureMatrix::Router => {
+                    (self.width as usize, expert_side(self.tile_n_log))
+                }
+                None => (
+                    expert_side(self.tile_k_log),
+                    self.inner_width(layer) as usize,
+                ),
             };
             (matrix, MatrixShape { inputs, outputs })
         };
@@ -258,6 +299,8 @@ impl Int16Model {
             (FeatureMatrix::OGain, features.post_norms.is_some()),
             (FeatureMatrix::DownGain, features.post_norms.is_some()),
             (FeatureMatrix::Router, features.experts.is_some()),
+            (FeatureMatrix::GateBias, has_biases),
+            (FeatureMatrix::UpBias, has_biases),
         ]
         .into_iter()
         .filter(|&(_, is_present)| is_present)
@@ -276,6 +319,7 @@ impl Int16Model {
             }),
             outputs: outputs as usize,
         };
-        [shape(self.width, self.ffn), shape(self.ffn, self.width)]
+        let inner = self.inner_width(layer);
+        [shape(self.width, inner), shape(inner, self.width)]
     }
 }

@@ -13,6 +13,7 @@ mod features;
 mod heads;
 mod int16;
 mod sections;
+mod slice;
 
 pub use bias::{BIAS_RADIX, Bias};
 pub use decoder::{
@@ -24,6 +25,7 @@ pub use features::{Experts, FeatureMatrix, LayerFeatures, PostNorm, QkNorm, Soft
 pub use heads::HeadOrder;
 pub use int16::{Int16Head, Int16Layer, Int16Model, ResidualProjection};
 pub use sections::{SectionError, Sections};
+pub use slice::Slice;
 
 #[doc(hidden)]
 pub use crate::compat::circuit_descriptor::*;

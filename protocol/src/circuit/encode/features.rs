@@ -1,7 +1,7 @@
 //! Encodes a layer's features as 32-bit words: for each feature, in ascending order of tags, its
 //! tag and then its fields. A 64-bit field takes two words, the low one first.
 
-use crate::circuit::descriptor::{Experts, LayerFeatures, PostNorm, QkNorm, SoftCap};
+use crate::circuit::descriptor::{Experts, LayerFeatures, PostNorm, QkNorm, Slice, SoftCap};
 
 const STREAM_SHIFT_TAG: u32 = 1;
 const FREQUENCIES_TAG: u32 = 2;
@@ -9,9 +9,17 @@ const QK_NORM_TAG: u32 = 3;
 const SCORE_CAP_TAG: u32 = 4;
 const POST_NORMS_TAG: u32 = 5;
 const EXPERTS_TAG: u32 = 6;
+const SCALES_INPUT_TAG: u32 = 7;
+const EXPERT_BIASES_TAG: u32 = 8;
+const UP_CLAMP_TAG: u32 = 9;
+const ATTENTION_SLICE_TAG: u32 = 10;
+const FEED_FORWARD_SLICE_TAG: u32 = 11;
+const SINKS_TAG: u32 = 12;
+const V_BIAS_TAG: u32 = 13;
+const ROUTER_BIAS_TAG: u32 = 14;
 
-/// Maximum number of words of one layer: the frequencies of the widest head, and room for the rest.
-pub(super) const MAX_WORDS: usize = 4096 + 64;
+/// Maximum number of words of one layer, most of which are frequencies and biases.
+pub(super) const MAX_WORDS: usize = 1 << 15;
 
 const fn halves(value: u64) -> [u32; 2] {
     [value as u32, (value >> 32) as u32]
@@ -36,6 +44,10 @@ impl Words<'_> {
 
     fn flag(&mut self) -> Option<bool> {
         Some(self.word()? != 0)
+    }
+
+    fn list(&mut self) -> Option<Vec<i32>> {
+        (0..self.word()?).map(|_| self.0.next().copied()).collect()
     }
 
     fn post_norm(&mut self) -> Option<PostNorm> {
@@ -77,6 +89,29 @@ impl LayerFeatures {
                 experts.renormalise.into(),
                 experts.logit_shift.into(),
             ]);
+            words.extend(experts.scales_input.then_some(SCALES_INPUT_TAG));
+            words.extend(experts.has_biases.then_some(EXPERT_BIASES_TAG));
+            if let Some(limits) = experts.up_clamp {
+                words.push(UP_CLAMP_TAG);
+                words.extend(limits.map(|limit| i32::from(limit).cast_unsigned()));
+            }
+        }
+        match self.slice {
+            Some(Slice::Attention) => words.push(ATTENTION_SLICE_TAG),
+            Some(Slice::FeedForward { inner, shares_norm }) => {
+                words.extend([FEED_FORWARD_SLICE_TAG, inner, shares_norm.into()]);
+            }
+            None => {}
+        }
+        for (tag, list) in [
+            (SINKS_TAG, &self.sinks),
+            (V_BIAS_TAG, &self.v_bias),
+            (ROUTER_BIAS_TAG, &self.router_bias),
+        ] {
+            if !list.is_empty() {
+                words.extend([tag, list.len() as u32]);
+                words.extend(list.iter().map(|value| value.cast_unsigned()));
+            }
         }
         words.into_iter().map(u32::cast_signed).collect()
     }
@@ -110,6 +145,22 @@ impl LayerFeatures {
                         words.byte()?,
                     ));
                 }
+                SCALES_INPUT_TAG => features.experts.as_mut()?.scales_input = true,
+                EXPERT_BIASES_TAG => features.experts.as_mut()?.has_biases = true,
+                UP_CLAMP_TAG => {
+                    let limits = [words.word()?, words.word()?].map(|limit| limit as i16);
+                    features.experts.as_mut()?.up_clamp = Some(limits);
+                }
+                ATTENTION_SLICE_TAG => features.slice = Some(Slice::Attention),
+                FEED_FORWARD_SLICE_TAG => {
+                    features.slice = Some(Slice::FeedForward {
+                        inner: words.word()?,
+                        shares_norm: words.flag()?,
+                    });
+                }
+                SINKS_TAG => features.sinks = words.list()?,
+                V_BIAS_TAG => features.v_bias = words.list()?,
+                ROUTER_BIAS_TAG => features.router_bias = words.list()?,
                 _ => return None,
             }
         }

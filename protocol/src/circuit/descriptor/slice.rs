@@ -1,0 +1,61 @@
+//! Describes *slices*: entries of [`Int16Model::layers`] that hold only a part of a transformer
+//! layer, so that no node needs all its weights (`docs/layer-features.md`, "Slices").
+
+use super::{Int16Layer, Int16Model};
+
+/// The part of a transformer layer that an [`Int16Layer`] holds. In every slice,
+/// [`Int16Layer::attn_norm`] is the norm that it reads, and the fields of the absent block are
+/// ignored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Slice {
+    /// Attention alone.
+    Attention,
+    /// Some inner channels of a feed-forward block, or of each of its experts.
+    FeedForward {
+        /// Number of inner channels, in place of [`Int16Model::ffn`].
+        inner: u32,
+        /// Whether the slice reads the same normalised stream as the feed-forward slice before it,
+        /// rather than the norm of the stream that it adds to.
+        shares_norm: bool,
+    },
+}
+
+impl Int16Layer {
+    /// Returns whether the layer has the matrices q, k, v and o.
+    #[must_use]
+    pub fn has_attention(&self) -> bool {
+        !matches!(self.features().slice, Some(Slice::FeedForward { .. }))
+    }
+
+    /// Returns whether the layer has a feed-forward block, or a slice of one.
+    #[must_use]
+    pub fn has_feed_forward(&self) -> bool {
+        self.features().slice != Some(Slice::Attention)
+    }
+}
+
+impl Int16Model {
+    /// Returns the number of inner channels of a layer's feed-forward block, or of each expert.
+    #[must_use]
+    pub fn inner_width(&self, layer: &Int16Layer) -> u32 {
+        match layer.features().slice {
+            Some(Slice::FeedForward { inner, .. }) => inner,
+            Some(Slice::Attention) | None => self.ffn,
+        }
+    }
+
+    /// Returns whether layer `index` reads the same normalised stream as the layer before it.
+    #[must_use]
+    pub fn shares_norm(&self, index: usize) -> bool {
+        let slice = self.layers.get(index).and_then(|l| l.features().slice);
+        matches!(slice, Some(Slice::FeedForward { shares_norm, .. }) if shares_norm)
+    }
+
+    /// Returns the number of values per token in the hidden state that enters layer `index`, or the
+    /// head. A shared norm follows the residual stream, because it cannot be computed from it.
+    #[must_use]
+    pub fn state_width(&self, index: usize) -> usize {
+        (self.width as usize) << usize::from(self.shares_norm(index))
+    }
+}
