@@ -292,7 +292,7 @@ impl SegmentTrace {
             Self::TokenEmbed(trace) => return Some(trace.x.clone()),
             Self::DecoderLayer(trace) => return Some(trace.ffn.x.clone()),
             Self::LanguageEmbed(trace) => return Some(trace.x.clone()),
-            Self::LanguageLayer(trace) => return Some(trace.ffn.x.clone()),
+            Self::LanguageLayer(trace) => return Some(trace.output_state()),
             Self::Pool | Self::Head(..) | Self::LanguageHead(_) => return None,
         };
         Some(normalised.iter().map(|&v| i32::from(v)).collect())

@@ -1,7 +1,7 @@
 //! Defines the public input of a proof: the token ids, their division into sequences, and the
 //! claimed output.
 
-use super::descriptor::Descriptor;
+use super::descriptor::{Descriptor, MAX_TOKENS};
 use super::sampling::{NoiseSource, Sampling};
 
 #[doc(hidden)]
@@ -132,9 +132,22 @@ impl TokenBlocks {
     /// quadratically.
     const MAX_LOG: usize = 3;
 
-    /// Returns the blocks for `rows` rows.
+    /// Returns the blocks for `rows` rows. Beyond [`MAX_TOKENS`] they grow in number, not in size.
     #[must_use]
     pub const fn blocks(rows: usize) -> Self {
+        if rows <= MAX_TOKENS {
+            return Self::of_head(rows);
+        }
+        let log = Self::of_head(MAX_TOKENS).log;
+        Self {
+            log,
+            count: rows.div_ceil(1 << log),
+        }
+    }
+
+    /// Returns the blocks for the head's `rows` checked rows, of which there are at most eight.
+    #[must_use]
+    pub const fn of_head(rows: usize) -> Self {
         let rows = if rows == 0 { 1 } else { rows };
         let padded_log = rows.next_power_of_two().trailing_zeros() as usize;
         let needed_log = padded_log.saturating_sub(Self::MAX_LOG);

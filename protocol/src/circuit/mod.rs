@@ -1,7 +1,8 @@
 //! Compiles a model's descriptor into one circuit per segment. An interval check rejects any
 //! circuit whose integer equations could wrap mod p.
 //!
-//! The model fixes the segments: `embed`, one per layer, and `head`.
+//! The model fixes the segments: `embed`, one per layer, and `head`. In a long text, each layer
+//! takes several [`passes`].
 
 pub mod attention;
 pub mod builder;
@@ -18,6 +19,7 @@ pub mod int16;
 pub mod linear;
 pub mod lists;
 pub mod norm;
+pub mod passes;
 pub mod rotary;
 mod rotation_cache;
 pub mod sampling;
@@ -31,6 +33,7 @@ pub use builder::BuildError;
 pub use encoder::embed_rows;
 pub use exp::exp_tables;
 pub use input::{PublicInput, Sequence, TokenBlocks};
+pub use passes::{Pass, Segments};
 pub use sampling::Sampling;
 pub use segment::Circuit;
 
@@ -40,7 +43,7 @@ use descriptor::Descriptor;
 #[doc(hidden)]
 pub use crate::compat::circuit::*;
 
-/// Returns the number of segments of a model.
+/// Returns the number of segments of a model. A proof of a long text has more: see [`Segments`].
 #[must_use]
 pub fn segment_count(descriptor: &Descriptor) -> usize {
     descriptor.layer_count() + 2

@@ -8,7 +8,7 @@
 
 mod features;
 
-pub(crate) use features::{LayerMatrices, router_matrix, stacked_matrix};
+pub(crate) use features::{LayerMatrices, expert_bias_matrix, router_matrix, stacked_matrix};
 
 use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, Int16Model};
 use std::ops::Range;
@@ -307,7 +307,8 @@ pub fn decoder_segment_shapes(descriptor: &Decoder, index: usize) -> Vec<(String
     }
 }
 
-/// Index of each matrix in the `SegmentWeights::matrices` of an int16 decoder layer.
+/// Index of each matrix in the `SegmentWeights::matrices` of an int16 decoder layer that is not a
+/// slice.
 pub mod int16_slot {
     /// Query, key and value projections.
     pub const QKV: [usize; 3] = [0, 1, 2];
@@ -333,6 +334,7 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
     // `None` is the embedding, `Some(Some(_))` a layer, and `Some(None)` the head.
     let mut out = match index.checked_sub(1).map(|l| descriptor.layers.get(l)) {
         None => vec![("embed", descriptor.embed_inputs(), width)],
+        Some(Some(layer)) if !layer.has_attention() => Vec::new(),
         Some(Some(_)) => {
             vec![
                 ("q", width, query_width),
@@ -348,10 +350,12 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
             out.push(("positions", descriptor.position_inputs(), width))
         }
         Some(Some(layer)) => {
-            let [reader, down] = descriptor.feed_forward_sides(layer);
-            out.push(("gate", reader.inputs, reader.outputs));
-            out.extend(layer.gated.map(|_| ("up", reader.inputs, reader.outputs)));
-            out.push(("down", down.inputs, down.outputs));
+            if layer.has_feed_forward() {
+                let [reader, down] = descriptor.feed_forward_sides(layer);
+                out.push(("gate", reader.inputs, reader.outputs));
+                out.extend(layer.gated.map(|_| ("up", reader.inputs, reader.outputs)));
+                out.push(("down", down.inputs, down.outputs));
+            }
             for (kind, shape) in descriptor.feature_matrices(layer) {
                 out.push((kind.name(), shape.inputs, shape.outputs));
             }

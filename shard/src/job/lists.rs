@@ -19,7 +19,7 @@ pub(super) fn check(
     lists::check(model, input).map_err(VerifyError::from)?;
     let rows = lists::head_rows(input).map_err(VerifyError::from)?;
     let table = MassTable::new(model).ok();
-    let padded_rows = TokenBlocks::blocks(rows.len()).rows();
+    let padded_rows = TokenBlocks::of_head(rows.len()).rows();
     let is_false = |(index, row): (usize, &HeadRow)| {
         if row.list.others.is_empty() && row.mass.is_none() {
             return row.list.anchor != trace.tokens[index];

@@ -226,6 +226,8 @@ impl FeatureMatrix {
 impl LayerFeatures {
     /// Largest `stream_shift`.
     pub const MAX_STREAM_SHIFT: u8 = 8;
+    /// Largest magnitude of a sink, which is within the bound on scores for every score shift.
+    pub const MAX_SINK: u32 = 1 << 15;
 }
 
 impl Int16Layer {

@@ -30,8 +30,8 @@ pub use slice::Slice;
 #[doc(hidden)]
 pub use crate::compat::circuit_descriptor::*;
 
-/// Maximum number of tokens in one proof for an int16 decoder. It is a power of two, and the
-/// largest limit of any model kind.
+/// Maximum number of tokens that an int16 decoder proves with one segment per layer, and of
+/// generated tokens in any proof. It is a power of two, and the largest limit of any model kind.
 pub const MAX_TOKENS: usize = 4096;
 /// Maximum number of tokens in one proof for an encoder or an int8 decoder.
 pub const MAX_INT8_TOKENS: usize = 1024;
@@ -109,7 +109,8 @@ impl Descriptor {
         blowup_log: u8
     );
 
-    /// Returns the maximum number of tokens in one proof.
+    /// Returns the maximum number of tokens in a proof with one segment per layer. Batches are cut
+    /// to this size; a single text can reach [`Self::max_long_tokens`].
     #[must_use]
     pub const fn max_tokens(&self) -> usize {
         match self {

@@ -13,6 +13,7 @@ use super::super::attention::ExpTables;
 use super::super::builder::Builder;
 use super::super::descriptor::{Bias, FeatureMatrix, Int16Layer};
 use super::super::expr::{Expr, Source};
+use super::super::passes::{Pass, VisibleKeys};
 use super::super::segment::{Coord, Eval, Factor, PublicColumn, log2_ceil};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::features::DeclaredFeatures;
@@ -101,13 +102,15 @@ struct PairWeights {
     weight: u32,
 }
 
-/// Adds attention over the normalised stream `u`, and returns the output projection's inputs for
-/// each token block.
+/// Adds attention, and returns the output projection's inputs for each token block of the pass. `u`
+/// holds the normalised stream of each block of `keys`.
 pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
     layer: &Int16Layer,
     features: &DeclaredFeatures,
+    pass: &Pass,
+    keys: &VisibleKeys,
     u: &[Factor],
 ) -> Vec<BranchInput> {
     let model = context.model;
@@ -128,15 +131,16 @@ pub(super) fn build(
         log: shape.value_part_log + shape.heads_log,
     };
     let q = Projection::with_registered_bias(builder, model, width, Bias::Q, &layer.q_bias)
-        .project_all(builder, "q", u);
+        .project_all(builder, "q", &u[pass.blocks.start - keys.blocks.start..]);
     let k = Projection::with_registered_bias(builder, model, width, Bias::K, &layer.k_bias)
         .project_all(builder, "k", u);
-    let v = Projection::new(builder, width, values, &[]).project_all(builder, "v", u);
+    let v =
+        Projection::new(builder, width, values, &features.spec.v_bias).project_all(builder, "v", u);
     let [q, k] = [
-        ("q", q, FeatureMatrix::QGain),
-        ("k", k, FeatureMatrix::KGain),
+        ("q", q, FeatureMatrix::QGain, pass.blocks.start),
+        ("k", k, FeatureMatrix::KGain, keys.blocks.start),
     ]
-    .map(|(name, mut columns, gains)| {
+    .map(|(name, mut columns, gains, first_block)| {
         if let Some((norm, matrix)) = features.spec.qk_norm.zip(features.matrix(gains)) {
             let eps = norm.eps[usize::from(gains == FeatureMatrix::KGain)];
             columns = qk_norm::apply(builder, context, name, norm.per_head, eps, matrix, &columns);
@@ -147,11 +151,10 @@ pub(super) fn build(
                 .frequencies
                 .as_ref()
                 .unwrap_or(&model.frequencies);
-            columns = apply_rope(builder, context, name, frequencies, &columns);
+            columns = apply_rope(builder, context, name, frequencies, first_block, &columns);
         }
         columns
     });
-    let visible = visible(context.input, layer.window);
     let mut masks = Vec::new();
     // Each claim takes the axes that its product sums over from kappa, and the others from rho.
     // Scores sum over heads and channels, and the mix over heads and keys.
@@ -187,14 +190,14 @@ pub(super) fn build(
             columns.iter().enumerate().map(value).collect()
         })
         .collect();
-    (0..u.len())
+    (0..pass.blocks.len())
         .map(|t| {
             let scores = add_softmax(
                 builder,
                 context.tables,
                 layer,
                 &shape,
-                &visible,
+                &keys.ranges,
                 &mut masks,
                 QueryBlock {
                     index: t,
@@ -287,7 +290,7 @@ fn add_softmax(
     let heads = shape.group_size * shape.head_blocks;
     let rows = shape.row_log + shape.heads_log;
     // `t` is the queries' token block, and `s` runs over the key blocks.
-    let key_blocks: Vec<(usize, Option<Source>)> = (0..=t)
+    let key_blocks: Vec<(usize, Option<Source>)> = (0..k.len())
         .filter_map(|s| {
             visible_in_block(visible, shape.row_log, t, s)
                 .map(|keys| (s, attention_mask(builder, shape, keys, masks)))
@@ -295,7 +298,7 @@ fn add_softmax(
         .collect();
     let vars = shape.heads_log + shape.qk_part_log + log2_ceil(shape.qk_parts);
     let n = rows + shape.row_log;
-    let cap = layer.features().score_cap;
+    let features = layer.features();
     (0..heads)
         .map(|i| {
             let row = t * heads + i;
@@ -312,7 +315,7 @@ fn add_softmax(
                     let window = (-score_bound(shift), score_bound(shift));
                     let score =
                         builder.sum(&format!("{name}.sum"), vec![(vars, factors)], n, window);
-                    match cap {
+                    match features.score_cap {
                         Some(cap) => soft_cap::apply(builder, &name, cap, score, n),
                         None => score,
                     }
@@ -323,6 +326,10 @@ fn add_softmax(
                 }
             };
             let columns = key_blocks.iter().map(add_pair).collect();
+            if let Some(sinks) = features.sinks.chunks(1 << shape.heads_log).nth(i) {
+                let logit = Expr::param(builder.param(sinks));
+                softmax.add_sink(builder, &format!("sink.{row}"), logit);
+            }
             softmax.finish(builder, &format!("mass.{row}"));
             columns
         })

@@ -8,7 +8,7 @@ use super::super::input::HIDDEN_ID;
 use super::super::segment::{Coord, Factor, Value, log2_ceil};
 use super::hidden_text::HiddenTokens;
 use super::projection::Projection;
-use super::{Context, Limbs, residual::byte_pair_table, send_stream};
+use super::{Context, Limbs, boundary, norm, residual::byte_pair_table};
 
 /// Largest magnitude of an embedding entry.
 const ENTRY_BOUND: i64 = (1 << 15) - 1;
@@ -109,15 +109,13 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
                 .zip([x0, x1, x2])
                 .for_each(|(limb, column)| limb.push(column));
         }
-        send_stream(
-            builder,
-            context,
-            token_block,
-            &Limbs {
-                limbs,
-                log: log_size,
-            },
-            model.norm_before(0).eps,
-        );
+        let x = Limbs {
+            limbs,
+            log: log_size,
+        };
+        boundary::send_stream(builder, context, token_block, &x);
+        let name = format!("next_norm.{token_block}");
+        let u = norm::norm(builder, context, &name, &x, model.norm_before(0).eps);
+        boundary::send_norm(builder, token_block, &u);
     }
 }

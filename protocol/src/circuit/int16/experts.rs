@@ -10,13 +10,13 @@
 //! one down projection.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Experts, Int16Layer};
+use super::super::descriptor::{FeatureMatrix, Int16Layer};
 use super::super::expr::Expr;
 use super::super::segment::{Eval, Factor, log2_ceil};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::super::table::{Field, RowIndex, Table, TableColumn};
 use super::Context;
-use super::features::DeclaredMatrix;
+use super::features::{DeclaredFeatures, DeclaredMatrix};
 use super::feed_forward::round_product;
 use super::projection::{Projection, ProjectionInput, WINDOW};
 use super::residual::BranchInput;
@@ -32,6 +32,8 @@ const WEIGHTED_SHIFT: usize = MASS_LOG - WEIGHTED_FRACTION_LOG;
 const TAG_ACTIVATION: u32 = 451;
 /// Tag of the table of pairs (remainder, fraction).
 const TAG_FRACTION: u32 = 452;
+/// Tag of the table that clamps the up projection.
+const TAG_CLAMP: u32 = 453;
 
 /// Returns the activation at the scale at which it multiplies the weighted up projection's
 /// fractional bits.
@@ -43,28 +45,30 @@ pub const fn coarse_activation(activation: i32) -> i32 {
 
 /// Adds the router and the experts, and returns the down projection's inputs for each token block.
 /// `u` holds the normalised residual stream of each token block, and `claims` the claims on it that
-/// a dense projection reads.
+/// a dense projection reads. Returns `None` for a layer without experts.
 pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
     layer: &Int16Layer,
-    experts: Experts,
-    router: DeclaredMatrix,
+    features: &DeclaredFeatures,
     u: &[Logical],
     claims: &[Factor],
-) -> Vec<BranchInput> {
+) -> Option<Vec<BranchInput>> {
+    let experts = features.spec.experts?;
+    let router = features.matrix(FeatureMatrix::Router)?;
     let model = context.model;
-    let blocks = Blocks::of(model.ffn as usize);
+    let blocks = Blocks::of(model.inner_width(layer) as usize);
     let log_size = context.tokens.log + blocks.log;
     let stacked_inputs = model.feed_forward_sides(layer)[0].inputs;
     let gate = Projection::new(builder, stacked_inputs, blocks, &[]);
     let up = Projection::new(builder, stacked_inputs, blocks, &[]);
-    let router = Router::new(builder, experts, router);
-    let [stream_axes, inner_axes] = [model.width, model.ffn].map(|channels| RoutedAxes {
-        channel_log: log2_ceil(channels as usize),
-        expert_log: log2_ceil(experts.padded_count()),
-        token_log: context.tokens.log,
-    });
+    let router = Router::new(builder, experts, router, &features.spec.router_bias);
+    let [stream_axes, inner_axes] =
+        [model.width, model.inner_width(layer)].map(|channels| RoutedAxes {
+            channel_log: log2_ceil(channels as usize),
+            expert_log: log2_ceil(experts.padded_count()),
+            token_log: context.tokens.log,
+        });
     let mut out = Vec::new();
     for (t, u) in u.iter().enumerate() {
         let slots = router.route(builder, context, t, claims[t].clone());
@@ -75,12 +79,42 @@ pub(super) fn build(
             let name = format!("slot{index}");
             let route = stream_axes.claim_route(builder, &format!("{name}.{t}.in"), slot);
             let input = ProjectionInput::Routed(vec![stream_axes.factors(&route, &u)]);
-            let gate = gate.project(builder, &format!("{name}.gate"), &input, first);
-            let up = up.project(builder, &format!("{name}.up"), &input, first);
+            let expert = features
+                .blocks(FeatureMatrix::GateBias)
+                .next()
+                .map(|biases| {
+                    stream_axes.claim_expert(builder, &format!("{name}.{t}.expert"), slot, biases)
+                });
+            let mut project = |projection: &Projection, name: String, kind: FeatureMatrix| {
+                let bias = |(block, i): (DeclaredMatrix, usize)| {
+                    Some(block.sum(
+                        builder,
+                        &format!("{name}.{i}.bias"),
+                        expert.clone()?,
+                        WINDOW,
+                    ))
+                };
+                let biases: Vec<Expr> = features
+                    .blocks(kind)
+                    .zip(first..)
+                    .filter_map(bias)
+                    .collect();
+                projection.project_with_offsets(builder, &name, &input, first, &biases)
+            };
+            let gate = project(&gate, format!("{name}.gate"), FeatureMatrix::GateBias);
+            let up = project(&up, format!("{name}.up"), FeatureMatrix::UpBias);
             let limbs: Vec<[u32; 2]> = (0..blocks.count)
                 .map(|i| {
                     let name = format!("{name}.inner.{}", first + i);
-                    weighted_product(builder, layer, &name, gate[i], up[i], slot, log_size)
+                    let gate = if experts.scales_input {
+                        scale_gate(builder, &name, gate[i], slot, log_size)
+                    } else {
+                        gate[i]
+                    };
+                    let up = experts.up_clamp.map_or(up[i], |limits| {
+                        clamp(builder, &name, up[i], limits, log_size)
+                    });
+                    weighted_product(builder, layer, &name, gate, up, slot, log_size)
                 })
                 .collect();
             let route = inner_axes.claim_route(builder, &format!("{name}.{t}.out"), slot);
@@ -98,7 +132,7 @@ pub(super) fn build(
             limbs: down_inputs.map(ProjectionInput::Routed),
         });
     }
-    out
+    Some(out)
 }
 
 /// The variables that a routed product sums over, in this order.
@@ -130,6 +164,23 @@ impl RoutedAxes {
         builder.claim(name, eval)
     }
 
+    /// Adds the claim on `selected(rho_t, e)` that picks each token's input of a matrix of biases.
+    /// It is zero for inputs beyond the experts.
+    fn claim_expert(
+        &self,
+        builder: &mut Builder,
+        name: &str,
+        slot: &Slot,
+        biases: DeclaredMatrix,
+    ) -> Factor {
+        let eval = Eval {
+            blocks: vec![slot.selected],
+            lo: join(&[rho(0, self.token_log), kappa(0, self.expert_log)]),
+            hi: kappa(self.expert_log, biases.input_vars() - self.expert_log),
+        };
+        builder.claim(name, eval)
+    }
+
     /// Returns the factors of a routed product, without the weights.
     fn factors(&self, route: &Factor, input: &Factor) -> [Factor; 3] {
         let same_token = Factor::Eq {
@@ -138,6 +189,31 @@ impl RoutedAxes {
         };
         [same_token, route.clone(), input.clone()]
     }
+}
+
+/// Adds `floor((w y + 2^14) / 2^15)` for the slot's weight w and the gate projection y.
+fn scale_gate(builder: &mut Builder, name: &str, gate: u32, slot: &Slot, log_size: usize) -> u32 {
+    let name = format!("{name}.scaled");
+    let scaled = builder.bound_column(&name, log_size, WINDOW);
+    let remainder = Expr::col(slot.weight) * Expr::col(gate) + Expr::constant(1 << (MASS_LOG - 1))
+        - Expr::col(scaled).scale(1 << MASS_LOG);
+    builder.virtual_range(&name, remainder, MASS_LOG, log_size, &[]);
+    scaled
+}
+
+/// Adds the up projection clamped to `[min, max]`, by a table of all its values.
+fn clamp(builder: &mut Builder, name: &str, up: u32, [min, max]: [i16; 2], log_size: usize) -> u32 {
+    let offset = WINDOW.0;
+    let table = builder.table("clamp", TAG_CLAMP, 16, RowIndex::First { offset }, || {
+        let values = (i16::MIN..=i16::MAX).map(|y| y.max(min).min(max).into());
+        vec![
+            TableColumn::Identity { offset },
+            TableColumn::Function(Arc::new(values.collect())),
+        ]
+    });
+    let clamped = builder.column(&format!("{name}.clamped"), log_size);
+    builder.lookup(table, [up, clamped].map(Expr::col).into(), log_size, false);
+    clamped
 }
 
 /// Adds the product of the gate's activation, the up projection and the slot's weight, and returns

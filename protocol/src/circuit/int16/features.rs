@@ -2,13 +2,14 @@
 
 use super::super::builder::{Builder, Window};
 use super::super::descriptor::{
-    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, SoftCap,
+    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, Slice, SoftCap,
 };
+use super::super::encode::MAX_CHANNELS;
 use super::super::expr::Expr;
 use super::super::segment::{Factor, MatrixShape, log2_ceil};
-use super::super::shape::tiled;
+use super::super::shape::{Blocks, tiled};
 use super::rope::MAX_FREQUENCY_SETS;
-use super::{StreamBits, residual};
+use super::{MAX_BLOCKS, StreamBits, biases_are_valid, residual};
 use std::collections::BTreeSet;
 
 /// Checks the ranges of a layer's features, and that they suit the model.
@@ -37,21 +38,99 @@ pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'stat
     if !post_norms.all(|norm| residual::is_supported(bits, &norm.addition())) {
         return Err("the shift after a branch's norm is outside its range");
     }
+    check_vectors(model, &features)?;
+    check_slice(model, &features)?;
     features
         .experts
         .map_or(Ok(()), |experts| check_experts(model, layer, experts))
 }
 
+/// Checks the sinks and the biases that the descriptor lists.
+fn check_vectors(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'static str> {
+    let vectors = [
+        (&features.sinks, model.heads),
+        (
+            &features.v_bias,
+            model.kv_heads.saturating_mul(model.head_dim),
+        ),
+        (
+            &features.router_bias,
+            features.experts.map_or(0, |experts| experts.count),
+        ),
+    ];
+    if model.hidden_weights && vectors.iter().any(|(vector, _)| !vector.is_empty()) {
+        return Err("attention sinks and the biases of values and routers cannot be hidden");
+    }
+    let sinks_fit = features
+        .sinks
+        .iter()
+        .all(|sink| sink.unsigned_abs() <= LayerFeatures::MAX_SINK);
+    if sinks_fit
+        && vectors
+            .iter()
+            .all(|(vector, len)| biases_are_valid(vector, *len))
+    {
+        Ok(())
+    } else {
+        Err("the sinks, or the biases of values or of the router, are of the wrong number or size")
+    }
+}
+
+fn check_slice(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'static str> {
+    let has_unused_features = match features.slice {
+        None => return Ok(()),
+        Some(Slice::Attention) => features.experts.is_some(),
+        Some(Slice::FeedForward { inner, .. }) => {
+            let inner = inner as usize;
+            if !(1..=MAX_CHANNELS).contains(&inner)
+                || !tiled(&[inner], model.tile_k_log)
+                || !tiled(&[1 << Blocks::of(inner).log], model.tile_n_log)
+                || Blocks::of(inner).count > MAX_BLOCKS
+            {
+                return Err(
+                    "a slice's inner channels are not whole tiles, or need too many blocks",
+                );
+            }
+            features.frequencies.is_some()
+                || features.qk_norm.is_some()
+                || features.score_cap.is_some()
+                || !features.sinks.is_empty()
+                || !features.v_bias.is_empty()
+        }
+    };
+    if has_unused_features {
+        return Err("a slice has a feature of the block that it lacks");
+    }
+    if features.post_norms.is_some() || model.hidden_bias_bits() != 0 {
+        return Err("layers with post-norms or hidden biases cannot be sliced");
+    }
+    Ok(())
+}
+
+/// Runs the checks that concern several layers.
+pub(super) fn check_across_layers(model: &Int16Model) -> Result<(), &'static str> {
+    let follows_slice = |index: usize| index > 0 && !model.layers[index - 1].has_attention();
+    if (0..model.layers.len()).any(|index| model.shares_norm(index) && !follows_slice(index)) {
+        return Err("a slice shares its norm, but does not follow a feed-forward slice");
+    }
+    check_frequency_sets(model)
+}
+
 /// Limits the number of distinct sets of rotary frequencies, because the verifier computes a table
 /// over all positions for each.
-pub(super) fn check_frequency_sets(model: &Int16Model) -> Result<(), &'static str> {
+fn check_frequency_sets(model: &Int16Model) -> Result<(), &'static str> {
     let frequencies = |layer: &Int16Layer| {
         layer
             .features()
             .frequencies
             .unwrap_or_else(|| model.frequencies.clone())
     };
-    let sets: BTreeSet<Vec<u64>> = model.layers.iter().map(frequencies).collect();
+    let sets: BTreeSet<Vec<u64>> = model
+        .layers
+        .iter()
+        .filter(|layer| layer.has_attention())
+        .map(frequencies)
+        .collect();
     if sets.len() <= MAX_FREQUENCY_SETS {
         Ok(())
     } else {
@@ -77,7 +156,14 @@ fn check_experts(
         || model.hides(Bias::Gate)
         || model.hides(Bias::Down);
     if layer.gated.is_none() || has_biases {
-        return Err("experts must be gated and have no biases");
+        return Err("experts must be gated and cannot share biases");
+    }
+    if experts.up_clamp.is_some_and(|[min, max]| min > max) {
+        return Err("the limits of the experts' clamp are in the wrong order");
+    }
+    let is_plain = !experts.has_biases && experts.up_clamp.is_none();
+    if experts.scales_input && !(experts.active == 1 && experts.renormalise && is_plain) {
+        return Err("experts that scale their input need one slot, and neither biases nor a clamp");
     }
     let inputs = model.feed_forward_sides(layer).map(|shape| shape.inputs);
     if tiled(&inputs, model.tile_k_log) {
@@ -87,7 +173,7 @@ fn check_experts(
     }
 }
 
-/// A feature's weight matrix in the circuit.
+/// A feature's weight matrix in the circuit, or one block of its outputs.
 #[derive(Clone, Copy)]
 pub(super) struct DeclaredMatrix {
     kind: FeatureMatrix,
@@ -105,28 +191,44 @@ impl DeclaredFeatures {
     /// Declares the matrices. Call it before any projection is declared, so that they precede the
     /// matrices of hidden biases.
     pub fn new(builder: &mut Builder, model: &Int16Model, layer: &Int16Layer) -> Self {
-        let declare = |(kind, shape): (FeatureMatrix, MatrixShape)| DeclaredMatrix {
-            kind,
-            index: builder.last_matrix(shape.inputs, shape.outputs),
-            shape,
-        };
+        let mut matrices = Vec::new();
+        for (kind, shape) in model.feature_matrices(layer) {
+            let blocks = Blocks::of(shape.outputs);
+            let shape = MatrixShape {
+                outputs: 1 << blocks.log,
+                ..shape
+            };
+            for _ in 0..blocks.count {
+                let index = builder.last_matrix(shape.inputs, shape.outputs);
+                matrices.push(DeclaredMatrix { kind, index, shape });
+            }
+        }
         Self {
             spec: layer.features(),
-            matrices: model
-                .feature_matrices(layer)
-                .into_iter()
-                .map(declare)
-                .collect(),
+            matrices,
         }
     }
 
-    /// Returns a matrix, which exists exactly if the layer has its feature.
+    /// Returns the blocks of a matrix, or none if the layer lacks its feature.
+    pub fn blocks(&self, kind: FeatureMatrix) -> impl Iterator<Item = DeclaredMatrix> {
+        self.matrices
+            .iter()
+            .copied()
+            .filter(move |m| m.kind == kind)
+    }
+
+    /// Returns a matrix of one block, which exists exactly if the layer has its feature.
     pub fn matrix(&self, kind: FeatureMatrix) -> Option<DeclaredMatrix> {
-        self.matrices.iter().copied().find(|m| m.kind == kind)
+        self.blocks(kind).next()
     }
 }
 
 impl DeclaredMatrix {
+    /// Returns the number of variables of the input axis.
+    pub fn input_vars(&self) -> usize {
+        log2_ceil(self.shape.inputs)
+    }
+
     /// Returns log2 of the number of rows (token, output) of a product with this matrix.
     pub fn log_size(&self, builder: &mut Builder) -> usize {
         builder.circuit().token_log + log2_ceil(self.shape.outputs)
@@ -136,12 +238,7 @@ impl DeclaredMatrix {
     pub fn sum(&self, builder: &mut Builder, name: &str, input: Factor, window: Window) -> Expr {
         let factors = vec![input, Factor::Weight(self.index)];
         let log_size = self.log_size(builder);
-        builder.sum(
-            name,
-            vec![(log2_ceil(self.shape.inputs), factors)],
-            log_size,
-            window,
-        )
+        builder.sum(name, vec![(self.input_vars(), factors)], log_size, window)
     }
 
     /// Copies one limb of the gains of a block of channels into a column, which all token blocks
@@ -150,7 +247,7 @@ impl DeclaredMatrix {
         let name = format!("{}.{block}.{limb}", self.kind.name());
         let rows = 0..1u32 << builder.circuit().token_log;
         let entries = rows.map(|row| (row, (2 * block + limb) as u32)).collect();
-        let selection = builder.selection(log2_ceil(self.shape.inputs), entries);
+        let selection = builder.selection(self.input_vars(), entries);
         let weights = self.sum(builder, &format!("{name}.sum"), selection, window);
         let log_size = self.log_size(builder);
         let column = Expr::col(builder.bound_column(&name, log_size, window));

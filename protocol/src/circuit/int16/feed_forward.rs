@@ -27,14 +27,12 @@ pub(super) fn build(
     u: &[Factor],
 ) -> Vec<BranchInput> {
     let width = context.model.width as usize;
-    let blocks = Blocks::of(context.model.ffn as usize);
-    let gate = Projection::with_registered_bias(
-        builder,
-        context.model,
-        width,
-        Bias::Gate,
-        &layer.gate_bias,
-    );
+    let blocks = Blocks::of(context.model.inner_width(layer) as usize);
+    let gate = if context.model.hides(Bias::Gate) {
+        Projection::with_registered_bias(builder, context.model, width, Bias::Gate, &[])
+    } else {
+        Projection::new(builder, width, blocks, &layer.gate_bias)
+    };
     let up = layer
         .gated
         .map(|shift| (shift, Projection::new(builder, width, blocks, &[])));

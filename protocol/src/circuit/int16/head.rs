@@ -19,7 +19,7 @@ use super::super::table::{RowIndex, TableColumn};
 use super::hidden_text::HiddenTokens;
 use super::listed::{self, ListOffsets, MassColumns};
 use super::projection::{Projection, ProjectionInput};
-use super::{Context, claim_input, norm, receive_stream};
+use super::{Context, boundary, claim_input, norm};
 use std::sync::Arc;
 
 /// The logit assigned to padding indices beyond the vocabulary. It is below every real logit.
@@ -46,10 +46,10 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
         Err(error) => return builder.fail_shape(error.to_string()),
     };
     let checked: Vec<_> = head_rows.iter().map(|row| row.checked).collect();
-    let rows = TokenBlocks::blocks(checked.len());
+    let rows = TokenBlocks::of_head(checked.len());
     let block_log = builder.circuit().token_log;
     let received: Vec<Logical> = (0..context.tokens.count)
-        .map(|t| receive_stream(builder, context, t).1)
+        .map(|t| boundary::receive(builder, context, t).u)
         .collect();
     // The selection product sums over the rows of a received block, so the block is claimed at
     // kappa (the product sumcheck's point) for its rows and rho (LogUp's) for its channels.

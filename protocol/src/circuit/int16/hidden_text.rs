@@ -13,7 +13,8 @@ use super::super::input::{HIDDEN_ID, TextLayout};
 use super::super::linear::boundary_eval;
 use super::super::segment::{Coord, Factor, PublicColumn, Value, log2_ceil};
 use super::super::shape::{Blocks, Logical, kappa};
-use super::{Context, claim_input, tie_to_boundary};
+use super::boundary::tie_to_boundary;
+use super::{Context, claim_input};
 use crate::field::P;
 use std::sync::Arc;
 

@@ -7,6 +7,7 @@
 //! so the segment that range-checks the stream's limbs also proves the norm that reads them.
 
 mod attention;
+mod boundary;
 mod branch;
 mod embed;
 mod experts;
@@ -14,6 +15,7 @@ mod features;
 mod feed_forward;
 mod head;
 mod hidden_text;
+mod layer;
 mod listed;
 mod norm;
 mod projection;
@@ -42,17 +44,13 @@ pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
 
 use super::attention::ExpTables;
 use super::builder::{BuildError, Builder, Window};
-use super::descriptor::{Bias, FeatureMatrix, Int16Layer, Int16Model, ResidualProjection};
+use super::descriptor::{Bias, Int16Layer, Int16Model, ResidualProjection};
 use super::expr::Expr;
 use super::input::{PublicInput, TokenBlocks};
-use super::linear::boundary_eval;
+use super::passes::Segments;
 use super::sampling::Sampling;
-use super::segment::{Circuit, Coord, Factor, Relation, Value};
+use super::segment::{Circuit, Factor};
 use super::shape::{Blocks, Logical, kappa, rho, tiled};
-use branch::BranchOutput;
-use features::DeclaredFeatures;
-use projection::Projection;
-use residual::BranchInput;
 
 #[doc(hidden)]
 pub use crate::compat::circuit_int16::*;
@@ -147,7 +145,7 @@ impl Context<'_> {
     }
 }
 
-/// Builds the circuit of segment `index`: the embedding (0), a layer, or the head.
+/// Builds the circuit of segment `index`: the embedding (0), a pass of a layer, or the head.
 ///
 /// # Errors
 /// [`BuildError`] if the descriptor is inconsistent, the model does not support the input's
@@ -165,13 +163,15 @@ pub fn build(
             Err("a completion is sampled with parameters that this model does not support")
         }
     };
-    let layer = index.checked_sub(1).and_then(|l| model.layers.get(l));
+    let segments = Segments::of_layers(model.layers.len(), input.tokens());
+    let pass = segments.pass(index);
+    let layer = pass.as_ref().and_then(|pass| model.layers.get(pass.layer));
     // Only this segment's layer is validated. A caller that builds all segments thereby validates
     // all layers.
     check_sizes(model)
         .and_then(|()| match layer {
             Some(layer) => check_layer(model, layer),
-            None => features::check_frequency_sets(model),
+            None => features::check_across_layers(model),
         })
         .and_then(|()| check_sampling())
         .map_err(|reason| BuildError::Shape {
@@ -182,18 +182,22 @@ pub fn build(
         segment: model.name.clone(),
         reason: error.to_string(),
     })?;
-    let (name, is_head) = match (index, layer) {
-        (0, _) => ("embed".to_owned(), false),
-        (_, Some(_)) => (format!("layer{}", index - 1), false),
-        _ => ("head".to_owned(), true),
-    };
     let tokens = TokenBlocks::blocks(input.tokens());
-    let rows = if is_head {
-        input.checked().len()
-    } else {
-        input.tokens()
+    let name = match &pass {
+        Some(pass) if segments.passes() == 1 => format!("layer{}", pass.layer),
+        Some(pass) => format!(
+            "layer{}.pass{}",
+            pass.layer,
+            index - segments.first_pass(index)
+        ),
+        None => "embed".to_owned(),
     };
-    let mut builder = Builder::new(&name, rows, TokenBlocks::blocks(rows).log);
+    let mut builder = if pass.is_none() && index > 0 {
+        let rows = input.checked().len();
+        Builder::new("head", rows, TokenBlocks::of_head(rows).log)
+    } else {
+        Builder::new(&name, input.tokens(), tokens.log)
+    };
     builder.hidden_weights = model.has_one_witness();
     builder.circuit().tile_k_log = usize::from(model.tile_k_log);
     builder.circuit().tile_n_log = usize::from(model.tile_n_log);
@@ -203,9 +207,9 @@ pub fn build(
         tables,
         tokens,
     };
-    match layer {
+    match layer.zip(pass) {
         _ if index == 0 => embed::build(&mut builder, &context),
-        Some(layer) => transformer_layer(&mut builder, &context, layer, index),
+        Some((layer, pass)) => layer::build(&mut builder, &context, layer, &pass),
         None => head::build(&mut builder, &context),
     }
     builder.finish()
@@ -222,63 +226,6 @@ fn supports_sampling(model: &Int16Model, input: &PublicInput) -> bool {
     input.sequences.iter().filter_map(|s| s.sampling).all(fits)
 }
 
-fn transformer_layer(
-    builder: &mut Builder,
-    context: &Context<'_>,
-    layer: &Int16Layer,
-    index: usize,
-) {
-    let model = context.model;
-    let features = DeclaredFeatures::new(builder, model, layer);
-    let received: Vec<(Vec<Expr>, Logical)> = (0..context.tokens.count)
-        .map(|token_block| receive_stream(builder, context, token_block))
-        .collect();
-    let normed: Vec<Factor> = received
-        .iter()
-        .enumerate()
-        .map(|(token_block, (_, u))| claim_input(builder, &format!("u.{token_block}"), u))
-        .collect();
-    let mixed = attention::build(builder, context, layer, &features, &normed);
-    let post_norm = |branch: usize| features.spec.post_norms.map(|norms| norms[branch]);
-    let inputs = (model.heads * model.head_dim) as usize;
-    let matrix = Projection::with_registered_bias(builder, model, inputs, Bias::O, &layer.o.bias);
-    let gains = features.matrix(FeatureMatrix::OGain);
-    let output = BranchOutput::new(builder, context, &layer.o, matrix, post_norm(0), gains);
-    let add = |(token_block, ((x, _), v)): (usize, (&(Vec<Expr>, Logical), &BranchInput))| {
-        let x = residual::coarsen(builder, context, token_block, x, features.spec.stream_shift);
-        output.add(builder, context, "attn", token_block, &x, v)
-    };
-    let after_attention: Vec<Limbs> = received.iter().zip(&mixed).enumerate().map(add).collect();
-    let norm = |(token_block, x): (usize, &Limbs)| {
-        let name = format!("ffn_norm.{token_block}");
-        let u = norm::norm(builder, context, &name, x, layer.ffn_norm.eps);
-        (claim_input(builder, &format!("v.{token_block}"), &u), u)
-    };
-    let (claims, normed): (Vec<_>, Vec<_>) = after_attention.iter().enumerate().map(norm).unzip();
-    let router = features.matrix(FeatureMatrix::Router);
-    let down_inputs = match features.spec.experts.zip(router) {
-        Some((spec, router)) => {
-            experts::build(builder, context, layer, spec, router, &normed, &claims)
-        }
-        None => feed_forward::build(builder, context, layer, &claims),
-    };
-    let inputs = model.feed_forward_sides(layer)[1].inputs;
-    let matrix =
-        Projection::with_registered_bias(builder, model, inputs, Bias::Down, &layer.down.bias);
-    let gains = features.matrix(FeatureMatrix::DownGain);
-    let output = BranchOutput::new(builder, context, &layer.down, matrix, post_norm(1), gains);
-    for (token_block, (x, v)) in after_attention.iter().zip(&down_inputs).enumerate() {
-        let out = output.add(builder, context, "ffn", token_block, &x.values(), v);
-        send_stream(
-            builder,
-            context,
-            token_block,
-            &out,
-            context.model.norm_before(index).eps,
-        );
-    }
-}
-
 /// Adds a claim on a block's evaluation at `(rho_t, kappa)`, for use as the input of weight
 /// products. `rho_t` is the token coordinates of LogUp's point, and kappa is the point at which the
 /// product sumcheck ends.
@@ -288,103 +235,6 @@ fn claim_input(builder: &mut Builder, name: &str, u: &Logical) -> Factor {
     builder.claim(name, u.at(&point))
 }
 
-/// Adds this segment's copies of the incoming stream `x` and its norm `u` for one token block. They
-/// need no range checks, because both equal columns that the sending segment bounds.
-fn receive_stream(
-    builder: &mut Builder,
-    context: &Context<'_>,
-    token_block: usize,
-) -> (Vec<Expr>, Logical) {
-    let blocks = context.channel_blocks();
-    let log_size = context.tokens.log + blocks.log;
-    let mut copy = |name: &str, boundary_index: usize, window| {
-        let columns: Vec<u32> = (0..blocks.count)
-            .map(|i| {
-                let column = builder.column(
-                    &format!("{name}.{}", token_block * blocks.count + i),
-                    log_size,
-                );
-                builder.assume_window(column, window);
-                column
-            })
-            .collect();
-        let copy = Logical {
-            blocks: columns,
-            lo: log_size,
-            hi: blocks.hi(),
-        };
-        tie_to_boundary(
-            builder,
-            &format!("boundary_in.{boundary_index}"),
-            vec![(1, boundary_eval(&copy, Coord::BoundaryIn))],
-            Value::BoundaryIn(boundary_index),
-        );
-        copy
-    };
-    let x = copy("input.x", 2 * token_block, context.stream_bits().window());
-    let u = copy("input.u", 2 * token_block + 1, norm::WINDOW);
-    (
-        x.blocks.iter().map(|&column| Expr::col(column)).collect(),
-        u,
-    )
-}
-
-/// Ties one token block of the outgoing stream to its boundary value, then adds the block's norm
-/// and ties it to the next boundary value.
-fn send_stream(
-    builder: &mut Builder,
-    context: &Context<'_>,
-    token_block: usize,
-    x: &Limbs,
-    eps: u64,
-) {
-    let hi = context.channel_blocks().hi();
-    let limb = |(l, blocks): (usize, &Vec<u32>)| {
-        let limb = Logical {
-            blocks: blocks.clone(),
-            lo: x.log,
-            hi,
-        };
-        (1i64 << (8 * l), boundary_eval(&limb, Coord::BoundaryOut))
-    };
-    tie_to_boundary(
-        builder,
-        &format!("boundary_out.{}", 2 * token_block),
-        x.limbs.iter().enumerate().map(limb).collect(),
-        Value::BoundaryOut(2 * token_block),
-    );
-    let u = norm::norm(
-        builder,
-        context,
-        &format!("next_norm.{token_block}"),
-        x,
-        eps,
-    );
-    let value = vec![(1, boundary_eval(&u, Coord::BoundaryOut))];
-    tie_to_boundary(
-        builder,
-        &format!("boundary_out.{}", 2 * token_block + 1),
-        value,
-        Value::BoundaryOut(2 * token_block + 1),
-    );
-}
-
-/// Adds the relation that the weighted sum of `terms` equals a boundary value, which the
-/// neighbouring segment also uses.
-fn tie_to_boundary(
-    builder: &mut Builder,
-    name: &str,
-    terms: Vec<(i64, super::segment::Eval)>,
-    value: Value,
-) {
-    builder.circuit().relations.push(Relation {
-        name: name.into(),
-        terms,
-        constant: None,
-        values: vec![(1, value)],
-    });
-}
-
 /// Checks all sizes, shifts and windows. Call it before computing anything from them, because a
 /// descriptor may come from an untrusted file.
 ///
@@ -392,7 +242,7 @@ fn tie_to_boundary(
 /// A description of the first problem found.
 pub fn dimensions(model: &Int16Model) -> Result<(), &'static str> {
     check_sizes(model)?;
-    features::check_frequency_sets(model)?;
+    features::check_across_layers(model)?;
     model
         .layers
         .iter()
@@ -519,7 +369,7 @@ fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static st
     };
     let vectors_are_valid = biases_are_valid(&layer.q_bias, queries)
         && biases_are_valid(&layer.k_bias, keys)
-        && biases_are_valid(&layer.gate_bias, model.ffn);
+        && biases_are_valid(&layer.gate_bias, model.inner_width(layer));
     // The activation is encoded as differences of neighbouring entries, so each difference must fit
     // in an i8.
     let step_fits = |w: &[i32]| i8::try_from(i64::from(w[1]) - i64::from(w[0])).is_ok();

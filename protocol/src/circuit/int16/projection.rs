@@ -186,13 +186,29 @@ impl Projection {
         input: &ProjectionInput,
         first: usize,
     ) -> Vec<u32> {
+        self.project_with_offsets(builder, name, input, first, &[])
+    }
+
+    /// Like [`Self::project`], but adds `offsets[i]`, if it exists, to the outputs of block i.
+    /// [`TOP`] must cover the offsets too.
+    pub(super) fn project_with_offsets(
+        &self,
+        builder: &mut Builder,
+        name: &str,
+        input: &ProjectionInput,
+        first: usize,
+        offsets: &[Expr],
+    ) -> Vec<u32> {
         let log_size = builder.circuit().token_log + self.blocks.log;
         let rows = 1 << builder.circuit().token_log;
         (0..self.blocks.count)
             .map(|i| {
                 let name = format!("{name}.{}", first + i);
-                let accumulator =
+                let mut accumulator =
                     self.sum_with_bias(builder, &format!("{name}.acc"), i, input, TOP, rows);
+                if let Some(offset) = offsets.get(i) {
+                    accumulator = accumulator + offset.clone().scale(1 << SHIFT);
+                }
                 let y = output_column(builder, &format!("{name}.y"), log_size);
                 constrain_rounding(builder, &name, accumulator, y, log_size);
                 y

@@ -109,11 +109,13 @@ pub fn rope_tables(
 
 /// Applies RoPE to the columns of queries or keys and returns the rotated columns. In each block of
 /// tokens, the columns of the first half of a head come before those of the second half.
+/// The first is block `first_block` of the proof.
 pub(super) fn apply_rope(
     builder: &mut Builder,
     context: &Context<'_>,
     name: &str,
     frequencies: &[u64],
+    first_block: usize,
     columns: &[Vec<u32>],
 ) -> Vec<Vec<u32>> {
     let order = context.model.order();
@@ -128,7 +130,8 @@ pub(super) fn apply_rope(
         pairs_log,
     );
     let mut out = Vec::new();
-    for (t, (columns, block_tables)) in columns.iter().zip(block_tables.iter()).enumerate() {
+    for (t, (columns, block_tables)) in columns.iter().zip(&block_tables[first_block..]).enumerate()
+    {
         let half = columns.len() / 2;
         let heads = half / order.parts();
         let mut rotated = vec![0; columns.len()];

@@ -49,11 +49,25 @@ pub(super) struct Router {
     exists: Expr,
     /// The low bits of each expert's key.
     tie_break: Expr,
+    /// The bias on each output of the matrix.
+    bias: Expr,
 }
 
 impl Router {
-    pub fn new(builder: &mut Builder, experts: Experts, matrix: DeclaredMatrix) -> Self {
+    pub fn new(
+        builder: &mut Builder,
+        experts: Experts,
+        matrix: DeclaredMatrix,
+        bias: &[i32],
+    ) -> Self {
         let token_log = builder.circuit().token_log;
+        let bias = if bias.is_empty() {
+            Expr::default()
+        } else {
+            let entry = |n: usize| bias.get(n % experts.padded_count()).copied().unwrap_or(0);
+            let outputs = 0..1 << (matrix.log_size(builder) - token_log);
+            Expr::param(builder.param(&outputs.map(entry).collect::<Vec<_>>()))
+        };
         let mut per_expert = |value: &dyn Fn(usize) -> i32| {
             let values: Vec<i32> = (0..experts.padded_count()).map(value).collect();
             Expr::param(builder.param(&values))
@@ -62,6 +76,7 @@ impl Router {
             experts,
             matrix,
             token_log,
+            bias,
             log_size: token_log + log2_ceil(experts.padded_count()),
             exists: per_expert(&|expert| (expert < experts.count as usize).into()),
             tie_break: per_expert(&|expert| expert_key(0, expert)),
@@ -101,6 +116,10 @@ impl Router {
             self.log_size - self.token_log,
         );
         let weights = softmax.add_keys(builder, &name, None, |_| score);
+        if self.experts.scales_input {
+            // A sigmoid is the softmax of its argument against zero.
+            softmax.add_sink(builder, &format!("{name}.sink"), Expr::default());
+        }
         softmax.finish(builder, &format!("{name}.mass"));
         let slot = |(slot, selected): (usize, u32)| {
             let name = format!("{name}.weight{slot}");
@@ -121,10 +140,25 @@ impl Router {
         let max = projection::WINDOW.1;
         let high = builder.bound_column(&format!("{name}.logit.1"), self.log_size, (-max, max));
         let logit = Expr::weighted([(low, 1), (high, 1 << LOGIT_LOW_LOG)]);
-        let remainder = accumulator - logit.clone().scale(1 << Experts::LOGIT_DROP_LOG);
+        let remainder =
+            accumulator + self.bias.clone() - logit.clone().scale(1 << Experts::LOGIT_DROP_LOG);
         let log_size = self.matrix.log_size(builder);
         let name = format!("{name}.logit");
-        builder.virtual_range(&name, remainder, Experts::LOGIT_DROP_LOG, log_size, &[]);
+        // Registration bounds the accumulator and its bias together.
+        let logits = (-max << LOGIT_LOW_LOG, (max << LOGIT_LOW_LOG) + low_window.1);
+        let window = (
+            bound.0 - (logits.1 << Experts::LOGIT_DROP_LOG),
+            bound.1 - (logits.0 << Experts::LOGIT_DROP_LOG),
+        );
+        let range = builder.range_table(Experts::LOGIT_DROP_LOG);
+        builder.lookup_over_integers(
+            &name,
+            range,
+            vec![remainder],
+            log_size,
+            None,
+            &[Some(window)],
+        );
         logit
     }
 

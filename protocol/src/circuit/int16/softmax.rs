@@ -35,10 +35,10 @@ pub(super) struct Softmax {
     /// log2 of the number of keys in a block.
     key_log: usize,
     lambda: Expr,
-    /// The column of `E(index)` of each block.
-    weights: Vec<u32>,
-    /// The columns of `E(index - 1)`: the weights that the normaliser Lambda - 1 would give.
-    previous_weights: Vec<u32>,
+    /// The row sums of `E(index)` in each block.
+    weights: Vec<(i64, Eval)>,
+    /// The row sums of `E(index - 1)`: the weights that the normaliser Lambda - 1 would give.
+    previous_weights: Vec<(i64, Eval)>,
 }
 
 impl Softmax {
@@ -77,7 +77,25 @@ impl Softmax {
         mask: Option<Source>,
         add_scores: impl FnOnce(&mut Builder) -> Expr,
     ) -> u32 {
-        let n = self.row_log + self.key_log;
+        self.add_block(builder, name, self.key_log, mask, add_scores)
+    }
+
+    /// Adds a *sink*: one more key in each row, whose weight is dropped. `logit` is its shifted
+    /// score.
+    pub fn add_sink(&mut self, builder: &mut Builder, name: &str, logit: Expr) {
+        let score = logit.scale(1 << self.shift);
+        self.add_block(builder, name, 0, None, |_| score);
+    }
+
+    fn add_block(
+        &mut self,
+        builder: &mut Builder,
+        name: &str,
+        key_log: usize,
+        mask: Option<Source>,
+        add_scores: impl FnOnce(&mut Builder) -> Expr,
+    ) -> u32 {
+        let n = self.row_log + key_log;
         let row =
             ["index", "beyond", "p", "before"].map(|x| builder.column(&format!("{name}.{x}"), n));
         builder.lookup_where(self.exp_table, row.map(Expr::col).into(), n, mask);
@@ -102,8 +120,9 @@ impl Softmax {
                 );
             }
         }
-        self.weights.push(p);
-        self.previous_weights.push(before);
+        self.weights.push(row_sum(p, self.row_log, key_log));
+        self.previous_weights
+            .push(row_sum(before, self.row_log, key_log));
         p
     }
 
@@ -111,7 +130,7 @@ impl Softmax {
     /// the sum at Lambda - 1 is larger ("above").
     pub fn finish(self, builder: &mut Builder, name: &str) {
         let mass = 1i64 << MASS_LOG;
-        for (side, sign, constant, columns) in [
+        for (side, sign, constant, sums) in [
             ("below", 1, -mass, self.weights),
             ("above", -1, -mass - 1, self.previous_weights),
         ] {
@@ -121,12 +140,9 @@ impl Softmax {
                 lo: rho(0, self.row_log),
                 hi: Vec::new(),
             };
-            let sums = columns
-                .into_iter()
-                .map(|column| row_sum(column, self.row_log, self.key_log));
             let relation = Relation {
                 name,
-                terms: sums.chain([(sign, slack)]).collect(),
+                terms: sums.into_iter().chain([(sign, slack)]).collect(),
                 constant: Some((constant, 1, Vec::new())),
                 values: Vec::new(),
             };

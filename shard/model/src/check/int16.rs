@@ -13,7 +13,7 @@ use super::{CheckError, CheckResult, check_length, check_norm};
 use crate::biases::Biases;
 use crate::gains::{POST, QK};
 use crate::tables::NORM_L2;
-use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_segment_shapes, int16_slot};
+use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_segment_shapes};
 use crate::wide;
 use gains::{checked_gains, max_normed_score};
 use obelysk_parallel::prelude::*;
@@ -166,26 +166,25 @@ fn check_attention(
     hidden_biases: &Biases,
     at: &str,
 ) -> CheckResult {
-    let matrices = layer_matrices.projections;
     let qk_norm = layer.features().qk_norm;
-    let [q, k, v] = int16_slot::QKV;
+    let [q, k, v] = layer_matrices.qkv();
     let q_bias = hidden_biases.hidden_or(Bias::Q, &layer.q_bias);
     let k_bias = hidden_biases.hidden_or(Bias::K, &layer.k_bias);
-    check_norm_reader(&format!("{at} q"), &matrices[q], q_bias, READER_TOP)?;
-    check_norm_reader(&format!("{at} k"), &matrices[k], k_bias, READER_TOP)?;
-    check_norm_reader(&format!("{at} v"), &matrices[v], &[], READER_TOP)?;
+    check_norm_reader(&format!("{at} q"), q, q_bias, READER_TOP)?;
+    check_norm_reader(&format!("{at} k"), k, k_bias, READER_TOP)?;
+    check_norm_reader(&format!("{at} v"), v, &layer.features().v_bias, READER_TOP)?;
     if descriptor.rotates() && qk_norm.is_none() {
         check_rotary(
             &format!("{at} q rotated"),
             descriptor,
-            &matrices[q],
+            q,
             q_bias,
             descriptor.heads as usize,
         )?;
         check_rotary(
             &format!("{at} k rotated"),
             descriptor,
-            &matrices[k],
+            k,
             k_bias,
             descriptor.kv_heads as usize,
         )?;
@@ -196,7 +195,7 @@ fn check_attention(
                 |i: usize| checked_gains(descriptor, at, layer_matrices, QK[i], norm.eps[i]);
             max_normed_score(descriptor, &gains(0)?, &gains(1)?)
         }
-        None => max_score_magnitude(descriptor, &matrices[q], q_bias, &matrices[k], k_bias),
+        None => max_score_magnitude(descriptor, q, q_bias, k, k_bias),
     };
     let limit = score_bound(layer.score_shift);
     if bound.is_nan() || bound > limit as f64 {
@@ -217,18 +216,22 @@ fn check_layer(
     hidden_biases: &Biases,
     at: &str,
 ) -> CheckResult {
-    let matrices = layer_matrices.projections;
     let features = layer.features();
-    check_attention(descriptor, layer, layer_matrices, hidden_biases, at)?;
-    check_residual_projection(
-        descriptor,
-        &format!("{at} o"),
-        &matrices[int16_slot::O],
-        &layer.o,
-        hidden_biases.hidden_or(Bias::O, &layer.o.bias),
-        &vec![1 << 15; matrices[int16_slot::O].inputs],
-        None,
-    )?;
+    if layer.has_attention() {
+        check_attention(descriptor, layer, layer_matrices, hidden_biases, at)?;
+        check_residual_projection(
+            descriptor,
+            &format!("{at} o"),
+            layer_matrices.o(),
+            &layer.o,
+            hidden_biases.hidden_or(Bias::O, &layer.o.bias),
+            &vec![1 << 15; layer_matrices.o().inputs],
+            None,
+        )?;
+    }
+    if !layer.has_feed_forward() {
+        return Ok(());
+    }
     for (norm, kind) in features.post_norms.iter().flatten().zip(POST) {
         checked_gains(descriptor, at, layer_matrices, kind, norm.eps)?;
     }
@@ -237,17 +240,12 @@ fn check_layer(
     }
     let gate = check_norm_reader(
         &format!("{at} gate"),
-        &matrices[int16_slot::GATE],
+        layer_matrices.gate(),
         hidden_biases.hidden_or(Bias::Gate, &layer.gate_bias),
         READER_TOP,
     )?;
     let up = if layer.gated.is_some() {
-        check_norm_reader(
-            &format!("{at} up"),
-            &matrices[int16_slot::UP],
-            &[],
-            READER_TOP,
-        )?
+        check_norm_reader(&format!("{at} up"), layer_matrices.up(), &[], READER_TOP)?
     } else {
         Vec::new()
     };
@@ -265,7 +263,7 @@ fn check_layer(
     match check_down(None) {
         // The tighter bound takes longer, so it is computed only when it is needed.
         Err(_) if layer.gated.is_some() => {
-            let lengths = blocks::block_lengths(&matrices[int16_slot::UP]);
+            let lengths = blocks::block_lengths(layer_matrices.up());
             let reach = down_input_bounds(layer, &gate, &lengths);
             check_down(Some(&reach.iter().map(|&r| r as f64).collect::<Vec<_>>()))
         }

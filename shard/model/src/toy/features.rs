@@ -3,11 +3,16 @@
 use super::Prng;
 use super::int16::{Int16Toy, build, max_weight};
 use crate::gains;
-use crate::weights::{IntegerModel, Matrix, int16_slot, router_matrix, stacked_matrix};
+use crate::weights::{IntegerModel, Matrix, expert_bias_matrix, router_matrix, stacked_matrix};
 use obelysk_protocol::circuit::descriptor::{
-    Experts, Int16Layer, Int16Model, LayerFeatures, PostNorm, QkNorm, Sections, SoftCap,
+    Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, PostNorm, QkNorm, Sections,
+    Slice, SoftCap,
 };
 
+/// Number of layers that [`slices`] describes.
+pub const SLICES: usize = 4;
+/// Largest bias of an expert.
+const MAX_EXPERT_BIAS: i32 = 1000;
 /// Largest QK gain. It gives scores of the same size as in a toy without QK norms.
 const MAX_QK_GAIN: i32 = 2000;
 /// Largest gain of a post-norm. It gives outputs of the same size as a toy's other branches.
@@ -44,8 +49,38 @@ pub fn int16_with_features(toy: &Int16Toy, features: &[LayerFeatures]) -> Intege
     model
 }
 
-/// Adds the matrices of a layer's features to those of a plain layer, and replaces its feed-forward
-/// block by any experts.
+/// Returns the features of one layer in [`SLICES`] slices: attention with sinks, experts with
+/// biases and a clamp, experts that scale their input, and a dense block. `toy` must be gated.
+#[must_use]
+pub fn slices(toy: &Int16Toy) -> [LayerFeatures; SLICES] {
+    let mut rng = Prng::new(toy.seed);
+    let mut slices: [LayerFeatures; SLICES] = Default::default();
+    for (i, inner) in [(1, toy.ffn), (2, 8), (3, 16)] {
+        slices[i].slice = Some(Slice::FeedForward {
+            inner,
+            shares_norm: i > 1,
+        });
+    }
+    let [attention, clamped, scaled, _] = &mut slices;
+    attention.slice = Some(Slice::Attention);
+    let experts = clamped.experts.insert(Experts::new(3, 2, true, 11));
+    experts.has_biases = true;
+    experts.up_clamp = Some([-3000, 5000]);
+    scaled
+        .experts
+        .insert(Experts::new(9, 1, true, 12))
+        .scales_input = true;
+    scaled.stream_shift = 1;
+    if !toy.hidden_weights {
+        attention.sinks = rng.vector((toy.group * toy.kv_heads) as usize, -2000, 6000);
+        attention.v_bias = rng.vector((toy.kv_heads * toy.head_dim) as usize, -1 << 20, 1 << 20);
+        clamped.router_bias = rng.vector(3, -1 << 25, 1 << 25);
+    }
+    slices
+}
+
+/// Adds the matrices of a layer's features to those of a plain layer or slice, and replaces its
+/// feed-forward block by any experts.
 pub(super) fn add_matrices(
     rng: &mut Prng,
     toy: &Int16Toy,
@@ -72,7 +107,11 @@ pub(super) fn add_matrices(
             .map(|_| rng.range(-max, max) as i16)
             .collect()
     };
-    for matrix in matrices.iter_mut().skip(int16_slot::GATE).take(3) {
+    for matrix in matrices
+        .iter_mut()
+        .skip_while(|matrix| matrix.name != "gate")
+        .take(3)
+    {
         let summed = if matrix.name == "down" {
             experts.active.max(1)
         } else {
@@ -86,4 +125,10 @@ pub(super) fn add_matrices(
     }
     let weights = random(toy.width as usize, max_weight(toy, "gate"));
     matrices.push(router_matrix(model, experts, &weights));
+    if experts.has_biases {
+        for kind in [FeatureMatrix::GateBias, FeatureMatrix::UpBias] {
+            let biases = random(model.inner_width(layer) as usize, MAX_EXPERT_BIAS);
+            matrices.push(expert_bias_matrix(model, layer, kind, &biases));
+        }
+    }
 }

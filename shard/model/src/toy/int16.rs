@@ -141,6 +141,11 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
     descriptor.layers = (0..toy.layers)
         .map(|layer_index| random_layer(&mut rng, toy, layer_index, &norm))
         .collect();
+    for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {
+        let mut plain = LayerFeatures::default();
+        plain.slice = features.slice;
+        layer.set_features(&plain);
+    }
     let mut weights = random_weights(&mut rng, toy, &descriptor);
     let has_experts = features.iter().any(|features| features.experts.is_some());
     for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {

@@ -5,30 +5,56 @@ use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer, 
 
 /// The matrices of a layer, packed or not, whose number has been checked.
 pub(crate) struct LayerMatrices<'a, M> {
-    /// The matrices from `q` to `down`, indexed by [`int16_slot`].
-    pub projections: &'a [M],
+    /// `q`, `k`, `v` and `o`, if the layer has attention.
+    attention: &'a [M],
+    /// `gate`, any `up`, and `down`, if it has a feed-forward block.
+    feed_forward: &'a [M],
     kinds: Vec<FeatureMatrix>,
     features: &'a [M],
 }
 
 impl<'a, M> LayerMatrices<'a, M> {
     pub fn new(model: &Int16Model, layer: &Int16Layer, matrices: &'a [M]) -> Self {
-        let down = int16_slot::UP + usize::from(layer.gated.is_some());
-        let (projections, features) = matrices.split_at(down + 1);
+        let (attention, rest) =
+            matrices.split_at(usize::from(layer.has_attention()) * int16_slot::GATE);
+        let count = 2 + usize::from(layer.gated.is_some());
+        let (feed_forward, features) = rest.split_at(usize::from(layer.has_feed_forward()) * count);
         let kinds = model
             .feature_matrices(layer)
             .into_iter()
             .map(|(kind, _)| kind)
             .collect();
         Self {
-            projections,
+            attention,
+            feed_forward,
             kinds,
             features,
         }
     }
 
+    pub fn qkv(&self) -> [&'a M; 3] {
+        int16_slot::QKV.map(|slot| &self.attention[slot])
+    }
+
+    pub fn o(&self) -> &'a M {
+        &self.attention[int16_slot::O]
+    }
+
+    /// Returns `gate`, followed by `up` if the block is gated.
+    pub fn gate_and_up(&self) -> &'a [M] {
+        &self.feed_forward[..self.feed_forward.len() - 1]
+    }
+
+    pub fn gate(&self) -> &'a M {
+        &self.gate_and_up()[0]
+    }
+
+    pub fn up(&self) -> &'a M {
+        &self.gate_and_up()[1]
+    }
+
     pub fn down(&self) -> &'a M {
-        &self.projections[self.projections.len() - 1]
+        &self.feed_forward[self.feed_forward.len() - 1]
     }
 
     /// Returns the matrix of a feature, which the layer must have.
@@ -78,4 +104,25 @@ pub(crate) fn router_matrix(model: &Int16Model, experts: Experts, weights: &[i16
         rows.len() / width,
         &rows,
     )
+}
+
+/// Builds the experts' gate or up biases from values that are indexed by `[expert][channel]`.
+pub(crate) fn expert_bias_matrix(
+    model: &Int16Model,
+    layer: &Int16Layer,
+    kind: FeatureMatrix,
+    biases: &[i16],
+) -> Matrix {
+    let outputs = model.inner_width(layer) as usize;
+    let inputs = (biases.len() / outputs)
+        .next_power_of_two()
+        .max(1 << model.tile_k_log);
+    let bias = |i: usize| {
+        biases
+            .get(i % inputs * outputs + i / inputs)
+            .copied()
+            .unwrap_or(0)
+    };
+    let weights: Vec<i16> = (0..inputs * outputs).map(bias).collect();
+    Matrix::from_int16(kind.name(), inputs, outputs, &weights)
 }

@@ -7,13 +7,15 @@
 //! previous entry. The `turn` columns hold queries and keys after the rotary embedding.
 
 use super::super::{ColumnBuilder, centred, column};
+use super::features::fill_qk_norm;
 use super::fill_projection;
 use super::softmax::{SoftmaxTables, fill_normaliser};
-use obelysk_model::infer::int16::Int16LayerTrace;
+use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
-use obelysk_protocol::circuit::int16::{ScoreCapTable, visible};
-use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
+use obelysk_protocol::circuit::int16::ScoreCapTable;
+use obelysk_protocol::circuit::passes::VisibleKeys;
 use obelysk_protocol::field::{M31, signed};
 
 /// The inputs from which the score columns of all heads are computed.
@@ -22,6 +24,8 @@ struct ScoreInputs<'a> {
     /// The range of keys that each query may attend to.
     visible_keys: &'a [(u32, u32)],
     rows: TokenBlocks,
+    key_rows: TokenBlocks,
+    sinks: &'a [i32],
     shift: u8,
     tables: SoftmaxTables,
     cap: Option<ScoreCapTable>,
@@ -42,7 +46,8 @@ impl ScoreInputs<'_> {
         [index, beyond, p, before, sum]: Cells<'_>,
     ) {
         let rows = self.visible_keys.len();
-        let scores = &self.trace.scores[(head * rows + key) * rows + first..][..index.len()];
+        let scores =
+            &self.trace.scores[(head * self.key_rows.rows() + key) * rows + first..][..index.len()];
         let lambda = &self.trace.lambda[head * rows + first..];
         for (i, &score) in scores.iter().enumerate() {
             sum[i] = signed(score.into());
@@ -66,25 +71,48 @@ pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
     spec: &Int16Layer,
-    input: &PublicInput,
+    keys: &VisibleKeys,
     rows: TokenBlocks,
     trace: &Int16LayerTrace,
+    feature_trace: &FeatureTrace,
 ) {
-    for (name, trace) in ["q", "k", "v"].into_iter().zip(&trace.qkv) {
+    let features = spec.features();
+    let key_rows = TokenBlocks {
+        count: keys.blocks.len(),
+        ..rows
+    };
+    for ((name, rows), trace) in [("q", rows), ("k", key_rows), ("v", key_rows)]
+        .into_iter()
+        .zip(&trace.qkv)
+    {
         fill_projection(builder, rows, name, trace);
+    }
+    if let Some((norm, normed)) = features.qk_norm.zip(feature_trace.qk_norm.as_ref()) {
+        for (side, rows) in [rows, key_rows].into_iter().enumerate() {
+            fill_qk_norm(
+                builder,
+                model,
+                rows,
+                norm,
+                side,
+                &trace.qkv[side].y,
+                &normed[side],
+            );
+        }
     }
     if model.rotates() {
         builder.set_cells(rows, "q.turn", "", &trace.turned[0]);
-        builder.set_cells(rows, "k.turn", "", &trace.turned[1]);
+        builder.set_cells(key_rows, "k.turn", "", &trace.turned[1]);
     }
-    let visible_keys = visible(input, spec.window);
     let scores = ScoreInputs {
         trace,
-        visible_keys: &visible_keys,
+        visible_keys: &keys.ranges,
+        key_rows,
+        sinks: &features.sinks,
         rows,
         shift: spec.score_shift,
         tables: SoftmaxTables::new(),
-        cap: spec.features().score_cap.map(ScoreCapTable::new),
+        cap: features.score_cap.map(ScoreCapTable::new),
     };
     let heads_log = model.order().low_log();
     for block in 0..rows.count {
@@ -130,7 +158,7 @@ fn fill_head_block(
     };
     let row = block * groups + group;
     let mut sums = vec![[0i64; 2]; rows];
-    for key_block in 0..=block {
+    for key_block in 0..inputs.key_rows.count {
         let name = format!("score.{block}.{key_block}.{group}");
         if !builder.has_column(&format!("{name}.p")) {
             continue;
@@ -170,6 +198,12 @@ fn fill_head_block(
         }
     }
     let lambda: Vec<i32> = (0..rows).map(lambda).collect();
+    if !inputs.sinks.is_empty() {
+        let distance = |r: usize| lambda[r] - inputs.sinks[head_and_query(r).0];
+        inputs
+            .tables
+            .fill_sink(builder, &format!("sink.{row}"), &distance, &mut sums);
+    }
     fill_normaliser(
         builder,
         &format!("lambda.{row}"),

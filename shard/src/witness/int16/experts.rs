@@ -16,6 +16,7 @@ pub(super) fn fill(
     spec: Experts,
     trace: &ExpertsTrace,
 ) {
+    let bias = layer.features().router_bias;
     for block in 0..rows.count {
         let router = RouterBlock {
             spec,
@@ -23,13 +24,18 @@ pub(super) fn fill(
             rows,
             block,
         };
-        router.fill_ranking(builder);
+        router.fill_ranking(builder, &bias);
         router.fill_softmax(builder);
     }
     for (index, slot) in trace.slots.iter().enumerate() {
         fill_projection(builder, rows, &format!("slot{index}.gate"), &slot.gate);
         fill_projection(builder, rows, &format!("slot{index}.up"), &slot.up);
+        // The values of an absent step are empty, and fill nothing.
+        builder.set_cells(rows, &format!("slot{index}.gate"), ".bias", &slot.biases[0]);
+        builder.set_cells(rows, &format!("slot{index}.up"), ".bias", &slot.biases[1]);
         let name = format!("slot{index}.inner");
+        builder.set_cells(rows, &name, ".scaled", &slot.scaled);
+        builder.set_cells(rows, &name, ".clamped", &slot.clamped);
         let count = slot.inner.len();
         builder.set_cells(rows, &name, ".g", &slot.act);
         builder.set_cells_with(rows, &name, ".coarse", count, |k| {
@@ -45,7 +51,7 @@ pub(super) fn fill(
     }
 }
 
-/// The router's trace, seen from one token block. `t` is a row of the whole text, and `e` an expert.
+/// The router's trace, seen from one token block. `t` is a row of the trace, and `e` an expert.
 struct RouterBlock<'a> {
     spec: Experts,
     trace: &'a ExpertsTrace,
@@ -95,7 +101,7 @@ impl RouterBlock<'_> {
                 .all(|slot| slot.expert[t] as usize != e)
     }
 
-    fn fill_ranking(&self, builder: &mut ColumnBuilder<'_>) {
+    fn fill_ranking(&self, builder: &mut ColumnBuilder<'_>, bias: &[i32]) {
         let experts = self.spec.padded_count();
         let outputs = experts.max(1 << builder.circuit.tile_n_log);
         let mut set = |column: &str, experts: usize, value: &dyn Fn(usize, usize) -> i64| {
@@ -104,7 +110,9 @@ impl RouterBlock<'_> {
         let slots = &self.trace.slots;
         let key = |t: usize, e: usize| i64::from(expert_key(self.logit(t, e), e));
         let slot_key = |t: usize, slot: usize| key(t, slots[slot].expert[t] as usize);
-        set("acc", outputs, &|t, e| self.accumulator(t, e).into());
+        set("acc", outputs, &|t, e| {
+            i64::from(self.accumulator(t, e)) - bias.get(e % experts).map_or(0, |&b| i64::from(b))
+        });
         set("logit.0", experts, &|t, e| {
             (self.logit(t, e) & ((1 << LOGIT_LOW_LOG) - 1)).into()
         });
@@ -152,8 +160,11 @@ impl RouterBlock<'_> {
                     [p + cell.p, before + cell.before]
                 })
         };
-        let sums: Vec<[i64; 2]> = self.tokens().map(row_sums).collect();
+        let mut sums: Vec<[i64; 2]> = self.tokens().map(row_sums).collect();
         let lambda = &self.trace.lambda[self.tokens()];
+        if self.spec.scales_input {
+            tables.fill_sink(builder, &self.name("sink"), &|row| lambda[row], &mut sums);
+        }
         fill_normaliser(
             builder,
             &self.name("lambda"),

@@ -22,7 +22,7 @@ pub(super) fn fill(
         return;
     };
     let checked_rows: Vec<CheckedRow> = head_rows.iter().map(|row| row.checked).collect();
-    let rows = TokenBlocks::blocks(checked_rows.len());
+    let rows = TokenBlocks::of_head(checked_rows.len());
     builder.set_cells(rows, "selected", "", &trace.u);
     builder.set_cells(rows, "selected", ".sum", &trace.u);
     builder.set_cells(rows, "gap", ".sum", &trace.acc);

@@ -10,6 +10,7 @@ mod experts;
 mod features;
 mod head;
 mod hidden_text;
+mod layer;
 mod norm;
 mod softmax;
 
@@ -34,7 +35,7 @@ pub enum Trace<'a> {
     Layer {
         /// The layer's parameters.
         spec: &'a Int16Layer,
-        /// The incoming residual stream.
+        /// The incoming hidden state.
         input: &'a [i32],
         /// The layer's intermediate values.
         trace: &'a Int16LayerTrace,
@@ -116,7 +117,7 @@ pub fn columns_with_features(
             input: x,
             trace: t,
         } => {
-            fill_layer(&mut builder, model, input, spec, x, t, features);
+            layer::fill(&mut builder, model, input, spec, x, t, features);
         }
         Trace::Head {
             input: x,
@@ -129,62 +130,6 @@ pub fn columns_with_features(
         }
     }
     builder.finish()
-}
-
-/// Fills the columns of a transformer layer whose incoming stream is `x`.
-fn fill_layer(
-    builder: &mut ColumnBuilder<'_>,
-    model: &Int16Model,
-    input: &PublicInput,
-    spec: &Int16Layer,
-    x: &[i32],
-    trace: &Int16LayerTrace,
-    feature_trace: &FeatureTrace,
-) {
-    let rows = TokenBlocks::blocks(input.tokens());
-    let features = spec.features();
-    builder.set_cells(rows, "input.x", "", x);
-    builder.set_cells(rows, "input.u", "", &trace.u);
-    if let Some((norm, traces)) = features.qk_norm.zip(feature_trace.qk_norm.as_ref()) {
-        for (side, (projection, normed)) in trace.qkv.iter().zip(traces).enumerate() {
-            features::fill_qk_norm(builder, model, rows, norm, side, &projection.y, normed);
-        }
-    }
-    attention::fill(builder, model, spec, input, rows, trace);
-    let x = features::fill_shifted_stream(builder, rows, x, features.stream_shift);
-    let mut additions = [spec.o.clone(), spec.down.clone()];
-    if let Some((norms, traces)) = features.post_norms.zip(feature_trace.post_norms.as_ref()) {
-        for (i, (branch, projection)) in [("attn", "o"), ("ffn", "down")].into_iter().enumerate() {
-            let spec = std::mem::replace(&mut additions[i], norms[i].addition());
-            features::fill_post_norm(
-                builder,
-                rows,
-                branch,
-                projection,
-                &spec,
-                norms[i].eps,
-                &traces[i],
-            );
-        }
-    }
-    let middle = &trace.attn.x;
-    fill_residual_add(builder, rows, "attn", &additions[0], &x, &trace.attn);
-    norm::fill(
-        builder,
-        rows,
-        "ffn_norm",
-        middle,
-        &trace.ffn_norm,
-        spec.ffn_norm.eps,
-    );
-    match features.experts.zip(feature_trace.experts.as_ref()) {
-        Some((experts, trace)) => experts::fill(builder, rows, spec, experts, trace),
-        None => fill_feed_forward(builder, rows, spec, trace),
-    }
-    fill_residual_add(builder, rows, "ffn", &additions[1], middle, &trace.ffn);
-    let index = model.layers.iter().position(|l| std::ptr::eq(l, spec));
-    let eps = index.map_or(0, |l| model.norm_before(l + 1).eps);
-    norm::fill(builder, rows, "next_norm", &trace.ffn.x, &trace.norm, eps);
 }
 
 /// One block of rows in a channel-major array.
@@ -301,20 +246,6 @@ fn fill_projection(
 ) {
     builder.set_cells(rows, name, ".acc", &trace.acc);
     builder.set_cells(rows, name, ".y", &trace.y);
-}
-
-fn fill_feed_forward(
-    builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
-    spec: &Int16Layer,
-    trace: &Int16LayerTrace,
-) {
-    fill_projection(builder, rows, "gate", &trace.gate);
-    if spec.gated.is_some() {
-        fill_projection(builder, rows, "up", &trace.up);
-        builder.set_cells(rows, "inner", ".g", &trace.act);
-    }
-    fill_inner_limbs(builder, rows, "inner", &trace.inner, spec.down.low);
 }
 
 /// Fills the two limbs of the down projection's inputs.

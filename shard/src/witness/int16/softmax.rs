@@ -44,6 +44,28 @@ impl SoftmaxTables {
             before: entry(&self.0[1]),
         }
     }
+
+    /// Fills the columns of a sink that is `distance(row)` below each row's normaliser, and adds
+    /// its weights to the rows' `sums`.
+    pub fn fill_sink(
+        &self,
+        builder: &mut ColumnBuilder<'_>,
+        name: &str,
+        distance: &dyn Fn(usize) -> i32,
+        sums: &mut [[i64; 2]],
+    ) {
+        let cells: Vec<SoftmaxCell> = (0..sums.len())
+            .map(|row| self.cell(distance(row).into()))
+            .collect();
+        for (i, column) in ["index", "beyond", "p", "before"].into_iter().enumerate() {
+            let value = |cell: &SoftmaxCell| [cell.index, cell.beyond, cell.p, cell.before][i];
+            builder.set(&format!("{name}.{column}"), cells.iter().map(value));
+        }
+        for ([p, before], cell) in sums.iter_mut().zip(cells) {
+            *p += cell.p;
+            *before += cell.before;
+        }
+    }
 }
 
 /// Fills the normalisers `lambda` and their two slacks. `sums` holds each row's sums of `p` and of

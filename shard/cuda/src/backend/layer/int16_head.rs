@@ -118,7 +118,7 @@ impl<D: Device> ForwardPass<'_, D> {
         let model = input.model;
         let claims = lists::head_rows(input.input).ok()?;
         let checked: Vec<CheckedRow> = claims.iter().map(|claim| claim.checked).collect();
-        let blocks = TokenBlocks::blocks(checked.len());
+        let blocks = TokenBlocks::of_head(checked.len());
         let source_rows = input.positions.len();
         let is_in_range =
             |row: &CheckedRow| (row.row as usize) < source_rows && row.target < model.vocab;

@@ -6,7 +6,7 @@ use super::{
     check_limb_sums, check_norm_reader, down_input_bounds, int16_row, limb_sum_bounds,
     reader_bound, reader_reach,
 };
-use crate::weights::{LayerMatrices, Matrix, int16_slot};
+use crate::weights::{LayerMatrices, Matrix};
 use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer, Int16Model};
@@ -28,6 +28,7 @@ pub(super) fn check_experts(
         &format!("{at} router"),
         experts,
         matrices.feature(FeatureMatrix::Router),
+        &layer.features().router_bias,
     )?;
     // With both factors below 2^15, a product and its roundings stay below 2^30.
     if let Some(&entry) = layer
@@ -42,18 +43,27 @@ pub(super) fn check_experts(
     if shift + layer.down.low < 15 {
         return Err(parameter_error(at, "gated", shift.into()));
     }
-    let [gate, up] = [int16_slot::GATE, int16_slot::UP].map(|slot| {
-        let matrix = &matrices.projections[slot];
+    let check_reader = |matrix: &Matrix, biases: FeatureMatrix| {
+        let biases = experts.has_biases.then(|| matrices.feature(biases));
         check_stacked_reader(
             &format!("{at} {}", matrix.name),
             matrix,
+            biases,
             descriptor.width as usize,
         )
-    });
-    let reach = down_input_bounds(layer, &gate?, &up?);
+    };
+    let gate = check_reader(matrices.gate(), FeatureMatrix::GateBias)?;
+    let mut up = check_reader(matrices.up(), FeatureMatrix::UpBias)?;
+    if let Some([min, max]) = experts.up_clamp {
+        let clamped = |y: i64| y.max(min.into()).min(max.into()).abs();
+        up.iter_mut()
+            .for_each(|reach| *reach = clamped(*reach).max(clamped(-*reach)));
+    }
+    let reach = down_input_bounds(layer, &gate, &up);
+    let inner = descriptor.inner_width(layer) as usize;
     let at = format!("{at} down");
     let check_output = |channel: usize| {
-        let row = unpadded_row(&at, matrices.down(), channel, descriptor.ffn as usize)?;
+        let row = unpadded_row(&at, matrices.down(), channel, inner)?;
         let bounds = routed_limb_sum_bounds(experts, shift, &row, layer.down.low, &reach);
         check_limb_sums(descriptor, &at, channel, &layer.down, 0, bounds)
     };
@@ -64,8 +74,8 @@ pub(super) fn check_experts(
 
 /// Checks the router's bounds, that its padding experts are zero, and that later outputs repeat the
 /// first ones.
-fn check_router(at: &str, experts: Experts, router: &Matrix) -> CheckResult {
-    check_norm_reader(at, router, &[], READER_TOP)?;
+fn check_router(at: &str, experts: Experts, router: &Matrix, bias: &[i32]) -> CheckResult {
+    check_norm_reader(at, router, bias, READER_TOP)?;
     for channel in experts.count as usize..router.outputs {
         let row = int16_row(router, channel);
         let original = channel % experts.padded_count();
@@ -110,18 +120,28 @@ fn unpadded_row(
 }
 
 /// Checks the gate or up projections, and returns their largest outputs by `[expert][channel]`.
-fn check_stacked_reader(at: &str, matrix: &Matrix, width: usize) -> Result<Vec<i64>, CheckError> {
+fn check_stacked_reader(
+    at: &str,
+    matrix: &Matrix,
+    biases: Option<&Matrix>,
+    width: usize,
+) -> Result<Vec<i64>, CheckError> {
+    let experts = matrix.inputs / Experts::stride(width);
     let check_output = |channel: usize| {
+        let biases = biases.map_or_else(|| vec![0; experts], |biases| int16_row(biases, channel));
+        check_zeros(at, channel, experts, &biases[experts..])?;
         unpadded_row(at, matrix, channel, width)?
             .chunks_exact(width)
-            .map(|row| reader_reach(at, channel, reader_bound(row), READER_TOP))
+            .zip(biases)
+            .map(|(row, bias)| reader_bound(row) + (i64::from(bias).abs() << 15))
+            .map(|bound| reader_reach(at, channel, bound, READER_TOP))
             .collect::<Result<Vec<i64>, _>>()
     };
     let by_channel: Vec<Vec<i64>> = (0..matrix.outputs)
         .into_par_iter()
         .map(check_output)
         .collect::<Result<_, _>>()?;
-    Ok((0..matrix.inputs / Experts::stride(width))
+    Ok((0..experts)
         .flat_map(|expert| by_channel.iter().map(move |reach| reach[expert]))
         .collect())
 }

@@ -7,7 +7,7 @@ use super::features::ScoreScale;
 use crate::vector::dot_products;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Int16Model;
-use obelysk_protocol::circuit::{TokenBlocks, exp_tables};
+use obelysk_protocol::circuit::exp_tables;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
@@ -92,19 +92,20 @@ pub(super) fn normaliser(logits: &[i32], exp: &[i32]) -> i32 {
     lambda as i32
 }
 
-/// Computes attention from queries, keys and values. Row `i` attends to the half-open range of rows
-/// `visible[i]`.
+/// Computes attention from queries, keys and values. Query `i` attends to the half-open range of
+/// keys `visible[i]`. The queries belong to the same tokens as the last keys.
 pub(super) fn attention(
     descriptor: &Int16Model,
     scale: &ScoreScale,
     [q, k, v]: [&[i16]; 3],
     visible: &[(u32, u32)],
-    blocks: TokenBlocks,
+    block_log: usize,
 ) -> AttentionOutput {
     let heads = descriptor.heads as usize;
     let kv_heads = descriptor.kv_heads as usize;
     let dim = descriptor.head_dim as usize;
     let rows = visible.len();
+    let key_rows = k.len() / (kv_heads * dim);
     let q_layout = HeadLayout::new(descriptor, descriptor.heads, descriptor.qk_part_log());
     let k_layout = HeadLayout::new(descriptor, descriptor.kv_heads, descriptor.qk_part_log());
     let mix_layout = HeadLayout::new(descriptor, descriptor.heads, descriptor.order().part_log());
@@ -113,44 +114,45 @@ pub(super) fn attention(
         descriptor.kv_heads,
         descriptor.order().part_log(),
     );
-    let mut scores = vec![0i32; heads * rows * rows];
+    let mut scores = vec![0i32; heads * key_rows * rows];
     let mut lambda = vec![0i32; heads * rows];
     let mut mixed = vec![0i32; heads * dim * rows];
     let tasks = scores
-        .par_chunks_exact_mut(rows * rows)
+        .par_chunks_exact_mut(key_rows * rows)
         .zip(lambda.par_chunks_exact_mut(rows));
     tasks
         .zip(mixed.par_chunks_exact_mut(dim * rows))
         .enumerate()
         .for_each(|(head, ((scores, lambda), mixed))| {
             let q = q_layout.rows(q, head, rows);
-            let k = k_layout.rows(k, head % kv_heads, rows);
-            let block_rows = 1usize << blocks.log;
+            let k = k_layout.rows(k, head % kv_heads, key_rows);
+            let block_rows = 1usize << block_log;
             for first_query in (0..rows).step_by(block_rows) {
                 let visible = &visible[first_query..first_query + block_rows];
                 // If any key of a block is visible, scores are computed for the whole block.
                 let first_key = visible.iter().map(|s| s.0).min().unwrap_or(0) as usize
-                    >> blocks.log
-                    << blocks.log;
+                    >> block_log
+                    << block_log;
+                let key_range = first_key..key_rows - rows + first_query + block_rows;
                 dot_products(
-                    &k[first_key * dim..(first_query + block_rows) * dim],
+                    &k[first_key * dim..key_range.end * dim],
                     &q[first_query * dim..(first_query + block_rows) * dim],
                     dim,
                     &mut scores[first_key * rows + first_query..],
                     rows,
                 );
-                let key_range = first_key..first_query + block_rows;
                 let weights = softmax(
                     scale,
-                    scores,
-                    first_query,
+                    head,
+                    &scores[first_query..],
+                    rows,
                     &mut lambda[first_query..first_query + block_rows],
                     visible,
                     key_range.clone(),
                 );
                 let mut values = Vec::with_capacity(dim * key_range.len());
                 for c in 0..dim {
-                    let channel = &v[v_layout.channel(head % kv_heads, c) * rows..];
+                    let channel = &v[v_layout.channel(head % kv_heads, c) * key_rows..];
                     values.extend_from_slice(&channel[key_range.clone()]);
                 }
                 dot_products(
@@ -190,17 +192,17 @@ const WEIGHT_OFFSET: i32 = 1 << 14;
 
 /// Writes each query's softmax normaliser to `lambda` and returns the attention weights of a block
 /// of queries over `keys`. Masked weights are zero, and [`WEIGHT_OFFSET`] is subtracted from every
-/// weight.
+/// weight. The score of query i and key j is `scores[j * stride + i]`.
 fn softmax(
     scale: &ScoreScale,
+    head: usize,
     scores: &[i32],
-    first_query: usize,
+    stride: usize,
     lambda: &mut [i32],
     visible: &[(u32, u32)],
     keys: Range<usize>,
 ) -> Vec<i16> {
     let exp = exponentials();
-    let rows = scores.len().isqrt();
     let mut weights = vec![-WEIGHT_OFFSET as i16; visible.len() * keys.len()];
     let mut logits = Vec::with_capacity(keys.len());
     for (i, ((lambda, &(first, end)), weights)) in lambda
@@ -211,15 +213,12 @@ fn softmax(
     {
         let visible = first as usize..end as usize;
         logits.clear();
-        logits.extend(
-            visible
-                .clone()
-                .map(|j| scale.logit(scores[j * rows + first_query + i])),
-        );
+        logits.extend(visible.clone().map(|j| scale.logit(scores[j * stride + i])));
+        logits.extend(scale.sink(head));
         *lambda = normaliser(&logits, exp);
         for (weight, &logit) in weights[visible.start - keys.start..]
             .iter_mut()
-            .zip(&logits)
+            .zip(&logits[..visible.len()])
         {
             *weight = (self::exp_weight(exp, i64::from(*lambda) - i64::from(logit)) - WEIGHT_OFFSET)
                 as i16;

@@ -22,7 +22,7 @@ use crate::biases::Biases;
 use crate::gains;
 use crate::packed::{PackedMatrix, PackedWeights, multiply_all, stride};
 use crate::vector::dot_products;
-use crate::weights::{LayerMatrices, int16_slot};
+use crate::weights::LayerMatrices;
 use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
@@ -98,6 +98,11 @@ impl<'d> Session<'d> {
         let mut pass = ForwardPass::new(descriptor, tokens, &positions, &positions);
         for layer in 0..descriptor.layers.len() {
             shape::checked_layer_spec(descriptor, layer)?;
+            check_size(
+                "layer input",
+                x.len(),
+                token_count * descriptor.state_width(layer),
+            )?;
             let weights = source.packed(layer + 1)?;
             shape::check_packed(descriptor, &weights, layer + 1)?;
             pass.run_layer(layer, &weights, self.sequences.layer_caches(layer), &mut x);
@@ -310,14 +315,14 @@ impl<'a> ForwardPass<'a> {
         }
     }
 
-    /// Applies layer `index`, whose shapes must have been checked, to the residual stream `x` in
+    /// Applies layer `index`, whose shapes must have been checked, to the hidden state `x` in
     /// place, and appends to the layer's KV cache.
     pub(super) fn run_layer(
         &mut self,
         index: usize,
         weights: &PackedWeights,
         cache: &mut [Vec<KvHeadCache>],
-        x: &mut [i32],
+        x: &mut Vec<i32>,
     ) {
         let descriptor = self.descriptor;
         let spec = &descriptor.layers[index];
@@ -337,16 +342,29 @@ impl<'a> ForwardPass<'a> {
             hidden_biases: &weights.biases,
             monitor: RangeMonitor::new(descriptor, index),
         };
-        let acc = self.attention(&layer, cache, x);
+        let width = descriptor.width as usize;
+        let mut u = if descriptor.shares_norm(index) {
+            take_norm(x, width)
+        } else {
+            normalise_rows(&spec.attn_norm, x, width)
+        };
         x.iter_mut()
             .for_each(|x| *x = coarsen(*x, layer.features.stream_shift));
-        self.add_branch(&layer, 0, x, &acc);
-        let u = normalise_rows(&spec.ffn_norm, x, descriptor.width as usize);
+        if spec.has_attention() {
+            self.add_branch(&layer, 0, x, &self.attention(&layer, cache, &u));
+            if !spec.has_feed_forward() {
+                return;
+            }
+            u = normalise_rows(&spec.ffn_norm, x, width);
+        }
         let acc = match layer.features.experts {
             Some(experts) => self.experts(&layer, experts, &u),
             None => self.feed_forward(&layer, &u),
         };
         self.add_branch(&layer, 1, x, &acc);
+        if descriptor.shares_norm(index + 1) {
+            *x = with_norm(x, &u, width);
+        }
     }
 
     /// Returns whether a row is a token, rather than padding.
@@ -355,25 +373,21 @@ impl<'a> ForwardPass<'a> {
     }
 
     /// Runs attention and returns the accumulators of its output projection.
-    fn attention(&self, layer: &Layer<'_>, cache: &mut [Vec<KvHeadCache>], x: &[i32]) -> Vec<i32> {
+    fn attention(&self, layer: &Layer<'_>, cache: &mut [Vec<KvHeadCache>], u: &[i16]) -> Vec<i32> {
         let Layer {
             spec,
             hidden_biases,
             ..
         } = layer;
-        let matrices = layer.matrices.projections;
         let token_count = self.tokens.len();
-        let width = self.descriptor.width as usize;
-        let acc = multiply_all(
-            int16_slot::QKV.map(|slot| &matrices[slot]),
-            &normalise_rows(&spec.attn_norm, x, width),
-        );
-        let (q, kv_acc) = acc.split_at(matrices[int16_slot::QKV[0]].outputs * token_count);
+        let matrices = layer.matrices.qkv();
+        let acc = multiply_all(matrices, u);
+        let (q, kv_acc) = acc.split_at(matrices[0].outputs * token_count);
         let (k, v) = kv_acc.split_at(kv_acc.len() / 2);
         let queries =
             self.gather_heads(layer, 0, q, hidden_biases.hidden_or(Bias::Q, &spec.q_bias));
         let keys = self.gather_heads(layer, 1, k, hidden_biases.hidden_or(Bias::K, &spec.k_bias));
-        let values = self.gather_heads(layer, 2, v, &[]);
+        let values = self.gather_heads(layer, 2, v, &layer.features.v_bias);
         let dim = self.descriptor.head_dim as usize;
         let new_entries = keys
             .chunks_exact(self.channel_orders[1].len())
@@ -388,7 +402,7 @@ impl<'a> ForwardPass<'a> {
             }
         }
         let mix = self.attend(spec, cache, &queries);
-        let o = &matrices[int16_slot::O];
+        let o = layer.matrices.o();
         let inputs = self.limb_columns(o.inputs, |row, low, high| {
             for (&at, &v) in self.channel_orders[3].iter().zip(&mix[row * o.inputs..]) {
                 [low[at], high[at]] = limbs(&spec.o, v.into());
@@ -482,6 +496,7 @@ impl<'a> ForwardPass<'a> {
                         .skip(head)
                         .step_by(heads)
                         .map(|&score| scale.logit(score))
+                        .chain(scale.sink(head * kv_heads + i % kv_heads))
                         .collect();
                     // `lambda` is an integer log-sum-exp, so the table's entries at
                     // `lambda - logit` are the softmax weights. Their 15 fractional bits are
@@ -511,10 +526,9 @@ impl<'a> ForwardPass<'a> {
     fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Vec<i32> {
         let spec = layer.spec;
         let token_count = self.tokens.len();
-        let matrices = layer.matrices.projections;
         let down = layer.matrices.down();
         // Compute the gate projection, and the up projection if the model has one.
-        let acc = multiply_all(&matrices[int16_slot::GATE..matrices.len() - 1], u);
+        let acc = multiply_all(layer.matrices.gate_and_up(), u);
         let (gate, up) = acc.split_at(down.inputs * token_count);
         let biases = layer.hidden_biases.hidden_or(Bias::Gate, &spec.gate_bias);
         let inputs = self.limb_columns(down.inputs, |row, low, high| {
@@ -635,6 +649,27 @@ pub(super) fn normalise_rows(spec: &NormSpec, x: &[i32], width: usize) -> Vec<i1
         .with_min_len(min_rows_per_task(width))
         .for_each(|(out, x)| normalise_row(spec.eps, x, out));
     out
+}
+
+/// Removes the shared norm that follows each row's stream, and returns it like [`normalise_rows`].
+fn take_norm(state: &mut Vec<i32>, width: usize) -> Vec<i16> {
+    let mut u = Vec::new();
+    for row in std::mem::take(state).chunks_exact(2 * width) {
+        state.extend_from_slice(&row[..width]);
+        u.extend(row[width..].iter().map(|&u| u as i16));
+        u.resize(u.len().next_multiple_of(stride(width)), 0);
+    }
+    u
+}
+
+/// Reverses [`take_norm`].
+fn with_norm(x: &[i32], u: &[i16], width: usize) -> Vec<i32> {
+    let mut state = Vec::with_capacity(2 * x.len());
+    for (x, u) in x.chunks_exact(width).zip(u.chunks_exact(stride(width))) {
+        state.extend_from_slice(x);
+        state.extend(u[..width].iter().map(|&u| i32::from(u)));
+    }
+    state
 }
 
 fn normalise_row(eps: u64, x: &[i32], out: &mut [i16]) {

@@ -7,10 +7,10 @@ use super::super::kernel::accumulate_inputs;
 use super::attention::{exp_weight, exponentials, normaliser};
 use super::feature_trace::{ExpertsTrace, SlotTrace};
 use super::features::coarsen;
-use super::forward::{activate, round_accumulator, split_limbs};
+use super::forward::{activate, add_biases, round_accumulator, split_limbs};
 use super::trace::ProjectionTrace;
 use crate::packed::PackedMatrix;
-use crate::weights::{LayerMatrices, Matrix, int16_slot};
+use crate::weights::{LayerMatrices, Matrix};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
 use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG, coarse_activation};
@@ -74,6 +74,7 @@ impl Mixture {
             .feature(FeatureMatrix::Router)
             .product_from(0, u, rows);
         router.truncate(experts.padded_count() * rows);
+        add_biases(&mut router, &layer.features().router_bias, rows, rows);
         let mut routes = vec![Vec::new(); experts.count as usize];
         let lambda = (0..rows)
             .map(|row| route(experts, &router, row, &mut routes))
@@ -81,7 +82,7 @@ impl Mixture {
         routes.retain(|routes| !routes.is_empty());
         let batches = routes
             .into_par_iter()
-            .map(|routes| run_expert(layer, matrices, routes, u, rows))
+            .map(|routes| run_expert(layer, experts, matrices, routes, u, rows))
             .collect();
         Self {
             experts,
@@ -126,6 +127,12 @@ impl Mixture {
                 acc: self.gather(slot, |values| &values.gate.acc),
                 y: self.gather(slot, |values| &values.gate.y),
             },
+            biases: [
+                self.gather(slot, |values| &values.biases[0]),
+                self.gather(slot, |values| &values.biases[1]),
+            ],
+            scaled: self.gather(slot, |values| &values.scaled),
+            clamped: self.gather(slot, |values| &values.clamped),
             act: self.gather(slot, |values| &values.act),
             up: ProjectionTrace {
                 acc: self.gather(slot, |values| &values.up.acc),
@@ -176,6 +183,8 @@ fn route(experts: Experts, router: &[i32], row: usize, routes: &mut [Vec<Route>]
     let scores: Vec<i32> = ranking
         .iter()
         .map(|&expert| logit(expert) << Experts::LOGIT_SCALE_LOG >> experts.logit_shift)
+        // A sigmoid is the softmax of its argument against zero.
+        .chain(experts.scales_input.then_some(0))
         .collect();
     let lambda = normaliser(&scores, exponentials());
     for (slot, &expert) in ranking.iter().enumerate().take(experts.active as usize) {
@@ -193,6 +202,7 @@ fn route(experts: Experts, router: &[i32], row: usize, routes: &mut [Vec<Route>]
 /// Runs the expert that all of `routes` lead to.
 fn run_expert<M: StackedMatrix>(
     layer: &Int16Layer,
+    experts: Experts,
     matrices: &LayerMatrices<'_, M>,
     routes: Vec<Route>,
     u: &[i16],
@@ -207,20 +217,51 @@ fn run_expert<M: StackedMatrix>(
     for line in u.chunks_exact(rows) {
         input.extend(routes.iter().map(|route| line[route.row]));
     }
-    let [gate, up] = [int16_slot::GATE, int16_slot::UP].map(|slot| {
-        let acc = multiply(&matrices.projections[slot], &input, count);
-        let y = acc.iter().map(|&acc| round_accumulator(acc, 0)).collect();
+    let biases = [FeatureMatrix::GateBias, FeatureMatrix::UpBias].map(|kind| {
+        let mut cells = Vec::new();
+        if experts.has_biases {
+            let one_hot: Vec<i16> = (0..experts.padded_count())
+                .map(|e| (e == expert).into())
+                .collect();
+            for bias in matrices.feature(kind).product_from(0, &one_hot, 1) {
+                cells.resize(cells.len() + count, bias);
+            }
+        }
+        cells
+    });
+    let [gate, up] = [0, 1].map(|i| {
+        let acc = multiply(&matrices.gate_and_up()[i], &input, count);
+        let mut y: Vec<i16> = acc.iter().map(|&acc| round_accumulator(acc, 0)).collect();
+        for (y, &bias) in y.iter_mut().zip(&biases[i]) {
+            *y = y.wrapping_add(bias as i16);
+        }
         ProjectionTrace { acc, y }
     });
-    let act: Vec<i32> = gate.y.iter().map(|&y| activate(layer, y)).collect();
     let weight: Vec<i32> = routes.iter().map(|route| route.weight).collect();
+    let scaled: Option<Vec<i16>> = experts.scales_input.then(|| {
+        let scale = |(&y, &weight): (&i16, &i32)| round_accumulator(weight * i32::from(y), 0);
+        gate.y
+            .iter()
+            .zip(weight.iter().cycle())
+            .map(scale)
+            .collect()
+    });
+    let clamped: Option<Vec<i16>> =
+        (experts.up_clamp).map(|[min, max]| up.y.iter().map(|&y| y.max(min).min(max)).collect());
+    let gate_values = scaled.as_ref().unwrap_or(&gate.y);
+    let up_values = clamped.as_ref().unwrap_or(&up.y);
+    let act: Vec<i32> = gate_values.iter().map(|&y| activate(layer, y)).collect();
     let weigh = |(&y, &weight): (&i16, &i32)| {
         coarsen(
             weight * i32::from(y),
             (MASS_LOG - WEIGHTED_FRACTION_LOG) as u8,
         )
     };
-    let weighted: Vec<i32> = up.y.iter().zip(weight.iter().cycle()).map(weigh).collect();
+    let weighted: Vec<i32> = up_values
+        .iter()
+        .zip(weight.iter().cycle())
+        .map(weigh)
+        .collect();
     let shift = layer.gated.unwrap_or(0);
     let inner: Vec<i32> = act
         .iter()
@@ -236,6 +277,9 @@ fn run_expert<M: StackedMatrix>(
         expert: vec![expert as u32; count],
         weight,
         gate,
+        biases,
+        scaled: scaled.unwrap_or_default(),
+        clamped: clamped.unwrap_or_default(),
         act,
         up,
         weighted,

@@ -2,6 +2,7 @@
 //! the layer's own trace and use the same layout: channel `c` of row `t` is at `c * rows + t`.
 
 use super::trace::{NormTrace, ProjectionTrace, ResidualAddTrace};
+use obelysk_protocol::circuit::Pass;
 
 /// Trace of a layer's features. A field is `None` if the layer lacks that feature.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,6 +15,8 @@ pub struct FeatureTrace {
     pub post_norms: Option<[PostNormTrace; 2]>,
     /// The mixture of experts. The layer's `gate`, `act`, `up` and `inner` are then empty.
     pub experts: Option<ExpertsTrace>,
+    /// The pass, if it covers only some token blocks.
+    pub pass: Option<Pass>,
 }
 
 /// Trace of the norm of the queries or the keys. Channels are in proof order.
@@ -45,7 +48,7 @@ pub struct PostNormTrace {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExpertsTrace {
-    /// The router's accumulators, for the padded number of experts.
+    /// The router's accumulators with their biases, for the padded number of experts.
     pub router: Vec<i32>,
     /// The normaliser of each row's softmax.
     pub lambda: Vec<i32>,
@@ -63,6 +66,13 @@ pub struct SlotTrace {
     pub weight: Vec<i32>,
     /// Gate projection.
     pub gate: ProjectionTrace,
+    /// The biases of the gate and up projections, which their accumulators exclude. Empty if the
+    /// experts have none.
+    pub biases: [Vec<i32>; 2],
+    /// The gate times the weight, if the experts scale their input.
+    pub scaled: Vec<i16>,
+    /// The up projection after its clamp, if it has one.
+    pub clamped: Vec<i16>,
     /// Activation of the gate.
     pub act: Vec<i32>,
     /// Up projection.

@@ -27,6 +27,7 @@ pub(super) const fn coarsen(x: i32, shift: u8) -> i32 {
 pub(super) struct ScoreScale {
     cap: Option<Arc<ScoreCapTable>>,
     shift: u8,
+    sinks: Vec<i32>,
 }
 
 impl ScoreScale {
@@ -34,7 +35,13 @@ impl ScoreScale {
         Self {
             cap: layer.features().score_cap.map(cap_table),
             shift: layer.score_shift,
+            sinks: layer.features().sinks,
         }
+    }
+
+    /// Returns the logit of a query head's sink, if the layer has sinks. `head` is in proof order.
+    pub fn sink(&self, head: usize) -> Option<i32> {
+        self.sinks.get(head).copied()
     }
 
     #[inline(always)]

@@ -8,32 +8,20 @@
 //! overflow, so an unchecked model gives wrong numbers but never panics.
 
 use super::super::InferError;
-use super::super::forward::AttentionOutput;
 use super::super::kernel::accumulate;
-use super::attention::{HeadLayout, attention};
 use super::decode::min_rows_per_task;
-use super::experts::Mixture;
-use super::feature_trace::{FeatureTrace, PostNormTrace};
-use super::features::{ScoreScale, coarsen, post_norm, qk_norm};
-use super::range::{Overflow, RangeMonitor};
-use super::trace::{
-    Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
-};
-use super::{padded_rows, positions_of, shape};
+use super::trace::{Int16EmbedTrace, Int16HeadTrace, NormTrace};
+use super::{padded_rows, shape};
 use crate::biases::Biases;
-use crate::gains;
-use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_slot};
+use crate::weights::{Matrix, SegmentWeights};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
+    Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::input::CheckedRow;
-use obelysk_protocol::circuit::int16::{
-    EXACT, INDEX, SIGMA, best_offset, reciprocals, rope_tables, visible,
-};
+use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, best_offset, reciprocals};
 use obelysk_protocol::circuit::sampling::Noise;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
-use std::sync::Arc;
 
 /// Runs the embedding segment.
 ///
@@ -54,53 +42,6 @@ pub fn embed(
     let x = embed_tokens(descriptor, weights, &rows, padded_rows(input));
     let norm = norm(descriptor.norm_before(0), &x, padded_rows(input));
     Ok(Int16EmbedTrace { x, norm })
-}
-
-/// Runs layer `index` (counted from 0) on the residual stream `x`.
-///
-/// # Errors
-/// Fails if the layer does not exist, or if the input, `x` or the weights do not fit the model.
-pub fn layer(
-    descriptor: &Int16Model,
-    index: usize,
-    weights: &SegmentWeights,
-    x: &[i32],
-    input: &PublicInput,
-) -> Result<Int16LayerTrace, InferError> {
-    layer_with_features(descriptor, index, weights, x, input).map(|(trace, _)| trace)
-}
-
-/// Like [`layer`], but also returns the trace of the layer's features.
-///
-/// # Errors
-/// Same as [`layer`].
-pub fn layer_with_features(
-    descriptor: &Int16Model,
-    index: usize,
-    weights: &SegmentWeights,
-    x: &[i32],
-    input: &PublicInput,
-) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
-    shape::check_input(descriptor, input)?;
-    let rows = padded_rows(input);
-    let spec = shape::check_layer(descriptor, index, weights, x, rows)?;
-    let mut pass = LayerPass {
-        descriptor,
-        spec,
-        features: spec.features(),
-        matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
-        hidden_biases: Biases::from_weights(weights),
-        rows,
-        tokens: input.tokens(),
-        monitor: RangeMonitor::new(descriptor, index),
-        trace: Int16LayerTrace::default(),
-        feature_trace: FeatureTrace::default(),
-    };
-    pass.project_qkv(x);
-    pass.attend(input);
-    pass.add_branches(x);
-    pass.trace.norm = norm(descriptor.norm_before(index + 1), &pass.trace.ffn.x, rows);
-    Ok((pass.trace, pass.feature_trace))
 }
 
 /// Computes the logits and next tokens at the checked rows of the residual stream `x`. These are
@@ -127,7 +68,7 @@ pub fn head(
         &norm(&descriptor.head.norm, x, rows).u,
         rows,
         &checked,
-        TokenBlocks::blocks(checked.len()).rows(),
+        TokenBlocks::of_head(checked.len()).rows(),
     );
     let (acc, tokens) = logits_and_tokens(descriptor, weights, &u, &noise)?;
     Ok(Int16HeadTrace { u, acc, tokens })
@@ -177,7 +118,7 @@ fn logits_and_tokens(
 ) -> Result<(Vec<i32>, Vec<u32>), InferError> {
     let head_rows = u.len() / descriptor.width as usize;
     let mut acc = accumulate(&weights.matrices[0], u, head_rows);
-    add_hidden_biases(
+    add_biases(
         &mut acc,
         Biases::from_weights(weights).hidden(Bias::Head),
         head_rows,
@@ -446,7 +387,7 @@ pub(crate) fn head_accumulators(
     let rows = padded_rows(input);
     shape::check_head(descriptor, weights, x, rows)?;
     let checked: Vec<u32> = input.checked().iter().map(|c| c.row).collect();
-    let head_rows = TokenBlocks::blocks(checked.len()).rows();
+    let head_rows = TokenBlocks::of_head(checked.len()).rows();
     let u = select_rows(
         &norm(&descriptor.head.norm, x, rows).u,
         rows,
@@ -455,7 +396,7 @@ pub(crate) fn head_accumulators(
     );
     let mut acc = accumulate(&weights.matrices[0], &u, head_rows);
     let biases = Biases::from_weights(weights);
-    add_hidden_biases(
+    add_biases(
         &mut acc,
         biases.hidden(Bias::Head),
         head_rows,
@@ -464,279 +405,12 @@ pub(crate) fn head_accumulators(
     Ok(acc)
 }
 
-/// Adds each output's hidden bias to the first `real_rows` of its `rows` accumulators.
-fn add_hidden_biases(acc: &mut [i32], hidden_bias: &[i32], rows: usize, real_rows: usize) {
-    for (acc, &bias) in acc.chunks_exact_mut(rows).zip(hidden_bias) {
+/// Adds each output's bias to the first `real_rows` of its `rows` accumulators.
+pub(super) fn add_biases(acc: &mut [i32], biases: &[i32], rows: usize, real_rows: usize) {
+    for (acc, &bias) in acc.chunks_exact_mut(rows).zip(biases) {
         acc.iter_mut()
             .take(real_rows)
             .for_each(|acc| *acc = acc.wrapping_add(bias));
-    }
-}
-
-/// Projects a norm's output, and adds the public and hidden biases.
-fn project(
-    matrix: &Matrix,
-    [bias, hidden_bias]: [&[i32]; 2],
-    u: &[i16],
-    rows: usize,
-) -> ProjectionTrace {
-    let mut acc = accumulate(matrix, u, rows);
-    add_hidden_biases(&mut acc, hidden_bias, rows, rows);
-    let mut y = Vec::with_capacity(acc.len());
-    for (n, acc) in acc.chunks_exact(rows).enumerate() {
-        let bias = bias.get(n).copied().unwrap_or(0);
-        y.extend(acc.iter().map(|&acc| round_accumulator(acc, bias)));
-    }
-    ProjectionTrace { acc, y }
-}
-
-/// Applies the rotary embedding (RoPE) to the queries or keys `y`. `rotations` has the cosines and
-/// sines of each part of a head.
-fn rotate_heads(
-    descriptor: &Int16Model,
-    heads: u32,
-    y: &[i16],
-    rotations: &[[Arc<Vec<i32>>; 2]],
-) -> Vec<i16> {
-    let rows = y.len() / (heads as usize * descriptor.head_dim as usize);
-    let part_log = descriptor.qk_part_log();
-    let half = descriptor.head_dim as usize / 2;
-    let layout = HeadLayout::new(descriptor, heads, part_log);
-    let mut out = vec![0i16; y.len()];
-    for head in 0..heads as usize {
-        for j in 0..half {
-            let [cos, sin] = &rotations[j >> part_log];
-            let at = (j & ((1 << part_log) - 1)) * rows;
-            let a = layout.channel(head, j) * rows;
-            let b = layout.channel(head, j + half) * rows;
-            for t in 0..rows {
-                [out[a + t], out[b + t]] =
-                    rotate_pair([y[a + t], y[b + t]], [cos[at + t], sin[at + t]]);
-            }
-        }
-    }
-    out
-}
-
-/// A layer's forward pass, whose steps fill in the traces.
-struct LayerPass<'a> {
-    descriptor: &'a Int16Model,
-    spec: &'a Int16Layer,
-    features: LayerFeatures,
-    matrices: LayerMatrices<'a, Matrix>,
-    hidden_biases: Biases,
-    rows: usize,
-    /// Number of rows that are not padding.
-    tokens: usize,
-    monitor: RangeMonitor<'a>,
-    trace: Int16LayerTrace,
-    feature_trace: FeatureTrace,
-}
-
-impl LayerPass<'_> {
-    fn gains(&self, kind: FeatureMatrix) -> Vec<i32> {
-        gains::read(
-            self.matrices.feature(kind),
-            gains::channels(self.descriptor, kind),
-        )
-    }
-
-    /// Computes the queries, keys and values of the residual stream `x`, and any QK norms.
-    fn project_qkv(&mut self, x: &[i32]) {
-        let u = norm(&self.spec.attn_norm, x, self.rows).u;
-        let biases = [
-            [&self.spec.q_bias[..], self.hidden_biases.hidden(Bias::Q)],
-            [&self.spec.k_bias[..], self.hidden_biases.hidden(Bias::K)],
-            [&[][..]; 2],
-        ];
-        self.trace.qkv = int16_slot::QKV.map(|slot| {
-            project(
-                &self.matrices.projections[slot],
-                biases[slot],
-                &u,
-                self.rows,
-            )
-        });
-        self.trace.u = u;
-        self.feature_trace.qk_norm = self.features.qk_norm.map(|spec| {
-            [0, 1].map(|i| {
-                let y = &self.trace.qkv[i].y;
-                qk_norm(
-                    self.descriptor,
-                    spec.per_head,
-                    spec.eps[i],
-                    self.gains(gains::QK[i]),
-                    y,
-                )
-            })
-        });
-    }
-
-    /// Rotates the queries and keys, and computes the attention output.
-    fn attend(&mut self, input: &PublicInput) {
-        let descriptor = self.descriptor;
-        let trace = &mut self.trace;
-        let [mut q, mut k] = match &self.feature_trace.qk_norm {
-            Some([q, k]) => [&q.scaled, &k.scaled],
-            None => [&trace.qkv[0].y, &trace.qkv[1].y],
-        };
-        if descriptor.rotates() {
-            let own_frequencies = self.features.frequencies.as_ref();
-            // Treat all rows as a single block.
-            let tables = rope_tables(
-                own_frequencies.unwrap_or(&descriptor.frequencies),
-                &positions_of(input),
-                self.rows.next_power_of_two().trailing_zeros() as usize,
-                descriptor.qk_part_log(),
-            );
-            trace.turned = [(descriptor.heads, q), (descriptor.kv_heads, k)]
-                .map(|(heads, y)| rotate_heads(descriptor, heads, y, &tables[0]));
-            [q, k] = trace.turned.each_ref();
-        }
-        let AttentionOutput {
-            scores,
-            lambda,
-            mix_acc,
-        } = attention(
-            descriptor,
-            &ScoreScale::new(self.spec),
-            [q, k, &trace.qkv[2].y],
-            &visible(input, self.spec.window),
-            TokenBlocks::blocks(input.tokens()),
-        );
-        // Drop the attention weights' 15 fractional bits, with rounding.
-        trace.mix = mix_acc.iter().map(|&acc| coarsen(acc, 15) as i16).collect();
-        trace.scores = scores;
-        trace.lambda = lambda;
-        trace.mix_acc = mix_acc;
-    }
-
-    /// Adds the attention output to the residual stream `x`, and then the feed-forward block.
-    fn add_branches(&mut self, x: &[i32]) {
-        let shift = self.features.stream_shift;
-        let x: Vec<i32> = x.iter().map(|&x| coarsen(x, shift)).collect();
-        let mix: Vec<i32> = self.trace.mix.iter().map(|&v| v.into()).collect();
-        let acc = self.project_limbs(
-            &self.spec.o,
-            &self.matrices.projections[int16_slot::O],
-            Bias::O,
-            &mix,
-        );
-        let (attn, attn_post_norm) = self.add_branch(0, &self.spec.o, &x, &acc);
-        self.trace.ffn_norm = norm(&self.spec.ffn_norm, &attn.x, self.rows);
-        let acc = self.feed_forward();
-        let (ffn, ffn_post_norm) = self.add_branch(1, &self.spec.down, &attn.x, &acc);
-        self.trace.attn = attn;
-        self.trace.ffn = ffn;
-        self.feature_trace.post_norms = attn_post_norm.zip(ffn_post_norm).map(Into::into);
-    }
-
-    /// Runs the feed-forward block and returns the accumulators of its down projection.
-    fn feed_forward(&mut self) -> Vec<i32> {
-        let spec = self.spec;
-        let trace = &mut self.trace;
-        let u = &trace.ffn_norm.u;
-        if let Some(experts) = self.features.experts {
-            let mixture = Mixture::run(spec, experts, &self.matrices, u, self.rows);
-            self.monitor
-                .watch_activations(mixture.activations(|row| row < self.tokens));
-            let acc = mixture.accumulators();
-            self.feature_trace.experts = Some(mixture.into_trace());
-            return acc;
-        }
-        let matrices = self.matrices.projections;
-        let biases = [&spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
-        trace.gate = project(&matrices[int16_slot::GATE], biases, u, self.rows);
-        let activation: Vec<i32> = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
-        let lines = activation.chunks_exact(self.rows);
-        self.monitor
-            .watch_activations(lines.flat_map(|line| &line[..self.tokens]).copied());
-        if let Some(shift) = spec.gated {
-            trace.act = activation;
-            trace.up = project(&matrices[int16_slot::UP], [&[]; 2], u, self.rows);
-            trace.inner = trace
-                .act
-                .iter()
-                .zip(&trace.up.y)
-                .map(|(&activation, &up)| gated_product(activation, up, shift))
-                .collect();
-        } else {
-            trace.inner = activation;
-        }
-        self.project_limbs(
-            &spec.down,
-            self.matrices.down(),
-            Bias::Down,
-            &self.trace.inner,
-        )
-    }
-
-    /// Projects a branch's input `v`. Both of its limbs become columns of a single matrix product.
-    fn project_limbs(
-        &self,
-        spec: &ResidualProjection,
-        matrix: &Matrix,
-        bias: Bias,
-        v: &[i32],
-    ) -> Vec<i32> {
-        let rows = self.rows;
-        let mut acc = accumulate(matrix, &split_limbs(spec, v, rows), 2 * rows);
-        acc.chunks_exact_mut(2 * rows)
-            .zip(self.hidden_biases.hidden(bias))
-            .for_each(|(acc, &bias)| add_hidden_biases(&mut acc[rows..], &[bias], rows, rows));
-        acc
-    }
-
-    /// Adds the accumulators of attention (`branch` 0) or of the feed-forward block (1) to the
-    /// residual stream `x`, through the branch's post-norm if it has one.
-    fn add_branch(
-        &self,
-        branch: usize,
-        spec: &ResidualProjection,
-        x: &[i32],
-        acc: &[i32],
-    ) -> (ResidualAddTrace, Option<PostNormTrace>) {
-        let Some(norms) = self.features.post_norms else {
-            return (self.add(Overflow::Stream, spec, x, acc), None);
-        };
-        let output = self.add(Overflow::Branch, spec, &vec![0; x.len()], acc);
-        let (trace, products) =
-            post_norm(norms[branch].eps, self.gains(gains::POST[branch]), output);
-        let sum = self.add(Overflow::Stream, &norms[branch].addition(), x, &products);
-        (sum, Some(trace))
-    }
-
-    /// Adds accumulators, indexed by `[channel][limb][row]`, to `x`.
-    fn add(
-        &self,
-        overflow: Overflow,
-        spec: &ResidualProjection,
-        x: &[i32],
-        acc: &[i32],
-    ) -> ResidualAddTrace {
-        let rows = self.rows;
-        let mut out = ResidualAddTrace {
-            low: Vec::with_capacity(x.len()),
-            high: Vec::with_capacity(x.len()),
-            x: Vec::with_capacity(x.len()),
-        };
-        for (n, (acc, x)) in acc
-            .chunks_exact(2 * rows)
-            .zip(x.chunks_exact(rows))
-            .enumerate()
-        {
-            let (low, high) = acc.split_at(rows);
-            out.x.extend(
-                x.iter()
-                    .zip(low.iter().zip(high))
-                    .map(|(&x, (&low, &high))| add_to_stream(spec, n, x, [low, high])),
-            );
-            self.monitor
-                .wrap(overflow, &mut out.x[n * rows..], self.tokens);
-            out.low.extend_from_slice(low);
-            out.high.extend_from_slice(high);
-        }
-        out
     }
 }
 

@@ -15,11 +15,13 @@ mod experts;
 mod feature_trace;
 mod features;
 mod forward;
+mod layer;
 mod range;
 pub mod reference;
 pub mod score;
 mod shape;
 pub mod stage;
+mod state;
 mod trace;
 
 use super::InferError;
@@ -29,7 +31,9 @@ use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
 pub use feature_trace::{ExpertsTrace, FeatureTrace, PostNormTrace, QkNormTrace, SlotTrace};
 pub(crate) use forward::head_accumulators;
-pub use forward::{embed, head, layer, layer_with_features, normalised_stream};
+pub use forward::{embed, head, normalised_stream};
+pub use layer::{layer, layer_pass, layer_with_features};
+pub use state::{input_norm, row_range, state_after};
 pub use trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
 };
@@ -81,7 +85,7 @@ type HeadFn =
 /// Fails if the model is not an int16 decoder, if the input or the weights do not fit it, or if
 /// sampling noise pushes the logits outside the provable range.
 pub fn run(model: &IntegerModel, input: &PublicInput) -> Result<Int16Trace, InferError> {
-    run_with(forward::embed, forward::layer, forward::head, model, input)
+    run_with(forward::embed, layer, forward::head, model, input)
 }
 
 /// Runs all segments with the reference executor and returns their traces.
@@ -111,8 +115,10 @@ fn run_with(
     let embed = embed(descriptor, segment(0)?, input)?;
     let mut layers: Vec<Int16LayerTrace> = Vec::with_capacity(descriptor.layers.len());
     for l in 0..descriptor.layers.len() {
-        let x = layers.last().map_or(&embed.x, |t| &t.ffn.x);
-        layers.push(layer(descriptor, l, segment(l + 1)?, x, input)?);
+        let x = layers
+            .last()
+            .map_or_else(|| embed.x.clone(), Int16LayerTrace::output_state);
+        layers.push(layer(descriptor, l, segment(l + 1)?, &x, input)?);
     }
     let x = layers.last().map_or(&embed.x, |t| &t.ffn.x);
     let head = head(descriptor, segment(descriptor.layers.len() + 1)?, x, input)?;

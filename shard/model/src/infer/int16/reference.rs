@@ -11,7 +11,7 @@
 mod features;
 
 use super::super::InferError;
-use super::feature_trace::FeatureTrace;
+use super::feature_trace::{FeatureTrace, QkNormTrace};
 use super::forward::sampling_noise;
 use super::trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
@@ -19,7 +19,7 @@ use super::trace::{
 use super::{padded_rows, positions_of, shape};
 use crate::biases::Biases;
 use crate::gains;
-use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_slot};
+use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{
     Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };
@@ -27,7 +27,7 @@ use obelysk_protocol::circuit::int16::{
     EXACT, INDEX, SIGMA, ScoreCapTable, StreamBits, reciprocals, visible,
 };
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
-use obelysk_protocol::circuit::{PublicInput, TokenBlocks, exp_tables};
+use obelysk_protocol::circuit::{Pass, PublicInput, TokenBlocks, exp_tables};
 use std::sync::{Arc, OnceLock};
 
 /// Runs the embedding segment.
@@ -83,46 +83,28 @@ pub fn layer_with_features(
     x: &[i32],
     input: &PublicInput,
 ) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
-    shape::check_input(descriptor, input)?;
     let rows = padded_rows(input);
-    let spec = shape::check_layer(descriptor, index, weights, x, rows)?;
+    let spec = shape::check_pass(
+        descriptor,
+        &Pass::whole(index, input.tokens()),
+        weights,
+        x,
+        input,
+    )?;
     let options = spec.features();
     let matrices = LayerMatrices::new(descriptor, spec, &weights.matrices);
     let hidden_biases = Biases::from_weights(weights);
-    let u = norm(&spec.attn_norm, x, rows).u;
-    let [q, k, v] = int16_slot::QKV;
-    let qkv = [
-        (q, [&spec.q_bias[..], hidden_biases.hidden(Bias::Q)]),
-        (k, [&spec.k_bias[..], hidden_biases.hidden(Bias::K)]),
-        (v, [&[]; 2]),
-    ];
-    let qkv = qkv.map(|(slot, bias)| project(&matrices.projections[slot], bias, &u, rows));
-    let qk_norm = options.qk_norm.map(|norm| {
-        [0, 1].map(|i| {
-            let gains = matrices.feature(gains::QK[i]);
-            features::qk_norm(
-                descriptor,
-                norm.per_head,
-                norm.eps[i],
-                gains,
-                &qkv[i].y,
-                rows,
-            )
-        })
-    });
-    let qk = [0, 1].map(|i| {
-        qk_norm
-            .as_ref()
-            .map_or(&qkv[i].y, |norms| &norms[i].scaled)
-            .clone()
-    });
+    let (x, shared_norm) = x.split_at(descriptor.width as usize * rows);
+    let u = if descriptor.shares_norm(index) {
+        shared_norm.iter().map(|&u| u as i16).collect()
+    } else {
+        norm(&spec.attn_norm, x, rows).u
+    };
     let mut trace = Int16LayerTrace {
         u,
-        qkv,
         ..Int16LayerTrace::default()
     };
-    attend(descriptor, spec, qk, input, &mut trace);
-
+    let mut feature_trace = FeatureTrace::default();
     let mut post_norms = Vec::new();
     let mut add_branch = |branch: usize, projection: &ResidualProjection, x: &[i32], acc| {
         let Some(norms) = options.post_norms else {
@@ -134,32 +116,85 @@ pub fn layer_with_features(
         post_norms.push(post_norm);
         sum
     };
-    let x: Vec<i32> = x
+    let mut x: Vec<i32> = x
         .iter()
         .map(|&x| rounded(x.into(), options.stream_shift) as i32)
         .collect();
-    let mix: Vec<i32> = trace.mix.iter().map(|&v| v.into()).collect();
-    let o = &matrices.projections[int16_slot::O];
-    let acc = project_limbs(&spec.o, o, hidden_biases.hidden(Bias::O), &mix, rows);
-    trace.attn = add_branch(0, &spec.o, &x, acc);
-    trace.ffn_norm = norm(&spec.ffn_norm, &trace.attn.x, rows);
-    let (experts, acc) = options
-        .experts
-        .map(|experts| features::experts(spec, experts, &matrices, &trace.ffn_norm.u, rows))
-        .unzip();
-    let acc =
-        acc.unwrap_or_else(|| feed_forward(spec, &matrices, &hidden_biases, rows, &mut trace));
-    trace.ffn = add_branch(1, &spec.down, &trace.attn.x, acc);
-    trace.norm = norm(descriptor.norm_before(index + 1), &trace.ffn.x, rows);
-    let post_norms = post_norms.try_into().ok();
-    Ok((
-        trace,
-        FeatureTrace {
-            qk_norm,
-            post_norms,
-            experts,
-        },
-    ))
+    if spec.has_attention() {
+        feature_trace.qk_norm =
+            project_qkv(descriptor, spec, &matrices, &hidden_biases, &mut trace);
+        let norms = feature_trace.qk_norm.as_ref();
+        let qk = [0, 1].map(|i| {
+            norms
+                .map_or(&trace.qkv[i].y, |norms| &norms[i].scaled)
+                .clone()
+        });
+        attend(descriptor, spec, qk, input, &mut trace);
+        let mix: Vec<i32> = trace.mix.iter().map(|&v| v.into()).collect();
+        let acc = project_limbs(
+            &spec.o,
+            matrices.o(),
+            hidden_biases.hidden(Bias::O),
+            &mix,
+            rows,
+        );
+        trace.attn = add_branch(0, &spec.o, &x, acc);
+        x.clone_from(&trace.attn.x);
+    }
+    if spec.has_feed_forward() {
+        if spec.has_attention() {
+            trace.ffn_norm = norm(&spec.ffn_norm, &x, rows);
+        } else {
+            trace.ffn_norm.u.clone_from(&trace.u);
+        }
+        let (experts, acc) = options
+            .experts
+            .map(|experts| features::experts(spec, experts, &matrices, &trace.ffn_norm.u, rows))
+            .unzip();
+        feature_trace.experts = experts;
+        let acc =
+            acc.unwrap_or_else(|| feed_forward(spec, &matrices, &hidden_biases, rows, &mut trace));
+        trace.ffn = add_branch(1, &spec.down, &x, acc);
+    } else {
+        trace.ffn.x = x;
+    }
+    if descriptor.shares_norm(index + 1) {
+        trace.norm.u.clone_from(&trace.u);
+    } else {
+        trace.norm = norm(descriptor.norm_before(index + 1), &trace.ffn.x, rows);
+    }
+    feature_trace.post_norms = post_norms.try_into().ok();
+    Ok((trace, feature_trace))
+}
+
+/// Fills in the queries, keys and values, and returns any QK norms.
+fn project_qkv(
+    descriptor: &Int16Model,
+    spec: &Int16Layer,
+    matrices: &LayerMatrices<'_, Matrix>,
+    hidden_biases: &Biases,
+    trace: &mut Int16LayerTrace,
+) -> Option<[QkNormTrace; 2]> {
+    let options = spec.features();
+    let rows = trace.u.len() / descriptor.width as usize;
+    let biases = [
+        [&spec.q_bias[..], hidden_biases.hidden(Bias::Q)],
+        [&spec.k_bias[..], hidden_biases.hidden(Bias::K)],
+        [&options.v_bias[..], &[]],
+    ];
+    trace.qkv = [0, 1, 2].map(|i| project(matrices.qkv()[i], biases[i], &trace.u, rows));
+    let norm = options.qk_norm?;
+    Some([0, 1].map(|i| {
+        let gains = matrices.feature(gains::QK[i]);
+        features::qk_norm(
+            descriptor,
+            norm.per_head,
+            norm.eps[i],
+            gains,
+            &trace.qkv[i].y,
+            rows,
+        )
+    }))
 }
 
 /// Rotates the queries and keys `qk`, and fills in the trace up to the attention output.
@@ -216,7 +251,7 @@ fn feed_forward(
 ) -> [Vec<i32>; 2] {
     let u = &trace.ffn_norm.u;
     trace.gate = project(
-        &matrices.projections[int16_slot::GATE],
+        matrices.gate(),
         [&spec.gate_bias, hidden_biases.hidden(Bias::Gate)],
         u,
         rows,
@@ -230,7 +265,7 @@ fn feed_forward(
     match spec.gated {
         None => trace.inner = activation,
         Some(shift) => {
-            trace.up = project(&matrices.projections[int16_slot::UP], [&[]; 2], u, rows);
+            trace.up = project(matrices.up(), [&[]; 2], u, rows);
             let product =
                 |(&g, &t): (&i32, &i16)| rounded(i64::from(g) * i64::from(t), shift) as i32;
             trace.inner = activation.iter().zip(&trace.up.y).map(product).collect();
@@ -262,7 +297,7 @@ pub fn head(
     let rows = padded_rows(input);
     let checked = input.checked();
     let normalised = norm(&descriptor.head.norm, x, rows).u;
-    let head_rows = TokenBlocks::blocks(checked.len()).rows();
+    let head_rows = TokenBlocks::of_head(checked.len()).rows();
     let mut u = vec![0i16; descriptor.width as usize * head_rows];
     for c in 0..descriptor.width as usize {
         for (k, checked) in checked.iter().enumerate() {
@@ -553,9 +588,10 @@ fn normalisers(
 ) -> Vec<i32> {
     let mut out = Vec::new();
     for head in 0..descriptor.heads as usize {
+        let sink = spec.features().sinks.get(head).map(|&sink| i64::from(sink));
         for (i, &(first, end)) in visible_rows.iter().enumerate() {
             let logit = softmax_inputs(spec, scores, head, i, visible_rows.len());
-            let logits: Vec<i64> = (first..end).map(logit).collect();
+            let logits: Vec<i64> = (first..end).map(logit).chain(sink).collect();
             out.push(normaliser(&logits) as i32);
         }
     }

@@ -4,10 +4,11 @@ use super::super::{InferError, check_matrix, check_size, check_vocabulary};
 use crate::gains;
 use crate::packed::PackedWeights;
 use crate::weights::{SegmentWeights, int16_segment_shapes};
-use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{
     Experts, Int16Layer, Int16Model, LayerFeatures, MAX_TOKENS,
 };
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
+use obelysk_protocol::circuit::{Pass, PublicInput};
 
 type ShapeResult = Result<(), InferError>;
 
@@ -24,10 +25,10 @@ pub(super) fn check_input(descriptor: &Int16Model, input: &PublicInput) -> Shape
             .map(|s| s.prompt as usize + s.completion as usize)
     };
     check_size("ids of all sequences", input.ids.len(), lengths().sum())?;
-    if input.tokens() > MAX_TOKENS {
+    if input.tokens() > MAX_LONG_TOKENS {
         return Err(InferError::TooLong {
             tokens: input.tokens(),
-            max: MAX_TOKENS,
+            max: MAX_LONG_TOKENS,
         });
     }
     if let Some(tokens) = lengths().find(|&tokens| tokens > descriptor.positions as usize) {
@@ -79,22 +80,29 @@ pub(super) fn check_packed(
         })
 }
 
-/// Checks the sizes of layer `index` and returns its description. `x` must have `rows` values per
-/// channel.
-pub(super) fn check_layer<'d>(
+/// Checks the sizes of a pass and of the state that enters it, and returns its layer.
+pub(super) fn check_pass<'d>(
     descriptor: &'d Int16Model,
-    index: usize,
+    pass: &Pass,
     weights: &SegmentWeights,
-    x: &[i32],
-    rows: usize,
+    state: &[i32],
+    input: &PublicInput,
 ) -> Result<&'d Int16Layer, InferError> {
+    check_input(descriptor, input)?;
     check_size(
-        "layer input",
-        x.len(),
-        (descriptor.width as usize).saturating_mul(rows),
+        "rows of a pass",
+        pass.tokens.rows(),
+        super::padded_rows(input),
     )?;
-    let spec = checked_layer_spec(descriptor, index)?;
-    check_matrices(descriptor, weights, index + 1)?;
+    if pass.rows().len() > MAX_TOKENS {
+        return Err(InferError::TooLong {
+            tokens: input.tokens(),
+            max: MAX_TOKENS,
+        });
+    }
+    check_size("layer input", state.len(), pass.input_len(descriptor))?;
+    let spec = checked_layer_spec(descriptor, pass.layer)?;
+    check_matrices(descriptor, weights, pass.layer + 1)?;
     Ok(spec)
 }
 
@@ -140,6 +148,9 @@ pub(super) fn checked_layer_spec(
     ] {
         super::super::check_shift(name, value.saturating_add(1))?;
     }
+    if spec.has_attention() && descriptor.shares_norm(index + 1) {
+        return Err(InferError::Segment(index + 1));
+    }
     check_features(descriptor, spec)?;
     Ok(spec)
 }
@@ -158,6 +169,11 @@ fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
             descriptor.frequencies.len(),
         )?;
     }
+    if !features.sinks.is_empty() {
+        check_size("sinks", features.sinks.len(), descriptor.heads as usize)?;
+    }
+    let inner = descriptor.inner_width(spec) as usize;
+    check_size("inner channels", inner, inner.max(1))?;
     super::super::check_shift("stream_shift", features.stream_shift.max(1))?;
     for norm in features.post_norms.iter().flatten() {
         super::super::check_shift("shift", norm.shift.max(1))?;

@@ -87,6 +87,13 @@ impl<'a> Chunk<'a> {
     }
 }
 
+/// Returns the number of values per row that enter a segment: a token id, or a hidden state.
+fn row_width(descriptor: &Int16Model, segment: usize) -> usize {
+    segment
+        .checked_sub(1)
+        .map_or(1, |layer| descriptor.state_width(layer))
+}
+
 /// The state of one sequence in a stage.
 #[derive(Debug)]
 struct SequenceState {
@@ -170,12 +177,8 @@ impl Stage {
 
     /// Returns the number of values in one row of the stage's input.
     #[must_use]
-    pub const fn input_width(&self, descriptor: &Int16Model) -> usize {
-        if self.segments.start == 0 {
-            1
-        } else {
-            descriptor.width as usize
-        }
+    pub fn input_width(&self, descriptor: &Int16Model) -> usize {
+        row_width(descriptor, self.segments.start)
     }
 
     /// Returns whether the stage ends with the head, and so outputs tokens instead of rows.
@@ -344,6 +347,8 @@ impl Stage {
             let values = prefix.rows * descriptor.head_dim as usize;
             let originals = original.cache.iter().flatten();
             for (head, original) in state.cache.iter_mut().flatten().zip(originals) {
+                // The cache of a slice without attention is empty.
+                let values = values.min(original.keys.len());
                 head.keys = original.keys[..values].to_vec();
                 head.values = original.values[..values].to_vec();
             }
@@ -395,14 +400,7 @@ impl Stage {
         }
         state.rows = chunk.start + matching_rows;
         for (i, boundary) in state.boundaries.iter_mut().enumerate() {
-            boundary.truncate(
-                state.rows
-                    * if i == 0 {
-                        width
-                    } else {
-                        descriptor.width as usize
-                    },
-            );
+            boundary.truncate(state.rows * row_width(descriptor, self.segments.start + i));
         }
         // A cache on an accelerator has no length: new rows overwrite the dropped ones.
         let cached_values = (state.cache_offset() + state.rows) * descriptor.head_dim as usize;
@@ -453,6 +451,11 @@ impl Stage {
         );
         for (layer, segment) in self.layers(descriptor).enumerate() {
             shape::checked_layer_spec(descriptor, segment - 1)?;
+            check_size(
+                "layer input",
+                x.len(),
+                batch.tokens.len() * row_width(descriptor, segment),
+            )?;
             let weights = source.packed(segment)?;
             shape::check_packed(descriptor, &weights, segment)?;
             let mut caches: Vec<Vec<KvHeadCache>> = states
@@ -481,7 +484,7 @@ impl Stage {
         chunks: &[Chunk<'_>],
         states: &[SequenceState],
     ) -> Result<Vec<i32>, GenerationError> {
-        let width = descriptor.width as usize;
+        let width = row_width(descriptor, self.segments.end);
         let mut x = Vec::new();
         let mut noise: Vec<Option<Noise>> = Vec::new();
         for (chunk, state) in chunks.iter().zip(states) {
@@ -543,7 +546,9 @@ impl Stage {
             .collect();
         Ok(SavedRows {
             first_segment: self.segments.start,
-            width: descriptor.width as usize,
+            widths: (self.segments.start..=self.segments.end)
+                .map(|segment| row_width(descriptor, segment))
+                .collect(),
             prefixes: prefixes.to_vec(),
             boundaries,
         })
@@ -666,7 +671,8 @@ fn embed(
 #[derive(Debug)]
 pub struct SavedRows {
     first_segment: usize,
-    width: usize,
+    /// The number of values per row at each boundary.
+    widths: Vec<usize>,
     prefixes: Vec<Prefix>,
     boundaries: BTreeMap<u64, Vec<Vec<i32>>>,
 }
@@ -682,19 +688,20 @@ impl SavedRows {
         else {
             return Vec::new();
         };
+        let width = self.widths.get(boundary).copied().unwrap_or(1);
         let prefix_rows = |prefix: &Prefix| {
             self.boundaries
                 .get(&prefix.sequence)?
                 .get(boundary)?
-                .get(..prefix.rows * self.width)
+                .get(..prefix.rows * width)
         };
         let rows: Vec<&[i32]> = self
             .prefixes
             .iter()
             .filter_map(prefix_rows)
-            .flat_map(|x| x.chunks_exact(self.width))
+            .flat_map(|x| x.chunks_exact(width))
             .collect();
-        (0..self.width)
+        (0..width)
             .flat_map(|channel| rows.iter().map(move |row| row[channel]))
             .collect()
     }

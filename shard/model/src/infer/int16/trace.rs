@@ -53,6 +53,10 @@ pub struct Int16EmbedTrace {
 }
 
 /// Trace of one transformer layer (segments 1..=L).
+///
+/// In a slice, the values of the absent block are empty, but `ffn.x` is always the output. In a
+/// pass over some token blocks, `u` has all rows, keys and values have those of the visible blocks,
+/// and everything else has the pass's own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Int16LayerTrace {
     /// The normalised input of the layer.
@@ -87,7 +91,7 @@ pub struct Int16LayerTrace {
     pub inner: Vec<i32>,
     /// Down projection and the residual stream after the feed-forward block.
     pub ffn: ResidualAddTrace,
-    /// The next segment's input norm.
+    /// The next layer's input norm. If that layer shares this one's, only `u` is set.
     pub norm: NormTrace,
 }
 

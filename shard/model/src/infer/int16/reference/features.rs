@@ -3,7 +3,7 @@
 use super::super::feature_trace::{ExpertsTrace, PostNormTrace, QkNormTrace, SlotTrace};
 use super::super::trace::{NormTrace, ResidualAddTrace};
 use super::{add, channel_index, exponential, norm, normaliser, products, rounded, weight};
-use crate::weights::{LayerMatrices, Matrix, int16_slot};
+use crate::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::descriptor::{
     Experts, FeatureMatrix, Int16Layer, Int16Model, NormSpec, PostNorm,
 };
@@ -103,26 +103,42 @@ pub(super) fn experts(
     rows: usize,
 ) -> (ExpertsTrace, [Vec<i32>; 2]) {
     let u: Vec<i32> = u.iter().map(|&u| u.into()).collect();
-    let mut trace = route(spec, matrices.feature(FeatureMatrix::Router), &u, rows);
+    let mut trace = route(
+        spec,
+        matrices.feature(FeatureMatrix::Router),
+        &layer.features().router_bias,
+        &u,
+        rows,
+    );
     let mut sums = [vec![0i32; u.len()], vec![0i32; u.len()]];
     for slot in &mut trace.slots {
-        for (out, index) in [
-            (&mut slot.gate, int16_slot::GATE),
-            (&mut slot.up, int16_slot::UP),
-        ] {
-            out.acc = routed_products(&matrices.projections[index], &slot.expert, &u);
-            out.y = out
-                .acc
-                .iter()
-                .map(|&acc| rounded(acc.into(), 15) as i16)
-                .collect();
+        let kinds = [FeatureMatrix::GateBias, FeatureMatrix::UpBias];
+        for (side, out) in [&mut slot.gate, &mut slot.up].into_iter().enumerate() {
+            out.acc = routed_products(&matrices.gate_and_up()[side], &slot.expert, &u);
+            for (i, &acc) in out.acc.iter().enumerate() {
+                let expert = slot.expert[i % rows] as usize;
+                let bias = spec
+                    .has_biases
+                    .then(|| weight(matrices.feature(kinds[side]), i / rows, expert));
+                slot.biases[side].extend(bias.map(|bias| bias as i32));
+                out.y
+                    .push((rounded(acc.into(), 15) + bias.unwrap_or(0)) as i16);
+            }
         }
         for i in 0..slot.gate.y.len() {
-            let f = i64::from(layer.activation[(i32::from(slot.gate.y[i]) + (1 << 15)) as usize]);
-            let m = rounded(
-                i64::from(slot.weight[i % rows]) * i64::from(slot.up.y[i]),
-                11,
-            );
+            let w = i64::from(slot.weight[i % rows]);
+            let mut gate = slot.gate.y[i];
+            if spec.scales_input {
+                gate = rounded(w * i64::from(gate), 15) as i16;
+                slot.scaled.push(gate);
+            }
+            let mut up = slot.up.y[i];
+            if let Some([min, max]) = spec.up_clamp {
+                up = up.max(min).min(max);
+                slot.clamped.push(up);
+            }
+            let f = i64::from(layer.activation[(i32::from(gate) + (1 << 15)) as usize]);
+            let m = rounded(w * i64::from(up), 11);
             let product = f * m.div_euclid(16) + rounded(f, 4) * m.rem_euclid(16);
             slot.act.push(f as i32);
             slot.weighted.push(m as i32);
@@ -147,13 +163,16 @@ pub(super) fn experts(
 }
 
 /// Returns a trace with the router's values, and the expert and weight of every slot.
-fn route(spec: Experts, router: &Matrix, u: &[i32], rows: usize) -> ExpertsTrace {
+fn route(spec: Experts, router: &Matrix, bias: &[i32], u: &[i32], rows: usize) -> ExpertsTrace {
     let mut trace = ExpertsTrace {
         router: products(router, u, rows)[..spec.padded_count() * rows].to_vec(),
         lambda: Vec::new(),
         slots: vec![SlotTrace::default(); spec.active as usize],
     };
     for t in 0..rows {
+        for (e, &bias) in bias.iter().enumerate().take(spec.padded_count()) {
+            trace.router[e * rows + t] = trace.router[e * rows + t].wrapping_add(bias);
+        }
         let all = || 0..spec.count as usize;
         let r = |e: usize| i64::from(trace.router[e * rows + t]) >> 10;
         let z = |e: usize| (16 * r(e)) >> spec.logit_shift;
@@ -166,6 +185,7 @@ fn route(spec: Experts, router: &Matrix, u: &[i32], rows: usize) -> ExpertsTrace
         let scores: Vec<i64> = all()
             .filter(|e| !spec.renormalise || is_chosen(e))
             .map(z)
+            .chain(spec.scales_input.then_some(0))
             .collect();
         let lambda = normaliser(&scores);
         trace.lambda.push(lambda as i32);

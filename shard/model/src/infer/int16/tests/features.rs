@@ -37,7 +37,17 @@ fn models() -> Vec<IntegerModel> {
             &[all, others, dense, LayerFeatures::default()],
         )
     };
-    toys.iter().map(model).collect()
+    let sliced = [(2, 2), (1, 3)].map(|(group, kv_heads)| {
+        let toy = Int16Toy {
+            layers: 2 * toy::SLICES,
+            group,
+            kv_heads,
+            biases: true,
+            ..Int16Toy::default()
+        };
+        toy::int16_with_features(&toy, &toy::slices(&toy))
+    });
+    sliced.into_iter().chain(toys.iter().map(model)).collect()
 }
 
 #[test]
@@ -57,7 +67,7 @@ fn feature_traces_equal_the_reference_and_routes_vary() {
                 for slot in features.experts.iter().flat_map(|experts| &experts.slots) {
                     assert!(input.tokens() == 1 || BTreeSet::from_iter(&slot.expert).len() > 1);
                 }
-                x = trace.ffn.x;
+                x = trace.output_state();
             }
         }
     }

@@ -1,0 +1,393 @@
+//! Runs one layer of the fast forward pass, on all token blocks or on those of one pass.
+
+use super::super::InferError;
+use super::super::forward::AttentionOutput;
+use super::super::kernel::accumulate;
+use super::attention::{HeadLayout, attention};
+use super::experts::Mixture;
+use super::feature_trace::{FeatureTrace, PostNormTrace};
+use super::features::{ScoreScale, coarsen, post_norm, qk_norm};
+use super::forward::{
+    activate, add_biases, add_to_stream, gated_product, norm, rotate_pair, round_accumulator,
+    split_limbs,
+};
+use super::range::{Overflow, RangeMonitor};
+use super::state::{input_norm, row_range};
+use super::trace::{Int16LayerTrace, ProjectionTrace, ResidualAddTrace};
+use super::{positions_of, shape};
+use crate::biases::Biases;
+use crate::gains;
+use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
+use obelysk_protocol::circuit::descriptor::{
+    Bias, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, ResidualProjection,
+};
+use obelysk_protocol::circuit::int16::rope_tables;
+use obelysk_protocol::circuit::passes::VisibleKeys;
+use obelysk_protocol::circuit::{Pass, PublicInput};
+use std::sync::Arc;
+
+/// Runs layer `index` (counted from 0) on the hidden state `x`.
+///
+/// # Errors
+/// Fails if the layer does not exist, or if the input, `x` or the weights do not fit the model.
+pub fn layer(
+    descriptor: &Int16Model,
+    index: usize,
+    weights: &SegmentWeights,
+    x: &[i32],
+    input: &PublicInput,
+) -> Result<Int16LayerTrace, InferError> {
+    layer_with_features(descriptor, index, weights, x, input).map(|(trace, _)| trace)
+}
+
+/// Like [`layer`], but also returns the trace of the layer's features.
+///
+/// # Errors
+/// Same as [`layer`].
+pub fn layer_with_features(
+    descriptor: &Int16Model,
+    index: usize,
+    weights: &SegmentWeights,
+    x: &[i32],
+    input: &PublicInput,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    layer_pass(
+        descriptor,
+        &Pass::whole(index, input.tokens()),
+        weights,
+        x,
+        input,
+    )
+}
+
+/// Like [`layer_with_features`], for one pass of a text of any length.
+///
+/// # Errors
+/// Same as [`layer`].
+pub fn layer_pass(
+    descriptor: &Int16Model,
+    pass: &Pass,
+    weights: &SegmentWeights,
+    state: &[i32],
+    input: &PublicInput,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    let spec = shape::check_pass(descriptor, pass, weights, state, input)?;
+    let rows = pass.rows();
+    let mut layer = LayerPass {
+        pass,
+        descriptor,
+        spec,
+        features: spec.features(),
+        matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
+        hidden_biases: Biases::from_weights(weights),
+        rows: rows.len(),
+        tokens: (rows.start..rows.end.min(input.tokens())).len(),
+        monitor: RangeMonitor::new(descriptor, pass.layer),
+        trace: Int16LayerTrace::default(),
+        feature_trace: FeatureTrace::default(),
+    };
+    layer.run(state, input);
+    layer.feature_trace.pass = (rows.len() < pass.tokens.rows()).then(|| pass.clone());
+    Ok((layer.trace, layer.feature_trace))
+}
+
+/// Projects a norm's output, and adds the public and hidden biases.
+fn project(
+    matrix: &Matrix,
+    [bias, hidden_bias]: [&[i32]; 2],
+    u: &[i16],
+    rows: usize,
+) -> ProjectionTrace {
+    let mut acc = accumulate(matrix, u, rows);
+    add_biases(&mut acc, hidden_bias, rows, rows);
+    let mut y = Vec::with_capacity(acc.len());
+    for (n, acc) in acc.chunks_exact(rows).enumerate() {
+        let bias = bias.get(n).copied().unwrap_or(0);
+        y.extend(acc.iter().map(|&acc| round_accumulator(acc, bias)));
+    }
+    ProjectionTrace { acc, y }
+}
+
+/// Applies the rotary embedding (RoPE) to the queries or keys `y`. `rotations` has the cosines and
+/// sines of each part of a head, for rows that end with those of `y`.
+fn rotate_heads(
+    descriptor: &Int16Model,
+    heads: u32,
+    y: &[i16],
+    rotations: &[[Arc<Vec<i32>>; 2]],
+) -> Vec<i16> {
+    let rows = y.len() / (heads as usize * descriptor.head_dim as usize);
+    let part_log = descriptor.qk_part_log();
+    let half = descriptor.head_dim as usize / 2;
+    let layout = HeadLayout::new(descriptor, heads, part_log);
+    let mut out = vec![0i16; y.len()];
+    for head in 0..heads as usize {
+        for j in 0..half {
+            let [cos, sin] = &rotations[j >> part_log];
+            let at = ((j & ((1 << part_log) - 1)) + 1) * (cos.len() >> part_log) - rows;
+            let a = layout.channel(head, j) * rows;
+            let b = layout.channel(head, j + half) * rows;
+            for t in 0..rows {
+                [out[a + t], out[b + t]] =
+                    rotate_pair([y[a + t], y[b + t]], [cos[at + t], sin[at + t]]);
+            }
+        }
+    }
+    out
+}
+
+/// A layer's forward pass, whose steps fill in the traces.
+struct LayerPass<'a> {
+    descriptor: &'a Int16Model,
+    spec: &'a Int16Layer,
+    pass: &'a Pass,
+    features: LayerFeatures,
+    matrices: LayerMatrices<'a, Matrix>,
+    hidden_biases: Biases,
+    rows: usize,
+    /// Number of rows that are not padding.
+    tokens: usize,
+    monitor: RangeMonitor<'a>,
+    trace: Int16LayerTrace,
+    feature_trace: FeatureTrace,
+}
+
+impl LayerPass<'_> {
+    fn gains(&self, kind: FeatureMatrix) -> Vec<i32> {
+        gains::read(
+            self.matrices.feature(kind),
+            gains::channels(self.descriptor, kind),
+        )
+    }
+
+    fn run(&mut self, state: &[i32], input: &PublicInput) {
+        let Self {
+            descriptor,
+            spec,
+            pass,
+            ..
+        } = *self;
+        self.trace.u = input_norm(descriptor, pass, state);
+        let x = row_range(
+            &state[..self.trace.u.len()],
+            pass.tokens.rows(),
+            &pass.rows(),
+        );
+        let mut x: Vec<i32> = x
+            .iter()
+            .map(|&x| coarsen(x, self.features.stream_shift))
+            .collect();
+        let mut post_norms = Vec::new();
+        if spec.has_attention() {
+            let keys = pass.keys(input, spec.window);
+            self.project_qkv(&keys);
+            let acc = self.attend(input, &keys);
+            let (sum, post_norm) = self.add_branch(0, &spec.o, &x, &acc);
+            x.clone_from(&sum.x);
+            self.trace.attn = sum;
+            post_norms.extend(post_norm);
+        }
+        if spec.has_feed_forward() {
+            if spec.has_attention() {
+                self.trace.ffn_norm = norm(&spec.ffn_norm, &x, self.rows);
+            } else {
+                self.trace.ffn_norm.u =
+                    row_range(&self.trace.u, pass.tokens.rows(), &pass.rows()).into();
+            }
+            let acc = self.feed_forward();
+            let (sum, post_norm) = self.add_branch(1, &spec.down, &x, &acc);
+            self.trace.ffn = sum;
+            post_norms.extend(post_norm);
+        } else {
+            self.trace.ffn.x = x;
+        }
+        self.feature_trace.post_norms = post_norms.try_into().ok();
+        let trace = &mut self.trace;
+        if descriptor.shares_norm(pass.layer + 1) {
+            trace.norm.u.clone_from(&trace.ffn_norm.u);
+        } else {
+            trace.norm = norm(
+                descriptor.norm_before(pass.layer + 1),
+                &trace.ffn.x,
+                self.rows,
+            );
+        }
+    }
+
+    /// Computes the queries, keys and values, and any QK norms.
+    fn project_qkv(&mut self, keys: &VisibleKeys) {
+        let biases = [
+            [&self.spec.q_bias[..], self.hidden_biases.hidden(Bias::Q)],
+            [&self.spec.k_bias[..], self.hidden_biases.hidden(Bias::K)],
+            [&self.features.v_bias[..], &[]],
+        ];
+        let blocks = [&self.pass.blocks, &keys.blocks, &keys.blocks];
+        self.trace.qkv = std::array::from_fn(|i| {
+            let rows = self.pass.rows_of(blocks[i]);
+            let u = row_range(&self.trace.u, self.pass.tokens.rows(), &rows);
+            project(self.matrices.qkv()[i], biases[i], &u, rows.len())
+        });
+        self.feature_trace.qk_norm = self.features.qk_norm.map(|spec| {
+            [0, 1].map(|i| {
+                let y = &self.trace.qkv[i].y;
+                qk_norm(
+                    self.descriptor,
+                    spec.per_head,
+                    spec.eps[i],
+                    self.gains(gains::QK[i]),
+                    y,
+                )
+            })
+        });
+    }
+
+    /// Rotates the queries and keys, runs attention, and returns the accumulators of its output
+    /// projection.
+    fn attend(&mut self, input: &PublicInput, keys: &VisibleKeys) -> Vec<i32> {
+        let descriptor = self.descriptor;
+        let trace = &mut self.trace;
+        let [mut q, mut k] = match &self.feature_trace.qk_norm {
+            Some([q, k]) => [&q.scaled, &k.scaled],
+            None => [&trace.qkv[0].y, &trace.qkv[1].y],
+        };
+        if descriptor.rotates() {
+            let own_frequencies = self.features.frequencies.as_ref();
+            let rows = self.pass.rows_of(&keys.blocks);
+            // Treat all rows as a single block.
+            let tables = rope_tables(
+                own_frequencies.unwrap_or(&descriptor.frequencies),
+                &positions_of(input)[rows.clone()],
+                rows.len().next_power_of_two().trailing_zeros() as usize,
+                descriptor.qk_part_log(),
+            );
+            trace.turned = [(descriptor.heads, q), (descriptor.kv_heads, k)]
+                .map(|(heads, y)| rotate_heads(descriptor, heads, y, &tables[0]));
+            [q, k] = trace.turned.each_ref();
+        }
+        let AttentionOutput {
+            scores,
+            lambda,
+            mix_acc,
+        } = attention(
+            descriptor,
+            &ScoreScale::new(self.spec),
+            [q, k, &trace.qkv[2].y],
+            &keys.ranges,
+            self.pass.tokens.log,
+        );
+        // Drop the attention weights' 15 fractional bits, with rounding.
+        trace.mix = mix_acc.iter().map(|&acc| coarsen(acc, 15) as i16).collect();
+        trace.scores = scores;
+        trace.lambda = lambda;
+        trace.mix_acc = mix_acc;
+        let mix: Vec<i32> = trace.mix.iter().map(|&v| v.into()).collect();
+        self.project_limbs(&self.spec.o, self.matrices.o(), Bias::O, &mix)
+    }
+
+    /// Runs the feed-forward block and returns the accumulators of its down projection.
+    fn feed_forward(&mut self) -> Vec<i32> {
+        let spec = self.spec;
+        let trace = &mut self.trace;
+        let u = &trace.ffn_norm.u;
+        if let Some(experts) = self.features.experts {
+            let mixture = Mixture::run(spec, experts, &self.matrices, u, self.rows);
+            self.monitor
+                .watch_activations(mixture.activations(|row| row < self.tokens));
+            let acc = mixture.accumulators();
+            self.feature_trace.experts = Some(mixture.into_trace());
+            return acc;
+        }
+        let biases = [&spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
+        trace.gate = project(self.matrices.gate(), biases, u, self.rows);
+        let activation: Vec<i32> = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
+        let lines = activation.chunks_exact(self.rows);
+        self.monitor
+            .watch_activations(lines.flat_map(|line| &line[..self.tokens]).copied());
+        if let Some(shift) = spec.gated {
+            trace.act = activation;
+            trace.up = project(self.matrices.up(), [&[]; 2], u, self.rows);
+            trace.inner = trace
+                .act
+                .iter()
+                .zip(&trace.up.y)
+                .map(|(&activation, &up)| gated_product(activation, up, shift))
+                .collect();
+        } else {
+            trace.inner = activation;
+        }
+        self.project_limbs(
+            &spec.down,
+            self.matrices.down(),
+            Bias::Down,
+            &self.trace.inner,
+        )
+    }
+
+    /// Projects a branch's input `v`. Both of its limbs become columns of a single matrix product.
+    fn project_limbs(
+        &self,
+        spec: &ResidualProjection,
+        matrix: &Matrix,
+        bias: Bias,
+        v: &[i32],
+    ) -> Vec<i32> {
+        let rows = self.rows;
+        let mut acc = accumulate(matrix, &split_limbs(spec, v, rows), 2 * rows);
+        acc.chunks_exact_mut(2 * rows)
+            .zip(self.hidden_biases.hidden(bias))
+            .for_each(|(acc, &bias)| add_biases(&mut acc[rows..], &[bias], rows, rows));
+        acc
+    }
+
+    /// Adds the accumulators of attention (`branch` 0) or of the feed-forward block (1) to the
+    /// residual stream `x`, through the branch's post-norm if it has one.
+    fn add_branch(
+        &self,
+        branch: usize,
+        spec: &ResidualProjection,
+        x: &[i32],
+        acc: &[i32],
+    ) -> (ResidualAddTrace, Option<PostNormTrace>) {
+        let Some(norms) = self.features.post_norms else {
+            return (self.add(Overflow::Stream, spec, x, acc), None);
+        };
+        let output = self.add(Overflow::Branch, spec, &vec![0; x.len()], acc);
+        let (trace, products) =
+            post_norm(norms[branch].eps, self.gains(gains::POST[branch]), output);
+        let sum = self.add(Overflow::Stream, &norms[branch].addition(), x, &products);
+        (sum, Some(trace))
+    }
+
+    /// Adds accumulators, indexed by `[channel][limb][row]`, to `x`.
+    fn add(
+        &self,
+        overflow: Overflow,
+        spec: &ResidualProjection,
+        x: &[i32],
+        acc: &[i32],
+    ) -> ResidualAddTrace {
+        let rows = self.rows;
+        let mut out = ResidualAddTrace {
+            low: Vec::with_capacity(x.len()),
+            high: Vec::with_capacity(x.len()),
+            x: Vec::with_capacity(x.len()),
+        };
+        for (n, (acc, x)) in acc
+            .chunks_exact(2 * rows)
+            .zip(x.chunks_exact(rows))
+            .enumerate()
+        {
+            let (low, high) = acc.split_at(rows);
+            out.x.extend(
+                x.iter()
+                    .zip(low.iter().zip(high))
+                    .map(|(&x, (&low, &high))| add_to_stream(spec, n, x, [low, high])),
+            );
+            self.monitor
+                .wrap(overflow, &mut out.x[n * rows..], self.tokens);
+            out.low.extend_from_slice(low);
+            out.high.extend_from_slice(high);
+        }
+        out
+    }
+}

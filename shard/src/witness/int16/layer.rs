@@ -1,0 +1,91 @@
+//! Fills the columns of one pass of a layer.
+
+use super::{
+    ColumnBuilder, attention, experts, features, fill_inner_limbs, fill_projection,
+    fill_residual_add, norm,
+};
+use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, row_range};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
+use obelysk_protocol::circuit::{Pass, PublicInput, TokenBlocks};
+
+/// Fills the columns of the layer `spec`, whose incoming hidden state is `state`.
+pub(super) fn fill(
+    builder: &mut ColumnBuilder<'_>,
+    model: &Int16Model,
+    input: &PublicInput,
+    spec: &Int16Layer,
+    state: &[i32],
+    trace: &Int16LayerTrace,
+    feature_trace: &FeatureTrace,
+) {
+    let pass = feature_trace.pass.clone().unwrap_or_else(|| {
+        let index = model.layers.iter().position(|l| std::ptr::eq(l, spec));
+        Pass::whole(index.unwrap_or(0), input.tokens())
+    });
+    let rows = TokenBlocks {
+        count: pass.blocks.len(),
+        ..pass.tokens
+    };
+    let features = spec.features();
+    let x = &state[..state.len().min(trace.u.len())];
+    builder.set_cells(pass.tokens, "input.x", "", x);
+    builder.set_cells(pass.tokens, "input.u", "", &trace.u);
+    let x = row_range(x, pass.tokens.rows(), &pass.rows());
+    let mut x = features::fill_shifted_stream(builder, rows, &x, features.stream_shift);
+    let mut additions = [spec.o.clone(), spec.down.clone()];
+    if let Some((norms, traces)) = features.post_norms.zip(feature_trace.post_norms.as_ref()) {
+        for (i, (branch, projection)) in [("attn", "o"), ("ffn", "down")].into_iter().enumerate() {
+            let spec = std::mem::replace(&mut additions[i], norms[i].addition());
+            features::fill_post_norm(
+                builder,
+                rows,
+                branch,
+                projection,
+                &spec,
+                norms[i].eps,
+                &traces[i],
+            );
+        }
+    }
+    if spec.has_attention() {
+        let keys = pass.keys(input, spec.window);
+        attention::fill(builder, model, spec, &keys, rows, trace, feature_trace);
+        fill_residual_add(builder, rows, "attn", &additions[0], &x, &trace.attn);
+        x = (&trace.attn.x).into();
+    }
+    if features.slice.is_none() {
+        norm::fill(
+            builder,
+            rows,
+            "ffn_norm",
+            &x,
+            &trace.ffn_norm,
+            spec.ffn_norm.eps,
+        );
+    }
+    if spec.has_feed_forward() {
+        match features.experts.zip(feature_trace.experts.as_ref()) {
+            Some((experts, trace)) => experts::fill(builder, rows, spec, experts, trace),
+            None => fill_feed_forward(builder, rows, spec, trace),
+        }
+        fill_residual_add(builder, rows, "ffn", &additions[1], &x, &trace.ffn);
+    }
+    if !model.shares_norm(pass.layer + 1) {
+        let eps = model.norm_before(pass.layer + 1).eps;
+        norm::fill(builder, rows, "next_norm", &trace.ffn.x, &trace.norm, eps);
+    }
+}
+
+fn fill_feed_forward(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    spec: &Int16Layer,
+    trace: &Int16LayerTrace,
+) {
+    fill_projection(builder, rows, "gate", &trace.gate);
+    if spec.gated.is_some() {
+        fill_projection(builder, rows, "up", &trace.up);
+        builder.set_cells(rows, "inner", ".g", &trace.act);
+    }
+    fill_inner_limbs(builder, rows, "inner", &trace.inner, spec.down.low);
+}
