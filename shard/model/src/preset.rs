@@ -287,7 +287,7 @@ impl Preset {
     /// Reports the first field that differs, with both values.
     pub fn check(&self, config: &DecoderConfig) -> Result<(), PresetError> {
         let numbers = [
-            ("layers", self.layers, config.layers),
+            ("layers", self.layers, config.transformer_layers()),
             ("width", self.width, config.width),
             ("heads", self.heads, config.heads),
             ("kv_heads", self.kv_heads, config.kv_heads),

@@ -18,4 +18,5 @@ mod published;
 mod real_weights;
 mod reference;
 mod sentence;
+mod slices;
 mod unpacked;

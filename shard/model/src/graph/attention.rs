@@ -41,10 +41,11 @@ impl KvHead {
 }
 
 /// Computes causal attention of each query head over the keys of its group, limited to the last
-/// `window` keys. All matrices are `channels x tokens`.
+/// `window` keys. All matrices are `channels x tokens`. `sinks` has a logit per head, or is empty.
 pub(super) fn causal_attention(
     config: &DecoderConfig,
     window: Option<usize>,
+    sinks: &[f32],
     [q, k, v]: [&[f32]; 3],
     tokens: usize,
 ) -> Vec<f32> {
@@ -62,6 +63,7 @@ pub(super) fn causal_attention(
             let head = Head {
                 config,
                 window,
+                sink: sinks.get(h).copied().map(f64::from),
                 tokens,
                 queries,
                 kv: &kv_heads[h / config.group()],
@@ -75,6 +77,7 @@ pub(super) fn causal_attention(
 struct Head<'a> {
     config: &'a DecoderConfig,
     window: Option<usize>,
+    sink: Option<f64>,
     tokens: usize,
     queries: &'a [f32],
     kv: &'a KvHead,
@@ -138,7 +141,8 @@ impl Head<'_> {
         }
     }
 
-    /// Replaces one query's scores with `exp(score - largest score)`, and returns their sum.
+    /// Replaces one query's scores with `exp(score - largest score)`, and returns their sum,
+    /// including the sink's term.
     #[inline(always)]
     fn exponentiate(&self, scores: &mut [f64]) -> f64 {
         if let Some(cap) = self.config.score_cap {
@@ -146,12 +150,13 @@ impl Head<'_> {
                 *score = cap * libm::tanh(*score / cap);
             }
         }
-        let max = scores.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+        let sink = self.sink.unwrap_or(f64::NEG_INFINITY);
+        let max = scores.iter().copied().fold(sink, f64::max);
         for score in scores.iter_mut() {
             *score -= max;
         }
         exp_in_place(scores);
-        scores.iter().sum()
+        scores.iter().sum::<f64>() + self.sink.map_or(0.0, |sink| libm::exp(sink - max))
     }
 }
 
@@ -177,7 +182,7 @@ mod tests {
                     .map(|_| rng.range(-9999, 9999) as f32 / 3001.0)
                     .collect::<Vec<f32>>()
             });
-            let actual = causal_attention(&config, window, [&q, &k, &v], tokens);
+            let actual = causal_attention(&config, window, &[], [&q, &k, &v], tokens);
             for (index, actual) in actual.iter().enumerate() {
                 let head = index / tokens / dim;
                 let kv_head = head / config.group();

@@ -6,11 +6,12 @@
 //! name, shape and dtype, and rejects unused tensors. Values are read layer by layer, so only one
 //! layer is in memory at a time.
 
-mod expert_layout;
+mod feed_forward;
+mod feed_forward_layout;
 mod layout;
 
 use crate::import::{ByteRange, Config, DecoderConfig, ImportError, Imported, TensorStore};
-use expert_layout::ExpertTensors;
+use feed_forward_layout::FeedForwardTensors;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -21,6 +22,8 @@ pub use layout::{DecoderLayerTensors, TensorRef};
 ///
 /// In a mixture of experts, `gate`, `up` and `down` hold the experts' matrices one after another,
 /// and `gate` ends with the router's rows. [`Self::expert`] and [`Self::router`] select them.
+/// `gate_bias` then holds the [experts' biases](Self::expert_biases), followed by the
+/// [attention sinks](Self::sinks). In a slice, the fields of the absent block are empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DecoderLayer {
     /// Gain of the norm before attention, `[d]`.
@@ -69,6 +72,30 @@ pub struct DecoderLayer {
 }
 
 impl DecoderLayer {
+    /// Returns the sink's logit for each query head, or nothing. `config` is the
+    /// [layer's](DecoderConfig::layer_config).
+    #[must_use]
+    pub fn sinks(&self, config: &DecoderConfig) -> &[f32] {
+        let stored = self
+            .gate_bias
+            .as_deref()
+            .filter(|_| config.has_sinks())
+            .unwrap_or_default();
+        &stored[stored.len().saturating_sub(config.heads)..]
+    }
+
+    /// Converts Llama 4's attention, which rotates neighbouring channels and has no gains.
+    fn convert_llama4_attention(&mut self, config: &DecoderConfig) {
+        for matrix in [&mut self.q, &mut self.k] {
+            separate_pairs(matrix, config.head_dim, config.width);
+        }
+        for bias in self.q_bias.iter_mut().chain(&mut self.k_bias) {
+            separate_pairs(bias, config.head_dim, 1);
+        }
+        self.q_norm = config.qk_norm.then(|| vec![1.0; config.head_dim]);
+        self.k_norm.clone_from(&self.q_norm);
+    }
+
     /// Folds the constant factors of layer `l` into its weights.
     fn fold_multipliers(&mut self, config: &DecoderConfig, l: usize) {
         scale(&mut self.o, config.branch_scale());
@@ -85,6 +112,15 @@ impl DecoderLayer {
                 scale(bias.as_deref_mut().unwrap_or_default(), factor);
             }
         }
+    }
+}
+
+/// Moves the even rows of each head before its odd rows.
+fn separate_pairs(matrix: &mut [f32], head_dim: usize, row_len: usize) {
+    for head in matrix.chunks_exact_mut(head_dim * row_len) {
+        let rows = |first| head.chunks_exact(row_len).skip(first).step_by(2);
+        let separated = rows(0).chain(rows(1)).collect::<Vec<_>>().concat();
+        head.copy_from_slice(&separated);
     }
 }
 
@@ -197,79 +233,60 @@ impl DecoderGraph {
     /// Fails if a file is unreadable or a value is not finite.
     pub fn float_layer(&self, i: usize) -> Result<DecoderLayer, ImportError> {
         let layer = &self.layers[i];
-        let read_optional = |tensor: &Option<TensorRef>| {
-            tensor.as_ref().map(|tensor| self.read(tensor)).transpose()
+        let config = &self.config;
+        let mut weights = if config.has_attention(i) {
+            self.read_attention(layer)?
+        } else {
+            DecoderLayer::default()
         };
-        let read_optional_gain = |tensor: &Option<TensorRef>| {
-            tensor
-                .as_ref()
-                .map(|tensor| self.read_gain(tensor))
-                .transpose()
-        };
-        let mut weights = DecoderLayer {
+        if config.is_llama4() {
+            weights.convert_llama4_attention(&config.layer_config(i));
+        }
+        if let Some(part) = config.feed_forward_part(i) {
+            weights.ffn_norm = self.read_gain(&layer.ffn_norm)?;
+            weights.ffn_norm_bias = self.read_optional(&layer.ffn_norm_bias)?;
+            weights.gate_bias = self.read_optional(&layer.gate_bias)?;
+            weights.down_bias = self.read_optional(&layer.down_bias)?;
+            weights.post_ffn_norm = self.read_optional_gain(&layer.post_ffn_norm)?;
+            let tensors = FeedForwardTensors::locate(config, &part, layer);
+            self.read_feed_forward(&part, &tensors, &mut weights)?;
+        }
+        if let Some(sinks) = self.read_optional(&layout::sinks(config, i))? {
+            weights.gate_bias.get_or_insert_default().extend(sinks);
+        }
+        weights.fold_multipliers(config, i);
+        Ok(weights)
+    }
+
+    fn read_attention(&self, layer: &DecoderLayerTensors) -> Result<DecoderLayer, ImportError> {
+        Ok(DecoderLayer {
             attn_norm: self.read_gain(&layer.attn_norm)?,
             q: self.read(&layer.q)?,
             k: self.read(&layer.k)?,
             v: self.read(&layer.v)?,
             o: self.read(&layer.o)?,
-            attn_norm_bias: read_optional(&layer.attn_norm_bias)?,
-            q_bias: read_optional(&layer.q_bias)?,
-            k_bias: read_optional(&layer.k_bias)?,
-            v_bias: read_optional(&layer.v_bias)?,
-            o_bias: read_optional(&layer.o_bias)?,
-            q_norm: read_optional_gain(&layer.q_norm)?,
-            k_norm: read_optional_gain(&layer.k_norm)?,
-            post_attn_norm: read_optional_gain(&layer.post_attn_norm)?,
-            ffn_norm: self.read_gain(&layer.ffn_norm)?,
-            ffn_norm_bias: read_optional(&layer.ffn_norm_bias)?,
-            gate: self.read(&layer.gate)?,
-            gate_bias: read_optional(&layer.gate_bias)?,
-            up: read_optional(&layer.up)?.unwrap_or_default(),
-            down: self.read(&layer.down)?,
-            down_bias: read_optional(&layer.down_bias)?,
-            post_ffn_norm: read_optional_gain(&layer.post_ffn_norm)?,
-        };
-        if let Some(experts) = ExpertTensors::locate(&self.config, i) {
-            self.read_experts(&experts, &mut weights)?;
-        }
-        weights.fold_multipliers(&self.config, i);
-        Ok(weights)
-    }
-
-    /// Replaces the feed-forward matrices of `weights` with those of the experts and the router.
-    fn read_experts(
-        &self,
-        experts: &ExpertTensors,
-        weights: &mut DecoderLayer,
-    ) -> Result<(), ImportError> {
-        let router = self.read(&experts.router)?;
-        let matrix_len = self.config.ffn * self.config.width;
-        let stack_len = experts.down.len() * matrix_len;
-        weights.gate = Vec::with_capacity(stack_len + router.len());
-        weights.up = Vec::with_capacity(stack_len);
-        weights.down = Vec::with_capacity(stack_len);
-        for tensor in &experts.gate_and_up {
-            for matrix in self.read(tensor)?.chunks_exact(matrix_len) {
-                if weights.gate.len() == weights.up.len() {
-                    weights.gate.extend(matrix);
-                } else {
-                    weights.up.extend(matrix);
-                }
-            }
-        }
-        weights.gate.extend(router);
-        for tensor in &experts.down {
-            weights.down.extend(self.read(tensor)?);
-        }
-        Ok(())
+            attn_norm_bias: self.read_optional(&layer.attn_norm_bias)?,
+            q_bias: self.read_optional(&layer.q_bias)?,
+            k_bias: self.read_optional(&layer.k_bias)?,
+            v_bias: self.read_optional(&layer.v_bias)?,
+            o_bias: self.read_optional(&layer.o_bias)?,
+            q_norm: self.read_optional_gain(&layer.q_norm)?,
+            k_norm: self.read_optional_gain(&layer.k_norm)?,
+            post_attn_norm: self.read_optional_gain(&layer.post_attn_norm)?,
+            ..DecoderLayer::default()
+        })
     }
 
     /// Returns the locations of all tensors of layer `l`, including those of its experts.
     fn layer_parts(&self, l: usize) -> Vec<TensorRef> {
-        let mut parts: Vec<_> = self.layers[l].all().cloned().collect();
-        if let Some(experts) = ExpertTensors::locate(&self.config, l) {
-            parts.extend(experts.gate_and_up);
-            parts.extend(experts.down);
+        let layer = &self.layers[l];
+        let mut parts = Vec::from_iter(layout::sinks(&self.config, l));
+        if self.config.has_attention(l) {
+            parts.extend(layer.attention().cloned());
+        }
+        if let Some(part) = self.config.feed_forward_part(l) {
+            parts.extend(layer.feed_forward_vectors().cloned());
+            parts.extend(FeedForwardTensors::locate(&self.config, &part, layer).into_tensors());
         }
         parts
     }
@@ -341,7 +358,7 @@ impl DecoderGraph {
     }
 
     /// Returns the byte ranges of a segment's tensors. Segment 0 is the embedding, followed by the
-    /// layers and the head.
+    /// layers and the head. A slice lists whole tensors, because downloads are verified by tensor.
     pub(crate) fn ranges(&self, segment: usize) -> Vec<ByteRange> {
         let parts: Vec<TensorRef> = match segment.checked_sub(1) {
             None => std::iter::once(&self.embed)
@@ -383,6 +400,20 @@ impl DecoderGraph {
             .collect())
     }
 
+    fn read_optional(&self, tensor: &Option<TensorRef>) -> Result<Option<Vec<f32>>, ImportError> {
+        tensor.as_ref().map(|tensor| self.read(tensor)).transpose()
+    }
+
+    fn read_optional_gain(
+        &self,
+        tensor: &Option<TensorRef>,
+    ) -> Result<Option<Vec<f32>>, ImportError> {
+        tensor
+            .as_ref()
+            .map(|tensor| self.read_gain(tensor))
+            .transpose()
+    }
+
     /// Reads a norm's gain and adds the model family's offset.
     fn read_gain(&self, tensor: &TensorRef) -> Result<Vec<f32>, ImportError> {
         let mut gain = self.read(tensor)?;
@@ -394,7 +425,11 @@ impl DecoderGraph {
 
     /// Checks that the first router has a row for each expert of the configuration.
     fn check_expert_count(&self) -> Result<(), ImportError> {
-        let Some(ExpertTensors { router, .. }) = ExpertTensors::locate(&self.config, 0) else {
+        let first_router = self.layers.iter().enumerate().find_map(|(l, layer)| {
+            let part = self.config.feed_forward_part(l)?;
+            FeedForwardTensors::locate(&self.config, &part, layer).router
+        });
+        let Some(router) = first_router else {
             return Ok(());
         };
         match self.tensors.check(&router.name, &router.shape) {
@@ -446,7 +481,8 @@ impl DecoderGraph {
         let config = &self.config;
         if config.position_table
             || !config.qkv_bias
-            || !(0..config.layers).any(|l| name == layout::part_name(l, "self_attn.o_proj.bias"))
+            || !(0..config.transformer_layers())
+                .any(|l| name == layout::part_name(l, "self_attn.o_proj.bias"))
         {
             return Ok(false);
         }

@@ -92,8 +92,7 @@ pub fn forward(
     forward_from(graph, 0, x, ids.len(), observer)
 }
 
-/// Computes the logits `[tokens][vocab]` from the residual stream `d x tokens` before layer
-/// `first`.
+/// Computes the logits `[tokens][vocab]` from the state that enters [layer] `first`.
 ///
 /// # Errors
 /// See [`FloatError`].
@@ -149,7 +148,9 @@ pub fn embed(graph: &DecoderGraph, ids: &[u32]) -> Result<Vec<f32>, FloatError> 
     Ok(x)
 }
 
-/// Runs layer `l` on the residual stream `x` (`d x tokens`) and returns the stream after the layer.
+/// Runs layer `l` on the state `x` and returns the state after it. The state is the residual stream
+/// (`d x tokens`), which a [shared norm](DecoderConfig::state_width) follows between some slices.
+/// Slices report [`Stage::Mid`], [`Stage::Out`] and the stages of their own block.
 pub fn layer(
     config: &DecoderConfig,
     l: usize,
@@ -159,17 +160,79 @@ pub fn layer(
     observer: &mut Observer,
 ) -> Vec<f32> {
     let mut observe = |stage: Stage, values: &[f32]| observer(l, stage, values, tokens);
-    let branch = attention_block(config, l, weights, x, tokens, &mut observe);
-    let mid: Vec<f32> = x.iter().zip(&branch).map(|(a, b)| a + b).collect();
-    observe(Stage::Mid, &mid);
-    let branch = feed_forward_block(config, weights, &mid, tokens, &mut observe);
-    let out: Vec<f32> = mid.iter().zip(&branch).map(|(a, b)| a + b).collect();
-    observe(Stage::Out, &out);
-    out
+    let config = &config.layer_config(l);
+    let mut stream = stream_after_attention(config, l, weights, x, tokens, &mut observe);
+    observe(Stage::Mid, &stream);
+    let input = FeedForwardInput::new(config, l, weights, x, &stream, tokens);
+    if config.has_feed_forward(l) {
+        let branch = feed_forward_block(config, weights, &input.normed, tokens, &mut observe);
+        stream.iter_mut().zip(&branch).for_each(|(x, b)| *x += b);
+    }
+    observe(Stage::Out, &stream);
+    if config.shares_norm(l + 1) {
+        stream.extend(input.shared);
+    }
+    stream
+}
+
+fn stream_after_attention(
+    config: &DecoderConfig,
+    l: usize,
+    weights: &DecoderLayer,
+    state: &[f32],
+    tokens: usize,
+    observe: &mut dyn FnMut(Stage, &[f32]),
+) -> Vec<f32> {
+    if !config.has_attention(l) {
+        return state[..config.width * tokens].to_vec();
+    }
+    let branch = attention_block(config, l, weights, state, tokens, observe);
+    state.iter().zip(&branch).map(|(a, b)| a + b).collect()
+}
+
+/// The normalised stream that a feed-forward block reads. It is empty in a slice of attention.
+#[derive(Default)]
+struct FeedForwardInput {
+    normed: Vec<f32>,
+    /// In a slice, the same values without the norm's gain.
+    shared: Vec<f32>,
+}
+
+impl FeedForwardInput {
+    fn new(
+        config: &DecoderConfig,
+        l: usize,
+        weights: &DecoderLayer,
+        state: &[f32],
+        mid: &[f32],
+        tokens: usize,
+    ) -> Self {
+        if !config.has_feed_forward(l) {
+            return Self::default();
+        }
+        if !config.is_sliced() {
+            let bias = weights.ffn_norm_bias.as_deref();
+            return Self {
+                normed: norm(config, mid, &weights.ffn_norm, bias, tokens),
+                shared: Vec::new(),
+            };
+        }
+        // The first slice also rounds before it applies the gain, so that all slices route alike.
+        let shared = if config.shares_norm(l) {
+            state[mid.len()..].to_vec()
+        } else {
+            norm(config, mid, &vec![1.0; config.width], None, tokens)
+        };
+        let rows = shared.chunks_exact(tokens).zip(&weights.ffn_norm);
+        let normed = rows
+            .flat_map(|(row, gain)| row.iter().map(move |v| v * gain))
+            .collect();
+        Self { normed, shared }
+    }
 }
 
 /// Returns the inputs of layer `l`'s output projection and down projection, each `inputs x tokens`.
-/// The down projection itself is not computed.
+/// The down projection itself is not computed. The input of a slice's absent block is empty.
 pub(crate) fn branch_inputs(
     config: &DecoderConfig,
     l: usize,
@@ -177,11 +240,15 @@ pub(crate) fn branch_inputs(
     x: &[f32],
     tokens: usize,
 ) -> [Vec<f32>; 2] {
+    let config = &config.layer_config(l);
     if config.experts().is_some() {
         let (mix, routed) = routes(config, l, weights, x, tokens);
         return [mix, routed.product];
     }
     let [mix, normed] = mix_and_ffn_input(config, l, weights, x, tokens);
+    if !config.has_feed_forward(l) {
+        return [mix, Vec::new()];
+    }
     [
         mix,
         down_input(config, weights, &normed, tokens, &mut |_, _| ()),
@@ -196,6 +263,7 @@ pub(crate) fn routes(
     x: &[f32],
     tokens: usize,
 ) -> (Vec<f32>, Routed) {
+    let config = &config.layer_config(l);
     let [mix, normed] = mix_and_ffn_input(config, l, weights, x, tokens);
     (mix, experts::route(config, weights, &normed, tokens))
 }
@@ -214,9 +282,9 @@ fn mix_and_ffn_input(
             mix = values.to_vec();
         }
     };
-    let branch = attention_block(config, l, weights, x, tokens, &mut keep_mix);
-    let mid: Vec<f32> = x.iter().zip(&branch).map(|(a, b)| a + b).collect();
-    [mix, ffn_norm(config, weights, &mid, tokens)]
+    let mid = stream_after_attention(config, l, weights, x, tokens, &mut keep_mix);
+    let input = FeedForwardInput::new(config, l, weights, x, &mid, tokens);
+    [mix, input.normed]
 }
 
 /// Applies the last norm, the head and the soft cap to the residual stream `d x tokens`, and
@@ -329,7 +397,13 @@ fn attention_block(
         tokens,
     );
     observe(Stage::K, &k);
-    let mix = causal_attention(config, config.windows[l], [&q, &k, &v], tokens);
+    let mix = causal_attention(
+        config,
+        config.windows[l],
+        weights.sinks(config),
+        [&q, &k, &v],
+        tokens,
+    );
     observe(Stage::Mix, &mix);
     let mut out =
         PackedMatrix::new(&mix, tokens).apply_weights(&weights.o, weights.o_bias.as_deref());
@@ -339,16 +413,6 @@ fn attention_block(
         observe(Stage::PostAttnNorm, &out);
     }
     out
-}
-
-fn ffn_norm(
-    config: &DecoderConfig,
-    weights: &DecoderLayer,
-    mid: &[f32],
-    tokens: usize,
-) -> Vec<f32> {
-    let bias = weights.ffn_norm_bias.as_deref();
-    norm(config, mid, &weights.ffn_norm, bias, tokens)
 }
 
 /// Computes the input of a dense block's down projection.
@@ -376,21 +440,20 @@ fn down_input(
 fn feed_forward_block(
     config: &DecoderConfig,
     weights: &DecoderLayer,
-    mid: &[f32],
+    normed: &[f32],
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
 ) -> Vec<f32> {
-    let normed = ffn_norm(config, weights, mid, tokens);
-    observe(Stage::FfnNorm, &normed);
+    observe(Stage::FfnNorm, normed);
     let mut out = if config.experts().is_some() {
-        let routed = experts::route(config, weights, &normed, tokens);
+        let routed = experts::route(config, weights, normed, tokens);
         observe(Stage::GatePre, &routed.gate_pre);
         observe(Stage::Gate, &routed.gate);
         observe(Stage::Up, &routed.up);
         observe(Stage::Product, &routed.product);
         routed.output(config, weights)
     } else {
-        let inner = down_input(config, weights, &normed, tokens, observe);
+        let inner = down_input(config, weights, normed, tokens, observe);
         PackedMatrix::new(&inner, tokens).apply_weights(&weights.down, weights.down_bias.as_deref())
     };
     observe(Stage::Down, &out);

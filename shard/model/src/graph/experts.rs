@@ -2,7 +2,8 @@
 //! routed to it.
 //!
 //! A token has one *slot* for each of its active experts, in descending order of the router's
-//! logits. A tie goes to the expert with the smaller index.
+//! logits. A tie goes to the expert with the smaller index. For a slice, every `config`
+//! here is the [layer's](DecoderConfig::layer_config).
 
 use super::decoder::DecoderLayer;
 use super::decoder_float::activate_all;
@@ -21,7 +22,35 @@ pub struct ExpertWeights<'a> {
     pub down: &'a [f32],
 }
 
+/// The biases of a mixture of experts.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ExpertBiases<'a> {
+    /// Biases of the gate projections, `[experts, ffn]`.
+    pub gate: &'a [f32],
+    /// Biases of the up projections, `[experts, ffn]`.
+    pub up: &'a [f32],
+    /// Biases of the router, `[experts]`.
+    pub router: &'a [f32],
+}
+
 impl DecoderLayer {
+    /// Returns the biases of the experts and the router, if the layer has any.
+    #[must_use]
+    pub fn expert_biases(&self, config: &DecoderConfig) -> Option<ExpertBiases<'_>> {
+        let count = config.experts().filter(|experts| experts.has_biases)?.count;
+        let (gate, rest) = self
+            .gate_bias
+            .as_ref()?
+            .split_at_checked(count * config.ffn)?;
+        let (up, rest) = rest.split_at_checked(gate.len())?;
+        Some(ExpertBiases {
+            gate,
+            up,
+            router: rest.get(..count)?,
+        })
+    }
+
     /// Returns the router, `[experts, d]`. It is empty in a dense layer.
     #[must_use]
     pub fn router(&self, config: &DecoderConfig) -> &[f32] {
@@ -47,11 +76,13 @@ pub struct Routed {
     pub experts: Vec<usize>,
     /// Their routing weights, `slots x tokens`.
     pub weights: Vec<f32>,
-    /// The gate before its activation, `slots x ffn x tokens`.
+    /// The gate before its activation, `slots x ffn x tokens`. It includes a routing weight that
+    /// [scales the input](ExpertConfig::scales_input).
     pub gate_pre: Vec<f32>,
     /// The gate after its activation, `slots x ffn x tokens`.
     pub gate: Vec<f32>,
-    /// The output of the up projection, `slots x ffn x tokens`.
+    /// The output of the up projection, after any clamp and without the routing weight,
+    /// `slots x ffn x tokens`.
     pub up: Vec<f32>,
     /// The input of the down projection: routing weight times gate times up,
     /// `slots x ffn x tokens`.
@@ -82,7 +113,9 @@ pub fn route(
     let Some(experts) = config.experts().filter(|_| tokens > 0) else {
         return Routed::default();
     };
-    let logits = PackedMatrix::new(normed, tokens).apply_weights(layer.router(config), None);
+    let biases = layer.expert_biases(config);
+    let logits = PackedMatrix::new(normed, tokens)
+        .apply_weights(layer.router(config), biases.map(|biases| biases.router));
     let mut routed = Routed::choose(experts, &logits, config.ffn);
     let mut gate = vec![0f32; experts.active * config.ffn * tokens];
     let mut up = gate.clone();
@@ -90,18 +123,34 @@ pub fn route(
         let expert = layer.expert(config, index);
         let inputs = routed.gather(normed, &batch.tokens, config.width);
         let packed = PackedMatrix::new(&inputs, batch.tokens.len());
-        for (matrix, out) in [(expert.gate, &mut gate), (expert.up, &mut up)] {
-            routed.scatter_add(&packed.apply_weights(matrix, None), &batch.starts, out);
+        for (matrix, bias, out) in [
+            (expert.gate, biases.map(|biases| biases.gate), &mut gate),
+            (expert.up, biases.map(|biases| biases.up), &mut up),
+        ] {
+            let bias = bias.map(|all| &all[index * config.ffn..][..config.ffn]);
+            routed.scatter_add(&packed.apply_weights(matrix, bias), &batch.starts, out);
         }
     }
-    routed.gate_pre = gate.clone();
-    activate_all(config.activation, &mut gate);
-    routed.product = gate.iter().zip(&up).map(|(g, u)| g * u).collect();
-    for (row, values) in routed.product.chunks_exact_mut(tokens).enumerate() {
-        let weights = &routed.weights[row / config.ffn * tokens..];
-        values.iter_mut().zip(weights).for_each(|(v, w)| *v *= w);
+    if experts.scales_input {
+        routed.apply_routing_weights(&mut gate);
     }
-    Routed { gate, up, ..routed }
+    routed.gate_pre = gate.clone();
+    if let Some(swiglu) = config.clamped_swiglu() {
+        let [min, max] = swiglu.up_range().map(|limit| limit as f32);
+        gate.iter_mut()
+            .for_each(|g| *g = swiglu.gate(f64::from(*g)) as f32);
+        up.iter_mut().for_each(|u| *u = u.clamp(min, max));
+    } else {
+        activate_all(config.activation, &mut gate);
+    }
+    let mut product: Vec<f32> = gate.iter().zip(&up).map(|(g, u)| g * u).collect();
+    routed.apply_routing_weights(&mut product);
+    Routed {
+        gate,
+        up,
+        product,
+        ..routed
+    }
 }
 
 impl Routed {
@@ -143,7 +192,11 @@ impl Routed {
                 ranking.truncate(experts.active);
             }
             let exponential = |expert: usize| libm::exp(logit(expert) - logit(ranking[0]));
-            let total: f64 = ranking.iter().copied().map(exponential).sum();
+            let mut total: f64 = ranking.iter().copied().map(exponential).sum();
+            if experts.scales_input {
+                // The sigmoid is the softmax against a logit of zero.
+                total += libm::exp(-logit(ranking[0]));
+            }
             for (slot, &expert) in ranking.iter().take(experts.active).enumerate() {
                 routed.experts[slot * tokens + t] = expert;
                 routed.weights[slot * tokens + t] = (exponential(expert) / total) as f32;
@@ -152,6 +205,14 @@ impl Routed {
             }
         }
         routed
+    }
+
+    /// Multiplies `slots x ffn x tokens` values by their slots' weights.
+    fn apply_routing_weights(&self, values: &mut [f32]) {
+        for (row, values) in values.chunks_exact_mut(self.tokens).enumerate() {
+            let weights = &self.weights[row / self.ffn * self.tokens..];
+            values.iter_mut().zip(weights).for_each(|(v, w)| *v *= w);
+        }
     }
 
     /// Iterates over the experts that have tokens.

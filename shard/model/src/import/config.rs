@@ -87,7 +87,7 @@ impl Config {
     pub(super) fn read(folder: &Path) -> Result<(Self, Option<SentencePipeline>), ImportError> {
         let mut fields = Fields::read(&folder.join("config.json"))?;
         let (family, architecture) = Family::detect(&mut fields)?;
-        check_common_settings(&mut fields)?;
+        check_common_settings(family, &mut fields)?;
         if family == Family::Bert {
             let sentence = SentencePipeline::read(folder)?;
             let config = EncoderConfig::read(architecture, fields, sentence.pooling)?;

@@ -9,7 +9,7 @@ use super::config::{HiddenAct, MAX_DIMENSION};
 use super::extras::Extras;
 use super::family::{DefaultTokens, Defaults, Family};
 use super::fields::Fields;
-use super::{ExpertConfig, gpt2, rope, windows};
+use super::{ExpertConfig, gpt_oss, gpt2, llama4, rope, windows};
 use serde_json::json;
 use std::path::Path;
 
@@ -26,7 +26,7 @@ pub struct DecoderConfig {
     pub vocab: usize,
     /// Hidden width.
     pub width: usize,
-    /// Number of transformer layers.
+    /// Number of transformer layers, or of their [slices](Self::is_sliced).
     pub layers: usize,
     /// Number of query heads.
     pub heads: usize,
@@ -107,6 +107,9 @@ impl DecoderConfig {
             fields.take_size_or("max_position_embeddings", MAX_DIMENSION, defaults.positions)?;
         let unrotated = rope::unrotated_layers(family, &mut fields, shape.layers)?;
         let windows = windows::read(family, &mut fields, &unrotated, positions)?;
+        if family == Family::GptOss {
+            gpt_oss::set_default_rope(&mut fields);
+        }
         let rope = if family == Family::Gemma3 {
             rope::read_by_layer_type(&mut fields, shape.head_dim, positions, &windows)?
         } else {
@@ -163,9 +166,18 @@ impl DecoderConfig {
             branch_scale: read_multiplier(family, &mut fields, "residual_multiplier")?,
             logit_scale: 1.0 / read_multiplier(family, &mut fields, "logits_scaling")?,
             second_rope: rope.second,
+            ..Extras::default()
         });
         reject_unsupported(family, &mut fields)?;
-        Ok(config)
+        let config = match family {
+            Family::Llama4 => llama4::complete(config, &mut fields)?,
+            Family::GptOss => gpt_oss::complete(config, &mut fields)?,
+            _ => config,
+        };
+        // A model that cannot be sliced keeps its layers, and is checked as it is.
+        Ok(config
+            .with_slice_weights(Self::DEFAULT_SLICE_WEIGHTS)
+            .unwrap_or(config))
     }
 
     /// Returns the number of query heads per key and value head.
@@ -322,7 +334,7 @@ fn read_qkv_bias(family: Family, fields: &mut Fields) -> Result<bool, ImportErro
     match family {
         Family::Qwen2 => Ok(true),
         Family::Mistral | Family::Mixtral | Family::Phi3 => Ok(false),
-        _ => fields.take_flag("attention_bias", false),
+        _ => fields.take_flag("attention_bias", family == Family::GptOss),
     }
 }
 

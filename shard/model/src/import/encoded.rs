@@ -1,9 +1,9 @@
 //! Reads tensors that are not stored as plain floats in the order that the graph builders expect.
 //! They are decoded on demand, a few rows at a time.
 
-use super::ImportError;
 use super::byte_source::{ByteRange, WeightFile};
 use super::error::unsupported_file;
+use super::{ImportError, Region};
 use anamnesis::{F32Out, GgufType, dequantize_gguf};
 use std::fmt::Debug;
 use std::ops::Range;
@@ -19,6 +19,11 @@ pub(super) trait EncodedTensor: Debug + Send + Sync + RefUnwindSafe {
 
     /// Decodes a range of rows along the first axis. The caller has checked the range.
     fn read_rows(&self, rows: Range<usize>) -> Result<Vec<f32>, ImportError>;
+
+    /// Decodes a region, which the caller has checked. Tensors of three axes must override this.
+    fn read_region(&self, region: &Region) -> Result<Vec<f32>, ImportError> {
+        Ok(region.select_columns(self.read_rows(region.rows.clone())?, self.shape()[1]))
+    }
 
     /// Returns the bytes that decoding reads.
     fn ranges(&self) -> Vec<ByteRange>;

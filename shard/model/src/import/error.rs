@@ -109,7 +109,7 @@ pub enum ImportError {
          (encoders), LlamaForCausalLM, Qwen2ForCausalLM, Qwen3ForCausalLM, MistralForCausalLM, \
          Phi3ForCausalLM, Gemma2ForCausalLM, GPT2LMHeadModel, Gemma3ForCausalLM, \
          SmolLM3ForCausalLM, GraniteForCausalLM, GraniteMoeForCausalLM, MixtralForCausalLM, \
-         Qwen3MoeForCausalLM, OlmoeForCausalLM (decoders)"
+         Qwen3MoeForCausalLM, OlmoeForCausalLM, Llama4ForCausalLM, GptOssForCausalLM (decoders)"
     )]
     Architecture(String),
     /// The model is a decoder that was published as an embedding model.
@@ -141,8 +141,8 @@ pub enum ImportError {
     /// The architecture cannot be represented as an int8 decoder.
     #[error(
         "{0} cannot have int8 weights: int8 decoders do not support LayerNorm, position tables, \
-         ungated feed-forward blocks, experts, residual multipliers or rotations that differ by \
-         layer; register it with --weights int16, or for a contract use a \
+         ungated feed-forward blocks, experts, slices, residual multipliers or rotations that \
+         differ by layer; register it with --weights int16, or for a contract use a \
          model of another architecture"
     )]
     NotQuantisable(String),

@@ -19,6 +19,11 @@ pub struct ExpertConfig {
     pub active: usize,
     /// Whether the router's softmax covers only the chosen experts, rather than all.
     pub renormalise: bool,
+    /// Whether the routing weight is the sigmoid of the logit, and scales the expert's input
+    /// instead of its output.
+    pub scales_input: bool,
+    /// Whether the router and the gate and up projections have biases.
+    pub has_biases: bool,
 }
 
 impl ExpertConfig {
@@ -27,6 +32,8 @@ impl ExpertConfig {
             count,
             active,
             renormalise,
+            scales_input: false,
+            has_biases: false,
         }
     }
 
@@ -36,6 +43,14 @@ impl ExpertConfig {
             Family::GraniteMoe | Family::Mixtral => Self::new(8, 2, true),
             Family::Qwen3Moe => Self::new(128, 8, false),
             Family::Olmoe => Self::new(64, 8, false),
+            Family::Llama4 => Self {
+                scales_input: true,
+                ..Self::new(16, 1, true)
+            },
+            Family::GptOss => Self {
+                has_biases: true,
+                ..Self::new(128, 4, true)
+            },
             _ => return Ok(None),
         };
         reject_other_blocks(fields)?;
@@ -45,9 +60,18 @@ impl ExpertConfig {
             let supported = "at most 16 experts per token, and no more than there are in a layer";
             return Err(fields.unsupported_error("num_experts_per_tok", &json!(active), supported));
         }
+        if defaults.scales_input && active > 1 {
+            let supported = "one routed expert per token";
+            return Err(fields.unsupported_error("num_experts_per_tok", &json!(active), supported));
+        }
         // The families that renormalise by default have no setting for it.
         let renormalise = defaults.renormalise || fields.take_flag("norm_topk_prob", false)?;
-        Ok(Some(Self::new(count, active, renormalise)))
+        Ok(Some(Self {
+            count,
+            active,
+            renormalise,
+            ..defaults
+        }))
     }
 }
 

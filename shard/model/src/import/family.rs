@@ -26,11 +26,13 @@ pub(super) enum Family {
     Olmoe,
     Gemma3,
     SmolLm3,
+    Llama4,
+    GptOss,
 }
 
 /// Supported architectures, with their `model_type` and family. If a config names no architecture,
 /// the first entry of its type is used.
-const ARCHITECTURES: [(&str, &str, Family); 17] = [
+const ARCHITECTURES: [(&str, &str, Family); 19] = [
     ("BertModel", "bert", Family::Bert),
     ("BertForMaskedLM", "bert", Family::Bert),
     ("BertForPreTraining", "bert", Family::Bert),
@@ -48,6 +50,8 @@ const ARCHITECTURES: [(&str, &str, Family); 17] = [
     ("OlmoeForCausalLM", "olmoe", Family::Olmoe),
     ("Gemma3ForCausalLM", "gemma3_text", Family::Gemma3),
     ("SmolLM3ForCausalLM", "smollm3", Family::SmolLm3),
+    (super::llama4::ARCHITECTURE, "llama4_text", Family::Llama4),
+    ("GptOssForCausalLM", "gpt_oss", Family::GptOss),
 ];
 
 /// Default values for absent fields.
@@ -222,6 +226,27 @@ impl Family {
                 special_tokens: DefaultTokens::new(128_000, 128_001),
                 ..llama
             },
+            Self::Llama4 => Defaults {
+                vocab: 202_048,
+                width: 5120,
+                ffn: 8192,
+                layers: 48,
+                heads: 40,
+                head_dim: Some(128),
+                rope_theta: 5e5,
+                ..Self::Mixtral.defaults()
+            },
+            Self::GptOss => Defaults {
+                vocab: 201_088,
+                width: 2880,
+                ffn: 2880,
+                layers: 36,
+                heads: 64,
+                head_dim: Some(64),
+                rope_theta: 1.5e5,
+                special_tokens: DefaultTokens::default(),
+                ..Self::Mixtral.defaults()
+            },
             Self::Gpt2 => Defaults {
                 vocab: 50_257,
                 width: 768,
@@ -254,8 +279,6 @@ fn reject_with_cause(model_type: &str, fields: &Fields) -> Result<(), ImportErro
         .iter()
         .any(|name| fields.has(name));
     let cause = match model_type {
-        "llama4" | "llama4_text" => "has shared experts, a sigmoid router and chunked attention",
-        "gpt_oss" => "has attention sinks, and experts with biases and clamping",
         "qwen2_moe" | "granitemoeshared" | "deepseek_v2" | "deepseek_v3" => "has shared experts",
         "granitemoehybrid" => "has shared experts or Mamba layers",
         _ if is_vision => "is a vision model",
@@ -270,7 +293,10 @@ fn reject_with_cause(model_type: &str, fields: &Fields) -> Result<(), ImportErro
 }
 
 /// Rejects unsupported values of the settings that `transformers` reads for every model.
-pub(super) fn check_common_settings(fields: &mut Fields) -> Result<(), ImportError> {
+pub(super) fn check_common_settings(
+    family: Family,
+    fields: &mut Fields,
+) -> Result<(), ImportError> {
     super::quantised::take_format(fields)?;
     fields.require_if_present(
         "is_encoder_decoder",
@@ -282,11 +308,13 @@ pub(super) fn check_common_settings(fields: &mut Fields) -> Result<(), ImportErr
         &false.into(),
         "false (no cross-attention)",
     )?;
-    fields.require_if_present(
-        "attention_chunk_size",
-        &serde_json::Value::Null,
-        "none: attention over all tokens or a window",
-    )?;
+    if family != Family::Llama4 {
+        fields.require_if_present(
+            "attention_chunk_size",
+            &serde_json::Value::Null,
+            "none: attention over all tokens or a window",
+        )?;
+    }
     fields.require_if_present(
         "transformers_weights",
         &"model.safetensors".into(),

@@ -64,6 +64,12 @@ impl Fields {
         self.map.contains_key(name)
     }
 
+    /// Sets a field that is absent or `null`.
+    pub(super) fn set_default(&mut self, name: &str, default: Value) {
+        let value = self.take(name).unwrap_or(default);
+        self.map.insert(name.to_owned(), value);
+    }
+
     /// Takes a field that is an object.
     pub(super) fn take_object(&mut self, name: &str) -> Result<Option<Self>, ImportError> {
         match self.take(name) {

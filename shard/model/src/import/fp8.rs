@@ -6,10 +6,10 @@
 //! enough to read a checkpoint.
 
 use super::ImportError;
-use super::byte_source::{ByteRange, WeightFile};
+use super::byte_source::ByteRange;
 use super::encoded::EncodedTensor;
 use super::error::unsupported_file;
-use super::tensors::TensorStore;
+use super::tensors::{StoredTensor, TensorStore};
 use safetensors::Dtype;
 use std::ops::Range;
 
@@ -28,20 +28,10 @@ const ACTIVATION_SCALES: [&str; 9] = [
     "prob_scale",
 ];
 
-/// The location of a tensor in FP8.
-#[derive(Debug)]
-pub(super) struct StoredFp8 {
-    pub name: String,
-    pub file: WeightFile,
-    pub start: u64,
-    pub dtype: Dtype,
-    pub shape: Vec<usize>,
-}
-
 /// An FP8 matrix with its scales.
 #[derive(Debug)]
 struct ScaledMatrix {
-    stored: StoredFp8,
+    stored: StoredTensor,
     /// A store that holds only the scales.
     scales: TensorStore,
     scale_name: String,
@@ -56,7 +46,7 @@ struct ScaledMatrix {
 /// demand. A tensor without scales is left as it is, and is refused if the model needs it.
 pub(super) fn attach_scales(
     store: &mut TensorStore,
-    weights: Vec<StoredFp8>,
+    weights: Vec<StoredTensor>,
 ) -> Result<(), ImportError> {
     if weights.is_empty() {
         return Ok(());
@@ -64,7 +54,7 @@ pub(super) fn attach_scales(
     for stored in weights {
         let names = SCALE_SUFFIXES.map(|suffix| format!("{}{suffix}", stored.name));
         let found = names.into_iter().find_map(|name| {
-            let shape = store.stored_shape(&name)?.to_vec();
+            let shape = store.stored(&name)?.shape;
             Some((name, shape))
         });
         let Some((scale_name, scale_shape)) = found else {
@@ -153,9 +143,7 @@ impl EncodedTensor for ScaledMatrix {
         let scales = self.read_scales(first_block..rows.end.div_ceil(self.block_rows))?;
         let scales_per_row = columns.div_ceil(self.block_columns);
         let table: [f32; 256] = std::array::from_fn(|byte| decode(stored.dtype, byte as u8));
-        let mut bytes = vec![0u8; rows.len() * columns];
-        let offset = stored.start + (rows.start * columns) as u64;
-        stored.file.read_at(offset, &mut bytes)?;
+        let bytes = stored.read_bytes(rows.start * columns..rows.end * columns)?;
         let mut values = Vec::with_capacity(bytes.len());
         for (row, row_bytes) in rows.zip(bytes.chunks_exact(columns)) {
             let row_scales = &scales[(row / self.block_rows - first_block) * scales_per_row..];
@@ -167,13 +155,8 @@ impl EncodedTensor for ScaledMatrix {
     }
 
     fn ranges(&self) -> Vec<ByteRange> {
-        let stored = &self.stored;
-        let length = stored.shape.iter().product::<usize>() as u64;
         let mut ranges = self.scales.ranges(&self.scale_name);
-        ranges.push(ByteRange {
-            file: stored.file.name(),
-            bytes: stored.start..stored.start + length,
-        });
+        ranges.push(self.stored.range());
         ranges
     }
 }

@@ -19,12 +19,16 @@ pub mod file;
 mod fp8;
 mod gguf;
 mod gpt2;
+mod gpt_oss;
+mod llama4;
+mod mxfp4;
 mod names;
 mod onnx;
 mod quantised;
 mod rope;
 pub(crate) mod sentence;
 mod shards;
+pub(crate) mod slices;
 mod tensors;
 mod tokenizer;
 mod windows;
@@ -34,12 +38,14 @@ pub use config::{Config, EncoderConfig, HiddenAct, Pooling};
 pub use decoder::DecoderConfig;
 pub use error::ImportError;
 pub use experts::ExpertConfig;
+pub use gpt_oss::ClampedSwiglu;
 pub use quantised::dequantised_from;
 pub use sentence::SentenceSettings;
 pub use tensors::{FloatTensor, TensorStore};
 pub use tokenizer::TextTokenizer;
 
 pub(crate) use error::{ADAPTER_FILE, ADAPTER_HINT, detect_wrong_format, unsupported_weights_hint};
+pub(crate) use tensors::Region;
 
 use std::path::Path;
 

@@ -32,6 +32,9 @@ pub(super) fn take_format(fields: &mut Fields) -> Result<Option<String>, ImportE
         let types: Vec<&str> = types.filter_map(Value::as_str).collect();
         return Ok(Some(format!("GGUF {}", types.join(", "))));
     }
+    if method == "mxfp4" {
+        return Ok(Some("MXFP4".to_owned()));
+    }
     if is_fp8(method, &config) {
         return Ok(Some("FP8".to_owned()));
     }

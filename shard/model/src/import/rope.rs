@@ -45,16 +45,18 @@ impl Rope {
     }
 }
 
-/// Returns for each layer whether it has no rotation, as some of SmolLM3's do.
+/// Returns for each layer whether it has no rotation, as some of SmolLM3's and Llama 4's do.
 pub(super) fn unrotated_layers(
     family: Family,
     fields: &mut Fields,
     layers: usize,
 ) -> Result<Vec<bool>, ImportError> {
-    if family != Family::SmolLm3 {
+    if !matches!(family, Family::SmolLm3 | Family::Llama4) {
         return Ok(vec![false; layers]);
     }
-    let Some(list) = fields.take("no_rope_layers") else {
+    // Llama 4's class treats an empty list as absent.
+    let is_given = |list: &Value| family != Family::Llama4 || *list != json!([]);
+    let Some(list) = fields.take("no_rope_layers").filter(is_given) else {
         let period = fields.take_size_or("no_rope_layer_interval", MAX_DIMENSION, 4)?;
         return Ok((1..=layers).map(|n| n.is_multiple_of(period)).collect());
     };
@@ -213,16 +215,17 @@ fn apply_llama3_scaling(rope: &mut Rope, fields: &mut Fields) -> Result<(), Impo
     let low = take_required(fields, "low_freq_factor")?;
     let high = take_required(fields, "high_freq_factor")?;
     let original = take_required(fields, ORIGINAL_LENGTH)?;
-    if high <= low {
+    if high < low {
         return Err(fields.unsupported_error(
             "high_freq_factor",
             &json!(high),
-            "a number above low_freq_factor",
+            "a number of at least low_freq_factor",
         ));
     }
     for f in &mut rope.inverse_frequencies {
         let cycles = original * *f / TAU;
-        let unscaled_share = ((cycles - low) / (high - low)).clamp(0.0, 1.0);
+        // Llama 4 Scout has equal factors, and so nothing in between.
+        let unscaled_share = ((cycles - low) / (high - low).max(f64::MIN_POSITIVE)).clamp(0.0, 1.0);
         *f *= unscaled_share + (1.0 - unscaled_share) / factor;
     }
     Ok(())

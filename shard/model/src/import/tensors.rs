@@ -5,9 +5,8 @@
 
 use super::byte_source::{ByteRange, ByteSource, WeightFile};
 use super::encoded::EncodedTensor;
-use super::fp8::{self, StoredFp8};
 use super::shards::{self, Header};
-use super::{ImportError, detect_wrong_format, file, names, read_file};
+use super::{ImportError, detect_wrong_format, file, fp8, mxfp4, names, read_file};
 use safetensors::Dtype;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,6 +16,56 @@ use std::sync::Arc;
 /// Number of bytes converted at a time: enough for efficient disk reads, but small compared with
 /// any tensor worth streaming.
 const CHUNK_BYTES: usize = 1 << 20;
+/// Number of unwanted values in each row from which one read per row is faster than reading them.
+const MIN_SKIPPED_VALUES: usize = 2048;
+
+/// A rectangle in a matrix, which the last two axes of a tensor form.
+pub(crate) struct Region {
+    /// Index along the first of three axes, or 0.
+    pub matrix: usize,
+    pub rows: Range<usize>,
+    pub columns: Range<usize>,
+}
+
+impl Region {
+    /// Selects the region's columns from whole rows of `row_len` values.
+    pub(super) fn select_columns(&self, rows: Vec<f32>, row_len: usize) -> Vec<f32> {
+        if self.columns.len() == row_len {
+            return rows;
+        }
+        let selected = rows
+            .chunks_exact(row_len)
+            .map(|row| &row[self.columns.clone()]);
+        selected.collect::<Vec<_>>().concat()
+    }
+}
+
+/// The location of a tensor in a safetensors file.
+#[derive(Debug)]
+pub(super) struct StoredTensor {
+    pub name: String,
+    pub file: WeightFile,
+    pub start: u64,
+    pub dtype: Dtype,
+    pub shape: Vec<usize>,
+}
+
+impl StoredTensor {
+    pub fn range(&self) -> ByteRange {
+        let bytes = self.shape.iter().product::<usize>() * self.dtype.bitsize() / 8;
+        ByteRange {
+            file: self.file.name(),
+            bytes: self.start..self.start + bytes as u64,
+        }
+    }
+
+    pub fn read_bytes(&self, range: Range<usize>) -> Result<Vec<u8>, ImportError> {
+        let mut bytes = vec![0; range.len()];
+        self.file
+            .read_at(self.start + range.start as u64, &mut bytes)?;
+        Ok(bytes)
+    }
+}
 
 /// One tensor, row-major.
 #[derive(Clone, Debug, PartialEq)]
@@ -75,19 +124,7 @@ impl TensorStore {
     pub(crate) fn ranges(&self, name: &str) -> Vec<ByteRange> {
         match self.0.get(name) {
             Some(Entry::Encoded(tensor)) => tensor.ranges(),
-            Some(Entry::Stored {
-                file,
-                start,
-                dtype,
-                shape,
-            }) => {
-                let bytes = shape.iter().product::<usize>() * dtype.bitsize() / 8;
-                vec![ByteRange {
-                    file: file.name(),
-                    bytes: *start..start + bytes as u64,
-                }]
-            }
-            Some(Entry::Memory(_)) | None => Vec::new(),
+            _ => self.stored(name).iter().map(StoredTensor::range).collect(),
         }
     }
 
@@ -103,7 +140,7 @@ impl TensorStore {
             for (name, info) in tensors {
                 let start = data_start + info.data_offsets.0 as u64;
                 if matches!(info.dtype, Dtype::F8_E4M3 | Dtype::F8_E5M2) {
-                    fp8_weights.push(StoredFp8 {
+                    fp8_weights.push(StoredTensor {
                         name: names::canonical_name(&name),
                         file: file.clone(),
                         start,
@@ -131,6 +168,7 @@ impl TensorStore {
         }
         let mut store = Self(store);
         fp8::attach_scales(&mut store, fp8_weights)?;
+        mxfp4::attach_scales(&mut store)?;
         Ok(store)
     }
 
@@ -186,6 +224,46 @@ impl TensorStore {
         }
     }
 
+    /// Reads a region, which must lie within the tensor's two or three axes.
+    pub(crate) fn region(
+        &self,
+        name: &str,
+        shape: &[usize],
+        region: &Region,
+    ) -> Result<Vec<f32>, ImportError> {
+        let Region {
+            matrix,
+            rows,
+            columns,
+        } = region;
+        let row_len = shape[shape.len() - 1];
+        let offset = |row: usize| (matrix * shape[shape.len() - 2] + row) * row_len;
+        let span = offset(rows.start)..offset(rows.end);
+        match self.checked_entry(name, shape)? {
+            Entry::Memory(tensor) => Ok(region.select_columns(tensor.data[span].to_vec(), row_len)),
+            Entry::Encoded(tensor) => {
+                let values = tensor.read_region(region)?;
+                for (row, values) in rows.clone().zip(values.chunks(columns.len())) {
+                    check_finite(name, offset(row) + columns.start, values)?;
+                }
+                Ok(values)
+            }
+            Entry::Stored {
+                file, start, dtype, ..
+            } => {
+                let read = |span| read_span(name, file, *start, *dtype, span);
+                if row_len - columns.len() < MIN_SKIPPED_VALUES {
+                    return Ok(region.select_columns(read(span)?, row_len));
+                }
+                let mut values = Vec::with_capacity(rows.len() * columns.len());
+                for row in rows.clone().map(offset) {
+                    values.extend(read(row + columns.start..row + columns.end)?);
+                }
+                Ok(values)
+            }
+        }
+    }
+
     /// Checks that the tensor exists, has this shape and is stored as floats, without reading it.
     ///
     /// # Errors
@@ -228,10 +306,21 @@ impl TensorStore {
         self.0.insert(name, Entry::Encoded(Arc::new(tensor)));
     }
 
-    /// Returns the shape of a tensor that is stored in a safetensors file and is not decoded.
-    pub(super) fn stored_shape(&self, name: &str) -> Option<&[usize]> {
-        match self.0.get(name)? {
-            Entry::Stored { shape, .. } => Some(shape),
+    /// Returns the location of a tensor that is stored in a safetensors file and is not decoded.
+    pub(super) fn stored(&self, name: &str) -> Option<StoredTensor> {
+        match self.0.get(name)?.clone() {
+            Entry::Stored {
+                file,
+                start,
+                dtype,
+                shape,
+            } => Some(StoredTensor {
+                name: name.to_owned(),
+                file,
+                start,
+                dtype,
+                shape,
+            }),
             Entry::Memory(_) | Entry::Encoded(_) => None,
         }
     }

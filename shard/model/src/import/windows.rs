@@ -27,7 +27,7 @@ pub(super) fn read(
             };
             (0..layers).map(|l| l >= first).collect()
         }
-        Family::Gemma2 => (0..layers).map(|l| l.is_multiple_of(2)).collect(),
+        Family::Gemma2 | Family::GptOss => (0..layers).map(|l| l.is_multiple_of(2)).collect(),
         Family::Gemma3 => {
             let period = fields
                 .take_size("sliding_window_pattern", MAX_DIMENSION)?
@@ -44,6 +44,15 @@ pub(super) fn read(
     let Some(layer_types) = fields.take_strings("layer_types")? else {
         return Ok(derived_windows);
     };
+    if family == Family::Llama4 {
+        // The model is limited to its first chunk, in which both kinds are the same.
+        let is_known = |kind: &String| kind == "full_attention" || kind == "chunked_attention";
+        if layer_types.len() == layers && layer_types.iter().all(is_known) {
+            return Ok(derived_windows);
+        }
+        let supported = "full_attention or chunked_attention for each layer";
+        return Err(fields.unsupported_error("layer_types", &json!(layer_types), supported));
+    }
     let kinds = ["full_attention", "sliding_attention"];
     if layer_types.len() != layers
         || layer_types
@@ -70,6 +79,7 @@ pub(super) fn read(
             | Family::Gemma2
             | Family::Gemma3
             | Family::SmolLm3
+            | Family::GptOss
     );
     let window_missing = window.is_none() && layer_types.iter().any(|kind| kind == kinds[1]);
     if window_missing || (!uses_list && listed_windows != derived_windows) {
@@ -89,7 +99,8 @@ fn read_size(
     positions: usize,
 ) -> Result<Option<usize>, ImportError> {
     const NAME: &str = "sliding_window";
-    let class_default = (!fields.has(NAME)).then_some(4096);
+    let class_default =
+        (!fields.has(NAME)).then_some(if family == Family::GptOss { 128 } else { 4096 });
     let window = fields.take_size(NAME, MAX_DIMENSION)?;
     let mut if_enabled = |window: Option<usize>| {
         let is_enabled = fields.take_flag("use_sliding_window", false)?;
@@ -97,10 +108,12 @@ fn read_size(
     };
     match family {
         Family::Phi3 | Family::Mixtral => Ok(window),
-        Family::Gemma3 if window.or(class_default).is_none() => {
+        Family::Gemma3 | Family::GptOss if window.or(class_default).is_none() => {
             Err(fields.missing_error(NAME, "a positive integer"))
         }
-        Family::Mistral | Family::Gemma2 | Family::Gemma3 => Ok(window.or(class_default)),
+        Family::Mistral | Family::Gemma2 | Family::Gemma3 | Family::GptOss => {
+            Ok(window.or(class_default))
+        }
         Family::Qwen2 | Family::Qwen3 | Family::Qwen3Moe => if_enabled(window.or(class_default)),
         Family::SmolLm3 => if_enabled(window),
         // The other models attend to all tokens, but generation in `transformers` would drop the

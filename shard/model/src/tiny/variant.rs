@@ -12,7 +12,8 @@ const EXPERTS: usize = 5;
 /// Number of experts that each token uses.
 const ACTIVE_EXPERTS: usize = 2;
 
-/// A decoder family that extends a [`Family`]. The mixtures have five experts, two of them active.
+/// A decoder family that extends a [`Family`]. The mixtures have five experts, two of them active,
+/// or one in Llama 4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Variant {
@@ -30,11 +31,17 @@ pub enum Variant {
     Gemma3,
     /// `SmolLM3ForCausalLM`. Odd layers have no rotation.
     SmolLm3,
+    /// `Llama4ForCausalLM` with QK norms and experts in every layer. Odd layers have no rotation.
+    Llama4Scout,
+    /// Like [`Self::Llama4Scout`], but without QK norms, and even layers are dense.
+    Llama4Maverick,
+    /// `GptOssForCausalLM`, with a limit so low that the clamps take effect.
+    GptOss,
 }
 
 impl Variant {
     /// All variants.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 10] = [
         Self::Granite,
         Self::GraniteMoe,
         Self::Mixtral,
@@ -42,6 +49,9 @@ impl Variant {
         Self::Olmoe,
         Self::Gemma3,
         Self::SmolLm3,
+        Self::Llama4Scout,
+        Self::Llama4Maverick,
+        Self::GptOss,
     ];
 
     /// Returns options for a small model. With experts, `ffn` is the inner width of one.
@@ -56,6 +66,18 @@ impl Variant {
                 ..base
             },
             Self::Mixtral | Self::Qwen3Moe | Self::Olmoe => Options { ffn: 48, ..base },
+            Self::Llama4Scout => Options {
+                ffn: 32,
+                rope: Rope::Llama3,
+                ..base
+            },
+            Self::Llama4Maverick => Options { ffn: 32, ..base },
+            Self::GptOss => Options {
+                ffn: 32,
+                window: Some(24),
+                bias: true,
+                ..base
+            },
             Self::Gemma3 => Options {
                 rope: Rope::Linear,
                 ..base
@@ -99,6 +121,8 @@ impl Variant {
             Self::Olmoe => ("Olmoe", "olmoe"),
             Self::Gemma3 => ("Gemma3", "gemma3_text"),
             Self::SmolLm3 => ("SmolLM3", "smollm3"),
+            Self::Llama4Scout | Self::Llama4Maverick => ("Llama4", "llama4_text"),
+            Self::GptOss => ("GptOss", "gpt_oss"),
         };
         config["architectures"] = json!([format!("{class}ForCausalLM")]);
         config["model_type"] = json!(model_type);
@@ -133,9 +157,61 @@ impl Variant {
                 config["no_rope_layer_interval"] = json!(2);
                 config["use_sliding_window"] = json!(options.window.is_some());
             }
+            Self::Llama4Scout | Self::Llama4Maverick => {
+                let is_scout = self == Self::Llama4Scout;
+                config["num_experts_per_tok"] = json!(1);
+                config["no_rope_layer_interval"] = json!(2);
+                config["use_qk_norm"] = json!(is_scout);
+                config["interleave_moe_layer_step"] = json!(if is_scout { 1 } else { 2 });
+                config["intermediate_size_mlp"] = json!(2 * options.ffn);
+            }
+            Self::GptOss => config["swiglu_limit"] = json!(2.0),
             Self::Mixtral | Self::Olmoe => {}
         }
         config
+    }
+
+    /// Returns whether layer `l` is a dense one among layers with experts.
+    fn is_dense_layer(self, l: usize) -> bool {
+        self == Self::Llama4Maverick && l.is_multiple_of(2)
+    }
+
+    /// Returns the name, shape and spread of the experts of Llama 4 and gpt-oss, which are stacked
+    /// and stored by input, and of gpt-oss's sinks and biases.
+    fn stacked_tensors(self, l: usize, options: &Options) -> Vec<(String, Vec<usize>, f32)> {
+        let block = match self {
+            Self::Llama4Scout | Self::Llama4Maverick if !self.is_dense_layer(l) => "feed_forward",
+            Self::GptOss => "mlp",
+            _ => return Vec::new(),
+        };
+        let Options { width, ffn, .. } = *options;
+        let matrix = |name: &str, shape: &[usize]| {
+            (
+                format!("{block}.{name}"),
+                shape.to_vec(),
+                unit_gain_spread(shape[1]),
+            )
+        };
+        let bias = |name: &str, shape: &[usize]| (name.to_owned(), shape.to_vec(), 0.5);
+        let mut tensors = vec![
+            matrix("router.weight", &[EXPERTS, width]),
+            matrix("experts.gate_up_proj", &[EXPERTS, width, 2 * ffn]),
+            matrix("experts.down_proj", &[EXPERTS, ffn, width]),
+        ];
+        if self == Self::GptOss {
+            tensors.extend([
+                ("self_attn.sinks".to_owned(), vec![options.heads], 3.0),
+                bias("mlp.router.bias", &[EXPERTS]),
+                bias("mlp.experts.gate_up_proj_bias", &[EXPERTS, 2 * ffn]),
+                bias("mlp.experts.down_proj_bias", &[EXPERTS, width]),
+            ]);
+            tensors.extend(
+                options
+                    .bias
+                    .then(|| bias("self_attn.o_proj.bias", &[width])),
+            );
+        }
+        tensors
     }
 
     /// Adds the norms and the experts of layer `l`.
@@ -143,6 +219,10 @@ impl Variant {
         let prefix = format!("model.layers.{l}");
         if self.has_experts() {
             tensors.retain(|name, _| !name.starts_with(&format!("{prefix}.mlp.")));
+        }
+        for (name, shape, spread) in self.stacked_tensors(l, options) {
+            let values = uniform(rng, &shape, 0.0, spread);
+            tensors.insert(format!("{prefix}.{name}"), (shape, values));
         }
         let mut add = |name: &str, shape: &[usize], centre: f32, spread: f32| {
             let values = uniform(rng, shape, centre, spread);
@@ -171,7 +251,18 @@ impl Variant {
             }
             Self::Mixtral => ("block_sparse_moe", ["w1", "w3", "w2"]),
             Self::Qwen3Moe | Self::Olmoe => ("mlp", ["gate_proj", "up_proj", "down_proj"]),
-            Self::Granite | Self::Gemma3 | Self::SmolLm3 => return,
+            Self::Llama4Scout | Self::Llama4Maverick => {
+                let (block, inner) = if self.is_dense_layer(l) {
+                    ("feed_forward", 2 * ffn)
+                } else {
+                    ("feed_forward.shared_expert", ffn)
+                };
+                matrix(&format!("{block}.gate_proj"), &[inner, width]);
+                matrix(&format!("{block}.up_proj"), &[inner, width]);
+                matrix(&format!("{block}.down_proj"), &[width, inner]);
+                return;
+            }
+            Self::Granite | Self::Gemma3 | Self::SmolLm3 | Self::GptOss => return,
         };
         matrix(&format!("{block}.gate"), &[EXPERTS, width]);
         for e in 0..EXPERTS {

@@ -18,13 +18,13 @@ struct Case {
     logits: Vec<f32>,
 }
 
-fn write_model(variant: Variant) -> TempDir {
+pub fn write_model(variant: Variant) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     variant.write(folder.path(), 1, &variant.options()).unwrap();
     folder
 }
 
-fn assert_refused(folder: &Path, phrase: &str) {
+pub fn assert_refused(folder: &Path, phrase: &str) {
     let message = import_and_build(folder).err().expect(phrase).to_string();
     assert!(message.contains(phrase), "{phrase}: {message}");
 }
@@ -67,7 +67,7 @@ fn tiny_variants_run_only_their_active_experts_and_have_no_int8_form() {
             }
         });
         assert!(logits.unwrap().iter().all(|logit| logit.is_finite()));
-        assert_eq!(products, slots * variant.options().ffn, "{variant:?}");
+        assert_eq!(products, slots * graph.config.ffn, "{variant:?}");
         assert!(matches!(
             graph.layer(0),
             Err(ImportError::NotQuantisable(_))
@@ -77,7 +77,10 @@ fn tiny_variants_run_only_their_active_experts_and_have_no_int8_form() {
 
 #[test]
 fn unsupported_settings_are_refused_with_their_cause() {
-    use Variant::{Gemma3, Granite, GraniteMoe, Mixtral, Olmoe, Qwen3Moe, SmolLm3};
+    use Variant::{
+        Gemma3, GptOss, Granite, GraniteMoe, Llama4Maverick, Llama4Scout, Mixtral, Olmoe, Qwen3Moe,
+        SmolLm3,
+    };
     for (variant, field, value, phrase) in [
         (GraniteMoe, "num_local_experts", json!(4), "4 experts"),
         (Mixtral, "num_local_experts", json!(8), "routes to 5"),
@@ -95,6 +98,20 @@ fn unsupported_settings_are_refused_with_their_cause() {
         (Gemma3, "sliding_window", json!(null), "sliding_window"),
         (Gemma3, "rope_parameters", json!({}), "no rope_scaling"),
         (SmolLm3, "no_rope_layers", json!([1]), "each layer"),
+        (
+            Llama4Maverick,
+            "num_local_experts",
+            json!(128),
+            "routes to 5",
+        ),
+        (Llama4Maverick, "moe_layers", json!([0, 1]), "router.weight"),
+        (Llama4Maverick, "moe_layers", json!([-1]), "layer indices"),
+        (Llama4Scout, "num_experts_per_tok", json!(2), "one routed"),
+        (Llama4Scout, "floor_scale", json!(1), "floor_scale"),
+        (Llama4Scout, "layer_types", json!(["x", "y"]), "chunked"),
+        (GptOss, "num_local_experts", json!(32), "routes to 5"),
+        (GptOss, "intermediate_size", json!(64), "gate_up_proj"),
+        (GptOss, "swiglu_limit", json!(1e-30), "swiglu_limit"),
     ] {
         let folder = write_model(variant);
         edit_json(folder.path(), "config.json", |config| config[field] = value);
@@ -116,9 +133,8 @@ fn unsupported_families_are_refused_from_their_config_alone() {
         ),
         (
             json!({ "model_type": "llama4", "vision_config": {} }),
-            "chunked attention",
+            "vision model",
         ),
-        (json!({ "model_type": "gpt_oss" }), "attention sinks"),
         (json!({ "model_type": "qwen2_moe" }), "shared experts"),
         (
             json!({ "model_type": "olmoe", "num_experts_per_tok": 17 }),

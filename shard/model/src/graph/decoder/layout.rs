@@ -1,8 +1,9 @@
 //! Maps the parts of a decoder to the names and shapes of checkpoint tensors, for each model
 //! family.
 
-use super::expert_layout::ExpertTensors;
+use super::feed_forward_layout::FeedForwardTensors;
 use crate::import::DecoderConfig;
+use crate::import::slices::Block;
 use std::ops::Range;
 
 /// A part of a stored tensor.
@@ -20,7 +21,8 @@ pub struct TensorRef {
 
 /// Locations of a layer's tensors. Shapes are as in [`DecoderLayer`](super::DecoderLayer). Optional
 /// tensors exist only in some model families. In a mixture of experts, `gate` locates the router
-/// and `down` the first expert's projection.
+/// and `down` the first expert's projection. A slice locates whole tensors, and only the fields
+/// of its own block are meaningful.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecoderLayerTensors {
     /// Gain of the norm before attention.
@@ -78,36 +80,30 @@ pub(super) struct OuterTensors {
 }
 
 impl DecoderLayerTensors {
-    /// Iterates over all tensors that the layer has.
-    pub(super) fn all(&self) -> impl Iterator<Item = &TensorRef> {
-        let required = [
-            &self.attn_norm,
-            &self.q,
-            &self.k,
-            &self.v,
-            &self.o,
-            &self.ffn_norm,
-            &self.gate,
-            &self.down,
-        ];
-        let biases = [
-            &self.q_bias,
-            &self.k_bias,
-            &self.v_bias,
-            &self.o_bias,
-            &self.gate_bias,
-            &self.down_bias,
-        ];
+    /// Iterates over the tensors of attention.
+    pub(super) fn attention(&self) -> impl Iterator<Item = &TensorRef> {
+        let required = [&self.attn_norm, &self.q, &self.k, &self.v, &self.o];
+        let biases = [&self.q_bias, &self.k_bias, &self.v_bias, &self.o_bias];
         let norms = [
+            &self.attn_norm_bias,
             &self.q_norm,
             &self.k_norm,
             &self.post_attn_norm,
-            &self.post_ffn_norm,
         ];
-        let rest = [&self.attn_norm_bias, &self.ffn_norm_bias, &self.up];
         required
             .into_iter()
-            .chain(biases.into_iter().chain(norms).chain(rest).flatten())
+            .chain(biases.into_iter().chain(norms).flatten())
+    }
+
+    /// Iterates over the gains and biases of the feed-forward block.
+    pub(super) fn feed_forward_vectors(&self) -> impl Iterator<Item = &TensorRef> {
+        let optional = [
+            &self.ffn_norm_bias,
+            &self.gate_bias,
+            &self.down_bias,
+            &self.post_ffn_norm,
+        ];
+        std::iter::once(&self.ffn_norm).chain(optional.into_iter().flatten())
     }
 }
 
@@ -152,15 +148,28 @@ pub(super) fn layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
         return gpt2_layer(config, l);
     }
     let dense = llama_layer(config, l);
-    match ExpertTensors::locate(config, l) {
-        Some(mut experts) => DecoderLayerTensors {
-            gate: experts.router,
+    let experts = config
+        .feed_forward_part(l)
+        .map(|part| FeedForwardTensors::locate(config, &part, &dense));
+    match experts {
+        Some(FeedForwardTensors {
+            router: Some(gate),
+            mut down,
+            ..
+        }) => DecoderLayerTensors {
+            gate,
             up: None,
-            down: experts.down.swap_remove(0),
+            down: down.swap_remove(0).tensor,
             ..dense
         },
-        None => dense,
+        _ => dense,
     }
+}
+
+/// Returns the location of the attention sinks of layer `l`, if it has any.
+pub(super) fn sinks(config: &DecoderConfig, l: usize) -> Option<TensorRef> {
+    let name = part_name(config.transformer_layer(l), "self_attn.sinks");
+    (config.has_sinks() && config.has_attention(l)).then(|| whole_tensor(name, &[config.heads]))
 }
 
 /// Returns the name of a layer's tensor in the Llama layout.
@@ -171,7 +180,14 @@ pub(super) fn part_name(layer: usize, part: &str) -> String {
 /// Returns a layer in the Llama layout, including the additions of related families.
 fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
     let width = config.width;
-    let ffn_width = config.ffn;
+    let feed_forward = config.feed_forward_part(l);
+    let ffn_width = feed_forward.as_ref().map_or(config.ffn, |part| part.inner);
+    let mlp = match feed_forward.map(|part| part.block) {
+        Some(Block::SharedExpert) => "feed_forward.shared_expert",
+        _ if config.is_llama4() => "feed_forward",
+        _ => "mlp",
+    };
+    let l = config.transformer_layer(l);
     let query_channels = config.heads * config.head_dim;
     let kv_channels = config.kv_heads * config.head_dim;
     let part = |name: &str, shape: &[usize]| whole_tensor(part_name(l, name), shape);
@@ -206,8 +222,8 @@ fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
         } else {
             all_channels
         };
-        config
-            .qk_norm
+        // Llama 4's norm has no gains.
+        (config.qk_norm && !config.is_llama4())
             .then(|| part(&format!("self_attn.{name}_norm.weight"), &[channels]))
     };
     let norm = |name: &str| part(&format!("{name}_layernorm.weight"), &[width]);
@@ -232,14 +248,15 @@ fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
         q_bias: bias("q", query_channels),
         k_bias: bias("k", kv_channels),
         v_bias: bias("v", kv_channels),
-        o_bias: None,
+        // Only gpt-oss, the family with sinks, may have a bias here that is not zero.
+        o_bias: bias("o", width).filter(|_| config.has_sinks()),
         q_norm: head_norm("q", query_channels),
         k_norm: head_norm("k", kv_channels),
         post_attn_norm: config.post_norms.then(|| norm("post_attention")),
         ffn_norm: norm(ffn_norm),
         ffn_norm_bias: None,
         gate: matrix(
-            "mlp.gate_proj",
+            &format!("{mlp}.gate_proj"),
             "mlp.gate_up_proj",
             ffn_width,
             0,
@@ -247,13 +264,13 @@ fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
         ),
         gate_bias: None,
         up: Some(matrix(
-            "mlp.up_proj",
+            &format!("{mlp}.up_proj"),
             "mlp.gate_up_proj",
             ffn_width,
             ffn_width,
             2 * ffn_width,
         )),
-        down: part("mlp.down_proj.weight", &[width, ffn_width]),
+        down: part(&format!("{mlp}.down_proj.weight"), &[width, ffn_width]),
         down_bias: None,
         post_ffn_norm: config.post_norms.then(|| norm("post_feedforward")),
     }
