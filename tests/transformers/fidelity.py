@@ -4,6 +4,7 @@ Run it by hand. It needs torch, transformers and `cargo build --release -p obely
 """
 
 import argparse
+import hashlib
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ from pathlib import Path
 import corpus
 import torch
 from torch import Tensor
-from transformers import AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM
 
 
 def obelysk_logits(program: Path, model: Path, texts: list[list[int]], vocab: int) -> Iterator[Tensor]:
@@ -29,6 +30,24 @@ def obelysk_logits(program: Path, model: Path, texts: list[list[int]], vocab: in
             yield torch.frombuffer(data, dtype=torch.float32).view(len(ids), vocab).double()
 
 
+def reference_logits(checkpoint: Path, texts: list[list[int]], cache: Path | None) -> Iterator[Tensor]:
+    """Yields transformers' logits of each text. The cache names them by the checkpoint's path and the tokens."""
+    model = None
+    for ids in texts:
+        name = hashlib.sha256(f"{checkpoint.resolve()} {ids}".encode()).hexdigest()
+        if cache and (cache / name).is_file():
+            yield torch.load(cache / name).double()
+            continue
+        if model is None:
+            # Only eager attention applies Gemma 2's cap on scores.
+            model = AutoModelForCausalLM.from_pretrained(checkpoint, dtype=torch.float32, attn_implementation="eager")
+        logits = model(torch.tensor([ids]), use_cache=False).logits[0]
+        if cache:
+            cache.mkdir(parents=True, exist_ok=True)
+            torch.save(logits, cache / name)
+        yield logits.double()
+
+
 def apply_cap(unscaled: Tensor, expected: Tensor, cap: float) -> Tensor:
     """Caps integer logits. Their unit is not registered, but it is a power of two, which the medians reveal."""
     ratio = cap * torch.atanh(expected.abs().median() / cap) / unscaled.abs().median()
@@ -44,17 +63,17 @@ def main() -> None:
     parser.add_argument("--text", type=Path, nargs="+", default=corpus.HELD_OUT, help="text files")
     parser.add_argument("--length", type=int, default=256, help="tokens per sequence")
     parser.add_argument("--sequences", type=int, help="use only this many sequences")
+    parser.add_argument("--cache", type=Path, help="a folder that keeps transformers' logits for later runs")
     args = parser.parse_args()
 
     texts = corpus.sequences(args.checkpoint, args.text, args.length)[: args.sequences]
-    # Only eager attention applies Gemma 2's cap on scores.
-    reference = AutoModelForCausalLM.from_pretrained(args.checkpoint, dtype=torch.float32, attn_implementation="eager")
-    cap = getattr(reference.config, "final_logit_softcapping", None)
+    config = AutoConfig.from_pretrained(args.checkpoint).get_text_config()
+    cap = getattr(config, "final_logit_softcapping", None)
     needs_cap = (args.model / "descriptor.bin").is_file()
-    outputs = obelysk_logits(args.program, args.model, texts, reference.config.vocab_size)
+    outputs = obelysk_logits(args.program, args.model, texts, config.vocab_size)
     agreements, divergences, losses = [], [], []
-    for ids, output in zip(texts, outputs, strict=True):
-        expected = reference(torch.tensor([ids]), use_cache=False).logits[0].double()
+    references = reference_logits(args.checkpoint, texts, args.cache)
+    for ids, output, expected in zip(texts, outputs, references, strict=True):
         found = apply_cap(output, expected, cap) if cap and needs_cap else output
         agreements.append(expected.argmax(-1) == found.argmax(-1))
         expected = expected.log_softmax(-1)

@@ -52,7 +52,7 @@ fn run_int16(folder: &Path, texts: &[Vec<u32>]) -> Result<()> {
     for layer in 0..model.layers.len() {
         weights = stored.segment(layer + 1)?;
         for (x, input) in &mut streams {
-            *x = int16::layer(model, layer, &weights, x, input)?.ffn.x;
+            *x = int16::layer(model, layer, &weights, x, input)?.output_state();
         }
     }
     weights = stored.segment(model.layers.len() + 1)?;

@@ -1,5 +1,6 @@
 //! Quantises a decoder's folder to int16 step by step, and prints each layer's shifts and the
-//! fidelity to the float model. Usage: `quantise_int16 FOLDER OUT [rotated] [full]`.
+//! fidelity to the float model. Usage: `quantise_int16 FOLDER OUT [rotated|original] [full]
+//! [slice=WEIGHTS]`. The defaults are those of registration.
 
 use obelysk_model::import::import;
 use obelysk_model::manifest::write_generation_files;
@@ -12,15 +13,19 @@ use std::path::Path;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [folder, out, flags @ ..] = &args[..] else {
-        return Err("usage: quantise_int16 FOLDER OUT [rotated] [full]".into());
+        return Err("usage: quantise_int16 FOLDER OUT [rotated|original] [full] [slice=N]".into());
     };
     let [folder, out] = [folder, out].map(Path::new);
     let mut plan = Plan::read(folder, &QuantiseOptions::default())?
         .with_sections(&Sections::default().with_one_witness())?;
-    if flags.iter().any(|flag| flag == "rotated") {
+    let has = |name: &str| flags.iter().any(|flag| flag == name);
+    if let Some(weights) = flags.iter().find_map(|flag| flag.strip_prefix("slice=")) {
+        plan = plan.with_slice_weights(weights.parse()?)?;
+    }
+    if has("rotated") || plan.is_rotated_by_default() && !has("original") {
         plan = plan.with_rotated_basis()?;
     }
-    let plan = if flags.iter().any(|flag| flag == "full") {
+    let plan = if has("full") {
         plan.with_full_test_text()?
     } else {
         plan.sample().unwrap_or(plan)

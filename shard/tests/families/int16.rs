@@ -4,7 +4,7 @@
 use super::models::{options, remaining_options, token_chunks};
 use crate::decoder::fixture::ModelFixture;
 use obelysk_model::fidelity::{builtin_text, measure_decoder};
-use obelysk_model::import::import;
+use obelysk_model::import::{Config, Imported, import};
 use obelysk_model::infer::generate_batch;
 use obelysk_model::quantise::{QuantiseOptions, quantise_imported};
 use obelysk_model::tiny::{self, Family, Variant};
@@ -15,14 +15,13 @@ use obelysk_shard::kernels::simd::Simd;
 use std::path::Path;
 
 /// Quantises a checkpoint, and asserts that the result follows the float model.
-fn quantise_faithfully(name: &str, folder: &Path, hidden_weights: bool) -> IntegerModel {
-    let imported = import(folder).unwrap();
+fn quantise_faithfully(name: &str, imported: &Imported, hidden_weights: bool) -> IntegerModel {
     let text: String = calibrate::builtin_sentences().take(8).collect();
     let options = QuantiseOptions {
         hidden_weights,
         ..QuantiseOptions::default()
     };
-    let (model, float) = quantise_imported(&imported, &text, &options, &|_, _| ())
+    let (model, float) = quantise_imported(imported, &text, &options, &|_, _| ())
         .unwrap_or_else(|error| panic!("{name}: {error}"));
     let chunks = token_chunks(&imported.tokenizer, &builtin_text(), 64);
     let divergence = |chunk: &[Vec<u32>]| {
@@ -63,7 +62,11 @@ fn qwen3_and_gemma2_are_proved_with_int16_weights() {
         let quantise = |options, hidden_weights| {
             let folder = tempfile::tempdir().unwrap();
             tiny::write(family, folder.path(), 1, &options).unwrap();
-            quantise_faithfully(&format!("{family:?}"), folder.path(), hidden_weights)
+            quantise_faithfully(
+                &format!("{family:?}"),
+                &import(folder.path()).unwrap(),
+                hidden_weights,
+            )
         };
         quantise(remaining_options(family), true);
         prove_and_verify(quantise(options(family), false));
@@ -76,7 +79,63 @@ fn every_variant_is_proved_from_its_published_folder() {
         let name = format!("{variant:?}");
         let folder = tempfile::tempdir().unwrap();
         variant.write(folder.path(), 1, &variant.options()).unwrap();
-        quantise_faithfully(&name, folder.path(), true);
-        prove_and_verify(quantise_faithfully(&name, folder.path(), false));
+        let imported = import(folder.path()).unwrap();
+        if variant == Variant::GptOss {
+            assert_cannot_be_hidden(&imported);
+        } else {
+            quantise_faithfully(&name, &imported, true);
+        }
+        prove_and_verify(quantise_faithfully(&name, &imported, false));
     }
+}
+
+fn assert_cannot_be_hidden(imported: &Imported) {
+    let options = QuantiseOptions {
+        hidden_weights: true,
+        ..QuantiseOptions::default()
+    };
+    let error = quantise_imported(imported, "text", &options, &|_, _| ()).unwrap_err();
+    assert!(error.to_string().contains("remove --hidden"), "{error}");
+}
+
+/// Imports a checkpoint with slices of at most a third of a layer.
+fn import_sliced(folder: &Path) -> Imported {
+    let mut imported = import(folder).unwrap();
+    if let Config::Decoder(config) = &mut imported.config {
+        *config = config
+            .with_slice_weights(config.layer_weights(0) / 3)
+            .unwrap();
+        assert!(config.shares_norm(2));
+    }
+    imported
+}
+
+#[test]
+fn a_sliced_dense_model_is_proved() {
+    let folder = tempfile::tempdir().unwrap();
+    let family = Family::Qwen2;
+    tiny::write(family, folder.path(), 1, &tiny::Options::for_family(family)).unwrap();
+    let imported = import_sliced(folder.path());
+    assert_cannot_be_hidden(&imported);
+    prove_and_verify(quantise_faithfully("sliced Qwen2", &imported, false));
+}
+
+#[test]
+fn sliced_experts_route_alike_and_are_proved() {
+    let folder = tempfile::tempdir().unwrap();
+    let variant = Variant::GptOss;
+    variant.write(folder.path(), 1, &variant.options()).unwrap();
+    let model = quantise_faithfully("sliced gpt-oss", &import_sliced(folder.path()), false);
+    let [first, second] = [1, 2].map(|layer| {
+        let matrices = &model.weights.segments[layer + 1].matrices;
+        let router = matrices.iter().find(|m| m.name == "router").unwrap();
+        let features = model.descriptor.int16().unwrap().layers[layer].features();
+        (
+            router,
+            features.router_bias,
+            features.experts.unwrap().logit_shift,
+        )
+    });
+    assert_eq!(first, second);
+    prove_and_verify(model);
 }

@@ -16,7 +16,8 @@ use crate::weights::{IntegerModel, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 
-/// The state of one text between two segments: the residual streams of both models.
+/// The state of one text between two segments: the residual streams of both models, each followed
+/// by any norm that the next slice shares.
 pub(crate) struct StreamPair {
     /// The text. Every row is checked: each predicts the token after it.
     pub input: PublicInput,
@@ -77,8 +78,7 @@ impl StreamPair {
             &self.integer,
             &self.input,
         )?
-        .ffn
-        .x;
+        .output_state();
         self.float = float::layer(
             layer.config,
             layer.float_index,
@@ -87,19 +87,21 @@ impl StreamPair {
             tokens,
             &mut |_, _, _, _| (),
         );
+        let rows = padded_rows(&self.input);
+        let float = &self.float[..layer.config.width * tokens];
         let centred = layer
             .config
             .layer_norm
-            .then(|| subtract_token_means(&self.float, tokens));
+            .then(|| subtract_token_means(float, tokens));
         let rotated = layer.rotation.map(|rotation| {
-            let mut stream = self.float.clone();
+            let mut stream = float.to_vec();
             rotation.rotate_columns(&mut stream);
             stream
         });
         Ok(stream_cosine(
-            centred.or(rotated).as_ref().unwrap_or(&self.float),
-            &self.integer,
-            padded_rows(&self.input),
+            centred.or(rotated).as_deref().unwrap_or(float),
+            &self.integer[..layer.config.width * rows],
+            rows,
             tokens,
         ))
     }

@@ -1,7 +1,7 @@
 //! Quantises a float model to an int16 decoder in steps. Each step needs the tensors of only one
 //! segment, so no process loads the whole model.
 //!
-//! Segment 0 is the embedding, 1 to L are the layers, and L + 1 is the head.
+//! Segment 0 is the embedding, 1 to L are the layers or their slices, and L + 1 is the head.
 //!
 //! 1. [`Steps::scan`] runs the float model over the calibration text, one segment after the other.
 //! 2. [`Plan::choose`] picks the residual stream's scale from the value ranges that the scans
@@ -19,6 +19,7 @@
 
 mod plan;
 mod record;
+mod slices;
 #[cfg(test)]
 mod tests;
 
@@ -176,8 +177,8 @@ impl Steps {
     }
 
     /// Rounds a segment's weights and runs the registration check on them. `settings` comes from
-    /// [`Plan::choose`]. `stream` is the same input as for the segment's scan, and is ignored for
-    /// the embedding and the head.
+    /// [`Plan::choose`]. `stream` is the output of the previous segment's scan, and is ignored for
+    /// the embedding.
     ///
     /// # Errors
     /// Fails if `segment` is out of range, a record is invalid, the checkpoint cannot be read, or
@@ -208,11 +209,21 @@ impl Steps {
                 &layer_stats,
                 scales,
             )?;
-            descriptor.layers.push(spec);
+            let slice = slices::with_own_norm(spec.features().slice);
+            descriptor.layers.push(slices::with_slice(spec, slice));
             weights
         } else {
-            let (head, matrix, fraction) =
-                int16::quantise_head(self.float_model(), &descriptor, &descriptor.head.norm)?;
+            let input = if int16::is_refined(plan.config(), plan.rotation.is_some()) {
+                plan.read_stream(segment - 1, stream)?
+            } else {
+                Vec::new()
+            };
+            let (head, matrix, fraction) = int16::quantise_head(
+                self.float_model(),
+                &descriptor,
+                &descriptor.head.norm,
+                &input,
+            )?;
             descriptor.head = head;
             logit_fraction = fraction;
             SegmentWeights {
@@ -251,7 +262,7 @@ impl Steps {
         let plan = &self.plan;
         check_segment_index(segment, plan.segments())?;
         let Description {
-            model: descriptor,
+            model: mut descriptor,
             logit_fraction,
         } = plan.read_description(segment, description)?;
         let Some(layer_index) = segment.checked_sub(1) else {
@@ -275,12 +286,13 @@ impl Steps {
             });
         }
         let float_layer = self.graph.float_layer(layer_index)?;
+        let integer_index = slices::add_neighbours(&mut descriptor, plan.config(), layer_index);
         let layer = LayerPair {
             config: plan.config(),
             float_index: layer_index,
             float: &float_layer,
             descriptor: &descriptor,
-            integer_index: 0,
+            integer_index,
             integer: weights,
             rotation: plan.rotation.as_ref(),
         };

@@ -2,7 +2,7 @@
 //! steps that need no weights. Steps exchange their results as records, which are checksummed byte
 //! strings (see the parent module).
 
-use super::StepError;
+use super::{StepError, slices};
 use crate::bounds::NORM_EPS_MIN;
 use crate::check::{CheckError, Checker};
 use crate::fidelity::{self, DecoderFidelity, FidelityError};
@@ -24,7 +24,7 @@ pub(crate) const MAX_TEST_CHUNKS: usize = 44;
 const MAX_SMALL_MODEL_WEIGHTS: u64 = 1 << 29;
 /// Largest model for which the full test text takes only seconds, so that a sample is not worth it.
 const MAX_TINY_MODEL_WEIGHTS: u64 = 1 << 24;
-/// Largest dense model that keeps its original basis by default. Smaller ones gain little.
+/// Largest model without layer features that keeps its original basis by default.
 const MAX_UNROTATED_WEIGHTS: u64 = 1 << 28;
 /// Number of chunks in a sample of the test text: 1,024 tokens, which cost about as much as the
 /// calibration.
@@ -55,22 +55,23 @@ pub fn is_sampled_by_default(config: &DecoderConfig, has_joint_trees: bool) -> b
 
 /// Returns the number of weights in the layers and the head, which sets the cost of measuring.
 fn measured_weights(config: &DecoderConfig) -> u64 {
-    (config.layers as u64)
-        .saturating_mul(layer_weights(config))
-        .saturating_add(table_weights(config))
+    (0..config.layers)
+        .map(|index| config.layer_weights(index))
+        .fold(table_weights(config), u64::saturating_add)
 }
 
-/// Returns the number of weights in one layer's matrices.
+/// Returns the number of weights in the matrices of the largest layer or slice.
 pub(crate) fn layer_weights(config: &DecoderConfig) -> u64 {
-    // The query and output projections span all heads, and the key and value projections the
-    // key/value heads.
-    let attention = 2 * (config.heads as u64 + config.kv_heads as u64) * config.head_dim as u64;
-    let block = config.ffn as u64 * if config.gated { 3 } else { 2 };
-    // Each expert also has a row in the router.
-    let feed_forward = config
-        .experts()
-        .map_or(block, |experts| experts.count as u64 * (block + 1));
-    (config.width as u64).saturating_mul(attention + feed_forward)
+    int16::distinct_layers(config)
+        .map(|index| config.layer_weights(index))
+        .fold(0, u64::max)
+}
+
+/// Returns the largest number of values per token in a hidden state.
+fn max_state_width(config: &DecoderConfig) -> usize {
+    int16::distinct_layers(config)
+        .map(|index| config.state_width(index))
+        .fold(0, usize::max)
 }
 
 /// Returns the number of weights in the embedding table, or equally in the head.
@@ -84,9 +85,13 @@ pub(crate) fn step_memory_bytes(
     calibration_tokens: usize,
     test_tokens: usize,
 ) -> u64 {
+    let active_channels = int16::distinct_layers(config)
+        .filter(|&index| config.has_feed_forward(index))
+        .map(|index| config.layer_config(index))
+        .map(|layer| layer.ffn * layer.experts().map_or(1, |experts| experts.active));
     let [width, ffn, vocab, chunk_tokens] = [
-        config.width,
-        config.ffn * config.experts().map_or(1, |experts| experts.active),
+        max_state_width(config),
+        active_channels.fold(0, usize::max),
         config.vocab,
         CALIBRATION_SEQUENCE_TOKENS,
     ]
@@ -130,6 +135,30 @@ fn select_evenly(chunks: Vec<Vec<u32>>, limit: usize) -> Vec<Vec<u32>> {
         .collect()
 }
 
+/// Returns a descriptor without layers, and rejects a shape that cannot be proved before any
+/// weights are read.
+fn checked_dimensions(
+    config: &DecoderConfig,
+    options: &QuantiseOptions,
+) -> Result<Int16Model, QuantiseError> {
+    if config.layers > MAX_LAYERS {
+        let kind = if config.is_sliced() {
+            "slices"
+        } else {
+            "layers"
+        };
+        let reason = format!(
+            "{} {kind}, but at most {MAX_LAYERS} are supported",
+            config.layers
+        );
+        return Err(CheckError::Dimensions(reason).into());
+    }
+    let mut dimensions = int16::initial_descriptor(config, options);
+    dimensions.head.norm.eps = NORM_EPS_MIN;
+    Checker::new(&Descriptor::Language(dimensions.clone()))?;
+    Ok(dimensions)
+}
+
 /// The inputs that all steps share: a model's shape, the options, and the tokenised calibration and
 /// test texts. A plan needs no weights.
 #[derive(Clone)]
@@ -140,6 +169,8 @@ pub struct Plan {
     texts: Texts,
     /// The format that the weights are dequantised from, if any.
     source_format: Option<String>,
+    /// The largest number of weights in a slice, unless it is the default.
+    slice_weights: Option<u64>,
     /// A descriptor with the dimensions, tile sizes and code rate, but no layers.
     layout: Descriptor,
     digest: [u8; 32],
@@ -185,18 +216,9 @@ impl Plan {
         };
         quantise::validate_options(options)?;
         int16::check_supported(&config)?;
-        let mut dimensions = int16::initial_descriptor(&config, options);
-        dimensions.head.norm.eps = NORM_EPS_MIN;
+        int16::check_can_hide(&config, options)?;
+        let dimensions = checked_dimensions(&config, options)?;
         let layout = Descriptor::Language(dimensions.clone());
-        // Reject a shape that cannot be proved before reading any weights.
-        Checker::new(&layout).map_err(QuantiseError::from)?;
-        if config.layers > MAX_LAYERS {
-            let reason = format!(
-                "{} layers, but at most {MAX_LAYERS} are supported",
-                config.layers
-            );
-            return Err(QuantiseError::from(CheckError::Dimensions(reason)).into());
-        }
         let texts = Texts::from_folder(folder)?;
         let window = CALIBRATION_SEQUENCE_TOKENS.min(config.positions);
         let calibration =
@@ -221,6 +243,7 @@ impl Plan {
             layout,
             digest: [0; 32],
             rotation: None,
+            slice_weights: None,
             parent_digest: None,
             dimensions,
             calibration,
@@ -252,11 +275,39 @@ impl Plan {
         Ok(self.with_new_digest())
     }
 
+    /// Cuts the layers into slices of at most `max_weights` weights, each of which is a segment.
+    /// Attention is never cut. [`Self::find_by_digest`] does not search for this setting.
+    ///
+    /// # Errors
+    /// Fails if the model cannot be sliced, would have too many slices, or has biases to hide.
+    pub fn with_slice_weights(mut self, max_weights: u64) -> Result<Self, StepError> {
+        self.config = self.config.with_slice_weights(max_weights)?;
+        self.slice_weights = Some(max_weights);
+        int16::check_can_hide(&self.config, &self.options)?;
+        let mut sections = self.layout.sections();
+        self.dimensions = checked_dimensions(&self.config, &self.options)?;
+        self.layout = Descriptor::Language(self.dimensions.clone());
+        if sections == Sections::default() {
+            return Ok(self.with_new_digest());
+        }
+        if self.config.is_sliced() && !self.options.hidden_weights {
+            sections = sections.with_one_witness();
+        }
+        self.with_sections(&sections)
+            .map_err(|error| QuantiseError::from(CheckError::Dimensions(error.to_string())).into())
+    }
+
+    /// Returns the limit that [`Self::with_slice_weights`] has set, if any.
+    #[must_use]
+    pub fn slice_weights(&self) -> Option<u64> {
+        self.slice_weights
+    }
+
     /// Returns whether registration uses [`Self::with_rotated_basis`] unless told otherwise.
     #[must_use]
     pub fn is_rotated_by_default(&self) -> bool {
         int16::obstacle_to_rotation(&self.config).is_none()
-            && (self.config.experts().is_some()
+            && (self.first_feature().is_some()
                 || measured_weights(&self.config) > MAX_UNROTATED_WEIGHTS)
     }
 
@@ -275,6 +326,14 @@ impl Plan {
         );
         if self.rotation.is_some() {
             self.digest = blake3::derive_key("obelysk plan rotated", &self.digest);
+        }
+        if int16::is_refined(&self.config, self.rotation.is_some()) {
+            self.digest = blake3::derive_key("obelysk plan refined", &self.digest);
+        }
+        if self.config.is_sliced() {
+            let sizes = (0..self.config.layers)
+                .flat_map(|index| self.config.layer_weights(index).to_le_bytes());
+            self.digest = blake3::keyed_hash(&self.digest, &sizes.collect::<Vec<u8>>()).into();
         }
         self
     }
@@ -376,7 +435,7 @@ impl Plan {
         let weights = match segment {
             0 => (descriptor.embed_inputs() + positions) as u64 * u64::from(descriptor.width),
             _ if self.is_layer(segment) => {
-                int16::stored_layer_weights(&self.config, descriptor) as u64
+                int16::stored_layer_weights(&self.config, descriptor, segment - 1) as u64
             }
             _ => descriptor.head_outputs() as u64 * u64::from(descriptor.width),
         };
@@ -389,7 +448,7 @@ impl Plan {
     pub fn record_bytes(&self) -> u64 {
         let values = self.segments() * self.calibration_tokens()
             + 4 * self.test_chunks.len() * CALIBRATION_SEQUENCE_TOKENS;
-        4 * values as u64 * self.config.width as u64
+        4 * values as u64 * max_state_width(&self.config) as u64
     }
 
     /// Estimates the peak memory of the largest step, in bytes.
@@ -475,7 +534,11 @@ impl Plan {
                     reason: "its scale differs from the head's",
                 });
             }
-            model.layers.extend(part.layers);
+            for layer in part.layers {
+                model
+                    .layers
+                    .push(slices::with_slice(layer, self.config.slice(segment - 1)));
+            }
             let cosines = self.read_cosines(segment, record_at(statistics, segment))?;
             totals
                 .layers

@@ -5,7 +5,7 @@
 //! another machine, so parsing never panics on any input. The checksum detects corruption; it does
 //! not show that a step was computed honestly.
 
-use super::{Plan, StepError};
+use super::{Plan, StepError, slices};
 use crate::check::int16::check_descriptor;
 use crate::fidelity::decoder::DecoderTotals;
 use crate::fidelity::int16::StreamPair;
@@ -253,10 +253,11 @@ impl Plan {
         segment: usize,
         record: &[u8],
     ) -> Result<ResidualStreams, StepError> {
+        let width = self.config().state_width(segment);
         self.parse(Kind::CalibrationStream, segment, record, |reader| {
             self.calibration
                 .iter()
-                .map(|ids| reader.read_values(ids.len() * self.config().width, f32::from_le_bytes))
+                .map(|ids| reader.read_values(ids.len() * width, f32::from_le_bytes))
                 .collect()
         })
     }
@@ -385,10 +386,11 @@ impl Plan {
             };
             let matches_plan = model == expected
                 && model.layers.len() == usize::from(self.is_layer(segment))
-                && model
-                    .layers
-                    .iter()
-                    .all(|layer| layer.gated.is_some() == self.config().gated);
+                && model.layers.iter().all(|layer| {
+                    layer.gated.is_some() == self.config().gated
+                        && layer.features().slice
+                            == slices::with_own_norm(self.config().slice(segment - 1))
+                });
             if !matches_plan
                 || check_descriptor(&model).is_err()
                 || logit_fraction.unsigned_abs() > MAX_LOGIT_FRACTION
@@ -421,7 +423,7 @@ impl Plan {
         segment: usize,
         record: &[u8],
     ) -> Result<Vec<StreamPair>, StepError> {
-        let width = self.config().width;
+        let width = self.config().state_width(segment);
         self.parse(Kind::TestStreams, segment, record, |reader| {
             let read_chunk = |ids: &Vec<u32>| {
                 let input = StreamPair::input(ids);

@@ -234,6 +234,31 @@ fn the_rotated_basis_keeps_the_function_and_is_reproducible() {
     assert_eq!(&digests[0][..16], "62bd384bc2f8a376");
 }
 
+#[test]
+fn slices_are_quantised_one_at_a_time_in_the_rotated_basis() {
+    for variant in [tiny::Variant::Llama4Maverick, tiny::Variant::GptOss] {
+        let folder = write_checkpoint(Family::Llama);
+        variant.write(folder.path(), 1, &variant.options()).unwrap();
+        let whole = Plan::read(folder.path(), &QuantiseOptions::default()).unwrap();
+        let limit = layer_weights(whole.config()) / 2;
+        let plan = whole.clone().with_slice_weights(limit).unwrap();
+        assert!(plan.segments() > whole.segments() && plan.digest() != whole.digest());
+        let (steps, outputs) = run_plan(folder.path(), plan.with_rotated_basis().unwrap());
+        let plan = steps.plan();
+        let assembled = plan
+            .assemble(&outputs.descriptions, &outputs.statistics)
+            .unwrap();
+        assert!(assembled.fidelity.divergence < 0.01, "{variant:?}");
+        let model = assembled.descriptor.int16().unwrap();
+        for (index, layer) in model.layers.iter().enumerate() {
+            assert_eq!(layer.features().slice, plan.config().slice(index));
+            let matrices = &outputs.weights[index + 1].matrices;
+            let bytes: u64 = matrices.iter().map(|m| 2 * m.data.len() as u64).sum();
+            assert_eq!(plan.segment_bytes(index + 1), bytes);
+        }
+    }
+}
+
 /// Records must be deterministic, because nodes compare them and a registration resumes from them.
 #[test]
 fn records_are_the_same_with_any_number_of_threads() {

@@ -16,12 +16,14 @@ use super::super::QuantiseError;
 use super::LayerContext;
 use super::folded::{FoldedMatrix, finest_scale, round_biases};
 use super::normed_projection::{NormedProjection, centre};
-use super::scores::ScoreFormat;
+use super::scores::{SCORE_FRACTION, ScoreFormat};
 use super::stream::{Branch, InputBounds, InputEncoding, StreamFormat, StreamFormatSet};
 use crate::check::int16::max_score_magnitude;
 use crate::tables::NORM_L2;
 use crate::weights::Matrix;
-use obelysk_protocol::circuit::descriptor::{Int16Model, QkNorm, ResidualProjection};
+use obelysk_protocol::circuit::descriptor::{
+    Int16Model, LayerFeatures, QkNorm, ResidualProjection,
+};
 use obelysk_protocol::circuit::int16::{READER_TOP, score_bound};
 
 /// Maximum Euclidean length of a rotary pair (two channels that RoPE rotates together), in
@@ -55,6 +57,8 @@ pub(super) struct ValueOutput {
     pub matrices: [Matrix; 2],
     /// The output projection's limb width, shift and bias.
     pub o: ResidualProjection,
+    /// The values' biases, unless they are folded into those of `o`.
+    pub v_bias: Vec<i32>,
 }
 
 /// Returns the checkpoint's channel index for every position in proof order, the layout that the
@@ -97,7 +101,7 @@ impl LayerContext<'_> {
         if let (Some(q_gains), Some(k_gains)) = (&float_layer.q_norm, &float_layer.k_norm) {
             return self.quantise_normed_query_key([q, k], [q_gains, k_gains]);
         }
-        if !descriptor.rotates() && self.config.score_cap.is_none() {
+        if !descriptor.rotates() && self.config.score_cap.is_none() && !self.config.has_sinks() {
             // Without RoPE, the key bias adds the same amount to all scores of a query, which does
             // not change the softmax.
             k.bias.clear();
@@ -115,22 +119,27 @@ impl LayerContext<'_> {
             }
             let coarsening = (scores.unit / finest_unit).sqrt();
             let [scale_q, scale_k] = [finest_q / coarsening, finest_k / coarsening];
-            let matrices = [
-                q.matrix.round("q", scale_q, q.matrix.outputs()),
-                k.matrix.round("k", scale_k, k.matrix.outputs()),
-            ];
+
             let biases = [
                 round_biases(&q.bias, scale_q),
                 round_biases(&k.bias, scale_k),
             ];
-            if max_score_magnitude(
-                descriptor,
-                &matrices[0],
-                &biases[0],
-                &matrices[1],
-                &biases[1],
-            ) <= score_bound(scores.shift) as f64
-            {
+            let fits = |[q, k]: &[Matrix; 2]| {
+                max_score_magnitude(descriptor, q, &biases[0], k, &biases[1])
+                    <= score_bound(scores.shift) as f64
+            };
+            let scaled = [("q", &q.matrix, scale_q), ("k", &k.matrix, scale_k)];
+            let nearest = scaled.map(|(name, m, scale)| m.round(name, scale, m.outputs()));
+            if fits(&nearest) {
+                // The bound on scores leaves these weights few bits.
+                let matrices = (self.observed.query_key_feedback.as_ref())
+                    .map(|feedback| {
+                        scaled.map(|(name, m, scale)| {
+                            m.round_reader(name, scale, m.outputs(), feedback)
+                        })
+                    })
+                    .filter(fits)
+                    .unwrap_or(nearest);
                 return Ok(QueryKey {
                     matrices,
                     biases,
@@ -141,6 +150,21 @@ impl LayerContext<'_> {
             }
         }
         Err(self.scale_error("q and k"))
+    }
+
+    /// Returns the attention sinks in proof order. The list is empty if the model has none.
+    pub fn quantise_sinks(&self) -> Result<Vec<i32>, QuantiseError> {
+        let sinks = self.float_layer.sinks(self.config);
+        let kv_heads = self.config.kv_heads;
+        let group = self.config.heads / kv_heads;
+        let round = |head: usize| {
+            let sink = f64::from(sinks[head % kv_heads * group + head / kv_heads]);
+            let rounded = (sink * 2f64.powi(SCORE_FRACTION)).round_ties_even();
+            (rounded.abs() <= f64::from(LayerFeatures::MAX_SINK))
+                .then_some(rounded as i32)
+                .ok_or_else(|| self.scale_error("sinks"))
+        };
+        (0..sinks.len()).map(round).collect()
     }
 
     /// Returns the float model's constant factor on a score.
@@ -198,11 +222,11 @@ impl LayerContext<'_> {
     /// Returns the value matrix, the output projection into the residual stream, and the candidate
     /// encodings of the values. An encoding is a unit and a limb width, and each candidate's unit
     /// is twice that of the one before.
-    fn prepare_value_output(&self) -> (FoldedMatrix<'_>, Branch<'_>, Vec<InputEncoding>) {
+    fn prepare_value_output(&self) -> (NormedProjection<'_>, Branch<'_>, Vec<InputEncoding>) {
         let descriptor = self.descriptor;
         let float_layer = self.float_layer;
         let part_log = descriptor.order().part_log();
-        let v = NormedProjection::new(
+        let mut v = NormedProjection::new(
             self.config,
             &float_layer.v,
             float_layer.v_bias.as_deref(),
@@ -211,11 +235,15 @@ impl LayerContext<'_> {
                 float_layer.attn_norm_bias.as_deref(),
             ),
         );
-        let mut bias = self.output_bias(&v.bias);
-        let v = v
-            .permuted(&proof_order(descriptor, descriptor.kv_heads, part_log))
-            .matrix;
-        let finest_v = finest_scale(&v, &[], READER_TOP);
+        // With sinks, attention weights sum to less than one, so the values keep their biases.
+        let folded = if self.config.has_sinks() {
+            Vec::new()
+        } else {
+            std::mem::take(&mut v.bias)
+        };
+        let mut bias = self.output_bias(&folded);
+        let v = v.permuted(&proof_order(descriptor, descriptor.kv_heads, part_log));
+        let finest_v = finest_scale(&v.matrix, &v.bias, READER_TOP);
         let mut matrix = FoldedMatrix::new(
             &float_layer.o,
             vec![1.0; (descriptor.heads * descriptor.head_dim) as usize],
@@ -233,13 +261,15 @@ impl LayerContext<'_> {
             matrix,
             bias,
             input_bounds: InputBounds::FullRange,
-            feedback: self.o_feedback,
+            output_gains: float_layer.post_attn_norm.as_deref(),
+            feedback: &self.observed.o_feedback,
             has_one_witness: descriptor.has_one_witness(),
         };
         let encoding = |coarser_bits: i32| InputEncoding {
             // The unit of a 16-bit value is `2^15 / scale`. The limb width is given as a (smallest,
             // largest) range, which here allows only one width.
             unit: 32_768.0 / finest_v * 2f64.powi(coarser_bits),
+            earlier_unit: 0.0,
             low_limb_bits: (LOW_LIMB_BITS, LOW_LIMB_BITS),
         };
         (
@@ -268,12 +298,13 @@ impl LayerContext<'_> {
         let unit = encodings[params.encoding_index].unit;
         let matrices = [
             // Convert the chosen unit back to a scale: `scale = 2^15 / unit`.
-            v.round("v", 32_768.0 / unit, v.outputs()),
+            v.matrix.round("v", 32_768.0 / unit, v.matrix.outputs()),
             branch.round(&params),
         ];
         Ok(ValueOutput {
             matrices,
             o: params.spec,
+            v_bias: round_biases(&v.bias, 32_768.0 / unit),
         })
     }
 

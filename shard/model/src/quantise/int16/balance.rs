@@ -8,10 +8,11 @@ use obelysk_parallel::prelude::*;
 
 /// Largest factor by which a row grows or shrinks. It keeps almost empty rows finite.
 const MAX_FACTOR: f64 = 4096.0;
+/// Largest factor by which a short column of the down projection grows at the expense of `up`.
+const MAX_COLUMN_BOOST: f64 = 8.0;
 
-/// Balances queries against keys, values against the output projection, and the up projection
-/// against the down projection.
-pub(super) fn balance(config: &DecoderConfig, layer: &mut DecoderLayer) {
+/// Balances queries against keys, and values against the output projection.
+pub(super) fn balance_attention(config: &DecoderConfig, layer: &mut DecoderLayer) {
     let width = config.width;
     if !config.qk_norm && !config.position_table {
         let [q, k] = query_key_factors(
@@ -22,22 +23,54 @@ pub(super) fn balance(config: &DecoderConfig, layer: &mut DecoderLayer) {
         scale_outputs(&mut layer.q, layer.q_bias.as_deref_mut(), &q);
         scale_outputs(&mut layer.k, layer.k_bias.as_deref_mut(), &k);
     }
-    let factors = equalising_factors(&layer.v, width);
+    // Only with sinks does the values' bias share their accumulator.
+    let bias = layer.v_bias.as_deref().filter(|_| config.has_sinks());
+    let factors = equalising_factors(&layer.v, bias, width);
     scale_outputs(&mut layer.v, layer.v_bias.as_deref_mut(), &factors);
     let inverses: Vec<f32> = (0..config.heads * config.head_dim)
         .map(|channel| 1.0 / factors[key_channel(config, channel)])
         .collect();
     scale_inputs(&mut layer.o, &inverses);
-    if config.gated {
-        let factors = equalising_factors(&layer.up, width);
-        scale_outputs(&mut layer.up, None, &factors);
-        let inverses: Vec<f32> = factors.iter().map(|factor| 1.0 / factor).collect();
-        // Each expert has its own down matrix.
-        let matrices = layer.down.chunks_exact_mut(width * config.ffn);
-        for (down, inverses) in matrices.zip(inverses.chunks_exact(config.ffn)) {
-            scale_inputs(down, inverses);
+}
+
+/// Balances the up projection against the down projection. A clamp ties all rows to one unit.
+pub(super) fn balance_feed_forward(config: &DecoderConfig, layer: &mut DecoderLayer) {
+    if !config.gated || config.clamped_swiglu().is_some() || layer.expert_biases(config).is_some() {
+        return;
+    }
+    let factors = equalising_factors(&layer.up, None, config.width);
+    scale_inner_channels(config, layer, &factors);
+    if config.post_norms && config.experts().is_none() {
+        let factors = short_column_factors(&layer.down, config.ffn);
+        scale_inner_channels(config, layer, &factors);
+    }
+}
+
+/// Multiplies the rows of the up projection by `factors`, and divides the columns of `down`.
+fn scale_inner_channels(config: &DecoderConfig, layer: &mut DecoderLayer, factors: &[f32]) {
+    scale_outputs(&mut layer.up, None, factors);
+    let inverses: Vec<f32> = factors.iter().map(|factor| 1.0 / factor).collect();
+    // Each expert has its own down matrix.
+    let matrices = layer.down.chunks_exact_mut(config.width * config.ffn);
+    for (down, inverses) in matrices.zip(inverses.chunks_exact(config.ffn)) {
+        scale_inputs(down, inverses);
+    }
+}
+
+/// Returns factors that split the lost precision of a short column evenly between it and its
+/// input. Before a post-norm such a column can matter most, because a large gain may follow.
+fn short_column_factors(matrix: &[f32], inputs: usize) -> Vec<f32> {
+    let mut squares = vec![f64::MIN_POSITIVE; inputs];
+    for row in matrix.chunks_exact(inputs) {
+        for (square, &w) in squares.iter_mut().zip(row) {
+            *square += f64::from(w) * f64::from(w);
         }
     }
+    let lengths = squares.iter().map(|square| square.sqrt());
+    let mean = lengths.clone().sum::<f64>() / inputs as f64;
+    lengths
+        .map(|length| (length / mean).sqrt().clamp(1.0 / MAX_COLUMN_BOOST, 1.0) as f32)
+        .collect()
 }
 
 /// Returns a factor for each query channel and for each key channel, given their magnitudes. The
@@ -70,8 +103,8 @@ fn key_channel(config: &DecoderConfig, channel: usize) -> usize {
 }
 
 /// Returns the factors that give every row the mean length.
-fn equalising_factors(matrix: &[f32], width: usize) -> Vec<f32> {
-    let lengths = row_lengths(matrix, None, width);
+fn equalising_factors(matrix: &[f32], bias: Option<&[f32]>, width: usize) -> Vec<f32> {
+    let lengths = row_lengths(matrix, bias, width);
     let mean = lengths.iter().sum::<f64>() / lengths.len() as f64;
     let factor = |length: &f64| limited(mean / length.max(f64::MIN_POSITIVE));
     lengths.iter().map(factor).collect()

@@ -3,10 +3,21 @@
 //! An RMSNorm without a gain commutes with every orthogonal transform. So once the gains are folded
 //! into the matrices, rotating all that reads or writes the stream leaves the logits unchanged.
 
-use super::balance::{balance, scale_inputs};
+use super::balance::{balance_attention, balance_feed_forward, scale_inputs};
 use super::rotation::Rotation;
 use crate::graph::decoder::{DecoderGraph, DecoderLayer};
 use crate::import::{DecoderConfig, ImportError};
+
+/// Smallest width at which a rotated model without layer features is refined.
+const MIN_REFINED_WIDTH: usize = 2048;
+
+/// Returns whether a model gets *refined rounding*: balanced channels in either basis, error
+/// feedback for queries, keys and the head, and a finer activation table. Other models are rounded
+/// as before, which keeps their ids.
+pub(crate) fn is_refined(config: &DecoderConfig, is_rotated: bool) -> bool {
+    let is_wide = is_rotated && config.width >= MIN_REFINED_WIDTH;
+    !config.layer_norm && (is_wide || super::first_feature(config).is_some())
+}
 
 /// Returns the operation that ties a model to its original basis, if it has one.
 pub(crate) fn obstacle_to_rotation(config: &DecoderConfig) -> Option<&'static str> {
@@ -22,51 +33,68 @@ pub(crate) struct FloatModel<'a> {
 }
 
 impl FloatModel<'_> {
+    /// See [`is_refined`].
+    pub(super) fn is_refined(&self) -> bool {
+        is_refined(&self.graph.config, self.rotation.is_some())
+    }
+
     /// Returns whether the down projection is scaled to the check's tighter bound, by blocks of
     /// channels. Models that earlier releases can register keep the looser one, and their ids.
-    pub(super) fn bounds_by_block(&self) -> bool {
-        let config = &self.graph.config;
+    pub(super) fn bounds_by_block(&self, config: &DecoderConfig) -> bool {
         config.gated
             && config.experts().is_none()
             && (self.rotation.is_some() || super::first_feature(config).is_some())
     }
 
-    /// Reads a layer. In the rotated basis, its inner channels are also balanced.
+    /// Reads a layer. If it is rotated or refined, its inner channels are also balanced.
     pub(super) fn layer(&self, index: usize) -> Result<DecoderLayer, ImportError> {
-        let config = &self.graph.config;
+        let config = &self.graph.config.layer_config(index);
         let mut layer = self.graph.float_layer(index)?;
-        let Some(rotation) = self.rotation else {
+        if self.rotation.is_none() && !self.is_refined() {
             return Ok(layer);
-        };
-        self.rotate_readers(
-            &mut layer.attn_norm,
-            [&mut layer.q, &mut layer.k, &mut layer.v],
-        );
-        self.rotate_readers(&mut layer.ffn_norm, [&mut layer.gate, &mut layer.up]);
-        // Each expert has its own down matrix.
-        let writers = layer
-            .down
-            .chunks_exact_mut(config.width * config.ffn)
-            .chain([&mut layer.o[..]])
-            .chain(layer.o_bias.as_deref_mut())
-            .chain(layer.down_bias.as_deref_mut());
-        writers.for_each(|matrix| rotation.rotate_columns(matrix));
-        balance(config, &mut layer);
+        }
+        if config.has_attention(index) {
+            self.rotate_readers(
+                &mut layer.attn_norm,
+                [&mut layer.q, &mut layer.k, &mut layer.v],
+            );
+            self.rotate_writers(
+                layer
+                    .o_bias
+                    .as_deref_mut()
+                    .into_iter()
+                    .chain([&mut layer.o[..]]),
+            );
+            balance_attention(config, &mut layer);
+        }
+        if config.has_feed_forward(index) {
+            self.rotate_readers(&mut layer.ffn_norm, [&mut layer.gate, &mut layer.up]);
+            // Each expert has its own down matrix.
+            let matrices = layer.down.chunks_exact_mut(config.width * config.ffn);
+            self.rotate_writers(matrices.chain(layer.down_bias.as_deref_mut()));
+            balance_feed_forward(config, &mut layer);
+        }
         Ok(layer)
     }
 
-    /// In the rotated basis, moves a norm's gain into the matrices that read it, and rotates them.
+    fn rotate_writers<'a>(&self, writers: impl Iterator<Item = &'a mut [f32]>) {
+        if let Some(rotation) = self.rotation {
+            writers.for_each(|matrix| rotation.rotate_columns(matrix));
+        }
+    }
+
+    /// Moves a norm's gain into the matrices that read it, and rotates them in a rotated basis.
     pub(super) fn rotate_readers<const N: usize>(
         &self,
         gain: &mut [f32],
         readers: [&mut [f32]; N],
     ) {
-        if let Some(rotation) = self.rotation {
-            for matrix in readers {
-                scale_inputs(matrix, gain);
+        for matrix in readers {
+            scale_inputs(matrix, gain);
+            if let Some(rotation) = self.rotation {
                 rotation.rotate_rows(matrix);
             }
-            gain.fill(1.0);
         }
+        gain.fill(1.0);
     }
 }

@@ -11,6 +11,7 @@ use obelysk_parallel::prelude::*;
 const BLOCK_INPUTS: usize = 512;
 
 /// Error feedback coefficients of one matrix, by block of inputs.
+#[derive(Default)]
 pub(super) struct BlockFeedback {
     blocks: Vec<Block>,
     /// Mean square of the part of the inputs that feedback cannot compensate for. It determines how

@@ -3,8 +3,10 @@
 
 use super::super::QuantiseError;
 use super::basis::FloatModel;
+use super::calibration::norm_feedback;
 use super::folded::{finest_scale, round_biases, zero_matrix};
 use super::normed_projection::{NormedProjection, centre};
+use super::scan::ResidualStreams;
 use crate::graph::decoder::DecoderGraph;
 use crate::weights::{Matrix, SegmentWeights, split_into_digits};
 use obelysk_parallel::prelude::*;
@@ -119,16 +121,20 @@ pub(crate) fn quantise_embedding(
 const MAX_LOGIT_FRACTION: i32 = 23;
 
 /// Quantises the head. Returns its description, its matrix and the fractional bits of its logits.
+/// Only refined rounding reads `input`, the calibration streams after the last layer.
 pub(crate) fn quantise_head(
     float: FloatModel<'_>,
     descriptor: &Int16Model,
     norm: &NormSpec,
+    input: &ResidualStreams,
 ) -> Result<(Int16Head, Matrix, i32), QuantiseError> {
     let graph = float.graph;
     let mut gain = graph.final_norm()?;
     let bias = graph.final_norm_bias()?;
     let mut weight = graph.head()?;
-    float.rotate_readers(&mut gain, [&mut weight]);
+    if float.rotation.is_some() {
+        float.rotate_readers(&mut gain, [&mut weight]);
+    }
     let mut head = NormedProjection::new(&graph.config, &weight, None, (&gain, bias.as_deref()));
     if graph.config.logit_cap.is_none() {
         // An offset common to all logits changes no probability but costs bits, so it is removed.
@@ -146,7 +152,13 @@ pub(crate) fn quantise_head(
     ))
     .min(MAX_LOGIT_FRACTION);
     let scale = 2f64.powi(fraction);
-    let matrix = head.matrix.round("head", scale, descriptor.head_outputs());
+    let outputs = descriptor.head_outputs();
+    let matrix = if float.is_refined() {
+        head.matrix
+            .round_reader("head", scale, outputs, &norm_feedback(&graph.config, input))
+    } else {
+        head.matrix.round("head", scale, outputs)
+    };
     // A soft cap preserves the order of logits but changes every probability. The scale is not
     // registered then, which disables sampling.
     let sampling_fraction = u8::try_from(fraction)

@@ -5,8 +5,8 @@
 use super::super::QuantiseError;
 use super::LayerContext;
 use super::block_feedback::BlockFeedback;
-use super::folded::finest_scale;
-use super::normed_projection::NormedProjection;
+use super::folded::{finest_scale, round_biases};
+use super::normed_projection::{NormedProjection, centre};
 use crate::graph::experts::Routed;
 use crate::weights::{Matrix, router_matrix, stacked_matrix};
 use obelysk_parallel::prelude::*;
@@ -80,35 +80,46 @@ impl Samples {
 pub(super) struct Router {
     pub experts: Experts,
     pub matrix: Matrix,
+    pub bias: Vec<i32>,
 }
 
 impl LayerContext<'_> {
-    /// Quantises the router at the finest scale that fits, if the layer has experts.
+    /// Quantises the router at the finest scale that fits, if the layer has experts. The result
+    /// does not depend on calibration, so all slices of a layer route alike.
     pub fn quantise_router(&self) -> Result<Option<Router>, QuantiseError> {
         let Some(config) = self.config.experts() else {
             return Ok(None);
         };
         let layer = self.float_layer;
         let norm = (&layer.ffn_norm[..], None);
-        // Ranks and weights depend only on differences of logits, and centred rows are shorter.
-        let router = NormedProjection::new(self.config, layer.router(self.config), None, norm)
-            .matrix
-            .centred();
-        let finest = finest_scale(&router, &[], READER_TOP);
+        let bias = layer.expert_biases(self.config).map(|biases| biases.router);
+        let NormedProjection {
+            matrix: mut router,
+            mut bias,
+        } = NormedProjection::new(self.config, layer.router(self.config), bias, norm);
+        if !config.scales_input {
+            // A softmax depends only on differences of logits, and centred rows are shorter.
+            router = router.centred();
+            centre(&mut bias);
+        }
+        let finest = finest_scale(&router, &bias, READER_TOP);
         let scale = |shift: u8| 2f64.powi(ROUTER_FRACTION + i32::from(shift));
         let shift = LOGIT_SHIFTS
             .rev()
             .find(|&shift| scale(shift) <= finest)
             .ok_or_else(|| self.scale_error("router"))?;
-        let experts = Experts::new(
+        let mut experts = Experts::new(
             config.count as u32,
             config.active as u32,
-            config.renormalise,
+            config.renormalise || config.scales_input,
             shift,
         );
+        experts.scales_input = config.scales_input;
+        experts.has_biases = config.has_biases;
         let weights = concatenate(vec![router.round("router", scale(shift), config.count)]);
         Ok(Some(Router {
             experts,
+            bias: round_biases(&bias, scale(shift)),
             matrix: router_matrix(self.descriptor, experts, &weights),
         }))
     }

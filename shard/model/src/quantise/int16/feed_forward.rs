@@ -10,6 +10,7 @@
 
 use super::super::QuantiseError;
 use super::LayerContext;
+use super::activation::{ActivationCurve, HALF_TABLE};
 use super::block_feedback::BlockFeedback;
 use super::folded::{FoldedMatrix, finest_scale, output_bounds, round_biases};
 use super::normed_projection::{NormedProjection, centre};
@@ -17,14 +18,10 @@ use super::stream::{
     Branch, BranchParams, BranchStats, InputBounds, InputEncoding, StreamFormat, StreamFormatSet,
 };
 use crate::check::int16::blocks::block_lengths;
-use crate::import::HiddenAct;
-use crate::tables::{gelu, gelu_tanh, silu};
-use crate::weights::Matrix;
+use crate::weights::{MAX_INT16_WEIGHT, Matrix};
 use obelysk_protocol::circuit::descriptor::ResidualProjection;
 use obelysk_protocol::circuit::int16::READER_TOP;
 
-/// Number of activation table entries on each side of zero.
-const HALF_TABLE: i32 = 1 << 15;
 /// Maximum number of bits by which an ungated activation table is finer than its input. Entries
 /// have 21 bits, and differences between neighbours have 8.
 const MAX_EXTRA_TABLE_BITS: i32 = 5;
@@ -37,6 +34,13 @@ const MIN_PRODUCT_LOW_BITS: u8 = 15;
 const CLAMP_HEADROOM: f64 = 4.0;
 /// Factor by which a clamped table must lower the expected squared error to be chosen.
 const MIN_CLAMP_GAIN: f64 = 4.0;
+/// [`MIN_CLAMP_GAIN`] with refined rounding.
+const MIN_REFINED_CLAMP_GAIN: f64 = 1.5;
+/// Number of table units per octave that refined rounding tries. They let the down projection's
+/// scale approach its bound.
+const UNITS_PER_OCTAVE: u8 = 4;
+/// Accumulator limit of experts with biases, which are rounded to `2^15` and stored as weights.
+const BIASED_EXPERT_TOP: i64 = (MAX_INT16_WEIGHT as i64) << 15;
 
 /// The quantised feed-forward block.
 pub(super) struct FeedForward {
@@ -47,52 +51,10 @@ pub(super) struct FeedForward {
     pub down: ResidualProjection,
     /// The gate matrix, the up matrix if the block is gated, and the down matrix.
     pub matrices: Vec<Matrix>,
-}
-
-/// The real-valued activation at every table entry, with bounds on its magnitude.
-struct ActivationCurve {
-    values: Vec<f64>,
-    /// For each distance from zero, the largest magnitude of the activation within that distance.
-    max_magnitudes: Vec<f64>,
-}
-
-impl ActivationCurve {
-    /// Evaluates the activation at input steps of `unit`, limiting its magnitude to `clamp`.
-    fn new(kind: HiddenAct, unit: f64, clamp: f64) -> Self {
-        let activation = match kind {
-            HiddenAct::Gelu => gelu,
-            HiddenAct::GeluTanh => gelu_tanh,
-            HiddenAct::Silu => silu,
-        };
-        let values: Vec<f64> = (-HALF_TABLE..HALF_TABLE)
-            .map(|y| activation(f64::from(y) * unit).clamp(-clamp, clamp))
-            .collect();
-        let middle = HALF_TABLE as usize;
-        let mut max_magnitudes = vec![0f64; middle + 1];
-        for distance in 1..=middle {
-            let up = values.get(middle + distance).map_or(0.0, |v| v.abs());
-            max_magnitudes[distance] = max_magnitudes[distance - 1]
-                .max(values[middle - distance].abs())
-                .max(up);
-        }
-        Self {
-            values,
-            max_magnitudes,
-        }
-    }
-
-    /// Returns the largest magnitude of the activation within `distance` table entries of zero.
-    fn max_within(&self, distance: f64) -> f64 {
-        self.max_magnitudes[(distance.ceil() as usize).min(HALF_TABLE as usize)]
-    }
-
-    /// Rounds the curve to an integer table in which one step has the real value `unit`.
-    fn table(&self, unit: f64) -> Vec<i32> {
-        self.values
-            .iter()
-            .map(|v| (v / unit).round_ties_even() as i32)
-            .collect()
-    }
+    /// The experts' gate and up biases, in the units of the projections' outputs.
+    pub expert_biases: Option<[Vec<i16>; 2]>,
+    /// The limits of the up projection's output.
+    pub up_clamp: Option<[i16; 2]>,
 }
 
 /// One way to quantise the block: an activation curve with the matching down projection.
@@ -102,6 +64,28 @@ struct Candidate<'a> {
     branches: Vec<Branch<'a>>,
     stats: BranchStats,
     encodings: Vec<InputEncoding>,
+    /// For each encoding, the table that produces it.
+    tables: Vec<TableFormat>,
+}
+
+/// The format of the activation table.
+#[derive(Clone, Copy)]
+struct TableFormat {
+    /// Real value of one unit of an entry.
+    unit: f64,
+    /// Number of bits dropped from an entry's product with the up projection, if there is one.
+    product_shift: Option<u8>,
+}
+
+/// The up projection of a gated block, before rounding.
+struct UpProjection<'a> {
+    projection: NormedProjection<'a>,
+    scale: f64,
+    /// Real value of one unit of an output.
+    unit: f64,
+    /// A bound on each output, or on the length of its block, in these units.
+    bounds: Vec<f64>,
+    clamp: Option<[i16; 2]>,
 }
 
 /// A feed-forward block with its scales, before rounding.
@@ -109,8 +93,8 @@ struct FloatBlock<'a> {
     gate: NormedProjection<'a>,
     /// Scale of the gate's weights, in accumulator units per real unit.
     gate_scale: f64,
-    /// The up projection and its scale, if the block is gated.
-    up: Option<(FoldedMatrix<'a>, f64)>,
+    /// The up projection, if the block is gated.
+    up: Option<UpProjection<'a>>,
     /// One candidate with the full activation, and one with the activation clamped well above the
     /// observed maximum.
     candidates: [Candidate<'a>; 2],
@@ -126,50 +110,79 @@ impl LayerContext<'_> {
         );
         // The rows of all experts share one scale. The router's rows follow them.
         let gate_rows = self.config.ffn * self.config.experts().map_or(1, |experts| experts.count);
+        let biases = float_layer.expert_biases(self.config);
+        let limit = if biases.is_some() {
+            BIASED_EXPERT_TOP
+        } else {
+            READER_TOP
+        };
+        let dense_bias = float_layer
+            .gate_bias
+            .as_deref()
+            .filter(|_| self.config.experts().is_none());
         let gate = NormedProjection::new(
             self.config,
             &float_layer.gate[..gate_rows * self.config.width],
-            float_layer.gate_bias.as_deref(),
+            biases.map(|biases| biases.gate).or(dense_bias),
             norm,
         );
-        let up = self
-            .config
-            .gated
-            .then(|| NormedProjection::new(self.config, &float_layer.up, None, norm).matrix);
+        let up = self.config.gated.then(|| {
+            let bias = biases.map(|biases| biases.up);
+            self.prepare_up(
+                NormedProjection::new(self.config, &float_layer.up, bias, norm),
+                limit,
+            )
+        });
         // The activation table is public and reveals this scale.
-        let gate_scale = self.publishable_scale(finest_scale(&gate.matrix, &gate.bias, READER_TOP));
+        let gate_scale = self.publishable_scale(finest_scale(&gate.matrix, &gate.bias, limit));
         // The gate's output is its accumulator divided by `2^15`, which equals `HALF_TABLE`.
         let unit = f64::from(HALF_TABLE) / gate_scale;
         let gate_bounds = output_bounds(&gate.matrix, &gate.bias, gate_scale);
-        let up = up.map(|m| {
-            let up_scale = finest_scale(&m, &[], READER_TOP);
-            (m, up_scale)
-        });
-        let bounds = up.as_ref().map(|(m, up_scale)| {
-            let bounds = if self.bounds_by_block {
-                let lengths = block_lengths(&m.round("up", *up_scale, m.outputs()));
-                lengths.into_iter().map(|length| length as f64).collect()
-            } else {
-                output_bounds(m, &[], *up_scale)
-            };
-            (bounds, f64::from(HALF_TABLE) / up_scale)
-        });
-        let build = |clamp: f64| {
-            self.build_candidate(
-                unit,
-                &gate_bounds,
-                bounds.as_ref().map(|(bounds, unit)| (&bounds[..], *unit)),
-                clamp,
-            )
-        };
+        let build = |clamp: f64| self.build_candidate(unit, &gate_bounds, up.as_ref(), clamp);
         // If worst cases that no real text approaches cost too much precision, the table is clamped
         // well above the observed maximum.
-        let clamp = 2f64.powi(libm::ilogb(CLAMP_HEADROOM * self.max_activation.max(unit)) + 1);
+        let least = CLAMP_HEADROOM * self.max_activation.max(unit);
+        let clamp = if self.is_refined {
+            1.0 / self.publishable_scale(1.0 / least)
+        } else {
+            2f64.powi(libm::ilogb(least) + 1)
+        };
         FloatBlock {
             candidates: [build(f64::INFINITY), build(clamp)],
             gate,
             gate_scale,
             up,
+        }
+    }
+
+    /// Chooses the finest scale at which the up projection's accumulators are at most `limit`.
+    fn prepare_up<'a>(&self, projection: NormedProjection<'a>, limit: i64) -> UpProjection<'a> {
+        let matrix = &projection.matrix;
+        let scale = finest_scale(matrix, &projection.bias, limit);
+        let unit = f64::from(HALF_TABLE) / scale;
+        let mut bounds = if self.bounds_by_block {
+            let lengths = block_lengths(&matrix.round("up", scale, matrix.outputs()));
+            lengths.into_iter().map(|length| length as f64).collect()
+        } else {
+            output_bounds(matrix, &projection.bias, scale)
+        };
+        // The conversion saturates at limits that no output can reach.
+        let to_units = |limit: f64| (limit / unit).round_ties_even() as i16;
+        let clamp = self
+            .config
+            .clamped_swiglu()
+            .map(|swiglu| swiglu.up_range().map(to_units));
+        if let Some([min, max]) = clamp.map(|limits| limits.map(f64::from)) {
+            for bound in &mut bounds {
+                *bound = bound.max(min).max(-max).min(max.max(-min));
+            }
+        }
+        UpProjection {
+            projection,
+            scale,
+            unit,
+            bounds,
+            clamp,
         }
     }
 
@@ -194,89 +207,86 @@ impl LayerContext<'_> {
             up,
             candidates,
         } = self.prepare_feed_forward();
+        let min_gain = if self.is_refined {
+            MIN_REFINED_CLAMP_GAIN
+        } else {
+            MIN_CLAMP_GAIN
+        };
         let best: Option<(BranchParams, Candidate<'_>)> = match candidates.map(|candidate| {
             Some((
                 candidate.stats.choose(stream, &candidate.encodings)?,
                 candidate,
             ))
         }) {
-            [Some(full), Some(clamped)] => {
-                Some(if full.0.error > MIN_CLAMP_GAIN * clamped.0.error {
-                    clamped
-                } else {
-                    full
-                })
-            }
+            [Some(full), Some(clamped)] => Some(if full.0.error > min_gain * clamped.0.error {
+                clamped
+            } else {
+                full
+            }),
             [full, clamped] => full.or(clamped),
         };
         let (params, candidate) = best.ok_or_else(|| self.scale_error("down"))?;
-        let (table_unit, product_shift) = match &up {
-            None => (candidate.encodings[params.encoding_index].unit, None),
-            Some(_) => (
-                f64::from(HALF_TABLE) / gate_scale,
-                Some(*PRODUCT_SHIFTS.start() + params.encoding_index as u8),
-            ),
-        };
+        let table = candidate.tables[params.encoding_index];
+        let up = up.as_ref();
         let round = |name: &str, matrix: &FoldedMatrix<'_>, scale: f64| {
             let rounded = matrix.round(name, scale, matrix.outputs());
             self.stack_experts(vec![rounded], self.config.ffn)
         };
         let mut matrices = vec![round("gate", &gate.matrix, gate_scale)];
-        matrices.extend(up.map(|(matrix, up_scale)| round("up", &matrix, up_scale)));
+        matrices.extend(up.map(|up| round("up", &up.projection.matrix, up.scale)));
         let down = candidate
             .branches
             .iter()
             .map(|branch| branch.round(&params));
         matrices.push(self.stack_experts(down.collect(), self.config.width));
+        let in_output_units = |bias: &[f64], scale: f64| {
+            let factor = scale / f64::from(HALF_TABLE);
+            bias.iter()
+                .map(|b| (b * factor).round_ties_even() as i16)
+                .collect()
+        };
+        let expert_biases = up.filter(|up| !up.projection.bias.is_empty()).map(|up| {
+            [
+                in_output_units(&gate.bias, gate_scale),
+                in_output_units(&up.projection.bias, up.scale),
+            ]
+        });
         Ok(FeedForward {
-            gate_bias: round_biases(&gate.bias, gate_scale),
-            activation: candidate.curve.table(table_unit),
-            product_shift,
+            gate_bias: if expert_biases.is_some() {
+                Vec::new()
+            } else {
+                round_biases(&gate.bias, gate_scale)
+            },
+            expert_biases,
+            up_clamp: up.and_then(|up| up.clamp),
+            activation: candidate.curve.table(table.unit),
+            product_shift: table.product_shift,
             down: params.spec,
             matrices,
         })
     }
 
     /// Builds the candidate whose activation is limited to `clamp`. `unit` is the real value of one
-    /// step of the gate, and `up` holds the up projection's output bounds and unit.
+    /// step of the gate.
     fn build_candidate(
         &self,
         unit: f64,
         gate_bounds: &[f64],
-        up: Option<(&[f64], f64)>,
+        up: Option<&UpProjection<'_>>,
         clamp: f64,
     ) -> Candidate<'_> {
-        let curve = ActivationCurve::new(self.config.activation, unit, clamp);
-        let (bounds, encodings): (Vec<f64>, Vec<InputEncoding>) = match up {
-            None => {
-                let ungated_encoding = |bits: i32| InputEncoding {
-                    unit: unit * 2f64.powi(-bits),
-                    // The low limb may have 5 to 12 bits.
-                    low_limb_bits: (5, 12),
-                };
-                (
-                    gate_bounds.iter().map(|&y| curve.max_within(y)).collect(),
-                    (0..=MAX_EXTRA_TABLE_BITS).map(ungated_encoding).collect(),
-                )
+        let curve = ActivationCurve::new(self.config, unit, clamp);
+        let mut bounds: Vec<f64> = gate_bounds.iter().map(|&y| curve.max_within(y)).collect();
+        if let Some(up) = up {
+            for (bound, up_bound) in bounds.iter_mut().zip(&up.bounds) {
+                *bound = (*bound + unit) * up_bound * up.unit;
             }
-            Some((up_bounds, up_unit)) => {
-                // `y` and `t` bound one channel's gate and up outputs, in their integer units.
-                let product_bound =
-                    |(&y, &t): (&f64, &f64)| (curve.max_within(y) + unit) * t * up_unit;
-                let gated_encoding = |shift: u8| InputEncoding {
-                    unit: unit * up_unit * 2f64.powi(shift.into()),
-                    low_limb_bits: (MIN_PRODUCT_LOW_BITS.saturating_sub(shift).max(5), 12),
-                };
-                (
-                    gate_bounds
-                        .iter()
-                        .zip(up_bounds)
-                        .map(product_bound)
-                        .collect(),
-                    PRODUCT_SHIFTS.map(gated_encoding).collect(),
-                )
-            }
-        };
+        }
+        let tables = self.table_formats(&curve, unit);
+        let encodings = tables
+            .iter()
+            .map(|&table| self.encoding(table, up))
+            .collect();
         let branches: Vec<Branch<'_>> = bounds
             .chunks_exact(self.config.ffn)
             .enumerate()
@@ -292,6 +302,57 @@ impl LayerContext<'_> {
             branches,
             stats,
             encodings,
+            tables,
+        }
+    }
+
+    /// Lists the possible formats of the table, for a gate whose output has `gate_unit`.
+    fn table_formats(&self, curve: &ActivationCurve, gate_unit: f64) -> Vec<TableFormat> {
+        if !self.config.gated {
+            let format = |bits: i32| TableFormat {
+                unit: gate_unit * 2f64.powi(-bits),
+                product_shift: None,
+            };
+            return (0..=MAX_EXTRA_TABLE_BITS).map(format).collect();
+        }
+        let with_shifts = |unit: f64| {
+            PRODUCT_SHIFTS.map(move |shift| TableFormat {
+                unit,
+                product_shift: Some(shift),
+            })
+        };
+        if !self.is_refined {
+            return with_shifts(gate_unit).collect();
+        }
+        let finest = curve.finest_gated_unit(gate_unit);
+        (0..UNITS_PER_OCTAVE)
+            .map(|step| finest * libm::exp2(f64::from(step) / f64::from(UNITS_PER_OCTAVE)))
+            .flat_map(with_shifts)
+            .collect()
+    }
+
+    /// Returns the encoding of the down projection's inputs that a table gives.
+    fn encoding(&self, table: TableFormat, up: Option<&UpProjection<'_>>) -> InputEncoding {
+        let Some((up, shift)) = up.zip(table.product_shift) else {
+            return InputEncoding {
+                unit: table.unit,
+                earlier_unit: 0.0,
+                low_limb_bits: (5, 12),
+            };
+        };
+        // An entry's rounding error is multiplied by the up projection, which is typically
+        // `sqrt(width)` times below its bound, and by the expert's weight.
+        let slots = self.config.experts().map_or(1, |experts| experts.active);
+        let typical_up =
+            f64::from(HALF_TABLE) * up.unit / (self.config.width as f64).sqrt() / slots as f64;
+        InputEncoding {
+            unit: table.unit * up.unit * 2f64.powi(shift.into()),
+            earlier_unit: if self.is_refined {
+                table.unit * typical_up
+            } else {
+                0.0
+            },
+            low_limb_bits: (MIN_PRODUCT_LOW_BITS.saturating_sub(shift).max(5), 12),
         }
     }
 
@@ -309,7 +370,7 @@ impl LayerContext<'_> {
         bias.resize(self.descriptor.width as usize, 0.0);
         let mut matrix = FoldedMatrix::new(
             &float_layer.down[expert * size..][..size],
-            vec![1.0; self.descriptor.ffn as usize],
+            vec![1.0; self.config.ffn],
         );
         if self.config.layer_norm {
             centre(&mut bias);
@@ -324,7 +385,9 @@ impl LayerContext<'_> {
             } else {
                 InputBounds::PerInput(bounds.to_vec())
             },
+            output_gains: float_layer.post_ffn_norm.as_deref(),
             feedback: self
+                .observed
                 .down_feedback
                 .get(expert)
                 .unwrap_or(const { &BlockFeedback::none() }),

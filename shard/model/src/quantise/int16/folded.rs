@@ -158,18 +158,37 @@ pub(super) fn zero_matrix(name: &str, inputs: usize, outputs: usize) -> Matrix {
 }
 
 impl FoldedMatrix<'_> {
+    /// Rounds a matrix that reads a norm with error feedback. No row moves further than rounding to
+    /// nearest can move it, which is what [`finest_scale`] allows for.
+    pub fn round_reader(
+        &self,
+        name: &str,
+        scale: f64,
+        outputs: usize,
+        feedback: &BlockFeedback,
+    ) -> Matrix {
+        self.round_with_feedback(name, scale, outputs, feedback, |n, rounded| {
+            let errors = self
+                .row(n)
+                .zip(rounded)
+                .map(|(w, &r)| w * scale - f64::from(r));
+            errors.map(|error| error * error).sum::<f64>() <= self.inputs() as f64 / 4.0
+        })
+    }
+
     /// Like [`Self::round`], but with error feedback. Rows that `accept` rejects are rounded to
     /// nearest instead.
     pub fn round_with_feedback(
         &self,
         name: &str,
         scale: f64,
+        outputs: usize,
         feedback: &BlockFeedback,
         accept: impl Fn(usize, &[i16]) -> bool + Sync,
     ) -> Matrix {
         let inputs = self.inputs();
         let max_weight = f64::from(MAX_INT16_WEIGHT) - 1.0;
-        self.build_matrix(name, self.outputs(), |first, rows| {
+        self.build_matrix(name, outputs, |first, rows| {
             let weight = |row: usize, k: usize| {
                 (f64::from(self.weight[self.rows[first + row] * inputs + k]) * self.gain[k]
                     - self.column_offsets[k])

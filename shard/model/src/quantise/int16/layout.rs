@@ -43,8 +43,14 @@ pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptio
             fraction: None,
         },
     };
-    let layer_weights = projection_weights(&descriptor, config.gated, config.experts());
-    choose_layout_for(&mut descriptor, layer_weights, options);
+    let mut layer_weights = 0;
+    let mut inner_log = config.ffn.trailing_zeros();
+    for index in distinct_layers(config) {
+        let layer = config.layer_config(index);
+        layer_weights = layer_weights.max(projection_weights(&layer, &descriptor, index));
+        inner_log = inner_log.min(layer.ffn.trailing_zeros());
+    }
+    choose_layout_for(&mut descriptor, layer_weights, inner_log as u8, options);
     if config.experts().is_some() && options.tile_n_log.is_none() {
         descriptor.tile_n_log = descriptor.tile_n_log.min(MAX_ROUTER_TILE_LOG);
     }
@@ -53,6 +59,11 @@ pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptio
     } else {
         descriptor
     }
+}
+
+/// Returns indices that cover every shape of a layer. Only slices differ in shape.
+pub(crate) fn distinct_layers(config: &DecoderConfig) -> std::ops::Range<usize> {
+    0..if config.is_sliced() { config.layers } else { 1 }
 }
 
 /// Returns a layer's rotary frequencies, if they differ from the model's.
@@ -84,15 +95,19 @@ pub(crate) fn choose_commitment_layout(
     gated: bool,
     options: &QuantiseOptions,
 ) {
-    choose_layout_for(
-        descriptor,
-        projection_weights(descriptor, gated, None),
-        options,
-    );
+    let layer_weights = attention_weights(descriptor)
+        + feed_forward_weights(descriptor, descriptor.ffn as usize, gated, None);
+    let inner_log = descriptor.ffn.trailing_zeros() as u8;
+    choose_layout_for(descriptor, layer_weights, inner_log, options);
 }
 
-/// Returns the number of integer weights in a layer, with padding, gains and the router.
-pub(crate) fn stored_layer_weights(config: &DecoderConfig, descriptor: &Int16Model) -> usize {
+/// Returns the number of integer weights in a layer, with padding and the matrices of features.
+pub(crate) fn stored_layer_weights(
+    config: &DecoderConfig,
+    descriptor: &Int16Model,
+    index: usize,
+) -> usize {
+    let config = &config.layer_config(index);
     let gains = |projections: [Bias; 2]| -> usize {
         let sides = projections.map(|projection| descriptor.bias_sides(projection));
         sides.iter().map(|(inputs, outputs)| inputs * outputs).sum()
@@ -103,34 +118,56 @@ pub(crate) fn stored_layer_weights(config: &DecoderConfig, descriptor: &Int16Mod
             .next_power_of_two()
             .max(1 << descriptor.tile_n_log)
     });
-    projection_weights(descriptor, config.gated, config.experts())
+    let bias_inputs = config
+        .experts()
+        .filter(|experts| experts.has_biases)
+        .map_or(0, |experts| {
+            experts
+                .count
+                .next_power_of_two()
+                .max(1 << descriptor.tile_k_log)
+        });
+    projection_weights(config, descriptor, index)
+        + 2 * bias_inputs * config.ffn
         + usize::from(config.qk_norm) * gains([Bias::Q, Bias::K])
         + usize::from(config.post_norms) * gains([Bias::O, Bias::Down])
         + config.width * router_outputs
 }
 
 /// Returns the number of weights in a layer's projections, with the padding between experts.
-fn projection_weights(
+fn projection_weights(layer: &DecoderConfig, descriptor: &Int16Model, index: usize) -> usize {
+    let feed_forward = feed_forward_weights(descriptor, layer.ffn, layer.gated, layer.experts());
+    usize::from(layer.has_attention(index)) * attention_weights(descriptor)
+        + usize::from(layer.has_feed_forward(index)) * feed_forward
+}
+
+/// Returns the number of weights in the query, key, value and output matrices.
+fn attention_weights(descriptor: &Int16Model) -> usize {
+    let heads = descriptor.heads as usize + descriptor.kv_heads as usize;
+    2 * descriptor.width as usize * heads * descriptor.head_dim as usize
+}
+
+/// Returns the number of weights in a feed-forward block of `inner` channels.
+fn feed_forward_weights(
     descriptor: &Int16Model,
+    inner: usize,
     gated: bool,
     experts: Option<ExpertConfig>,
 ) -> usize {
     let stacked =
         |inputs: usize| experts.map_or(inputs, |experts| experts.count * Experts::stride(inputs));
-    let [width, ffn, q_width, kv_width] = [
-        descriptor.width,
-        descriptor.ffn,
-        descriptor.heads * descriptor.head_dim,
-        descriptor.kv_heads * descriptor.head_dim,
-    ]
-    .map(|n| n as usize);
-    // A layer has the query and output matrices, the key and value matrices, and two or three
-    // feed-forward matrices.
-    width * (2 * q_width + 2 * kv_width + stacked(ffn))
-        + stacked(width) * ffn * if gated { 2 } else { 1 }
+    let width = descriptor.width as usize;
+    width * stacked(inner) + stacked(width) * inner * if gated { 2 } else { 1 }
 }
 
-fn choose_layout_for(descriptor: &mut Int16Model, layer_weights: usize, options: &QuantiseOptions) {
+/// Chooses the layout for layers of at most `layer_weights` weights, whose numbers of inner
+/// channels are multiples of `2^inner_log`.
+fn choose_layout_for(
+    descriptor: &mut Int16Model,
+    layer_weights: usize,
+    inner_log: u8,
+    options: &QuantiseOptions,
+) {
     let embedding_weights: usize = int16_segment_shapes(descriptor, 0)
         .iter()
         .map(|(_, k, n)| k * n)
@@ -143,21 +180,15 @@ fn choose_layout_for(descriptor: &mut Int16Model, layer_weights: usize, options:
     // `log` gives the exponent of the largest power of two that divides a size. A tile has
     // `2^tile_k_log` inputs and `2^tile_n_log` outputs.
     let log = |n: u32| n.trailing_zeros() as u8;
-    let tile_k_log = [
-        descriptor.width,
-        descriptor.ffn,
-        descriptor.heads * descriptor.head_dim,
-    ]
-    .into_iter()
-    .map(log)
-    .min()
-    .unwrap_or(0)
-    .min(max_tile_log);
+    let tile_k_log = log(descriptor.width)
+        .min(inner_log)
+        .min(log(descriptor.heads * descriptor.head_dim))
+        .min(max_tile_log);
     // A key block is one part of each head in a power-of-two group of KV heads. The circuits'
     // channel layout keeps these channels together.
     let key_block_log = (descriptor.order().low_log() + descriptor.qk_part_log()) as u8;
     let tile_n_log = log(descriptor.width)
-        .min(log(descriptor.ffn))
+        .min(inner_log)
         .min(key_block_log)
         .min(max_tile_log);
     descriptor.tile_k_log = options.tile_k_log.unwrap_or(tile_k_log);

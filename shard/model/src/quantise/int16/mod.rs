@@ -7,10 +7,12 @@
 //! follow them, and the value bias into the attention output projection. Models with an operation
 //! that int16 inference does not support are rejected.
 
+mod activation;
 mod attention;
 mod balance;
 mod basis;
 mod block_feedback;
+mod calibration;
 mod embedding_and_head;
 mod experts;
 mod feed_forward;
@@ -29,22 +31,22 @@ use super::decoder::Progress;
 use super::{QuantiseError, QuantiseOptions, Quantised, TensorScale};
 use crate::biases;
 use crate::bounds;
-use crate::check::check;
+use crate::check::{CheckError, check};
 use crate::graph::decoder::{DecoderGraph, DecoderLayer};
-use crate::graph::decoder_float::{self, Stage, branch_inputs};
 use crate::import::{DecoderConfig, Imported};
-use crate::weights::{IntegerModel, SegmentWeights, Weights};
-use block_feedback::BlockFeedback;
-use experts::ExpertInputs;
+use crate::weights::{IntegerModel, SegmentWeights, Weights, expert_bias_matrix};
+use calibration::Observations;
 use layout::layer_frequencies;
 use obelysk_protocol::circuit::descriptor::{
-    Descriptor, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
+    Descriptor, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
 };
-use post_norm::BranchOutput;
+use obelysk_protocol::circuit::encode::ACTIVATION_ROWS;
 
-pub(crate) use basis::{FloatModel, obstacle_to_rotation};
+pub(crate) use basis::{FloatModel, is_refined, obstacle_to_rotation};
 pub(crate) use embedding_and_head::{quantise_embedding, quantise_head};
-pub(crate) use layout::{choose_commitment_layout, initial_descriptor, stored_layer_weights};
+pub(crate) use layout::{
+    choose_commitment_layout, distinct_layers, initial_descriptor, stored_layer_weights,
+};
 pub(crate) use rotation::Rotation;
 pub(crate) use scan::{
     EmbeddingScan, LayerCalibration, LayerScan, ResidualStreams, choose_stream_scales,
@@ -119,6 +121,7 @@ pub fn quantise_int16(
 ) -> Result<Quantised, QuantiseError> {
     super::validate_options(options)?;
     check_supported(&graph.config)?;
+    check_can_hide(&graph.config, options)?;
     let layers = graph.config.layers;
     let mut descriptor = initial_descriptor(&graph.config, options);
     let float = FloatModel {
@@ -156,6 +159,7 @@ pub fn quantise_int16(
         float,
         &descriptor,
         &norm_spec(&graph.config, stream_scales[0].head_fraction),
+        &streams,
     )?;
     descriptor.head = spec;
     segments.push(SegmentWeights {
@@ -191,10 +195,32 @@ pub(crate) fn check_supported(config: &DecoderConfig) -> Result<(), QuantiseErro
     Ok(())
 }
 
+/// Refuses hidden weights for a model of which some would stay public.
+pub(crate) fn check_can_hide(
+    config: &DecoderConfig,
+    options: &QuantiseOptions,
+) -> Result<(), QuantiseError> {
+    if !options.hidden_weights {
+        return Ok(());
+    }
+    let has_biases = config.layer_norm || config.qkv_bias || config.inner_bias;
+    let reason = if config.has_sinks() || config.experts().is_some_and(|experts| experts.has_biases)
+    {
+        "attention sinks and the biases of routers cannot be hidden: remove --hidden"
+    } else if config.is_sliced() && has_biases {
+        "the biases of sliced layers cannot be hidden: remove --hidden, or raise --slice-weights"
+    } else {
+        return Ok(());
+    };
+    Err(CheckError::Dimensions(reason.to_owned()).into())
+}
+
 /// Names an operation for which the model's int16 decoder needs layer features, if there is one.
 pub(crate) fn first_feature(config: &DecoderConfig) -> Option<&'static str> {
     [
         (config.experts().is_some(), "a mixture of experts"),
+        (config.is_sliced(), "sliced layers"),
+        (config.has_sinks(), "attention sinks"),
         (config.qk_norm, "norms of queries and keys"),
         (config.post_norms, "norms after its branches"),
         (config.score_cap.is_some(), "a soft cap on attention scores"),
@@ -217,55 +243,17 @@ pub(crate) fn quantise_layer(
     calibration: &LayerCalibration,
     stream: StreamScales,
 ) -> Result<(Int16Layer, SegmentWeights), QuantiseError> {
-    let config = &float.graph.config;
+    let config = &float.graph.config.layer_config(layer_index);
     let float_layer = float.layer(layer_index)?;
-    let mut branch_outputs = Default::default();
-    let mut expert_inputs = config
-        .experts()
-        .map(|experts| ExpertInputs::new(experts.count));
-    let run = |(x, token_weights): (&Vec<f32>, &Vec<f64>)| {
-        let tokens = x.len() / config.width;
-        if let Some(inputs) = &mut expert_inputs {
-            let (mix, routed) = decoder_float::routes(config, layer_index, &float_layer, x, tokens);
-            inputs.add(&routed, token_weights);
-            return [mix, Vec::new()];
-        }
-        if !config.post_norms {
-            return branch_inputs(config, layer_index, &float_layer, x, tokens);
-        }
-        let mut inputs = [Vec::new(), Vec::new()];
-        let mut observe = |_, stage, values: &[f32], _| match stage {
-            Stage::Mix => inputs[0] = values.to_vec(),
-            Stage::Gate | Stage::Product => inputs[1] = values.to_vec(),
-            _ => BranchOutput::observe(&mut branch_outputs, config, stage, values),
-        };
-        decoder_float::layer(config, layer_index, &float_layer, x, tokens, &mut observe);
-        inputs
-    };
-    let (mix, inner): (Vec<_>, Vec<_>) = input
-        .iter()
-        .zip(&calibration.token_weights[1])
-        .map(run)
-        .map(Into::into)
-        .unzip();
-    let token_weights =
-        [0, 1].map(|i| branch_outputs[i].token_weights(&calibration.token_weights[i]));
-    let o_feedback = BlockFeedback::new(&mix, &token_weights[0]);
-    let down_feedback = match expert_inputs {
-        Some(inputs) => inputs.into_feedback(),
-        None => vec![BlockFeedback::new(&inner, &token_weights[1])],
-    };
-    drop((mix, inner));
     LayerContext {
         layer_index,
         config,
         descriptor,
         float_layer: &float_layer,
         max_activation: calibration.max_activation,
-        branch_outputs: &branch_outputs,
-        bounds_by_block: float.bounds_by_block(),
-        o_feedback: &o_feedback,
-        down_feedback: &down_feedback,
+        observed: &Observations::new(float, layer_index, &float_layer, input, calibration),
+        bounds_by_block: float.bounds_by_block(config),
+        is_refined: float.is_refined(),
     }
     .quantise(stream)
 }
@@ -298,6 +286,7 @@ fn layer_scales(layer_index: usize, spec: &Int16Layer, stream: StreamFormat) -> 
 /// The inputs needed to quantise one layer.
 struct LayerContext<'a> {
     layer_index: usize,
+    /// The configuration as this layer or slice has it.
     config: &'a DecoderConfig,
     descriptor: &'a Int16Model,
     float_layer: &'a DecoderLayer,
@@ -305,12 +294,9 @@ struct LayerContext<'a> {
     max_activation: f64,
     /// See [`FloatModel::bounds_by_block`].
     bounds_by_block: bool,
-    /// The outputs of `o` and `down` in calibration, if norms follow them.
-    branch_outputs: &'a [BranchOutput; 2],
-    /// Error feedback for the two projections into the residual stream, `o` and `down`.
-    o_feedback: &'a BlockFeedback,
-    /// One entry for each expert, or none before calibration is complete.
-    down_feedback: &'a [BlockFeedback],
+    /// See [`is_refined`].
+    is_refined: bool,
+    observed: &'a Observations,
 }
 
 impl LayerContext<'_> {
@@ -318,14 +304,13 @@ impl LayerContext<'_> {
         &self,
         scales: StreamScales,
     ) -> Result<(Int16Layer, SegmentWeights), QuantiseError> {
-        let query_key = self.quantise_query_key()?;
         let stream = scales.format;
+        let mut spec = self.blank_layer(scales);
         let mut features = LayerFeatures::default();
         features.stream_shift = scales.shift;
-        features.frequencies = layer_frequencies(self.config, self.layer_index);
-        features.qk_norm = query_key.norm;
-        features.score_cap = query_key.scores.cap;
-        let mut feature_matrices = query_key.gains;
+        features.slice = self.config.slice(self.layer_index);
+        let mut matrices = Vec::new();
+        let mut feature_matrices = Vec::new();
         let mut branch_formats = [stream; 2];
         if let Some([o, down]) = self.post_norms() {
             let o = o.quantise(stream).ok_or_else(|| self.scale_error("o"))?;
@@ -336,42 +321,70 @@ impl LayerContext<'_> {
             branch_formats = [o.input, down.input];
             feature_matrices.extend([o.gains, down.gains]);
         }
-        if let Some(router) = self.quantise_router()? {
-            features.experts = Some(router.experts);
-            feature_matrices.push(router.matrix);
-        }
-        let value_output = self.quantise_value_output(branch_formats[0])?;
-        let feed_forward = self.quantise_feed_forward(branch_formats[1])?;
-        let [q_bias, k_bias] = query_key.biases;
-        let mut spec = Int16Layer {
-            attn_norm: norm_spec(self.config, stream.fraction + i32::from(scales.shift)),
-            q_bias,
-            k_bias,
-            score_shift: query_key.scores.shift,
+        if self.config.has_attention(self.layer_index) {
+            let query_key = self.quantise_query_key()?;
+            let value_output = self.quantise_value_output(branch_formats[0])?;
+            [spec.q_bias, spec.k_bias] = query_key.biases;
+            spec.score_shift = query_key.scores.shift;
+            let window = self.config.windows.get(self.layer_index).copied().flatten();
             // A window of 0 means full causal attention.
-            window: self
-                .config
-                .windows
-                .get(self.layer_index)
-                .copied()
-                .flatten()
-                .map_or(0, |w| w.min(1 << 30) as u32),
-            o: value_output.o,
-            ffn_norm: norm_spec(self.config, stream.fraction),
-            gate_bias: feed_forward.gate_bias,
-            activation: feed_forward.activation,
-            gated: feed_forward.product_shift,
-            down: feed_forward.down,
-        };
+            spec.window = window.map_or(0, |w| w.min(1 << 30) as u32);
+            spec.o = value_output.o;
+            features.frequencies = layer_frequencies(self.config, self.layer_index);
+            features.qk_norm = query_key.norm;
+            features.score_cap = query_key.scores.cap;
+            features.sinks = self.quantise_sinks()?;
+            features.v_bias = value_output.v_bias;
+            matrices.extend(query_key.matrices.into_iter().chain(value_output.matrices));
+            feature_matrices.splice(..0, query_key.gains);
+        }
+        let mut expert_biases = None;
+        if self.config.has_feed_forward(self.layer_index) {
+            let block = self.quantise_feed_forward(branch_formats[1])?;
+            spec.gate_bias = block.gate_bias;
+            spec.activation = block.activation;
+            spec.gated = block.product_shift;
+            spec.down = block.down;
+            matrices.extend(block.matrices);
+            expert_biases = block.expert_biases;
+            if let Some(mut router) = self.quantise_router()? {
+                router.experts.up_clamp = block.up_clamp;
+                features.experts = Some(router.experts);
+                features.router_bias = router.bias;
+                feature_matrices.push(router.matrix);
+            }
+        }
         spec.set_features(&features);
-        let matrices = query_key
-            .matrices
-            .into_iter()
-            .chain(value_output.matrices)
-            .chain(feed_forward.matrices)
-            .chain(feature_matrices)
-            .collect();
+        matrices.extend(feature_matrices);
+        let kinds = [FeatureMatrix::GateBias, FeatureMatrix::UpBias];
+        for (biases, kind) in expert_biases.iter().flatten().zip(kinds) {
+            matrices.push(expert_bias_matrix(self.descriptor, &spec, kind, biases));
+        }
         Ok((spec, SegmentWeights { matrices }))
+    }
+
+    /// Returns a layer with its norms. All other fields have valid values, which a slice keeps for
+    /// the block that it lacks.
+    fn blank_layer(&self, scales: StreamScales) -> Int16Layer {
+        let fraction = scales.format.fraction;
+        let projection = ResidualProjection {
+            low: 8,
+            shift: 0,
+            bias: Vec::new(),
+        };
+        Int16Layer {
+            attn_norm: norm_spec(self.config, fraction + i32::from(scales.shift)),
+            q_bias: Vec::new(),
+            k_bias: Vec::new(),
+            score_shift: 1,
+            window: 0,
+            o: projection.clone(),
+            ffn_norm: norm_spec(self.config, fraction),
+            gate_bias: Vec::new(),
+            activation: vec![0; ACTIVATION_ROWS],
+            gated: self.config.gated.then_some(8),
+            down: projection,
+        }
     }
 
     /// Adjusts a scale that the public descriptor reveals. With hidden weights, it is rounded down

@@ -16,7 +16,7 @@ use obelysk_protocol::circuit::int16::high_top;
 /// between texts.
 const EXTRA_HEADROOM: f64 = 4.0;
 
-/// What calibration observes of a branch's output, before its norm.
+/// Calibration statistics of a branch's output, before its norm.
 #[derive(Default)]
 pub(super) struct BranchOutput {
     max_value: f64,
@@ -85,14 +85,14 @@ impl LayerContext<'_> {
                 context: self,
                 matrix: FeatureMatrix::OGain,
                 gains: self.float_layer.post_attn_norm.as_deref()?,
-                max_input: self.branch_outputs[0].max_value,
+                max_input: self.observed.branch_outputs[0].max_value,
                 input_formats: self.attention_formats(),
             },
             FloatPostNorm {
                 context: self,
                 matrix: FeatureMatrix::DownGain,
                 gains: self.float_layer.post_ffn_norm.as_deref()?,
-                max_input: self.branch_outputs[1].max_value,
+                max_input: self.observed.branch_outputs[1].max_value,
                 input_formats: self.feed_forward_formats(),
             },
         ])

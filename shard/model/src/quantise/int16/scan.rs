@@ -5,7 +5,7 @@
 
 use super::super::QuantiseError;
 use super::basis::FloatModel;
-use super::block_feedback::BlockFeedback;
+use super::calibration::Observations;
 use super::post_norm::BranchOutput;
 use super::stream::{StreamFormat, StreamFormatSet};
 use super::stream_scales::StreamScales;
@@ -15,7 +15,7 @@ use crate::graph::decoder_float::{Stage, embed, layer};
 use crate::import::DecoderConfig;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 
-/// The residual stream of each sequence, `width x tokens`.
+/// The residual stream of each sequence, `width x tokens`, followed by any norm that slices share.
 pub(crate) type ResidualStreams = Vec<Vec<f32>>;
 
 /// Calibration results for the embedding.
@@ -93,17 +93,17 @@ pub(crate) fn scan_layer(
     layer_index: usize,
     streams: &mut ResidualStreams,
 ) -> Result<LayerScan, QuantiseError> {
-    let config = &float.graph.config;
+    let config = &float.graph.config.layer_config(layer_index);
     let float_layer = float.layer(layer_index)?;
     let mut scan = LayerScan::default();
-    let mut branch_outputs = Default::default();
+    let mut observed = Observations::default();
     for x in streams.iter_mut() {
         *x = layer(
             config,
             layer_index,
             &float_layer,
             x,
-            x.len() / config.width,
+            x.len() / config.state_width(layer_index),
             &mut |_, stage, values, tokens| match stage {
                 Stage::Gate => {
                     scan.max_activation = values
@@ -115,7 +115,7 @@ pub(crate) fn scan_layer(
                     scan.max_stream_value = scan.max_stream_value.max(largest);
                     scan.squared_lengths[usize::from(stage == Stage::Out)].push(lengths);
                 }
-                _ => BranchOutput::observe(&mut branch_outputs, config, stage, values),
+                _ => BranchOutput::observe(&mut observed.branch_outputs, config, stage, values),
             },
         );
     }
@@ -131,21 +131,27 @@ pub(crate) fn scan_layer(
             "the float model overflows in layer {layer_index}; the checkpoint is damaged"
         )));
     }
-    let no_feedback = BlockFeedback::none();
     let context = LayerContext {
         layer_index,
         config,
         descriptor,
         float_layer: &float_layer,
         max_activation: scan.max_activation,
-        branch_outputs: &branch_outputs,
-        bounds_by_block: float.bounds_by_block(),
-        o_feedback: &no_feedback,
-        down_feedback: &[],
+        observed: &observed,
+        bounds_by_block: float.bounds_by_block(config),
+        is_refined: float.is_refined(),
     };
     scan.supported_formats = match context.post_norms() {
         Some(norms) => norms.map(|norm| norm.supported_formats()),
-        None => [context.attention_formats(), context.feed_forward_formats()],
+        None => [
+            config
+                .has_attention(layer_index)
+                .then(|| context.attention_formats()),
+            config
+                .has_feed_forward(layer_index)
+                .then(|| context.feed_forward_formats()),
+        ]
+        .map(|formats| formats.unwrap_or_else(|| StreamFormatSet::from_predicate(|_| true))),
     };
     Ok(scan)
 }

@@ -109,6 +109,8 @@ pub(super) struct Branch<'a> {
     /// One bias per channel of the residual stream.
     pub bias: Vec<f64>,
     pub input_bounds: InputBounds,
+    /// The gains of the norm that follows, if one does. They magnify each row's errors.
+    pub output_gains: Option<&'a [f32]>,
     pub feedback: &'a BlockFeedback,
     /// Whether the model's circuits admit only one witness per input (format 3). They bound the low
     /// limb's accumulator more tightly.
@@ -120,6 +122,8 @@ pub(super) struct Branch<'a> {
 pub(super) struct InputEncoding {
     /// Real value of one unit.
     pub unit: f64,
+    /// The step of an earlier rounding that depends on the encoding, as it shows in the inputs.
+    pub earlier_unit: f64,
     /// Smallest and largest low limb width `a` allowed with this unit.
     pub low_limb_bits: (u8, u8),
 }
@@ -153,7 +157,7 @@ struct RowStats {
 /// format.
 pub(super) struct BranchStats {
     rows: Vec<RowStats>,
-    /// Mean of the rows' squared lengths.
+    /// Mean of the rows' squared lengths, weighted by the squares of any gains.
     mean_squared_norm: f64,
     /// Sum of the inputs' real bounds.
     total_input_bound: f64,
@@ -210,8 +214,12 @@ impl Branch<'_> {
             InputBounds::PerInput(bounds) | InputBounds::PerBlock(bounds) => bounds.clone(),
         };
         let total_bound = self.total_bound(&bounds);
-        self.matrix
-            .round_with_feedback(self.name, params.scale, self.feedback, |n, weights| {
+        self.matrix.round_with_feedback(
+            self.name,
+            params.scale,
+            stats.rows.len(),
+            self.feedback,
+            |n, weights| {
                 let row = &stats.rows[n];
                 let scale = params.scale;
                 // Sum the positive and the negative rounded weights separately, and bound the row's
@@ -233,7 +241,8 @@ impl Branch<'_> {
                 sums[0].max(sums[1]) <= row.max_one_sided_sum * scale + rounding_slack
                     && sums[0] + sums[1] <= row.l1_norm * scale + rounding_slack
                     && output_bound <= float_bound * scale + total_bound / 2.0
-            })
+            },
+        )
     }
 
     /// Bounds the output of a row whose weights are all 1.
@@ -281,8 +290,16 @@ impl Branch<'_> {
             .zip(&self.bias)
             .map(|(row, &bias)| RowStats { bias, ..row })
             .collect();
-        let mean_squared_norm =
-            rows.iter().map(|row| row.squared_norm).sum::<f64>() / rows.len().max(1) as f64;
+        let weights = (0..rows.len()).map(|n| {
+            self.output_gains
+                .map_or(1.0, |gains| f64::from(gains[n]).powi(2))
+        });
+        let total_weight = weights.clone().sum::<f64>().max(f64::MIN_POSITIVE);
+        let weighted = rows
+            .iter()
+            .zip(weights)
+            .map(|(row, weight)| row.squared_norm * weight);
+        let mean_squared_norm = weighted.sum::<f64>() / total_weight;
         BranchStats {
             rows,
             mean_squared_norm,
@@ -349,10 +366,10 @@ impl BranchStats {
     ) -> Option<BranchParams> {
         let mut best: Option<BranchParams> = None;
         for mut params in candidate_params(stream, encodings) {
-            let unit = encodings[params.encoding_index].unit;
-            params.error = self.expected_error(stream, unit, &params.spec);
+            let encoding = encodings[params.encoding_index];
+            params.error = self.expected_error(stream, encoding, &params.spec);
             if best.as_ref().is_none_or(|best| params.error < best.error)
-                && self.passes_check(stream, unit, &params)
+                && self.passes_check(stream, encoding.unit, &params)
             {
                 best = Some(params);
             }
@@ -407,8 +424,15 @@ impl BranchStats {
 
     /// Returns the expected squared error per channel. Each rounding error is taken to be uniform
     /// over one unit, so its variance is 1/12.
-    fn expected_error(&self, stream: StreamFormat, unit: f64, spec: &ResidualProjection) -> f64 {
-        let input_error = self.mean_squared_norm * (unit * 2f64.powi(stream.fraction)).powi(2);
+    fn expected_error(
+        &self,
+        stream: StreamFormat,
+        encoding: InputEncoding,
+        spec: &ResidualProjection,
+    ) -> f64 {
+        let unit = encoding.unit;
+        let square = |unit: f64| (unit * 2f64.powi(stream.fraction)).powi(2);
+        let input_error = self.mean_squared_norm * (square(unit) + square(encoding.earlier_unit));
         let weight_error = self.residual_energy
             / (unit * 2f64.powi(i32::from(spec.low) + i32::from(spec.shift))).powi(2);
         // The bits below the sum's unit are rounded once, and the bits that the shift `t` drops are
