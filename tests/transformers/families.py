@@ -1,16 +1,18 @@
 """Writes the reference data of shard/model/tests/families: tiny random checkpoints, and their logits in transformers.
 
-Run it by hand after adding a case. It needs torch and transformers.
+Run it by hand after adding a case. It needs torch, transformers and accelerate.
 """
 
 import json
 import shutil
+from copy import deepcopy
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM
+from safetensors.torch import load_file, save_file
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
 Settings = dict[str, Any]
 
@@ -28,7 +30,20 @@ def yarn(**settings: float) -> Settings:
 
 
 YARN = yarn(original_max_position_embeddings=256)
-# For each model type: the checkpoint's settings, then changes that are tried with the same weights.
+SCOUT_ROPE = {"rope_type": "llama3", "factor": 16.0, "low_freq_factor": 1.0, "high_freq_factor": 1.0}
+LLAMA4 = {"head_dim": 8, "num_local_experts": 3, "no_rope_layer_interval": 2, "intermediate_size_mlp": 20}
+GEMMA3 = {"head_dim": 12, "query_pre_attn_scalar": 9, "sliding_window": 4, "sliding_window_pattern": 2}
+GPT_OSS = {"model_type": "gpt_oss", "head_dim": 8, "num_local_experts": 3, "num_experts_per_tok": 2}
+MXFP4 = {"quantization_config": {"quant_method": "mxfp4", "dequantize": True}}
+VISION = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 0, "num_attention_heads": 1, "image_size": 4, "patch_size": 2}
+VISION |= dict.fromkeys(["vision_output_dim", "projector_input_dim", "projector_output_dim"], 4)
+
+
+def with_vision(text: Settings) -> Settings:
+    return {"text_config": SHAPE | NO_TOKENS | text, "vision_config": VISION, "mm_tokens_per_image": 1}
+
+
+# For each checkpoint, named by default after its model type: its settings, then changes that are tried with the same weights.
 FAMILIES: dict[str, list[Settings]] = {
     "granite": [
         {},
@@ -45,26 +60,53 @@ FAMILIES: dict[str, list[Settings]] = {
     ],
     "olmoe": [{"num_experts": 4, "num_experts_per_tok": 2, "num_attention_heads": 4, "num_key_value_heads": 2}],
     "gemma3_text": [
-        {"head_dim": 12, "query_pre_attn_scalar": 9, "sliding_window": 4, "sliding_window_pattern": 2},
+        GEMMA3,
         {"rope_local_base_freq": 30.0, "rope_scaling": {"rope_type": "linear", "factor": 8.0}},
         {"attn_logit_softcapping": 1.0, "final_logit_softcapping": 2.0} | YARN,
     ],
     "smollm3": [{"no_rope_layer_interval": 2}, {"no_rope_layers": [0, 1]} | WINDOW | YARN],
+    "gemma3": [with_vision(GEMMA3 | {"final_logit_softcapping": 2.0})],
+    # Scout's layout. The last change has the shortest chunk and temperature step that leave the text unaffected.
+    "llama4_text": [
+        LLAMA4,
+        {"no_rope_layers": [], "rope_scaling": SCOUT_ROPE | {"original_max_position_embeddings": 64}},
+        {"no_rope_layers": [0, 1], "attention_chunk_size": len(IDS), "floor_scale": len(IDS) + 1},
+    ],
+    # Maverick's layout.
+    "llama4": [with_vision(LLAMA4 | {"interleave_moe_layer_step": 2, "use_qk_norm": False})],
+    "gpt_oss": [GPT_OSS, {"sliding_window": 4, "swiglu_limit": 1.0, "swiglu_alpha": 1.2} | YARN],
+    "gpt_oss_mxfp4": [GPT_OSS | MXFP4 | {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1}],
 }
+
+
+def model_class(settings: Settings) -> Any:
+    return AutoModelForImageTextToText if "vision_config" in settings else AutoModelForCausalLM
+
+
+def replace_experts_with_mxfp4(path: Path) -> None:
+    tensors = load_file(path)
+    for name in [name for name in tensors if name.endswith("_proj")]:
+        experts, inputs, outputs = tensors.pop(name).shape
+        tensors[f"{name}_blocks"] = torch.randint(256, (experts, outputs, inputs // 32, 16), dtype=torch.uint8)
+        tensors[f"{name}_scales"] = torch.randint(122, 126, (experts, outputs, inputs // 32), dtype=torch.uint8)
+    save_file(tensors, path)
 
 
 def write_checkpoint(settings: Settings, folder: Path) -> None:
     torch.manual_seed(0)
-    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**settings))
+    floats = {name: deepcopy(value) for name, value in settings.items() if name not in MXFP4}
+    model = model_class(settings).from_config(AutoConfig.for_model(**floats))
     for weight in model.parameters():
         weight += 0.3 * torch.randn_like(weight)
     model.bfloat16().save_pretrained(folder)
+    if "quantization_config" in settings:
+        replace_experts_with_mxfp4(folder / "model.safetensors")
 
 
 def run(settings: Settings, folder: Path) -> Settings:
     """Returns the last token's logits, with the settings both as they are published and as transformers saves them."""
     (folder / "config.json").write_text(json.dumps(settings))
-    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, attn_implementation="eager")
+    model = model_class(settings).from_pretrained(folder, dtype=torch.float32, attn_implementation="eager")
     logits = model(torch.tensor([IDS]), use_cache=False).logits[0, -1].tolist()
     saved = json.loads(model.config.to_json_string())
     return {"configs": [settings, saved], "ids": IDS, "logits": [round(logit, 6) for logit in logits]}
@@ -74,12 +116,12 @@ def run(settings: Settings, folder: Path) -> Settings:
 def main() -> None:
     cases: list[Settings] = []
     for model_type, (own, *changes) in FAMILIES.items():
-        settings = {"model_type": model_type} | SHAPE | NO_TOKENS | own
+        settings = {"model_type": model_type} | ({} if "text_config" in own else SHAPE) | NO_TOKENS | own
         with TemporaryDirectory() as name:
             folder = Path(name)
             write_checkpoint(settings, folder)
             shutil.copyfile(folder / "model.safetensors", OUT / f"{model_type}.safetensors")
-            cases.extend(run(settings | change, folder) for change in [{}, *changes])
+            cases.extend({"weights": model_type} | run(settings | change, folder) for change in [{}, *changes])
     (OUT / "cases.jsonl").write_text("".join(json.dumps(case) + "\n" for case in cases))
 
 

@@ -13,16 +13,19 @@ pub use costs::{Cost, Costs};
 pub use outline::for_default_registration as default_outline;
 pub use resources::{
     DEFAULT_RATE, LOGUP_BYTES, MAX_RETAINED_CODEWORD_BYTES, ResourceEstimate, SegmentEstimate,
+    segment_memory_bytes,
 };
 
 use crate::chat::{ChatTemplate, Message};
 use crate::fetch::{self, Record};
 use crate::graph::Graph;
 use crate::graph::decoder::DecoderGraph;
-use crate::import::{Config, DecoderConfig, Imported, dequantised_from, file, import};
+use crate::import::{
+    Config, DecoderConfig, Imported, dequantised_from, file, import, omits_vision_tower,
+};
 use crate::preset::{Preset, PresetError};
 use crate::source::{StoredModel, WeightSource as _};
-use crate::steps::{layer_weights, table_weights};
+use crate::steps::table_weights;
 use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::BuildError;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -197,7 +200,12 @@ pub fn preset(preset: &Preset, options: EstimateOptions) -> Validation {
         checks: Vec::new(),
         needs: None,
     };
-    validation.estimate_from_config(&Config::Decoder(outline::preset_config(preset)), options);
+    let mut config = outline::preset_config(preset);
+    if !config.position_table && options.tokens > config.positions {
+        // One long sequence is the worst case for attention.
+        config.positions = options.tokens.saturating_add(1);
+    }
+    validation.estimate_from_config(&Config::Decoder(config), options);
     validation
 }
 
@@ -212,9 +220,9 @@ pub fn preset_config(preset: &Preset) -> DecoderConfig {
 /// head are counted separately, even if they are tied.
 #[must_use]
 pub fn weight_count(config: &DecoderConfig) -> u64 {
-    (config.layers as u64)
-        .saturating_mul(layer_weights(config))
-        .saturating_add(2 * table_weights(config))
+    (0..config.layers)
+        .map(|l| config.layer_weights(l))
+        .fold(2 * table_weights(config), u64::saturating_add)
 }
 
 /// Returns a placeholder descriptor of an int8 decoder, the kind that contracts verify. It has the
@@ -291,8 +299,8 @@ fn describe_config(config: &Config) -> String {
         }
         Config::Decoder(c) => format!(
             "{architecture}: {} layers, width {}, {} heads of {} ({} key heads), inner width {}, \
-             vocabulary {}{}",
-            c.layers,
+             vocabulary {}{}{}",
+            c.transformer_layers(),
             c.width,
             c.heads,
             c.head_dim,
@@ -302,7 +310,12 @@ fn describe_config(config: &Config) -> String {
             c.experts().map_or_else(String::new, |experts| format!(
                 ", {} of {} experts per token",
                 experts.active, experts.count
-            ))
+            )),
+            if c.is_sliced() {
+                format!(", in {} slices", c.layers)
+            } else {
+                String::new()
+            }
         ),
     }
 }
@@ -359,8 +372,17 @@ fn check_preset_dimensions(
         ],
     }
     .map(u64::from);
+    let layers = descriptor
+        .int16()
+        .map_or(descriptor.layer_count(), |model| {
+            model
+                .layers
+                .iter()
+                .filter(|layer| layer.has_attention())
+                .count()
+        });
     let dimensions = [
-        ("layers", preset.layers, descriptor.layer_count() as u64),
+        ("layers", preset.layers, layers as u64),
         ("width", preset.width, width),
         ("heads", preset.heads, heads),
         ("kv_heads", preset.kv_heads, kv_heads),
@@ -399,10 +421,13 @@ fn check_shapes(folder: &Path, imported: &Imported) -> Result<String, crate::imp
         Some(format) => format!(", dequantised from {format}"),
         None => " and in a float format".to_owned(),
     };
-    let detail = format!(
+    let mut detail = format!(
         "{} tensors, all with the shapes of the config{format}",
         imported.tensors.names().count()
     );
+    if omits_vision_tower(folder)? {
+        detail += "; the vision tower is left out";
+    }
     // Older releases of transformers use the embedding as the head even in this case.
     let note =
         "; the stored head differs from the embedding, so it is used despite tie_word_embeddings";

@@ -16,7 +16,7 @@ fn write_family(family: Family, options: &Options) -> TempDir {
     folder
 }
 
-fn assert_slices_agree(folder: &Path, max_weights: u64) {
+pub fn assert_slices_agree(folder: &Path, max_weights: u64) {
     let (imported, whole) = import_and_build(folder).unwrap();
     let config = whole.config.with_slice_weights(max_weights).unwrap();
     assert!(config.is_sliced());
@@ -35,7 +35,7 @@ fn assert_slices_agree(folder: &Path, max_weights: u64) {
         assert_eq!(weights, config.layer_weights(l));
         assert!(weights <= max_weights || config.has_attention(l));
     }
-    let ids: Vec<u32> = (10..40).collect();
+    let ids: Vec<u32> = (10..40).map(|id| id % config.vocab as u32).collect();
     let logits = |graph| forward(graph, &ids, &mut |_, _, _, _| ()).unwrap();
     for (a, b) in logits(&whole).iter().zip(logits(&sliced)) {
         assert!((a - b).abs() < 1e-4, "{a}, {b}: {}", config.architecture);

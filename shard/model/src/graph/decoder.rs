@@ -441,7 +441,7 @@ impl DecoderGraph {
                 folder: "config.json".into(),
                 found: format!(
                     "declares {} experts, but tensor `{name}` routes to {}; the weights do not \
-                     belong to this config.json",
+                     belong to these settings",
                     expected[0], found[0]
                 ),
             }),

@@ -5,6 +5,7 @@ use super::ImportError;
 use super::decoder::DecoderConfig;
 use super::family::{Family, check_common_settings};
 use super::fields::Fields;
+use super::multimodal::text_settings;
 use super::sentence::{SentencePipeline, reject_embedding_decoder};
 use serde_json::json;
 use std::path::Path;
@@ -85,7 +86,7 @@ impl Config {
     /// Reads `config.json` and related files. For an encoder, also reads the sentence-transformers
     /// settings.
     pub(super) fn read(folder: &Path) -> Result<(Self, Option<SentencePipeline>), ImportError> {
-        let mut fields = Fields::read(&folder.join("config.json"))?;
+        let mut fields = text_settings(Fields::read(&folder.join("config.json"))?)?;
         let (family, architecture) = Family::detect(&mut fields)?;
         check_common_settings(family, &mut fields)?;
         if family == Family::Bert {

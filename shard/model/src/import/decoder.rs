@@ -9,6 +9,7 @@ use super::config::{HiddenAct, MAX_DIMENSION};
 use super::extras::Extras;
 use super::family::{DefaultTokens, Defaults, Family};
 use super::fields::Fields;
+use super::multimodal::text_settings;
 use super::{ExpertConfig, gpt_oss, gpt2, llama4, rope, windows};
 use serde_json::json;
 use std::path::Path;
@@ -395,7 +396,7 @@ impl SpecialTokenIds {
 
 /// See [`super::end_tokens`].
 pub(super) fn end_tokens(folder: &Path) -> Result<Vec<u32>, ImportError> {
-    let mut fields = Fields::read_if_exists(&folder.join("config.json"))?;
+    let mut fields = text_settings(Fields::read_if_exists(&folder.join("config.json"))?)?;
     let class_defaults = Family::detect(&mut fields)
         .map(|(family, _)| family.defaults().special_tokens)
         .unwrap_or_default();

@@ -25,6 +25,19 @@ pub(super) trait EncodedTensor: Debug + Send + Sync + RefUnwindSafe {
         Ok(region.select_columns(self.read_rows(region.rows.clone())?, self.shape()[1]))
     }
 
+    /// Decodes whole matrices of a tensor of three axes.
+    fn read_matrices(&self, matrices: Range<usize>) -> Result<Vec<f32>, ImportError> {
+        let mut values = Vec::new();
+        for matrix in matrices {
+            values.extend(self.read_region(&Region {
+                matrix,
+                rows: 0..self.shape()[1],
+                columns: 0..self.shape()[2],
+            })?);
+        }
+        Ok(values)
+    }
+
     /// Returns the bytes that decoding reads.
     fn ranges(&self) -> Vec<ByteRange>;
 }
@@ -44,7 +57,7 @@ pub(super) enum Layout {
 }
 
 /// A vector or matrix in a GGUF or ONNX file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct FileTensor {
     file: WeightFile,
     start: u64,
@@ -95,6 +108,14 @@ impl FileTensor {
             row_len,
             row_bytes: (row_len / dtype.block_size()).checked_mul(dtype.type_size()?)?,
         })
+    }
+
+    /// Returns one of the equal tensors that are stored one after another, starting with this one.
+    pub fn nth_in_stack(&self, index: usize) -> Self {
+        Self {
+            start: self.start + (index * self.stored_rows * self.row_bytes) as u64,
+            ..self.clone()
+        }
     }
 
     /// Decodes stored rows, and passes them to `sink` in chunks of whole rows.

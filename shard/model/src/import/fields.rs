@@ -64,9 +64,13 @@ impl Fields {
         self.map.contains_key(name)
     }
 
-    /// Sets a field that is absent or `null`.
-    pub(super) fn set_default(&mut self, name: &str, default: Value) {
-        let value = self.take(name).unwrap_or(default);
+    /// Returns the value of a field without taking it. An absent field is `null`.
+    pub(super) fn peek(&self, name: &str) -> &Value {
+        self.map.get(name).unwrap_or(&Value::Null)
+    }
+
+    /// Adds or replaces a field.
+    pub(super) fn set(&mut self, name: &str, value: Value) {
         self.map.insert(name.to_owned(), value);
     }
 

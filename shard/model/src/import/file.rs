@@ -94,6 +94,7 @@ fn blame_file(error: ImportError, file: &Path, dest: &Path) -> ImportError {
             };
         }
         ImportError::OtherWeights { folder, found } if folder.starts_with(dest) => found,
+        ImportError::OtherWeights { folder, found } if folder == Path::new("config.json") => found,
         ImportError::MissingTensor(name) => format!("lacks the tensor `{name}`"),
         ImportError::UnusedTensor(name) => {
             format!("has the tensor `{name}`, which this architecture does not use")

@@ -43,7 +43,9 @@ pub(super) fn set_default_rope(fields: &mut Fields) {
         "truncate": false,
         "original_max_position_embeddings": 4096,
     });
-    fields.set_default("rope_parameters", yarn);
+    if fields.peek("rope_parameters").is_null() {
+        fields.set("rope_parameters", yarn);
+    }
 }
 
 /// Completes a configuration whose common fields have been read.

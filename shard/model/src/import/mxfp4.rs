@@ -106,15 +106,7 @@ impl EncodedTensor for PackedExperts {
     }
 
     fn read_rows(&self, experts: Range<usize>) -> Result<Vec<f32>, ImportError> {
-        let mut values = Vec::new();
-        for matrix in experts {
-            values.extend(self.read_region(&Region {
-                matrix,
-                rows: 0..self.shape[1],
-                columns: 0..self.shape[2],
-            })?);
-        }
-        Ok(values)
+        self.read_matrices(experts)
     }
 
     fn read_region(&self, region: &Region) -> Result<Vec<f32>, ImportError> {

@@ -18,6 +18,7 @@ const LEGACY_NORM_NAMES: [(&str, &str); 2] = [
 /// Returns the name that the graph builders look up: without the prefix for encoders, with it for
 /// decoders.
 pub(super) fn canonical_name(stored: &str) -> String {
+    let stored = super::multimodal::text_tensor_name(stored).unwrap_or(stored);
     let name = stored.strip_prefix("bert.").unwrap_or(stored);
     for (old, new) in LEGACY_NORM_NAMES {
         if let Some(before) = name.strip_suffix(old) {
@@ -54,6 +55,8 @@ mod tests {
                 "model.layers.3.mlp.up_proj.weight",
                 "model.layers.3.mlp.up_proj.weight",
             ),
+            ("language_model.lm_head.weight", "lm_head.weight"),
+            ("model.language_model.norm.weight", "model.norm.weight"),
             ("norm.weight", "model.norm.weight"),
             (
                 "h.0.attn.c_attn.weight",

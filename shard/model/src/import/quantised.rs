@@ -4,6 +4,7 @@
 //! quantise activations or the KV cache compute slightly different logits.
 
 use super::fields::Fields;
+use super::multimodal::text_settings;
 use super::{ImportError, file, gguf};
 use serde_json::Value;
 use std::path::Path;
@@ -14,7 +15,9 @@ use std::path::Path;
 /// # Errors
 /// Fails if `config.json` cannot be read, or names a quantisation that is not supported.
 pub fn dequantised_from(folder: &Path) -> Result<Option<String>, ImportError> {
-    take_format(&mut Fields::read(&folder.join("config.json"))?)
+    take_format(&mut text_settings(Fields::read(
+        &folder.join("config.json"),
+    )?)?)
 }
 
 /// Like [`dequantised_from`], for the fields of a `config.json`.

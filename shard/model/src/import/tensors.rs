@@ -6,7 +6,7 @@
 use super::byte_source::{ByteRange, ByteSource, WeightFile};
 use super::encoded::EncodedTensor;
 use super::shards::{self, Header};
-use super::{ImportError, detect_wrong_format, file, fp8, mxfp4, names, read_file};
+use super::{ImportError, detect_wrong_format, file, fp8, multimodal, mxfp4, names, read_file};
 use safetensors::Dtype;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -131,6 +131,7 @@ impl TensorStore {
     fn from_headers(headers: Vec<Header>) -> Result<Self, ImportError> {
         let mut store = BTreeMap::new();
         let mut fp8_weights = Vec::new();
+        let mut is_multimodal = false;
         for Header {
             file,
             data_start,
@@ -138,6 +139,7 @@ impl TensorStore {
         } in headers
         {
             for (name, info) in tensors {
+                is_multimodal |= multimodal::text_tensor_name(&name).is_some();
                 let start = data_start + info.data_offsets.0 as u64;
                 if matches!(info.dtype, Dtype::F8_E4M3 | Dtype::F8_E5M2) {
                     fp8_weights.push(StoredTensor {
@@ -168,6 +170,9 @@ impl TensorStore {
         }
         let mut store = Self(store);
         fp8::attach_scales(&mut store, fp8_weights)?;
+        if is_multimodal {
+            store.remove_if(multimodal::is_vision_tensor);
+        }
         mxfp4::attach_scales(&mut store)?;
         Ok(store)
     }

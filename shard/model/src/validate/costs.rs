@@ -282,10 +282,8 @@ fn streaming_registration_cost(
     };
     let commit = commit_cost(estimate);
     // The calibration text's residual stream is stored for every segment, at four bytes per value.
-    let stream_bytes = (workload.layers + 2) as u64
-        * 4
-        * workload.width as u64
-        * workload.calibration_tokens as u64;
+    let channels: usize = (0..config.layers + 2).map(|l| config.state_width(l)).sum();
+    let stream_bytes = 4 * channels as u64 * workload.calibration_tokens as u64;
     Cost {
         core_seconds: commit.core_seconds
             + ROUND_WEIGHT_SECONDS * estimate.parameters as f64

@@ -13,20 +13,21 @@ use obelysk_protocol::circuit::descriptor::{
     OutputSpec, PostNorm, QkNorm, Requant, Residual, ResidualProjection, Rotary, Rotated, ScoreCap,
     SoftCap, Stop,
 };
+use obelysk_protocol::circuit::encode::MAX_LAYERS;
 use obelysk_protocol::circuit::rotary::rotation_bounds;
 
 /// Number of bits dropped from attention scores. It determines the value range of queries and keys.
 const SCORE_SHIFT: u8 = 7;
 /// A soft cap of 50 whose slope at zero is 1.
 const SCORE_CAP: SoftCap = SoftCap::new(50 << (10 + SCORE_SHIFT), u64::MAX - u64::MAX / 400);
-/// Context length assumed for a preset without learned position embeddings. It exceeds what any
-/// proof covers.
+/// Context length assumed for a preset without learned position embeddings.
 const PRESET_POSITIONS: usize = 4096;
 /// Fraction bits of the activation function's input and output in an int16 decoder.
 const ACTIVATION_FRACTION: i32 = 12;
 
 /// Returns the outline of the model that registration produces with the default weight format. It
-/// has a single layer, since all layers have the same size.
+/// has a single layer, since all layers have the same size, unless the model is sliced: then it has
+/// all slices.
 ///
 /// # Errors
 /// Returns [`ImportError::NotQuantisable`] if the model cannot be quantised.
@@ -194,7 +195,7 @@ fn int16_model(config: &DecoderConfig) -> Int16Model {
         HiddenAct::Silu => silu,
     };
     let unit = 2f64.powi(ACTIVATION_FRACTION);
-    descriptor.layers = vec![Int16Layer {
+    let layer = Int16Layer {
         attn_norm: norm(),
         q_bias: Vec::new(),
         k_bias: Vec::new(),
@@ -208,8 +209,17 @@ fn int16_model(config: &DecoderConfig) -> Int16Model {
             .collect(),
         gated: config.gated.then_some(12),
         down: residual_projection(10),
-    }];
-    descriptor.layers[0].set_features(&layer_features(config));
+    };
+    // One slice above the limit is enough for the outline to be refused.
+    let count = if config.is_sliced() {
+        config.layers.min(MAX_LAYERS + 1)
+    } else {
+        1
+    };
+    descriptor.layers = vec![layer; count];
+    for (l, layer) in descriptor.layers.iter_mut().enumerate() {
+        layer.set_features(&layer_features(&config.layer_config(l), l));
+    }
     descriptor.head = Int16Head {
         norm: norm(),
         bias: Vec::new(),
@@ -219,21 +229,29 @@ fn int16_model(config: &DecoderConfig) -> Int16Model {
 }
 
 /// Returns the features that change the size of a layer's circuit.
-fn layer_features(config: &DecoderConfig) -> LayerFeatures {
+fn layer_features(config: &DecoderConfig, l: usize) -> LayerFeatures {
     let eps = norm().eps;
     let mut features = LayerFeatures::default();
+    features.slice = config.slice(l);
+    if config.has_sinks() {
+        features.sinks = vec![0; config.heads];
+    }
     features.qk_norm = config
         .qk_norm
         .then(|| QkNorm::new(config.qk_norm_per_head(), [eps; 2]));
     features.score_cap = config.score_cap.map(|_| SCORE_CAP);
     features.post_norms = config.post_norms.then_some([PostNorm::new(eps, 1); 2]);
     features.experts = config.experts().map(|experts| {
-        Experts::new(
+        let mut outline = Experts::new(
             experts.count as u32,
             experts.active as u32,
             experts.renormalise,
             SCORE_SHIFT,
-        )
+        );
+        outline.scales_input = experts.scales_input;
+        outline.has_biases = experts.has_biases;
+        outline.up_clamp = config.clamped_swiglu().map(|_| [-4096, 4096]);
+        outline
     });
     features
 }

@@ -14,11 +14,14 @@
 //! ```
 
 use crate::weights::segment_shapes;
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::attention::ExpTables;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, Slice};
+use obelysk_protocol::circuit::passes::Segments;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{BuildError, PublicInput, Sequence, build, exp_tables};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use serde::Serialize;
+use std::ops::Range;
 
 /// Default proving throughput in weights times tokens per core-second, used when no rate was
 /// measured. It comes from all-MiniLM-L6-v2 at 128 tokens on a core with AVX-512: 22.5 M weights in
@@ -40,7 +43,8 @@ pub const LOGUP_BYTES: usize = 5 << 29;
 /// never all in memory at once.
 pub const MAX_RETAINED_CODEWORD_BYTES: usize = 64 << 20;
 
-/// Resource estimate for one kind of segment.
+/// Resource estimate for one kind of segment. If a long text needs several passes of a layer, they
+/// count as one segment, with the values of all and the memory of the largest.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SegmentEstimate {
     /// `embed`, `layer` or `head`.
@@ -68,7 +72,8 @@ pub struct ResourceEstimate {
     pub parameters: u64,
     /// Bits per weight: 8 or 16.
     pub weight_bits: u64,
-    /// Estimates for each kind of segment.
+    /// Estimates for each kind of segment, in order. A sliced model has a `layer` entry for each
+    /// run of equal slices.
     pub segments: Vec<SegmentEstimate>,
     /// Kind of the largest segment.
     pub largest: String,
@@ -88,7 +93,8 @@ pub struct ResourceEstimate {
 
 impl ResourceEstimate {
     /// Estimates the resources for proving `tokens` tokens. The model is assumed to have `layers`
-    /// layers, each the size of the first layer of `descriptor`.
+    /// layers, each the size of a layer of `descriptor`. A sliced descriptor is taken as it
+    /// is, whatever `layers` says.
     ///
     /// # Errors
     /// Fails if no circuit can be built for these dimensions.
@@ -98,27 +104,28 @@ impl ResourceEstimate {
         tokens: usize,
         rate: f64,
     ) -> Result<Self, BuildError> {
-        let exp = exp_tables();
-        let input = dummy_input(descriptor, tokens.clamp(1, descriptor.max_tokens()));
-        let head_index = descriptor.layer_count() + 1;
-        let kinds = [
-            ("embed", 0, 1),
-            ("layer", 1, layers),
-            ("head", head_index, 1),
-        ];
-        let kinds = kinds
-            .into_iter()
-            .filter(|&(name, ..)| name != "layer" || descriptor.layer_count() > 0);
-        let segments: Vec<SegmentEstimate> = kinds
-            .map(|(name, index, count)| {
-                Ok(estimate_segment(
-                    descriptor,
-                    &build(descriptor, &exp, &input, index)?,
-                    name,
-                    count,
-                ))
-            })
-            .collect::<Result<_, BuildError>>()?;
+        let input = dummy_input(descriptor, tokens.clamp(1, descriptor.max_long_tokens()));
+        let mut estimator = Estimator::new(descriptor, &input);
+        let mut segments = vec![estimator.segment(0)?];
+        if descriptor.int16().is_some_and(is_sliced) {
+            let slices: Vec<_> = (0..descriptor.layer_count())
+                .map(|layer| estimator.layer(layer))
+                .collect::<Result<_, _>>()?;
+            segments.extend(slices.chunk_by(PartialEq::eq).map(|run| SegmentEstimate {
+                count: run.len() as u64,
+                ..run[0].clone()
+            }));
+        } else if descriptor.layer_count() > 0 {
+            // In a long text, a layer without a sliding window has the larger passes.
+            let full = descriptor
+                .int16()
+                .and_then(|model| model.layers.iter().position(|layer| layer.window == 0));
+            segments.push(SegmentEstimate {
+                count: layers,
+                ..estimator.layer(full.unwrap_or(0))?
+            });
+        }
+        segments.push(estimator.segment(estimator.segments.count() - 1)?);
         let sum = |field: fn(&SegmentEstimate) -> u64| {
             segments
                 .iter()
@@ -146,23 +153,127 @@ impl ResourceEstimate {
     }
 }
 
-/// Returns the share of the first layer's weights that each token is multiplied by. It is 1 unless
-/// the layer has experts.
+fn is_sliced(model: &Int16Model) -> bool {
+    model
+        .layers
+        .iter()
+        .any(|layer| layer.features().slice.is_some())
+}
+
+/// Estimates the memory needed to prove each of the [`Segments`] of `input`, in bytes.
+///
+/// # Errors
+/// Fails if no circuit can be built for these dimensions.
+pub fn segment_memory_bytes(
+    descriptor: &Descriptor,
+    input: &PublicInput,
+) -> Result<Vec<u64>, BuildError> {
+    let mut estimator = Estimator::new(descriptor, input);
+    (0..estimator.segments.count())
+        .map(|segment| Ok(estimator.segment(segment)?.memory_bytes))
+        .collect()
+}
+
+/// What the size of a pass's circuit depends on, within one proof.
+#[derive(Default, PartialEq)]
+struct PassKind {
+    blocks: Range<usize>,
+    slice: Option<Slice>,
+    window: u32,
+    has_experts: bool,
+    has_qk_norm: bool,
+    hands_on_norm: bool,
+}
+
+/// Estimates the segments of one proof, and builds only one circuit for each kind of pass.
+struct Estimator<'a> {
+    descriptor: &'a Descriptor,
+    input: &'a PublicInput,
+    exp: ExpTables,
+    segments: Segments,
+    known: Vec<(PassKind, SegmentEstimate)>,
+}
+
+impl<'a> Estimator<'a> {
+    fn new(descriptor: &'a Descriptor, input: &'a PublicInput) -> Self {
+        Self {
+            descriptor,
+            input,
+            exp: exp_tables(),
+            segments: Segments::new(descriptor, input.tokens()),
+            known: Vec::new(),
+        }
+    }
+
+    /// Returns `None` for the embedding and the head.
+    fn pass_kind(&self, segment: usize) -> Option<PassKind> {
+        let pass = self.segments.pass(segment)?;
+        let Some(model) = self.descriptor.int16() else {
+            return Some(PassKind::default());
+        };
+        let layer = &model.layers[pass.layer];
+        let features = layer.features();
+        Some(PassKind {
+            blocks: pass.blocks,
+            slice: features.slice,
+            window: layer.window,
+            has_experts: features.experts.is_some(),
+            has_qk_norm: features.qk_norm.is_some(),
+            hands_on_norm: model.shares_norm(pass.layer + 1),
+        })
+    }
+
+    fn segment(&mut self, segment: usize) -> Result<SegmentEstimate, BuildError> {
+        let estimate = |name: &str| {
+            build(self.descriptor, &self.exp, self.input, segment)
+                .map(|circuit| estimate_segment(self.descriptor, &circuit, name))
+        };
+        let Some(kind) = self.pass_kind(segment) else {
+            return estimate(if segment == 0 { "embed" } else { "head" });
+        };
+        if let Some((_, known)) = self.known.iter().find(|(other, _)| *other == kind) {
+            return Ok(known.clone());
+        }
+        let estimate = estimate("layer")?;
+        self.known.push((kind, estimate.clone()));
+        Ok(estimate)
+    }
+
+    /// Combines the passes of a layer.
+    fn layer(&mut self, layer: usize) -> Result<SegmentEstimate, BuildError> {
+        let first = 1 + layer * self.segments.passes();
+        let mut all = self.segment(first)?;
+        for segment in first + 1..first + self.segments.passes() {
+            let pass = self.segment(segment)?;
+            all.values += pass.values;
+            all.leaves = all.leaves.max(pass.leaves);
+            all.memory_bytes = all.memory_bytes.max(pass.memory_bytes);
+        }
+        Ok(all)
+    }
+}
+
+/// Returns the share of the layers' weights that each token is multiplied by. It is 1 unless there
+/// are experts.
 pub(super) fn active_share(descriptor: &Descriptor) -> f64 {
-    let share = descriptor.int16().and_then(|model| {
-        let layer = model.layers.first()?;
-        let active_experts = f64::from(layer.features().experts?.active);
-        let [gate, down] = model
-            .feed_forward_sides(layer)
-            .map(|shape| shape.inputs as f64 * shape.outputs as f64);
-        let active = 3.0 * active_experts * f64::from(model.width) * f64::from(model.ffn);
-        let total: f64 = segment_shapes(descriptor, 1)
-            .iter()
-            .map(|&(_, inputs, outputs)| inputs as f64 * outputs as f64)
-            .sum();
-        Some((total - 2.0 * gate - down + active) / total)
-    });
-    share.unwrap_or(1.0)
+    let Some(model) = descriptor.int16() else {
+        return 1.0;
+    };
+    let mut total = 0f64;
+    let mut idle = 0.0;
+    for (index, layer) in model.layers.iter().enumerate() {
+        for (_, inputs, outputs) in segment_shapes(descriptor, index + 1) {
+            total += inputs as f64 * outputs as f64;
+        }
+        if let Some(experts) = layer.features().experts {
+            let [gate, down] = model
+                .feed_forward_sides(layer)
+                .map(|shape| shape.inputs as f64 * shape.outputs as f64);
+            let expert = 3.0 * f64::from(model.width) * f64::from(model.inner_width(layer));
+            idle += 2.0 * gate + down - f64::from(experts.active) * expert;
+        }
+    }
+    1.0 - idle / total.max(1.0)
 }
 
 /// Builds a dummy public input of `tokens` tokens; circuits depend only on its shape. For a
@@ -201,12 +312,7 @@ const fn bytes_per_weight(descriptor: &Descriptor) -> u64 {
     }
 }
 
-fn estimate_segment(
-    descriptor: &Descriptor,
-    circuit: &Circuit,
-    name: &str,
-    count: u64,
-) -> SegmentEstimate {
+fn estimate_segment(descriptor: &Descriptor, circuit: &Circuit, name: &str) -> SegmentEstimate {
     let row_log = usize::from(descriptor.row_log());
     let codeword_length = 1u64 << (descriptor.row_log() + descriptor.blowup_log());
     let rows = value_rows(circuit, row_log) as u64;
@@ -233,7 +339,7 @@ fn estimate_segment(
     ];
     SegmentEstimate {
         name: name.to_owned(),
-        count,
+        count: 1,
         memory_bytes: memory.into_iter().fold(0, u64::saturating_add),
         weight_bytes,
         codeword_bytes: if weight_bytes == 0 {

@@ -1,9 +1,9 @@
-//! Tests the import of mixtures of experts, Granite, Gemma 3, SmolLM3 and YaRN.
+//! Tests the import of mixtures of experts, Granite, Gemma 3, SmolLM3, Llama 4, gpt-oss and YaRN.
 //! `tests/transformers/families.py` writes the reference data in this folder.
 
 use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
 use obelysk_model::graph::decoder_float::{Stage, forward};
-use obelysk_model::import::ImportError;
+use obelysk_model::import::{ImportError, omits_vision_tower};
 use obelysk_model::tiny::Variant;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use tempfile::TempDir;
 /// Equivalent forms of a `config.json`, a text, and its last token's logits in `transformers`.
 #[derive(Deserialize)]
 struct Case {
+    weights: String,
     configs: Vec<Value>,
     ids: Vec<u32>,
     logits: Vec<f32>,
@@ -40,9 +41,11 @@ fn logits_match_transformers() {
     {
         let case: Case = serde_json::from_str(line).unwrap();
         for config in case.configs {
-            let weights = format!("{}.safetensors", config["model_type"].as_str().unwrap());
+            let weights = format!("{}.safetensors", case.weights);
             std::fs::copy(data.join(weights), folder.path().join("model.safetensors")).unwrap();
             std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+            let is_multimodal = config["vision_config"].is_object();
+            assert_eq!(omits_vision_tower(folder.path()).unwrap(), is_multimodal);
             let (_, graph) = import_and_build(folder.path()).unwrap();
             let logits = forward(&graph, &case.ids, &mut |_, _, _, _| ()).unwrap();
             let last = &logits[logits.len() - graph.config.vocab..];
@@ -124,7 +127,7 @@ fn unsupported_families_are_refused_from_their_config_alone() {
     let folder = tempfile::tempdir().unwrap();
     for (config, phrase) in [
         (
-            json!({ "model_type": "gemma3", "vision_config": {} }),
+            json!({ "model_type": "llava", "vision_config": {} }),
             "vision model",
         ),
         (
@@ -133,7 +136,7 @@ fn unsupported_families_are_refused_from_their_config_alone() {
         ),
         (
             json!({ "model_type": "llama4", "vision_config": {} }),
-            "vision model",
+            "text_config",
         ),
         (json!({ "model_type": "qwen2_moe" }), "shared experts"),
         (

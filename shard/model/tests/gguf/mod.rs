@@ -1,6 +1,7 @@
 //! Tests the import of GGUF files against the checkpoints that they were converted from, against
 //! candle's dequantisation and its GGUF decoder, and with damaged files.
 
+mod newer_families;
 mod writer;
 
 use crate::unpacked::{assert_refused, find, fixture, patched, unpack, unpack_mutations};
@@ -241,7 +242,7 @@ fn unsupported_models_are_refused_by_name() {
         ("general.architecture", text("clip"), "vision model"),
         ("general.architecture", text("mamba"), "`mamba`"),
         ("general.type", text("adapter"), "adapter"),
-        ("llama.expert_count", Value::U32(8), "expert_count"),
+        ("llama.expert_count", Value::U32(8), "expert_used_count"),
         ("llama.attention.clamp_kqv", Value::F32(8.0), "clamp_kqv"),
         (
             "llama.rope.dimension_count",
@@ -273,11 +274,6 @@ fn unsupported_models_are_refused_by_name() {
         assert_refused(&path, &gguf.to_bytes(GgmlDType::F32), &[phrase]);
     }
     assert_refused(&path, &valid.to_bytes(GgmlDType::Q8_1), &["Q8_1", "Q8_0"]);
-    let mut yarn = valid.clone();
-    yarn.set("llama.rope.scaling.type", text("yarn"));
-    yarn.set("llama.rope.scaling.factor", Value::F32(4.0));
-    let bytes = yarn.to_bytes(GgmlDType::F32);
-    assert_refused(&path, &bytes, &["llama.rope.scaling.type", "yarn"]);
     let mut oversized = valid;
     let long_token = "a".repeat(2048);
     let tokens = std::iter::repeat_n(long_token.as_str(), 8193);

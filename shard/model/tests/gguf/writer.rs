@@ -73,6 +73,11 @@ impl Gguf {
             config["query_pre_attn_scalar"] = options.head_dim.into();
             std::fs::write(folder.join("config.json"), config.to_string()).unwrap();
         }
+        Self::from_checkpoint(family, options, folder)
+    }
+
+    /// Converts what the checkpoint in `folder` has in common with `family`.
+    pub fn from_checkpoint(family: Family, options: &Options, folder: &Path) -> Self {
         let Config::Decoder(config) = import(folder).unwrap().config else {
             panic!("not a decoder");
         };
@@ -233,7 +238,7 @@ impl Gguf {
     /// Returns the file's bytes, with matrices in the given type.
     pub fn to_bytes(&self, dtype: GgmlDType) -> Vec<u8> {
         let quantise = |tensor: &Tensor| {
-            let dtype = if tensor.rank() == 2 {
+            let dtype = if tensor.rank() >= 2 {
                 dtype
             } else {
                 GgmlDType::F32

@@ -11,6 +11,11 @@ use serde_json::{Value, json};
 /// Number of layers of Gemma 2 27B, the one size that scales attention by the width per head and
 /// not by the head width. GGUF does not store the scale, so llama.cpp also goes by this number.
 const GEMMA2_27B_LAYERS: usize = 46;
+/// Likewise for Gemma 3 27B.
+const GEMMA3_27B_LAYERS: usize = 62;
+
+/// llama.cpp's default RoPE base. Mixtral and Gemma 3 have another one in `transformers`.
+const DEFAULT_ROPE_BASE: f64 = 10_000.0;
 
 /// Maximum number of channels per head, the most that a circuit supports.
 const MAX_HEAD_DIM: usize = 4096;
@@ -18,26 +23,34 @@ const MAX_HEAD_DIM: usize = 4096;
 /// A supported value of `general.architecture`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Architecture {
-    /// Llama and Mistral.
+    /// Llama, Mistral and Mixtral.
     Llama,
     Qwen2,
     Qwen3,
     Phi3,
     Gemma2,
     Gpt2,
+    Gemma3,
+    Granite,
+    GraniteMoe,
+    Qwen3Moe,
 }
 
 impl Architecture {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 10] = [
         Self::Llama,
         Self::Qwen2,
         Self::Qwen3,
         Self::Phi3,
         Self::Gemma2,
         Self::Gpt2,
+        Self::Gemma3,
+        Self::Granite,
+        Self::GraniteMoe,
+        Self::Qwen3Moe,
     ];
 
-    /// Returns the name in GGUF, which is also the `model_type` in `transformers`.
+    /// Returns the name in GGUF, which for most is also the `model_type` in `transformers`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Llama => "llama",
@@ -46,6 +59,10 @@ impl Architecture {
             Self::Phi3 => "phi3",
             Self::Gemma2 => "gemma2",
             Self::Gpt2 => "gpt2",
+            Self::Gemma3 => "gemma3",
+            Self::Granite => "granite",
+            Self::GraniteMoe => "granitemoe",
+            Self::Qwen3Moe => "qwen3moe",
         }
     }
 
@@ -154,10 +171,11 @@ pub(super) fn translate(header: &mut Header) -> Result<Value, ImportError> {
         "attention_bias": header.tensor("blk.0.attn_q.bias").is_some(),
     });
     let mut settings = Settings::of(header);
-    for name in ["expert_count", "expert_used_count"] {
-        if let Some(count) = settings.size(name)? {
-            return Err(settings.unsupported(name, count, "no experts, or is in safetensors"));
-        }
+    if matches!(
+        architecture,
+        Architecture::Granite | Architecture::GraniteMoe
+    ) {
+        add_granite(&mut config, &mut settings, &shape)?;
     }
     let layers = settings.required_size("block_count")?;
     let positions = settings.required_size("context_length")?;
@@ -190,8 +208,10 @@ pub(super) fn translate(header: &mut Header) -> Result<Value, ImportError> {
             }
         }
         Architecture::Gemma2 => add_gemma2(&mut config, &mut settings, &shape, layers)?,
-        Architecture::Qwen2 | Architecture::Qwen3 | Architecture::Gpt2 => {}
+        Architecture::Gemma3 => add_gemma3(&mut config, &mut settings, &shape, layers)?,
+        _ => {}
     }
+    add_experts(&mut config, &mut settings, architecture)?;
     match settings.metadata.first_unread(&settings.prefix) {
         Some(key) => Err(settings.metadata.error(format!(
             "has the setting {}, which is not supported; use the original checkpoint in \
@@ -200,6 +220,82 @@ pub(super) fn translate(header: &mut Header) -> Result<Value, ImportError> {
         ))),
         None => Ok(config),
     }
+}
+
+fn add_experts(
+    config: &mut Value,
+    settings: &mut Settings<'_>,
+    architecture: Architecture,
+) -> Result<(), ImportError> {
+    let count = settings.size("expert_count")?;
+    let active = settings.size("expert_used_count")?;
+    match (architecture, count.or(active)) {
+        (Architecture::Qwen3Moe, _) => {
+            config["model_type"] = "qwen3_moe".into();
+            config["moe_intermediate_size"] =
+                settings.required_size("expert_feed_forward_length")?.into();
+            // GGUF does not store this setting, and llama.cpp always renormalises.
+            config["norm_topk_prob"] = true.into();
+        }
+        (Architecture::GraniteMoe, _) => {}
+        (_, None) => return Ok(()),
+        (Architecture::Llama, _) => {
+            config["model_type"] = "mixtral".into();
+            if config["rope_theta"].is_null() {
+                config["rope_theta"] = DEFAULT_ROPE_BASE.into();
+            }
+        }
+        (_, Some(count)) => return Err(settings.unsupported("expert_count", count, "no experts")),
+    }
+    let missing = |name: &str| settings.metadata.missing(&settings.key(name));
+    config["num_local_experts"] = count.ok_or_else(|| missing("expert_count"))?.into();
+    config["num_experts_per_tok"] = active.ok_or_else(|| missing("expert_used_count"))?.into();
+    Ok(())
+}
+
+fn add_granite(
+    config: &mut Value,
+    settings: &mut Settings<'_>,
+    shape: &Shape,
+) -> Result<(), ImportError> {
+    // For Granite alone, llama.cpp uses this flag to turn the rotation off.
+    const ROTATES: &str = "rope.scaling.finetuned";
+    if settings.metadata.flag(&settings.key(ROTATES))? == Some(false) {
+        return Err(settings.unsupported(ROTATES, false, "rotary embeddings"));
+    }
+    let usual_scale = 1.0 / (shape.head_dim as f64).sqrt();
+    for (key, field, default) in [
+        ("attention.scale", "attention_multiplier", usual_scale),
+        ("embedding_scale", "embedding_multiplier", 1.0),
+        ("residual_scale", "residual_multiplier", 1.0),
+        ("logit_scale", "logits_scaling", 1.0),
+    ] {
+        config[field] = settings.number(key)?.unwrap_or(default).into();
+    }
+    Ok(())
+}
+
+fn add_gemma3(
+    config: &mut Value,
+    settings: &mut Settings<'_>,
+    shape: &Shape,
+    layers: usize,
+) -> Result<(), ImportError> {
+    config["model_type"] = "gemma3_text".into();
+    config["query_pre_attn_scalar"] = if layers == GEMMA3_27B_LAYERS {
+        shape.width / shape.heads
+    } else {
+        shape.head_dim
+    }
+    .into();
+    if config["rope_theta"].is_null() {
+        config["rope_theta"] = DEFAULT_ROPE_BASE.into();
+    }
+    config["sliding_window"] = settings.required_size("attention.sliding_window")?.into();
+    config["sliding_window_pattern"] = settings.size("attention.sliding_window_pattern")?.into();
+    config["rope_local_base_freq"] = settings.number("rope.freq_base_swa")?.into();
+    config["final_logit_softcapping"] = settings.number("final_logit_softcapping")?.into();
+    Ok(())
 }
 
 fn add_gemma2(
@@ -286,11 +382,15 @@ fn rope_scaling(
                 amplitude.unwrap_or(1.0),
             )
         }
+        (Some("yarn"), Some(factor), RopeFactors::None) => json!({
+            "rope_type": "yarn", "factor": factor,
+            "original_max_position_embeddings": original.unwrap_or(positions),
+        }),
         (kind, ..) => {
             return Err(settings.unsupported(
                 "rope.scaling.type",
                 quote(kind.unwrap_or("linear")).trim_matches('`'),
-                "either linear scaling with a factor, or a tensor of rotary factors",
+                "either linear or yarn scaling with a factor, or a tensor of rotary factors",
             ));
         }
     })

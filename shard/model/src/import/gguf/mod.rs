@@ -6,6 +6,7 @@
 //! change between releases.
 
 mod config;
+mod experts;
 mod metadata;
 mod tensors;
 mod tokenizer;

@@ -57,7 +57,7 @@ pub(super) fn quantised_types(header: &Header) -> Result<BTreeSet<&'static str>,
         .collect()
 }
 
-fn open_tensor(
+pub(super) fn open_tensor(
     header: &Header,
     tensor: &GgufTensorInfo,
     layout: Layout,
@@ -94,8 +94,11 @@ pub(super) fn read_vector(
 /// Opens all weights. `head_dim` is the number of channels per attention head.
 pub(super) fn open(header: &Header, head_dim: usize) -> Result<TensorStore, ImportError> {
     let mut store = TensorStore::default();
+    let mut expert_stacks = super::experts::open(header, &mut store)?;
     for tensor in &header.tensors {
-        if [ROPE_FACTORS, SHORT_FACTORS, LONG_FACTORS].contains(&tensor.name.as_str()) {
+        if expert_stacks.remove(&tensor.name)
+            || [ROPE_FACTORS, SHORT_FACTORS, LONG_FACTORS].contains(&tensor.name.as_str())
+        {
             continue;
         }
         let refuse = |problem: &str| {
@@ -135,8 +138,13 @@ fn translate(architecture: Architecture, name: &str, head_dim: usize) -> Option<
         }
     };
     let layout = match (architecture, part) {
-        (Architecture::Llama, "attn_q" | "attn_k") => Layout::RotaryPairs { head_dim },
-        (Architecture::Gemma2, _) if part.ends_with("_norm") => Layout::PlusOne,
+        (
+            Architecture::Llama | Architecture::Granite | Architecture::GraniteMoe,
+            "attn_q" | "attn_k",
+        ) => Layout::RotaryPairs { head_dim },
+        (Architecture::Gemma2 | Architecture::Gemma3, _) if part.ends_with("_norm") => {
+            Layout::PlusOne
+        }
         (Architecture::Gpt2, "attn_qkv" | "attn_output" | "ffn_up" | "ffn_down")
             if parameter == "weight" =>
         {
@@ -169,10 +177,17 @@ fn layer_module(architecture: Architecture, part: &str) -> Option<&'static str> 
         ("attn_q_norm", _) => "self_attn.q_norm",
         ("attn_k_norm", _) => "self_attn.k_norm",
         ("attn_output", _) => "self_attn.o_proj",
-        ("post_attention_norm", Architecture::Gemma2) => "post_attention_layernorm",
-        ("ffn_norm", Architecture::Gemma2) => "pre_feedforward_layernorm",
-        ("post_ffw_norm", Architecture::Gemma2) => "post_feedforward_layernorm",
+        ("post_attention_norm", Architecture::Gemma2 | Architecture::Gemma3) => {
+            "post_attention_layernorm"
+        }
+        ("ffn_norm", Architecture::Gemma2 | Architecture::Gemma3) => "pre_feedforward_layernorm",
+        ("post_ffw_norm", Architecture::Gemma2 | Architecture::Gemma3) => {
+            "post_feedforward_layernorm"
+        }
         ("ffn_norm", _) => "post_attention_layernorm",
+        ("ffn_gate_inp", Architecture::Llama) => "block_sparse_moe.gate",
+        ("ffn_gate_inp", Architecture::GraniteMoe) => "block_sparse_moe.router.layer",
+        ("ffn_gate_inp", Architecture::Qwen3Moe) => "mlp.gate",
         ("ffn_gate", _) => "mlp.gate_proj",
         ("ffn_up", Architecture::Phi3) => "mlp.gate_up_proj",
         ("ffn_up", _) => "mlp.up_proj",

@@ -51,7 +51,7 @@ impl TokenizerClass {
             (Some("qwen3" | "qwen3_moe"), None) => Self::Qwen2,
             (Some("bert"), None) => Self::Bert,
             (Some("gpt2"), None) => Self::Gpt2,
-            (Some("gemma2" | "gemma3_text"), None) => Self::Gemma,
+            (Some("gemma2" | "gemma3" | "gemma3_text"), None) => Self::Gemma,
             _ => Self::Generic,
         }
     }
