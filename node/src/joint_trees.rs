@@ -14,7 +14,6 @@
 //! | part of an audit | the digest of the answers, then the values or the parts of the weights |
 
 use crate::job_bytes::{Challenge, CommitBlob, JobBytesError, decode_error, expect_end};
-use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::bytes::{Reader, put_count};
@@ -190,12 +189,16 @@ impl JobChallenge {
         [&self.challenge.encode(), self.value_digests.as_flattened()].concat()
     }
 
-    /// Decodes the challenge of a job of this model.
+    /// Decodes the challenge of a job of this model with `segments` segments.
     ///
     /// # Errors
     /// As [`Challenge::decode`].
-    pub fn decode(bytes: &[u8], model: &Registered) -> Result<Self, JobBytesError> {
-        let digests = usize::from(model.is_joint()) * segment_count(&model.descriptor);
+    pub fn decode(
+        bytes: &[u8],
+        model: &Registered,
+        segments: usize,
+    ) -> Result<Self, JobBytesError> {
+        let digests = usize::from(model.is_joint()) * segments;
         let (challenge, digests) =
             bytes.split_at(bytes.len().saturating_sub(digests * size_of::<Digest>()));
         Ok(Self::new(

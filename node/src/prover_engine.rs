@@ -30,7 +30,7 @@ use crate::model_folder::ModelFolder;
 use crate::usage;
 use hidden_weights::CommittedSlot;
 use obelysk_model::bounded_cache::{BoundedCache, Key};
-use obelysk_protocol::circuit::{PublicInput, segment_count};
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::aggregate::{StatementView as _, check_input};
 use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
@@ -444,7 +444,7 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
 
 impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
     fn segments(&self) -> usize {
-        segment_count(&self.model.registered.descriptor)
+        self.model.registered.segments(&self.input).count()
     }
 
     /// Returns whether all segments are opened together, in joint steps.
@@ -514,14 +514,14 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
         let share = share.or_else(|| Share::for_segment(&spec, request.segment));
         let descriptor = &model.registered.descriptor;
         let segment = request.segment as usize;
-        if spec.model != request.model || segment >= segment_count(descriptor) {
+        let input = spec.input();
+        if spec.model != request.model || segment >= model.registered.segments(&input).count() {
             return Err(EngineError::Malformed(format!(
                 "segment {segment} of a job for another model"
             )));
         }
         let missing =
             || EngineError::Malformed("the hidden state before the segment is missing".to_owned());
-        let input = spec.input();
         check_input(descriptor, &input).map_err(|e| EngineError::Malformed(e.to_string()))?;
         let (input_state, bytes) = match segment {
             0 => (Vec::new(), &[][..]),
@@ -533,8 +533,12 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
                 )
                 .map_err(malformed)?;
                 (
-                    hidden_from_bytes(descriptor, state, hidden::hidden_len(descriptor, &input))
-                        .map_err(malformed)?,
+                    hidden_from_bytes(
+                        descriptor,
+                        state,
+                        hidden::state_len(descriptor, &input, segment),
+                    )
+                    .map_err(malformed)?,
                     bytes.as_slice(),
                 )
             }
@@ -739,7 +743,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         challenge_bytes: &[u8],
     ) -> Result<(Arc<OpenJob>, JobChallenge), EngineError> {
         let registered = &item.model.registered;
-        let challenge = JobChallenge::decode(challenge_bytes, registered).map_err(malformed)?;
+        let challenge = JobChallenge::decode(challenge_bytes, registered, item.segments())
+            .map_err(malformed)?;
         let key = blake3::Hasher::new()
             .update(&item.spec.encode())
             .update(challenge_bytes)
@@ -761,7 +766,7 @@ fn commit_blob<S: HashSuite, B: Backend>(
     output_state: &[i32],
 ) -> CommitBlob {
     let descriptor = &item.model.registered.descriptor;
-    let is_head = item.segment + 1 == segment_count(descriptor);
+    let is_head = item.segment + 1 == item.segments();
     let output = if is_head {
         hidden::output(descriptor, &item.input, &item.input_state)
     } else {

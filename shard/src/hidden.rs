@@ -5,14 +5,14 @@
 //! residual stream (24 bits) are padded to a power-of-two number of rows. An int16 decoder's
 //! residual stream has up to 28 bits and is padded to whole token blocks.
 
-use obelysk_model::infer::int16::normalised_stream;
+use obelysk_model::infer::int16::input_norm;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
+use obelysk_protocol::circuit::{PublicInput, Segments, TokenBlocks};
 use obelysk_protocol::field::{QM31, eq_vector, signed};
 use std::ops::Add;
 
-/// Returns the number of values in a hidden state, including padding.
+/// Returns the number of values in a hidden state, including padding, but without a shared norm.
 #[must_use]
 pub fn hidden_len(descriptor: &Descriptor, input: &PublicInput) -> usize {
     match descriptor {
@@ -25,13 +25,24 @@ pub fn hidden_len(descriptor: &Descriptor, input: &PublicInput) -> usize {
     }
 }
 
+/// Returns the number of values in the hidden state that enters `segment`. There are none before
+/// the embedding and after the head.
+#[must_use]
+pub fn state_len(descriptor: &Descriptor, input: &PublicInput, segment: usize) -> usize {
+    let segments = Segments::new(descriptor, input.tokens());
+    match descriptor.int16() {
+        _ if !(1..segments.count()).contains(&segment) => 0,
+        Some(model) => segments.pass_after(segment - 1).input_len(model),
+        None => hidden_len(descriptor, input),
+    }
+}
+
 /// Evaluates the hidden state at the boundary that follows `segment`. The proofs of both adjacent
 /// segments claim these values. `point` has the row coordinates first, then the channel
 /// coordinates.
 ///
-/// Despite its name, `int16_model` may describe any kind of model. An int16 decoder has two values
-/// for each block of token rows: that of the residual stream, and that of its normalised form.
-/// Other models have one value per limb.
+/// An int16 decoder has two values for each block of token rows: that of the residual stream, and
+/// that of its normalised form. Other models have one value per limb.
 #[must_use]
 pub fn boundary(
     any_model: &Descriptor,
@@ -46,7 +57,8 @@ pub fn boundary(
     let blocks = TokenBlocks::blocks(tokens);
     let rows = blocks.rows();
     let (row_weights, channel_weights) = split_eq_tables(point, blocks.log);
-    let normalised: Vec<i32> = normalised_stream(any_model, segment, hidden, rows)
+    let pass = Segments::of_layers(any_model.layers.len(), tokens).pass_after(segment);
+    let normalised: Vec<i32> = input_norm(any_model, &pass, hidden)
         .into_iter()
         .map(i32::from)
         .collect();
@@ -59,7 +71,9 @@ pub fn boundary(
             .reduce(QM31::default, Add::add)
     };
     (0..blocks.count)
-        .flat_map(|block| [hidden, &normalised].map(|values| value((block, values))))
+        .flat_map(|block| {
+            [&hidden[..normalised.len()], &normalised].map(|values| value((block, values)))
+        })
         .collect()
 }
 

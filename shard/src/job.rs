@@ -21,10 +21,11 @@ pub use opening::{
     Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
 };
 pub(crate) use opening::{open_in_fork, reduce_in_fork, replay_fork};
+pub use run::forward_state;
 pub(crate) use run::{CpuWitness, SegmentRun};
 pub use values::hidden_after;
 
-use crate::hidden::hidden_len;
+use crate::hidden::state_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
 use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
@@ -50,7 +51,7 @@ use obelysk_model::{SegmentWeights, WeightSource};
 use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, Int16Model};
 use obelysk_protocol::circuit::functions::{claimed_functions, for_opening};
 use obelysk_protocol::circuit::input::CheckedRow;
-use obelysk_protocol::circuit::{BuildError, PublicInput, segment_count};
+use obelysk_protocol::circuit::{BuildError, PublicInput, Segments, segment_count};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
@@ -312,6 +313,7 @@ pub fn forward(
     input_state: &[i32],
 ) -> Result<SegmentTrace, JobError> {
     check_state_len(model.descriptor(), input, segment, input_state)?;
+    let segment = Segments::new(model.descriptor(), input.tokens()).registered(segment);
     let weights = &*model.segment(segment)?;
     match model.descriptor() {
         Descriptor::Encoder(descriptor) => {
@@ -333,11 +335,7 @@ fn check_state_len(
     segment: usize,
     input_state: &[i32],
 ) -> Result<(), JobError> {
-    let expected = if segment == 0 {
-        0
-    } else {
-        hidden_len(descriptor, input)
-    };
+    let expected = state_len(descriptor, input, segment);
     if input_state.len() != expected {
         return Err(JobError::Hidden {
             found: input_state.len(),
@@ -612,6 +610,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         bytes,
         codeword_bytes,
         extra_column_bytes,
+        weight_segment: model.registered.segments(input).registered(segment),
         uses_function_tables,
         retained_circuit,
         tile_evaluations: Mutex::default(),
@@ -719,7 +718,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     // If the backend supports it, fold the resident weights that will be opened later, instead of
     // copying them to the backend twice.
     let weight_oracle = if backend.folds_kept() {
-        Some(model.oracle(backend, segment)?)
+        Some(model.oracle(backend, committed.weight_segment)?)
     } else {
         None
     };
@@ -740,7 +739,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             )?
         }
         None => {
-            let weights = model.model.segment(segment)?;
+            let weights = model.model.segment(committed.weight_segment)?;
             let matrices = matrix_rows(&circuit, &weights.matrices);
             segment::prove(
                 &mut transcript,
@@ -764,7 +763,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     let oracles = oracle_claims(
         &model.registered,
         &circuit,
-        segment,
+        committed.weight_segment,
         committed.root(),
         proved.claims,
     );

@@ -167,7 +167,7 @@ pub struct DemoArgs {
 
 /// Parses a token count from 1 to the protocol's maximum.
 pub fn parse_token_count(text: &str) -> Result<usize, String> {
-    let max = obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+    let max = obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
     text.parse()
         .ok()
         .filter(|t| (1..=max).contains(t))

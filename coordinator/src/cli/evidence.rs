@@ -9,7 +9,7 @@ use super::output::Out;
 use obelysk_coordinator::SuiteChecker;
 use obelysk_coordinator::evidence::{Case, Evidence, charge};
 use obelysk_node::engine::{Checker as _, Verdict};
-use obelysk_protocol::circuit::segment_count;
+use obelysk_node::job_bytes::JobSpec;
 use std::path::Path;
 
 /// Runs `coordinator evidence`.
@@ -72,7 +72,8 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
         ));
     }
     let registered = home.open(model)?.registered;
-    let segments = segment_count(&registered.descriptor);
+    let input = JobSpec::decode(&case.exhibits.spec).map(|spec| spec.input());
+    let segments = registered.segments(&input.unwrap_or_default()).count();
     let checker = SuiteChecker::new([registered]);
     if checker.knows(&case.exhibits.spec).is_err() {
         return Err(Failure::input(format!(

@@ -16,7 +16,6 @@ use obelysk_endpoint::{ProofId, SamplingJson, random};
 use obelysk_node::ModelFolder;
 use obelysk_node::identity::FolderLock;
 use obelysk_protocol::circuit::Sequence;
-use obelysk_sdk::error::RequestError;
 use obelysk_sdk::internal::generate::{self, Tokens};
 use obelysk_sdk::internal::generation_devices::GenerationDevices;
 use serde_json::Value;
@@ -207,28 +206,21 @@ pub fn usable_prompts(
     let descriptor = &model.registered.descriptor;
     generate::require_decoder(model)?;
     let mut parsed = read_prompts(out, model, descriptor, source)?;
-    let max_rows = descriptor.max_tokens();
-    let too_long = |rows: usize| {
-        format!(
-            "prompts and completions need up to {rows} rows, one proof of this model holds \
-             {max_rows}"
-        )
-    };
     let has_proof_per_prompt = scope == ProofScope::ProofPerPrompt && source.batch.is_some();
     if has_proof_per_prompt {
-        for line in parsed
-            .prompts
-            .extract_if(.., |line| line.prompt.rows() > max_rows)
-        {
-            let reason = format!(
-                "{}: shorten the prompt or lower its max_tokens",
-                too_long(line.prompt.rows())
-            );
+        parsed.prompts.retain(|line| {
+            let Err(error) = generate::require_one_proof(model, [&line.prompt]) else {
+                return true;
+            };
+            // The error's own advice is for a whole batch.
+            let error = error.to_string();
+            let cause = error.split(':').next().unwrap_or_default();
             parsed.skipped.push(SkippedLine {
                 line: line.line,
-                reason,
+                reason: format!("{cause}: shorten the prompt or lower its max_tokens"),
             });
-        }
+            false
+        });
         parsed.skipped.sort_by_key(|skipped| skipped.line);
     }
     for IgnoredKey { key, lines } in &parsed.ignored {
@@ -254,9 +246,8 @@ pub fn usable_prompts(
             "no line of the batch can be used; correct the lines named above",
         ));
     }
-    let rows: usize = parsed.prompts.iter().map(|line| line.prompt.rows()).sum();
-    if !has_proof_per_prompt && rows > max_rows {
-        return Err(RequestError::TooManyRows { rows, max_rows }.into());
+    if !has_proof_per_prompt {
+        generate::require_one_proof(model, parsed.prompts.iter().map(|line| &line.prompt))?;
     }
     Ok(parsed)
 }

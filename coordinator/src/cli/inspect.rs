@@ -10,8 +10,8 @@ use super::home::{Home, read_bounded};
 use super::output::{Out, format_size, hex};
 use super::verify::{MAX_PROOF_BYTES, model_of_proof};
 use obelysk_node::ModelFolder;
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
-use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::joint::read_compact_segment;
@@ -208,7 +208,7 @@ fn segment_sizes(
     let params = model.registered.opening();
     let mut sizes = Vec::new();
     let mut row_counts = Vec::new();
-    for segment in 0..segment_count(&model.registered.descriptor) {
+    for segment in 0..model.registered.segments(&statement.input).count() {
         let circuit = &*statement.circuit(&model.registered, segment)?;
         let remaining_before = reader.remaining();
         let proof = if model.registered.is_joint() {

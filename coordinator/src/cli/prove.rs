@@ -18,7 +18,6 @@ use obelysk_cuda::gpu::Gpu;
 use obelysk_node::hidden::ProofCounter;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::{ModelFolder, usage};
-use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::internal::device::min_gpus_per_segment;
@@ -350,7 +349,7 @@ fn at_coordinator(
 ) -> Result<ProofWithCost, Failure> {
     let address = address.parse()?;
     let identity = client::find_credential(home, &address, args.client.as_deref())?;
-    let segments = segment_count(&model.registered.descriptor);
+    let segments = model.registered.segments(&spec.input()).count();
     let result = cluster::submit(
         out,
         &address,

@@ -282,7 +282,8 @@ fn oracles_of(segment: usize, inputs: &[Vec<u8>]) -> Vec<ReducedOracle> {
         panic!("not the inputs of a joint step")
     };
     let model = &FIXTURE.folder.registered;
-    let challenge = JobChallenge::decode(challenge, model).expect("valid");
+    let challenge =
+        JobChallenge::decode(challenge, model, model.segment_roots().len()).expect("valid");
     let job = challenge
         .challenge()
         .open::<NodeSuite>(model, &FIXTURE.spec);

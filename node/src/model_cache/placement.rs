@@ -1,6 +1,8 @@
 //! Queries of the model cache that are used when the coordinator places a model's layers on this
 //! node: the model's folder, the segments on disk, and whether another segment fits.
 
+use crate::job_bytes::JobSpec;
+use obelysk_net::engine::WorkRequest;
 use std::ops::Range;
 
 use super::files::{folder_bytes, model_folders};
@@ -9,6 +11,18 @@ use crate::model_folder::ModelFolder;
 use crate::models::ModelFile;
 
 impl ModelCache {
+    /// Returns the segment whose weights a work item reads, which in a long text is not its own.
+    pub(crate) fn weights_for(&self, request: &WorkRequest) -> u32 {
+        let model = self.state().models.get(&request.model).cloned();
+        // Jobs with hidden weights may arrive in another form, but they have no passes.
+        model
+            .zip(JobSpec::decode(&request.spec).ok())
+            .map_or(request.segment, |(model, spec)| {
+                let segments = model.folder.registered.segments(&spec.input());
+                segments.registered(request.segment as usize) as u32
+            })
+    }
+
     /// Returns the folder of a downloaded model.
     pub(crate) fn folder(&self, model: &[u8; 32]) -> Option<ModelFolder> {
         self.state()

@@ -82,10 +82,11 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             return Ok(self.encode_values(item, &committed).0);
         }
         let registered = &item.model.registered;
-        let Some(digest) = registered.segment_digest(item.segment) else {
+        let segment = registered.segments(&item.input).registered(item.segment);
+        let Some(digest) = registered.segment_digest(segment) else {
             return Ok(Vec::new());
         };
-        let weights = item.model.model.segment(item.segment);
+        let weights = item.model.model.segment(segment);
         let weights = weights.map_err(|e| job_error(e.into()))?;
         let stack = weight_stack(&registered.descriptor, &weights.matrices);
         let task = EncodeTask::new(stack, code_shape(&registered.descriptor));
@@ -93,9 +94,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let parts = parts.map_err(|e| job_error(e.into()))?;
         if parts.digest() != digest {
             return Err(EngineError::Model(format!(
-                "the weights of segment {} are not the registered ones: fetch or register the \
-                 model again",
-                item.segment
+                "the weights of segment {segment} are not the registered ones: fetch or register \
+                 the model again"
             )));
         }
         Ok(parts.to_bytes())

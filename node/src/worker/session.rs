@@ -422,7 +422,6 @@ impl Session<'_> {
         let events = self.events.clone();
         tokio::spawn(async move {
             let epoch = assignment.epoch;
-            let segment = (assignment.model, assignment.segment);
             let on_progress = |permille: u32| {
                 // If the queue is full, only this value is lost, and a later, higher one supersedes
                 // it.
@@ -440,6 +439,7 @@ impl Session<'_> {
                 .await?;
                 let pinned = match &model_cache {
                     Some(model_cache) => {
+                        let segment = (task.request.model, model_cache.weights_for(&task.request));
                         model_cache
                             .acquire(&connection, segment, &on_progress)
                             .await?

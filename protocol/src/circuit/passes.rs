@@ -76,6 +76,17 @@ impl Segments {
         segment - segment.saturating_sub(1) % self.passes
     }
 
+    /// Returns the first oracle of a joint opening that is the same as `oracle`. With several
+    /// passes, every segment has two oracles: its weights, and then its values.
+    #[must_use]
+    pub const fn first_oracle(self, oracle: usize) -> usize {
+        if oracle.is_multiple_of(2) {
+            2 * self.first_pass(oracle / 2)
+        } else {
+            oracle
+        }
+    }
+
     /// Returns the pass that receives the output of `segment`. The head counts as the first pass of
     /// one more layer.
     #[must_use]

@@ -16,7 +16,7 @@ use super::error::VerifyError;
 use super::final_sumcheck::{RowShape, value_rows};
 use super::hiding;
 pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
-use super::joint::{self, read_compact_segment};
+use super::joint::{self, TreeLayout, read_compact_segment};
 use super::mode::Mode;
 use super::opening::{
     self, BatchedSegment, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim,
@@ -146,7 +146,7 @@ pub fn absorb_roots<S: HashSuite>(transcript: &mut Transcript<S>, roots: &[Diges
 }
 
 /// Returns the index of the previous segment. The last segment precedes the first, because hidden
-/// tokens form a boundary between them.
+/// tokens form a boundary between them. Proofs with hidden tokens have no passes.
 #[must_use]
 pub fn segment_before(model: &Registered, index: usize) -> usize {
     index
@@ -161,7 +161,7 @@ pub(super) fn boundary_vars(
     model: &Registered,
     segment_index: usize,
 ) -> usize {
-    let text = (segment_index == segment_before(model, 0))
+    let text = (segment_index == model.segments(statement.input()).count() - 1)
         .then(|| statement.input().text_vars())
         .flatten();
     text.unwrap_or_else(|| statement.boundary_vars(model))
@@ -171,7 +171,7 @@ pub(super) fn boundary_vars(
 /// between segments, and one more if tokens are hidden.
 #[must_use]
 pub fn boundary_count(model: &Registered, input: &PublicInput) -> usize {
-    (segment_count(&model.descriptor) - 1) * model.descriptor.boundary_columns(input.tokens())
+    (model.segments(input).count() - 1) * model.descriptor.boundary_columns(input.tokens())
         + input.text_values()
 }
 
@@ -208,8 +208,9 @@ pub fn input_for_segment<'a, S: HashSuite>(
     circuit: &'a Circuit,
     boundaries: SegmentBoundaries<'_>,
 ) -> SegmentInput<'a> {
+    let last = model.segments(statement.input()).count() - 1;
     let boundary = |segment_index: usize, values: &[QM31]| {
-        if segment_index == segment_before(model, 0) && statement.input().text_values() == 0 {
+        if segment_index == last && statement.input().text_values() == 0 {
             return Boundary::default();
         }
         Boundary {
@@ -219,7 +220,7 @@ pub fn input_for_segment<'a, S: HashSuite>(
     };
     SegmentInput {
         circuit,
-        boundary_in: boundary(segment_before(model, index), boundaries.incoming),
+        boundary_in: boundary(index.checked_sub(1).unwrap_or(last), boundaries.incoming),
         boundary_out: boundary(index, boundaries.outgoing),
         output: &statement.input().output,
         shape: RowShape {
@@ -266,7 +267,8 @@ pub fn absorb_closing<S: HashSuite>(transcript: &mut Transcript<S>, closing: &Di
 
 /// Returns the oracles (committed matrices) that a segment opens, with their claims. The order is
 /// weights, then function tables (lookup tables of functions such as activations) if they are
-/// committed, then values (the segment's own columns, under `root`).
+/// committed, then values (the segment's own columns, under `root`). `index` is the segment's
+/// [index in the registration](crate::circuit::Segments::registered).
 #[must_use]
 pub fn oracle_claims<F>(
     model: &Registered,
@@ -437,6 +439,7 @@ pub fn verify_segment_opening<S: HashSuite>(
         circuit,
         root,
     } = instance;
+    let index = model.segments(statement.input()).registered(index);
     check_registered(model, index, circuit)?;
     stretching::check_transcript(model, &transcript)?;
     if claims.tables.is_some() && model.tables.is_none() {
@@ -477,7 +480,7 @@ pub(super) fn check_registered(
 }
 
 /// Verifies the joint opening of all segments' reduced claims. The main transcript must have
-/// absorbed every closing digest.
+/// absorbed every closing digest. It is for proofs without passes.
 ///
 /// # Errors
 /// [`VerifyError::Opening`] if the opening does not verify.
@@ -487,10 +490,20 @@ pub fn verify_joint<S: HashSuite>(
     reduced: &[ReducedOracle],
     proof: &CombinedProof,
 ) -> Result<(), VerifyError> {
+    verify_joint_in(transcript, model, model.tree_layout(), reduced, proof)
+}
+
+fn verify_joint_in<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    model: &Registered,
+    layout: TreeLayout,
+    reduced: &[ReducedOracle],
+    proof: &CombinedProof,
+) -> Result<(), VerifyError> {
     stretching::check_transcript(model, transcript)?;
     let params = model.opening();
     absorb_all(transcript, &params, reduced.len());
-    verify_combined_in(transcript, &params, model.tree_layout(), reduced, proof)
+    verify_combined_in(transcript, &params, layout, reduced, proof)
         .map_err(|e| VerifyError::Opening(e.to_string()))
 }
 
@@ -551,7 +564,7 @@ pub fn open_statement<S: HashSuite>(
         check_input(&model.descriptor, &input)?;
     }
     // Hidden tokens add one root, the commitment to their text.
-    let root_count = model.value_root_count() + input.text_values();
+    let root_count = model.value_roots_of(model.segments(&input)) + input.text_values();
     check_count("roots", header.roots.len(), root_count)?;
     joint::check_roots(model, &header.roots)?;
     check_count(
@@ -585,7 +598,7 @@ pub fn open_statement<S: HashSuite>(
 pub fn verify<S: HashSuite>(model: &Registered, proof: &Proof) -> Result<Accepted, VerifyError> {
     let (statement, transcript, seed) = open_statement::<S>(model, &proof.header)?;
     let found = proof.segments.len();
-    let expected = segment_count(&model.descriptor);
+    let expected = model.segments(&statement.input).count();
     if found != expected {
         return Err(VerifyError::Count {
             step: "segments",
@@ -637,12 +650,12 @@ impl JointClaims {
         &self,
         transcript: &mut Transcript<S>,
         model: &Registered,
+        layout: TreeLayout,
         proof: &CombinedProof,
     ) -> Result<(), VerifyError> {
         if model.epoch.is_none() {
-            return verify_joint(transcript, model, &self.reduced, proof);
+            return verify_joint_in(transcript, model, layout, &self.reduced, proof);
         }
-        let layout = model.tree_layout();
         opening::verify_masked_all(transcript, &model.opening(), layout, &self.batched, proof)
             .map_err(|e| VerifyError::Opening(e.to_string()))
     }
@@ -765,11 +778,12 @@ fn verify_parts<'a, S: HashSuite>(
     let mut start = seed;
     let mut claims = JointClaims::default();
     let mut security_bits = f64::INFINITY;
-    for index in 0..segment_count(&model.descriptor) {
+    let segments = model.segments(&statement.input);
+    for index in 0..segments.count() {
         let root = header.value_root(index).ok_or(VerifyError::Count {
             step: "roots",
             found: header.roots.len(),
-            expected: model.value_root_count(),
+            expected: model.value_roots_of(segments),
         })?;
         let circuit = statement.circuit(model, index)?;
         let mut segment = parts.segment(&circuit, mode)?;
@@ -810,10 +824,15 @@ fn verify_parts<'a, S: HashSuite>(
     }
     match parts.joint(&claims, mode)? {
         Some(opening) if !model.opens_each(mode) => {
-            claims.verify(&mut transcript, model, &opening)?;
+            claims.verify(
+                &mut transcript,
+                model,
+                model.tree_layout_for(segments),
+                &opening,
+            )?;
             security_bits = soundness::weaker(
                 security_bits,
-                soundness::minimum(&soundness::joint_budget(model)),
+                soundness::minimum(&soundness::joint_budget_for(model, segments)),
             );
         }
         None if model.opens_each(mode) => {}

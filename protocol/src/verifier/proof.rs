@@ -17,8 +17,9 @@ use super::product::ProductProof;
 use super::segment::{ClaimsProof, registered_rows};
 use crate::PROTOCOL_VERSION;
 use crate::circuit::Sequence;
-use crate::circuit::descriptor::{MAX_SEQUENCES, MAX_TOKENS};
+use crate::circuit::descriptor::MAX_SEQUENCES;
 use crate::circuit::lists::MAX_OUTPUT_VALUES;
+use crate::circuit::passes::MAX_LONG_TOKENS;
 use crate::circuit::segment::Circuit;
 use crate::field::{QM31, RoundPoly};
 use crate::transcript::Digest;
@@ -28,9 +29,9 @@ const MAGIC: [u8; 4] = *b"OBKP";
 const MAX_WIDTH: usize = 1 << 16;
 /// Maximum number of token ids. Every row reads one token, and every sequence (at least one row)
 /// predicts one more.
-const MAX_IDS: usize = 2 * MAX_TOKENS;
+const MAX_IDS: usize = MAX_LONG_TOKENS + MAX_SEQUENCES;
 /// Maximum number of limbs (columns) in a boundary.
-const MAX_LIMBS: usize = 16;
+const MAX_LIMBS: usize = 64;
 /// Maximum number of segments in a model.
 const MAX_SEGMENTS: usize = 1 << 12;
 /// The degree of a LogUp round, which is also the number of its values.

@@ -15,7 +15,7 @@ use super::opening::OpeningParams;
 use super::stretching::STRETCH_BIT;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::descriptor::Descriptor;
-use crate::circuit::{encode, segment_count};
+use crate::circuit::{PublicInput, Segments, encode, segment_count};
 use crate::masks::Key;
 use crate::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript};
 
@@ -194,6 +194,23 @@ impl Registered {
                 .descriptor
                 .int16()
                 .is_some_and(|decoder| decoder.has_one_witness())
+    }
+
+    /// Returns the segments of a proof of this input.
+    #[must_use]
+    pub fn segments(&self, input: &PublicInput) -> Segments {
+        Segments::new(&self.descriptor, input.tokens())
+    }
+
+    /// Returns the maximum number of tokens in one proof. Neither a contract nor the protocol for
+    /// hidden weights has passes.
+    #[must_use]
+    pub fn max_tokens(&self) -> usize {
+        if self.tables.is_some() || self.epoch.is_some() {
+            self.descriptor.max_tokens()
+        } else {
+            self.descriptor.max_long_tokens()
+        }
     }
 
     /// Computes the model id of a canonically encoded registration.

@@ -49,6 +49,8 @@ struct SegmentSize {
     weight_cells: u64,
     /// The rows of the function tables if the segment opens them, and otherwise 0.
     table_rows: usize,
+    /// Whether an earlier pass has opened the same weights.
+    repeats_weights: bool,
 }
 
 impl SegmentSize {
@@ -69,6 +71,7 @@ impl SegmentSize {
             multiplied_felts,
             column_vars: circuit.max_log(),
             value_cells: circuit.placement().1,
+            repeats_weights: false,
             weight_cells: (tiles as u64) << tile_log,
             table_rows: tables
                 .filter(|_| circuit.function_claims() > 0)
@@ -132,10 +135,10 @@ fn opening_bytes(params: &OpeningParams, segments: &[SegmentSize], is_joint: boo
         rows[2] += usize::from(params.tail > 0) * FRESH_ROWS;
         for (kind, rows) in rows.into_iter().enumerate().filter(|(_, rows)| *rows > 0) {
             let shares_tree = is_joint && std::mem::replace(&mut has_tree[kind], true);
-            let repeats_tables = shares_tree && kind == 1;
+            let is_repeated = shares_tree && (kind == 1 || (kind == 0 && segment.repeats_weights));
             oracles += 1;
             trees += usize::from(!shares_tree);
-            symbols += usize::from(!repeats_tables) * (rows + params.salt as usize);
+            symbols += usize::from(!is_repeated) * (rows + params.salt as usize);
         }
     }
     let fixed = params.h as usize * 2 * FELT
@@ -177,7 +180,7 @@ fn header_bytes(model: &Registered, input: &PublicInput) -> usize {
     FIXED
         + (input.ids.len() + sequence_words.count()) * size_of::<u32>()
         + input.output.len() * size_of::<i64>()
-        + (model.value_root_count() + input.text_values()) * DIGEST
+        + (model.value_roots_of(model.segments(input)) + input.text_values()) * DIGEST
         + aggregate::boundary_count(model, input) * FELT
 }
 
@@ -194,8 +197,14 @@ pub fn expected_bytes(
     params
         .validate()
         .map_err(|error| VerifyError::Opening(error.to_string()))?;
-    let segments = (0..segment_count(&model.descriptor))
-        .map(|index| Ok(SegmentSize::of(&*statement.circuit(model, index)?)))
+    let segments = model.segments(statement.input());
+    let segments = (0..segments.count())
+        .map(|index| {
+            Ok(SegmentSize {
+                repeats_weights: segments.first_pass(index) < index,
+                ..SegmentSize::of(&*statement.circuit(model, index)?)
+            })
+        })
         .collect::<Result<Vec<_>, VerifyError>>()?;
     let opens_each = Mode::from_id(statement.mode()).is_some_and(|mode| model.opens_each(mode));
     let body = body_bytes(&params, &segments, model.is_joint(), opens_each);
@@ -241,6 +250,7 @@ pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, Buil
 }
 
 /// Returns the segments of the reference statement, with every layer taken to be like the first.
+/// Slices differ, so all of them count.
 fn typical_segments(
     descriptor: &Descriptor,
     layers: usize,
@@ -252,7 +262,15 @@ fn typical_segments(
         circuit::build(descriptor, &exponentials, &input, index).map(|c| SegmentSize::of(&c))
     };
     let mut segments = vec![size(0)?];
-    segments.extend(std::iter::repeat_n(size(1)?, layers));
+    let is_sliced = (descriptor.int16())
+        .is_some_and(|model| model.layers.iter().any(|layer| !layer.has_attention()));
+    let distinct = if is_sliced {
+        descriptor.layer_count()
+    } else {
+        1
+    };
+    let sizes = (1..=distinct).map(size).collect::<Result<Vec<_>, _>>()?;
+    segments.extend(sizes.into_iter().cycle().take(layers));
     segments.push(size(segment_count(descriptor) - 1)?);
     Ok(segments)
 }

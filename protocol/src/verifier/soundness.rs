@@ -12,6 +12,7 @@ use super::opening::{
 use super::plan::item_count;
 use super::proof::opening_shape;
 use super::registered::Registered;
+use crate::circuit::Segments;
 use crate::circuit::segment::Circuit;
 use crate::circuit::table::MAX_TUPLE;
 use crate::field::P;
@@ -167,10 +168,17 @@ pub(super) fn fork_grinding(model: &Registered, mode: Mode, circuit: &Circuit) -
 /// forks.
 #[must_use]
 pub fn joint_budget(model: &Registered) -> Vec<Entry> {
+    joint_budget_for(model, Segments::new(&model.descriptor, 1))
+}
+
+/// Like [`joint_budget`], for a proof with these segments.
+#[must_use]
+pub fn joint_budget_for(model: &Registered, segments: Segments) -> Vec<Entry> {
     // Committed function tables add at most one oracle per segment.
     let roots = model.segment_roots();
     let value_and_table_oracles = roots.len() * (1 + usize::from(model.tables.is_some()));
-    let oracles = value_and_table_oracles + roots.iter().flatten().count();
+    let later_passes = model.descriptor.layer_count() * (segments.passes() - 1);
+    let oracles = value_and_table_oracles + roots.iter().flatten().count() + 2 * later_passes;
     let entry = |(challenge, bits, grinding)| Entry {
         segment: JOINT.to_owned(),
         challenge,

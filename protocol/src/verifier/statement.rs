@@ -13,7 +13,7 @@ use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::lists::{self, ListsError};
 use crate::circuit::segment::Circuit;
-use crate::circuit::{self, PublicInput, exp_tables, segment_count};
+use crate::circuit::{self, PublicInput, exp_tables};
 use crate::transcript::{Digest, HashSuite};
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -120,6 +120,7 @@ impl LazyStatement {
         }
         super::stretching::check_supported(model, mode)?;
         check_input(&model.descriptor, &input)?;
+        check_token_count(&input, model.max_tokens())?;
         check_output(&model.descriptor, &input)?;
         if input.hidden_tokens() > 0 && model.epoch.is_none() {
             return Err(VerifyError::Input(
@@ -169,7 +170,7 @@ impl StatementView for LazyStatement {
     }
 
     fn circuit(&self, model: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError> {
-        let segments = segment_count(&model.descriptor);
+        let segments = model.segments(&self.input).count();
         if index >= segments {
             return Err(missing_segment_error(index, segments));
         }
@@ -222,7 +223,7 @@ impl Statement {
     fn build_all(model: &Registered, lazy: LazyStatement) -> Result<Self, VerifyError> {
         let mode = lazy.mode as u8;
         let build = |index| lazy.circuit(model, index).map(Cow::into_owned);
-        let circuits = (0..segment_count(&model.descriptor))
+        let circuits = (0..model.segments(&lazy.input).count())
             .map(build)
             .collect::<Result<_, _>>()?;
         Ok(Self {
@@ -327,16 +328,31 @@ pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), Veri
             decoder.positions()
         ));
     }
-    let limit = decoder.max_tokens();
-    if input.tokens() == 0 || input.tokens() > limit {
+    check_token_count(input, decoder.max_long_tokens())?;
+    let generated: u64 = input
+        .sequences
+        .iter()
+        .map(|s| u64::from(s.completion))
+        .sum();
+    if generated > decoder.max_tokens() as u64 {
         return reject(format!(
-            "{} tokens in one proof; the allowed range is 1 to {limit}",
-            input.tokens()
+            "{generated} generated tokens in one proof; the limit is {}",
+            decoder.max_tokens()
         ));
     }
     Ok(decoder
         .int16()
         .map_or(Ok(()), |model| lists::check(model, input))?)
+}
+
+fn check_token_count(input: &PublicInput, limit: usize) -> Result<(), VerifyError> {
+    if (1..=limit).contains(&input.tokens()) {
+        return Ok(());
+    }
+    Err(VerifyError::Input(format!(
+        "{} tokens in one proof; the allowed range is 1 to {limit}",
+        input.tokens()
+    )))
 }
 
 impl From<ListsError> for VerifyError {

@@ -10,7 +10,6 @@ use super::opening::{MAX_POW, OpeningParams};
 use super::registered::{Registered, SecurityParams};
 use super::statement::StatementView;
 use crate::circuit::segment::{Circuit, log2_ceil};
-use crate::circuit::segment_count;
 use crate::transcript::{HashSuite, Transcript};
 
 /// The bit of [`SecurityParams::g_seed`] that marks a stretched registration, because a released
@@ -76,7 +75,7 @@ pub fn seed_grinding(
     if !model.security.is_stretched() {
         return Ok(u32::from(model.security.seed_bits()));
     }
-    (0..segment_count(&model.descriptor)).try_fold(0, |bits: u32, index| {
+    (0..model.segments(statement.input()).count()).try_fold(0, |bits: u32, index| {
         let circuit = statement.circuit(model, index)?;
         Ok(bits.max(model.security.seed_grinding_for(&circuit)))
     })

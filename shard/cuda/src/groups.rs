@@ -5,7 +5,7 @@ use crate::CudaBackend;
 use crate::backend::LEAF_BYTES;
 use crate::device::Device;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
+use obelysk_protocol::circuit::{self, Circuit, PublicInput, Segments, exp_tables};
 
 #[doc(hidden)]
 pub use crate::compat::groups::*;
@@ -22,14 +22,15 @@ const MIN_CELLS_TO_SPLIT: usize = 1 << 24;
 #[must_use]
 pub fn gpus_per_segment(descriptor: &Descriptor, input: &PublicInput, budgets: &[usize]) -> usize {
     let gpu_count = budgets.len();
-    let segments = segment_count(descriptor);
+    let segments = Segments::new(descriptor, input.tokens()).count();
     let budget = budgets.iter().copied().min().unwrap_or(0);
     if gpu_count < 2 {
         return 1;
     }
     let tables = exp_tables();
     // Skip a circuit that cannot be built; the prover reports that error later.
-    let circuits = [1, segments - 1]
+    // In a sliced model, segment 2 is the first feed-forward slice.
+    let circuits = [1, 2, segments - 1]
         .into_iter()
         .filter_map(|segment| circuit::build(descriptor, &tables, input, segment).ok());
     let gpus_needed = |circuit: Circuit| {

@@ -138,6 +138,15 @@ impl RandomModel {
         }
     }
 
+    /// Raises an int16 decoder's context length to at least `positions`.
+    #[must_use]
+    pub fn with_context(mut self, positions: u32) -> Self {
+        if let Descriptor::Language(model) = &mut self.descriptor {
+            model.positions = model.positions.max(positions);
+        }
+        self
+    }
+
     /// Writes a folder that [`StoredModel`](crate::StoredModel) opens as this model. The folder
     /// stores the seed instead of the weights, so a model of any size needs almost no disk space.
     ///

@@ -314,6 +314,17 @@ pub enum RequestError {
         /// Rows that one proof holds.
         max_rows: usize,
     },
+    /// The completions could have more tokens than one proof holds.
+    #[error(
+        "up to {tokens} tokens would be generated, one proof of this model holds {max}: lower \
+         --max-tokens, or split the batch"
+    )]
+    TooManyGenerated {
+        /// Tokens that were requested.
+        tokens: usize,
+        /// Generated tokens that one proof holds.
+        max: usize,
+    },
     /// The temperature is out of range or too precise.
     #[error(
         "{0} is not a valid temperature: give a number above 0 and up to 2, with at most three \

@@ -2,7 +2,7 @@
 
 use crate::error::RequestError;
 use crate::internal::device;
-use crate::internal::generate::{Tokens, complete_all, require_decoder};
+use crate::internal::generate::{Tokens, complete_all, require_decoder, require_one_proof};
 use crate::internal::generation_devices::GenerationDevices;
 use crate::internal::home::HomeFolder;
 use crate::internal::host::Host as _;
@@ -105,15 +105,7 @@ impl Model {
         };
         let descriptor = &self.folder.registered.descriptor;
         let prompt = validate_prompt(descriptor, ids, request.max_tokens)?;
-        // A proof has one row for every token except the last, which is never fed back.
-        let max_rows = descriptor.max_tokens();
-        if prompt.rows() > max_rows {
-            return Err(RequestError::TooManyRows {
-                rows: prompt.rows(),
-                max_rows,
-            }
-            .into());
-        }
+        require_one_proof(&self.folder, [&prompt])?;
         if request.top_logprobs.is_some() {
             score::require_lists(&self.folder)?;
         }

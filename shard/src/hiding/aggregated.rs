@@ -148,7 +148,15 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         openings: &mut [TreeOpening<M31>],
     ) -> Result<(), JobError> {
         let params = self.registered.opening();
-        attach_paths::<S>(&params, trees, roots, positions, openings).map_err(|mismatch| {
+        attach_paths::<S>(
+            &params,
+            self.registered.tree_layout(),
+            trees,
+            roots,
+            positions,
+            openings,
+        )
+        .map_err(|mismatch| {
             JobError::Opening(format!(
                 "opened symbols do not match their joint tree ({}): check the model's folder with \
                  `obelysk model check`",

@@ -81,10 +81,20 @@ fn distinct_segments(descriptor: &Descriptor) -> Vec<usize> {
             features.stream_shift,
             features.qk_norm.map(|norm| norm.per_head),
             features.score_cap.is_some(),
-            features.post_norms.is_some(),
             features
-                .experts
-                .map(|experts| [experts.count, experts.active]),
+                .post_norms
+                .map(|norms| norms.map(|norm| norm.keeps_fraction)),
+            features.slice,
+            features.experts.map(|experts| {
+                (
+                    [experts.count, experts.active],
+                    [
+                        experts.scales_input,
+                        experts.has_biases,
+                        experts.up_clamp.is_some(),
+                    ],
+                )
+            }),
         )
     };
     let mut seen = BTreeSet::new();
@@ -93,7 +103,12 @@ fn distinct_segments(descriptor: &Descriptor) -> Vec<usize> {
         .map_or(&[][..], |descriptor| &descriptor.layers)
         .iter()
         .zip(1..)
-        .filter(|(layer, _)| seen.insert(structure(layer)))
+        .filter(|&(layer, segment)| {
+            let hands_on_norm = descriptor
+                .int16()
+                .is_some_and(|model| model.shares_norm(segment));
+            seen.insert((structure(layer), hands_on_norm))
+        })
         .map(|(_, segment)| segment)
         .collect::<Vec<_>>();
     [vec![0], layers, vec![segment_count(descriptor) - 1]].concat()

@@ -24,6 +24,8 @@ pub struct Committed<B: Backend> {
     /// The parts of `bytes` taken by the codewords and by the columns.
     pub(super) codeword_bytes: usize,
     pub(super) extra_column_bytes: usize,
+    /// The segment of the registration whose weights it reads.
+    pub(super) weight_segment: usize,
     /// Whether the segment has claims on the model's committed function tables.
     pub(super) uses_function_tables: bool,
     /// The circuit from which the witness was computed, if the proof can reuse it.
@@ -131,6 +133,7 @@ pub struct CompactSegment<B: Backend> {
     tree: CommittedTree<B>,
     input_state: Option<Vec<i32>>,
     output_state: Option<Arc<Vec<i32>>>,
+    weight_segment: usize,
     uses_function_tables: bool,
     tile_evaluations: Mutex<Option<(Vec<QM31>, Vec<QM31>)>>,
     bytes: usize,
@@ -170,6 +173,7 @@ impl<B: Backend> CachedSegment<B> {
             values,
             input_state: received,
             output_state,
+            weight_segment,
             uses_function_tables,
             tile_evaluations: partials,
             ..
@@ -179,6 +183,7 @@ impl<B: Backend> CachedSegment<B> {
             tree: values.without_rows(),
             input_state: received,
             output_state,
+            weight_segment,
             uses_function_tables,
             tile_evaluations: partials,
             bytes,
@@ -204,6 +209,7 @@ impl<B: Backend> CachedSegment<B> {
             tree,
             input_state: received,
             output_state,
+            weight_segment,
             uses_function_tables,
             tile_evaluations: partials,
             ..
@@ -226,6 +232,7 @@ impl<B: Backend> CachedSegment<B> {
             bytes,
             codeword_bytes: 0,
             extra_column_bytes,
+            weight_segment,
             uses_function_tables,
             retained_circuit: None,
             tile_evaluations: partials,

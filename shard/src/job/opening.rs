@@ -62,7 +62,6 @@ pub fn open_with_seeds<S: HashSuite, B: Backend>(
     open_in_fork(
         backend,
         model,
-        segment,
         committed,
         replay_fork(model, statement, seeds, segment, committed, claims)?,
     )
@@ -72,23 +71,16 @@ pub fn open_with_seeds<S: HashSuite, B: Backend>(
 pub(crate) fn open_in_fork<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    segment: usize,
+
     committed: &Committed<B>,
     fork: Fork<S>,
 ) -> Result<(OpeningProof, Digest), JobError> {
     let _span = tracing::info_span!("open").entered();
-    with_opening_inputs(
-        backend,
-        model,
-        segment,
-        committed,
-        fork,
-        |transcript, inputs| {
-            let proof = opening::prove(backend, transcript, &model.registered.opening(), inputs)
-                .map_err(opening_error)?;
-            Ok((proof, transcript.digest()))
-        },
-    )
+    with_opening_inputs(backend, model, committed, fork, |transcript, inputs| {
+        let proof = opening::prove(backend, transcript, &model.registered.opening(), inputs)
+            .map_err(opening_error)?;
+        Ok((proof, transcript.digest()))
+    })
 }
 
 /// A segment's intermediate result in mode 2, before the transcript forks are joined. Its row
@@ -138,53 +130,46 @@ pub fn reduce_with_seeds<S: HashSuite, B: Backend>(
     claims: &SegmentClaims,
 ) -> Result<Reduction<B>, JobError> {
     let fork = replay_fork(model, statement, seeds, segment, committed, claims)?;
-    reduce_in_fork(backend, model, segment, committed, fork)
+    reduce_in_fork(backend, model, committed, fork)
 }
 
 /// Like [`reduce_claims`], but continues an existing fork instead of replaying it.
 pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    segment: usize,
+
     committed: &Committed<B>,
     fork: Fork<S>,
 ) -> Result<Reduction<B>, JobError> {
     let _span = tracing::info_span!("open").entered();
     let codewords = model
-        .oracle(backend, segment)?
+        .oracle(backend, committed.weight_segment)?
         .as_ref()
         .as_ref()
         .map(|o| o.words().clone());
-    with_opening_inputs(
-        backend,
-        model,
-        segment,
-        committed,
-        fork,
-        |transcript, inputs| {
-            let (rows, residuals) =
-                opening::prove_rows(backend, transcript, &model.registered.opening(), inputs)
-                    .map_err(opening_error)?;
-            let claims = inputs.iter().zip(&residuals);
-            let reduced = claims
-                .map(|(input, residual)| ReducedOracle {
-                    root: input.oracle.root(),
-                    residual: residual.clone(),
-                })
-                .collect();
-            let part = JointPart::new(backend, inputs, residuals);
-            let rows = OpeningProof {
-                rows,
-                combined: None,
-            };
-            Ok(Reduction {
-                rows,
-                closing: transcript.digest(),
-                segment: Segment { reduced, part },
-                words: codewords,
+    with_opening_inputs(backend, model, committed, fork, |transcript, inputs| {
+        let (rows, residuals) =
+            opening::prove_rows(backend, transcript, &model.registered.opening(), inputs)
+                .map_err(opening_error)?;
+        let claims = inputs.iter().zip(&residuals);
+        let reduced = claims
+            .map(|(input, residual)| ReducedOracle {
+                root: input.oracle.root(),
+                residual: residual.clone(),
             })
-        },
-    )
+            .collect();
+        let part = JointPart::new(backend, inputs, residuals);
+        let rows = OpeningProof {
+            rows,
+            combined: None,
+        };
+        Ok(Reduction {
+            rows,
+            closing: transcript.digest(),
+            segment: Segment { reduced, part },
+            words: codewords,
+        })
+    })
 }
 
 /// Opens a segment's Merkle trees at the queried positions (mode 2), in this order: weights,
@@ -196,7 +181,7 @@ pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
 pub fn answer_queries<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    segment: usize,
+    _segment: usize,
     committed: &Committed<B>,
     codewords: Option<&RegisteredWords>,
     positions: &[usize],
@@ -219,7 +204,7 @@ pub fn answer_queries<S: HashSuite, B: Backend>(
                 nodes: codewords.nodes(&proof_nodes(params.log_n(), positions)),
             }]
         }
-        None => match model.oracle(backend, segment)?.as_ref() {
+        None => match model.oracle(backend, committed.weight_segment)?.as_ref() {
             Some(oracle) => answer_trees(backend, &params, &[oracle as &dyn Oracle<B>], positions),
             None => Vec::new(),
         },
@@ -260,7 +245,7 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
     let oracles = oracle_claims(
         &model.registered,
         input.circuit,
-        segment,
+        committed.weight_segment,
         committed.root(),
         open_claims,
     );
@@ -274,7 +259,7 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
 fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    segment: usize,
+
     committed: &Committed<B>,
     Fork {
         mut transcript,
@@ -282,7 +267,7 @@ fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     }: Fork<S>,
     step: impl FnOnce(&mut Transcript<S>, &[OpeningInput<'_, B>]) -> Result<T, JobError>,
 ) -> Result<T, JobError> {
-    let weights = model.oracle(backend, segment)?;
+    let weights = model.oracle(backend, committed.weight_segment)?;
     let functions = model.function_tables(backend, committed)?;
     // The registered oracles are in the same order as the tile claims.
     let mut registered = weights

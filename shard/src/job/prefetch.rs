@@ -8,6 +8,7 @@
 use super::{Backend, LoadedModel};
 use crate::registration::open_oracle;
 use obelysk_model::weights::segment_shapes;
+use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::transcript::HashSuite;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -22,11 +23,16 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     pub(crate) fn prefetching<T>(
         &self,
         backend: &B,
+        segments: Segments,
         current: usize,
         next: Option<usize>,
         work: impl FnOnce() -> T,
     ) -> T {
-        let Some(next) = next else { return work() };
+        let current = segments.registered(current);
+        let next = next.map(|next| segments.registered(next));
+        let Some(next) = next.filter(|&next| next != current) else {
+            return work();
+        };
         let bytes = self.tile_bytes(next);
         let can_prefetch = bytes > 0
             && backend.overlaps_uploads()

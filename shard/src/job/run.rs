@@ -6,7 +6,7 @@
 
 use super::values::witness_columns;
 use super::{Backend, JobError, SegmentTrace, check_state_len, forward};
-use crate::hidden::hidden_len;
+use crate::hidden::state_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{
     EncoderInput, HeadInput, Int16Input, LayerInput, LayerValues, NoWitness, RandomRows,
@@ -18,7 +18,7 @@ use obelysk_model::infer::int16::FeatureTrace;
 use obelysk_model::infer::{int16, padded_length};
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
-use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables, segment_count};
+use obelysk_protocol::circuit::{self, Circuit, Pass, PublicInput, Segments, exp_tables};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::verifier::aggregate::check_input;
 use std::sync::LazyLock;
@@ -35,6 +35,27 @@ pub(super) fn build_if_valid(
 ) -> Option<Circuit> {
     check_input(descriptor, input).ok()?;
     circuit::build(descriptor, &TABLES, input, segment).ok()
+}
+
+/// Runs one segment on the CPU, and returns the hidden state for the next one, or `None` after the
+/// head. Unlike [`forward`], it also runs the passes of a long text.
+///
+/// # Errors
+/// As [`forward`].
+pub fn forward_state(
+    model: &dyn WeightSource,
+    input: &PublicInput,
+    segment: usize,
+    input_state: &[i32],
+) -> Result<Option<Vec<i32>>, JobError> {
+    let run = SegmentRun {
+        model,
+        public_input: input,
+        input,
+        segment,
+        input_state,
+    };
+    Ok(run.trace()?.output_state)
 }
 
 /// One segment of a job, with everything that it is computed from.
@@ -62,6 +83,7 @@ pub(crate) struct CpuWitness {
 struct CpuTrace {
     segment: SegmentTrace,
     features: FeatureTrace,
+    output_state: Option<Vec<i32>>,
 }
 
 impl SegmentRun<'_> {
@@ -74,9 +96,7 @@ impl SegmentRun<'_> {
     /// Returns whether the backend computes this segment's witness and the input is valid.
     pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
-        backend.multiplier().is_some()
-            && self.layer_with_features().is_none()
-            && self.is_input_valid()
+        backend.multiplier().is_some() && !self.needs_cpu() && self.is_input_valid()
     }
 
     fn circuit(&self) -> Result<Circuit, JobError> {
@@ -93,11 +113,6 @@ impl SegmentRun<'_> {
     fn is_input_valid(&self) -> bool {
         let descriptor = self.model.descriptor();
         let input = self.input;
-        let state_len = if self.segment == 0 {
-            0
-        } else {
-            hidden_len(descriptor, input)
-        };
         let rows_fit = || match descriptor {
             Descriptor::Decoder(decoder) => {
                 check_rows(decoder, &input.rows(), padded_length(input.tokens())).is_ok()
@@ -106,8 +121,8 @@ impl SegmentRun<'_> {
         };
         check_input(descriptor, input).is_ok()
             && input.hidden_tokens() == 0
-            && self.segment < segment_count(descriptor)
-            && self.input_state.len() == state_len
+            && self.segment < self.segments().count()
+            && self.input_state.len() == state_len(descriptor, input, self.segment)
             && rows_fit()
     }
 
@@ -214,13 +229,15 @@ impl SegmentRun<'_> {
         if let Some(reason) = missed.filter(|&reason| !was_backend_right(reason)) {
             backend.report_missed_witness(reason);
         }
-        Ok(trace.segment.hidden())
+        Ok(trace.output_state)
     }
 
     fn trace(&self) -> Result<CpuTrace, JobError> {
-        let Some((model, layer)) = self.layer_with_features() else {
+        let Some((model, pass)) = self.int16_pass() else {
+            let segment = forward(self.model, self.input, self.segment, self.input_state)?;
             return Ok(CpuTrace {
-                segment: forward(self.model, self.input, self.segment, self.input_state)?,
+                output_state: segment.hidden(),
+                segment,
                 features: FeatureTrace::default(),
             });
         };
@@ -230,25 +247,35 @@ impl SegmentRun<'_> {
             self.segment,
             self.input_state,
         )?;
-        let weights = self.model.segment(self.segment)?;
+        let weights = self.model.segment(pass.layer + 1)?;
         let (trace, features) =
-            int16::layer_with_features(model, layer, &weights, self.input_state, self.input)?;
+            int16::layer_pass(model, &pass, &weights, self.input_state, self.input)?;
         Ok(CpuTrace {
+            output_state: Some(int16::state_after(model, &pass, self.input_state, &trace)),
             segment: SegmentTrace::LanguageLayer(Box::new(trace)),
             features,
         })
     }
 
-    /// Returns the model and the layer's index if the segment is a layer with features. Only the
-    /// CPU computes the witness of such a layer.
-    fn layer_with_features(&self) -> Option<(&Int16Model, usize)> {
-        let model = self.model.descriptor().int16()?;
-        let layer = self.segment.checked_sub(1)?;
-        model
-            .layers
-            .get(layer)?
-            .has_features()
-            .then_some((model, layer))
+    fn segments(&self) -> Segments {
+        Segments::new(self.model.descriptor(), self.input.tokens())
+    }
+
+    /// Returns the model and the pass if the segment belongs to a layer of an int16 decoder.
+    fn int16_pass(&self) -> Option<(&Int16Model, Pass)> {
+        self.model
+            .descriptor()
+            .int16()
+            .zip(self.segments().pass(self.segment))
+    }
+
+    /// Returns whether only the CPU computes this witness: that of a long text, or of a layer with
+    /// features.
+    fn needs_cpu(&self) -> bool {
+        self.segments().passes() > 1
+            || self
+                .int16_pass()
+                .is_some_and(|(model, pass)| model.layers[pass.layer].has_features())
     }
 
     fn witness_of(&self, trace: &CpuTrace) -> Result<CpuWitness, JobError> {
@@ -259,7 +286,7 @@ impl SegmentRun<'_> {
             descriptor,
             &circuit,
             self.input,
-            self.segment,
+            self.segments().registered(self.segment),
             self.input_state,
             &trace.segment,
             &trace.features,
@@ -267,7 +294,7 @@ impl SegmentRun<'_> {
         Ok(CpuWitness {
             circuit,
             columns,
-            output_state: trace.segment.hidden(),
+            output_state: trace.output_state.clone(),
         })
     }
 }

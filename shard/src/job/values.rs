@@ -136,7 +136,7 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
     Ok(run.on_backend(backend, circuit, weights, None))
 }
 
-/// Builds the circuit's witness columns from a trace.
+/// Builds the circuit's witness columns from a trace. `segment` is an index in the registration.
 pub(super) fn witness_columns(
     descriptor: &Descriptor,
     circuit: &Circuit,

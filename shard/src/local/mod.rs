@@ -5,6 +5,7 @@
 
 mod phases;
 mod pipeline;
+mod stored_state;
 mod value_tree;
 
 pub use phases::Phases;
@@ -13,7 +14,7 @@ use crate::hidden;
 use crate::job::{Backend, JobError, LoadedModel};
 use crate::prover::aggregate::{open_all, open_all_joint};
 use crate::prover::joint_tree::JointTree;
-use obelysk_protocol::circuit::{PublicInput, segment_count};
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::aggregate::{
@@ -95,8 +96,9 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
     let backend = first_device.backend;
     let model = first_device.model;
     let descriptor = &model.registered.descriptor;
-    let segments = segment_count(&model.registered.descriptor);
-    let mut pipelines = create_pipelines(devices, segments);
+    let layout = model.registered.segments(input);
+    let segments = layout.count();
+    let mut pipelines = create_pipelines(devices, layout);
     // A missing file is reported before any work is done.
     let is_joint = model.registered.is_joint();
     let weight_tree = is_joint.then(|| model.weight_tree()).transpose()?;
@@ -111,7 +113,7 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
     let input = &PublicInput {
         output: match descriptor.int16() {
             Some(_) => input.output.clone(),
-            None => hidden::output(descriptor, input, final_state),
+            None => hidden::output(descriptor, input, &final_state),
         },
         ..input.clone()
     };
@@ -182,9 +184,10 @@ fn commit_segments<S: HashSuite, B: Backend>(
     input: &PublicInput,
     progress: &Progress<'_>,
 ) -> Result<Commitments, JobError> {
-    let segments = segment_count(&registered.descriptor);
+    let segments = registered.segments(input).count();
     let progress = PhaseProgress::new("commit", segments, progress);
-    let (relays, filled_builder) = ValueTreeRelay::for_devices::<S>(registered, pipelines.len());
+    let (relays, filled_builder) =
+        ValueTreeRelay::for_devices::<S>(registered, segments, pipelines.len());
     let args = segment_channels(pipelines.len(), segments)
         .into_iter()
         .zip(relays)
@@ -225,7 +228,9 @@ fn prove_aggregated<S: HashSuite, B: Backend>(
 ) -> Result<ProofParts, JobError> {
     let registered = &pipelines.first().ok_or(JobError::Place)?.model.registered;
     let params = registered.opening();
-    let starts = segment_channels(pipelines.len(), segment_count(&registered.descriptor));
+    let segments = registered.segments(&statement.input);
+    let layout = registered.tree_layout_for(segments);
+    let starts = segment_channels(pipelines.len(), segments.count());
     let no_args = vec![(); pipelines.len()];
     let backends = pipelines
         .iter()
@@ -271,7 +276,7 @@ fn prove_aggregated<S: HashSuite, B: Backend>(
     let opening = if joint_trees.is_empty() {
         open_all(main, &params, joint_segments, answers)?
     } else {
-        open_all_joint(main, &params, joint_segments, joint_trees, answers)?
+        open_all_joint(main, &params, layout, joint_segments, joint_trees, answers)?
     };
     phases.add(
         "open all",

@@ -3,6 +3,7 @@
 //! fork: its own Fiat-Shamir transcript, derived from the proof seed.
 
 use super::phases::Phases;
+use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
 use super::{Progress, ProverDevice};
 use crate::job::{
@@ -13,7 +14,7 @@ use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
 use obelysk_model::validate::MAX_RETAINED_CODEWORD_BYTES;
 use obelysk_model::weights::segment_shapes;
-use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::circuit::{PublicInput, Segments};
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::aggregate::ForkSeeds;
@@ -21,6 +22,7 @@ use obelysk_protocol::verifier::aggregate::{LazyStatement, next_start};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::TreeOpening;
 use obelysk_protocol::verifier::proof::SegmentProof;
+use std::borrow::Cow;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -53,6 +55,8 @@ pub(super) struct Pipeline<'a, S: HashSuite, B: Backend> {
     pub backend: &'a B,
     pub model: &'a LoadedModel<S, B>,
     pub phases: Phases,
+    /// The segments of the whole proof.
+    layout: Segments,
     segments: Vec<AssignedSegment<B>>,
     /// Size in bytes of the largest segment so far, without its codewords.
     max_segment_bytes: usize,
@@ -67,7 +71,7 @@ type HiddenState<B> = (Arc<Vec<i32>>, Option<DeviceState<B>>);
 struct AssignedSegment<B: Backend> {
     segment: usize,
     /// The segment's input hidden state.
-    input_state: Arc<Vec<i32>>,
+    input_state: StoredState,
     /// A handle to the device's backend that has the input state in device memory.
     backend_with_input: Option<B>,
     /// The committed witness, unless it was evicted.
@@ -93,11 +97,11 @@ pub(super) struct ReducedSegment<B: Backend> {
 /// Creates one pipeline per device and assigns the segments round-robin.
 pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
     devices: &[ProverDevice<'a, S, B>],
-    segments: usize,
+    layout: Segments,
 ) -> Vec<Pipeline<'a, S, B>> {
     let assign = |segment| AssignedSegment {
         segment,
-        input_state: Arc::default(),
+        input_state: StoredState::Whole(Arc::default()),
         backend_with_input: None,
         cached: None,
         tree: None,
@@ -107,7 +111,8 @@ pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
         backend: device.backend,
         model: device.model,
         phases: Phases::default(),
-        segments: (first_segment..segments)
+        layout,
+        segments: (first_segment..layout.count())
             .step_by(devices.len())
             .map(assign)
             .collect(),
@@ -202,11 +207,11 @@ impl<'a> PhaseProgress<'a> {
 
 impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// Returns a segment's input hidden state, if the segment is assigned to this device.
-    pub fn input_state(&self, segment: usize) -> Option<&[i32]> {
+    pub fn input_state(&self, segment: usize) -> Option<Cow<'_, [i32]>> {
         self.segments
             .iter()
             .find(|assigned| assigned.segment == segment)
-            .map(|assigned| assigned.input_state.as_slice())
+            .map(|assigned| assigned.input_state.values())
     }
 
     /// Returns the segment that this device works on after the one at `index`.
@@ -231,7 +236,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let Ok((received, state)) = previous.recv() else {
                     break;
                 };
-                assigned.input_state = received;
+                assigned.input_state = StoredState::Whole(received);
                 assigned.backend_with_input =
                     state.and_then(|state| self.backend.receiving(&state));
             }
@@ -248,14 +253,20 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     model,
                     input,
                     assigned.segment,
-                    &assigned.input_state,
+                    &assigned.input_state.values(),
                     tree_source,
                     send_output,
                 )
             };
             let run_commit = || model.prebuilding(backend, input, next_segment, run_commit);
             let committed = self.phases.time("commit", || {
-                model.prefetching(self.backend, assigned.segment, next_segment, run_commit)
+                model.prefetching(
+                    self.backend,
+                    self.layout,
+                    assigned.segment,
+                    next_segment,
+                    run_commit,
+                )
             })?;
             self.max_segment_bytes = self
                 .max_segment_bytes
@@ -269,6 +280,11 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 roots.push(committed.root());
             }
             assigned.cached = Some(CachedSegment::Ready(committed));
+            if self.layout.passes() > 1
+                && let [.., earlier, newest] = &mut self.segments[..=index]
+            {
+                newest.input_state.share_with(&earlier.input_state);
+            }
             self.evict_to_budget(index);
             progress.segment_done();
         }
@@ -280,13 +296,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     fn cache_budget(&self) -> usize {
         let base_budget = witness_cache_bytes(self.backend);
         let Some(device_bytes) = self.backend.own_memory() else {
-            return base_budget;
+            // Few of a long text's witnesses would fit, and each pass needs the memory itself.
+            return base_budget / self.layout.passes();
         };
         let descriptor = &self.model.registered.descriptor;
-        let shapes = self
-            .segments
-            .iter()
-            .flat_map(|assigned| segment_shapes(descriptor, assigned.segment));
+        let shapes = self.segments.iter().flat_map(|assigned| {
+            segment_shapes(descriptor, self.layout.registered(assigned.segment))
+        });
         let weight_bytes: usize = shapes
             .map(|(_, inputs, outputs)| inputs * outputs * descriptor.weight_digits())
             .sum();
@@ -367,11 +383,11 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let (claims, fork) = prove_claims(
                     backend, model, statement, seeds, segment, &committed, phases,
                 )?;
-                let run_open = || job::open_in_fork(backend, model, segment, &committed, fork);
+                let run_open = || job::open_in_fork(backend, model, &committed, fork);
                 Ok((claims, phases.time("open", run_open)?))
             };
             let (claims, (opening, closing)) =
-                model.prefetching(backend, segment, next_segment, prove_and_open)?;
+                model.prefetching(backend, self.layout, segment, next_segment, prove_and_open)?;
             let _ = next.send(next_start(mode, start, closing));
             progress.segment_done();
             opened.push((
@@ -424,12 +440,17 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let (claims, fork) = prove_claims(
                     backend, model, statement, seeds, current, &committed, phases,
                 )?;
-                let run_reduce = || job::reduce_in_fork(backend, model, current, &committed, fork);
+                let run_reduce = || job::reduce_in_fork(backend, model, &committed, fork);
                 let reduction = phases.time("open", run_reduce)?;
                 Ok((committed, claims, reduction))
             };
-            let (mut committed, claims, reduction) =
-                model.prefetching(backend, current, next_segment, prove_and_reduce)?;
+            let (mut committed, claims, reduction) = model.prefetching(
+                backend,
+                self.layout,
+                current,
+                next_segment,
+                prove_and_reduce,
+            )?;
             let Reduction {
                 rows: opening,
                 closing,
@@ -442,7 +463,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             // The folded rows take the place of the tiles, which are quick to lay out again for the
             // queries.
             if self.joint_root.is_some() && backend.own_memory().is_none() {
-                model.evict_segment(current);
+                model.evict_segment(self.layout.registered(current));
             }
             assigned.cached = Some(CachedSegment::Ready(committed));
             self.evict_to_budget(index);
@@ -486,7 +507,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let codewords = assigned.weight_codewords.as_ref();
                 job::answer_queries(backend, model, segment, &committed, codewords, positions)
             };
-            trees.push(model.prefetching(backend, segment, next_segment, answer)?);
+            trees.push(model.prefetching(backend, self.layout, segment, next_segment, answer)?);
         }
         trees.reverse();
         Ok(trees)
@@ -529,7 +550,7 @@ fn prove_claims<S: HashSuite, B: Backend>(
 impl<B: Backend> AssignedSegment<B> {
     fn bytes(&self) -> usize {
         let state_bytes = if self.backend_with_input.is_some() {
-            size_of_val(self.input_state.as_slice())
+            size_of::<i32>() * self.input_state.len()
         } else {
             0
         };
@@ -580,7 +601,7 @@ impl<B: Backend> AssignedSegment<B> {
                 model,
                 input,
                 self.segment,
-                &self.input_state,
+                &self.input_state.values(),
                 tree_source,
                 |_, _| (),
             )

@@ -4,7 +4,6 @@
 use super::pipeline::{SegmentChannels, segment_channels};
 use crate::kernels::LeafParts;
 use crate::prover::joint_tree::JointTreeBuilder;
-use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::registered::Registered;
 use std::sync::mpsc::{Receiver, channel};
@@ -19,6 +18,7 @@ impl ValueTreeRelay {
     /// segment. If the registration is not joint, there are no relays and nothing arrives.
     pub fn for_devices<S: HashSuite>(
         registered: &Registered,
+        segments: usize,
         devices: usize,
     ) -> (Vec<Option<Self>>, Receiver<JointTreeBuilder>) {
         let (to_first, first) = channel();
@@ -26,7 +26,6 @@ impl ValueTreeRelay {
         if !registered.is_joint() {
             return ((0..devices).map(|_| None).collect(), filled);
         }
-        let segments = segment_count(&registered.descriptor);
         let _ = to_first.send(JointTreeBuilder::new::<S>(
             registered.opening().log_n(),
             segments,

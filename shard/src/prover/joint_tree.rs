@@ -215,12 +215,13 @@ pub struct TreeMismatch {
 ///
 /// The first oracle of each joint tree receives that tree's multiproof. An oracle whose root is not
 /// among `trees` has a tree of its own, and its opening already has the nodes. Several segments may
-/// share such an oracle, and only the first keeps its opening.
+/// share such an oracle, and only the first keeps its opening. So does the first pass of a layer.
 ///
 /// # Errors
 /// [`TreeMismatch`] if symbols are missing or do not hash to a root.
 pub fn attach_paths<S: HashSuite>(
     params: &OpeningParams,
+    layout: joint::TreeLayout,
     trees: &[&JointTree],
     roots: &[Digest],
     positions: &[usize],
@@ -233,12 +234,17 @@ pub fn attach_paths<S: HashSuite>(
             MerkleError::Indices,
         ));
     }
+    for (oracle, opening) in openings.iter_mut().enumerate() {
+        if layout.earlier_pass(oracle).is_some() {
+            *opening = TreeOpening::default();
+        }
+    }
     for (first, root) in roots.iter().enumerate() {
         if roots[..first].contains(root) {
             continue;
         }
         let members: Vec<usize> = (first..roots.len())
-            .filter(|&i| roots[i] == *root)
+            .filter(|&i| roots[i] == *root && layout.earlier_pass(i).is_none())
             .collect();
         let leaf_width = |oracle: usize| {
             let symbols = openings[oracle].symbols.len();

@@ -158,8 +158,19 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             openings.extend(answers.openings);
         }
         let oracles: Vec<&ReducedOracle> = forks.iter().flat_map(|fork| &*fork.reduced).collect();
+        // The passes of a layer open the same weights, and the proof has them once.
+        let layout = job.model.tree_layout_for(job.segments());
+        for index in 0..openings.len() {
+            if let Some(first) = layout.earlier_pass(index)
+                && std::mem::take(&mut openings[index]).symbols != openings[first].symbols
+            {
+                return Ok(OpenedTrees::Mismatch(Tree::Weights));
+            }
+        }
         let members = |tree: Option<Tree>| -> Vec<usize> {
-            let is_member = |index: &usize| tree_of(job, oracles[*index]) == tree;
+            let is_member = |index: &usize| {
+                tree_of(job, oracles[*index]) == tree && layout.earlier_pass(*index).is_none()
+            };
             (0..oracles.len()).filter(is_member).collect()
         };
         for tree in [Tree::Weights, Tree::Values] {
@@ -210,9 +221,14 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             return require(audit.data.is_empty(), "the segment has no weights");
         };
         let (name, expected_digest) = match audit.tree {
-            Tree::Weights => ("weights", job.model.segment_digest(audit.segment)),
+            Tree::Weights => (
+                "weights",
+                job.model
+                    .segment_digest(job.segments().registered(audit.segment)),
+            ),
             Tree::Values => {
-                let challenge = JobChallenge::decode(audit.challenge, &job.model);
+                let challenge =
+                    JobChallenge::decode(audit.challenge, &job.model, job.segment_count());
                 (
                     "values",
                     challenge.map_err(reject)?.commit_root(audit.segment),

@@ -40,7 +40,7 @@ use obelysk_node::job_bytes::{
 use obelysk_node::joint_trees::{JobChallenge, SegmentValues, split_commit};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::circuit::{PublicInput, segment_count};
+use obelysk_protocol::circuit::{PublicInput, Segments, segment_count};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
@@ -134,8 +134,17 @@ struct Job {
 }
 
 impl Job {
+    fn segments(&self) -> Segments {
+        let tokens = self
+            .spec
+            .token_ids()
+            .len()
+            .saturating_sub(self.spec.sequences.len());
+        Segments::new(&self.model.descriptor, tokens)
+    }
+
     fn segment_count(&self) -> usize {
-        segment_count(&self.model.descriptor)
+        self.segments().count()
     }
 
     /// Returns whether all segments are opened together, in joint steps.
@@ -145,7 +154,7 @@ impl Job {
 
     /// Returns the root of the Merkle tree that contains a segment's values.
     fn value_root(&self, challenge: &[u8], segment: usize) -> Result<Digest, SegmentError> {
-        let challenge = JobChallenge::decode(challenge, &self.model)?;
+        let challenge = JobChallenge::decode(challenge, &self.model, self.segment_count())?;
         Ok(challenge.value_root(segment).unwrap_or_default())
     }
 
@@ -155,7 +164,7 @@ impl Job {
         challenge: &[u8],
         boundaries: Vec<QM31>,
     ) -> Result<Header, SegmentError> {
-        let challenge = JobChallenge::decode(challenge, &self.model)?;
+        let challenge = JobChallenge::decode(challenge, &self.model, self.segment_count())?;
         Ok(challenge
             .challenge()
             .header_for::<S>(&self.model, &self.spec, boundaries))
@@ -170,11 +179,7 @@ impl Job {
 
     /// Returns the number of values in the hidden state after a segment, which is 0 after the head.
     fn hidden_len(&self, segment: usize) -> usize {
-        if segment + 1 == self.segment_count() {
-            0
-        } else {
-            hidden::hidden_len(&self.model.descriptor, &self.spec.input())
-        }
+        hidden::state_len(&self.model.descriptor, &self.spec.input(), segment + 1)
     }
 
     /// Decodes the hidden state that follows a segment.
@@ -291,7 +296,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             .update(challenge_bytes)
             .finalize();
         self.statements.get_or_compute(key.into(), || {
-            let challenge = JobChallenge::decode(challenge_bytes, &job.model)?;
+            let challenge = JobChallenge::decode(challenge_bytes, &job.model, job.segment_count())?;
             Ok((challenge.challenge().open::<S>(&job.model, &job.spec)?, 1))
         })
     }

@@ -15,7 +15,7 @@ use super::{Model, input_variant};
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::traffic::frames;
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, local_prover, usage};
-use obelysk_protocol::circuit::{PublicInput, segment_count};
+use obelysk_protocol::circuit::{PublicInput, Segments};
 use obelysk_protocol::verifier::aggregate::verify_registered;
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -189,7 +189,7 @@ fn measure(
     overheads.sort_by(f64::total_cmp);
     let single_process = median(single_costs);
     let cluster = median(cluster_costs);
-    let segments = segment_count(&model.registered.descriptor) as usize;
+    let segments = Segments::new(&model.registered.descriptor, tokens).count();
     let per_segment = |bytes: u64| bytes.div_ceil(segments.max(1) as u64);
     Ok(Row {
         tokens,

@@ -142,7 +142,8 @@ fn measure_model(
         "generating {} layers of random weights",
         shape.layers
     ));
-    let source = random_model(shape, args.weights);
+    let longest = args.tokens.iter().max().map_or(0, |&tokens| tokens as u32);
+    let source = random_model(shape, args.weights).with_context(longest + 1);
     store::save(&source, dir.path())?;
     spinner.finish_and_clear();
     let mut security = SecurityParams::standard(source.descriptor().blowup_log());

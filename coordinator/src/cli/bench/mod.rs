@@ -32,7 +32,7 @@ use fit::{evaluate_fit, fit_quadratic};
 use obelysk_model::infer::generate_batch;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{PublicInput, Sequence, build, exp_tables, segment_count};
+use obelysk_protocol::circuit::{PublicInput, Sequence, build, exp_tables};
 use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_shard::ceilings::{self, Ceilings};
 use obelysk_shard::job::LoadedModel;
@@ -255,7 +255,7 @@ fn work_by_phase(model: &Model, input: &PublicInput) -> Result<Vec<Operations>, 
     let descriptor = &model.registered.descriptor;
     let exponential_tables = exp_tables();
     let mut sums = vec![Operations::default(); PHASES.len()];
-    let segments = segment_count(descriptor);
+    let segments = model.registered.segments(input).count();
     let row_log = usize::from(descriptor.row_log());
     let blowup_log = usize::from(descriptor.blowup_log());
     let weight_bytes = bytes_per_weight(descriptor);

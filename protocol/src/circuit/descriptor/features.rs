@@ -90,6 +90,9 @@ pub struct PostNorm {
     pub eps: u64,
     /// Bits dropped from the product with the gain's high limb to reach the stream's unit.
     pub shift: u8,
+    /// Whether the gain's high limb also multiplies [`Self::LOW_LOG`] fractional bits of the norm's
+    /// output. Very large gains would otherwise magnify its rounding.
+    pub keeps_fraction: bool,
 }
 
 impl PostNorm {
@@ -101,7 +104,11 @@ impl PostNorm {
     /// Creates the norm.
     #[must_use]
     pub const fn new(eps: u64, shift: u8) -> Self {
-        Self { eps, shift }
+        Self {
+            eps,
+            shift,
+            keeps_fraction: false,
+        }
     }
 
     /// Returns the parameters with which the products of gain and norm are added to the stream.

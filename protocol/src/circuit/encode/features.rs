@@ -17,6 +17,7 @@ const FEED_FORWARD_SLICE_TAG: u32 = 11;
 const SINKS_TAG: u32 = 12;
 const V_BIAS_TAG: u32 = 13;
 const ROUTER_BIAS_TAG: u32 = 14;
+const POST_NORM_FRACTIONS_TAG: u32 = 15;
 
 /// Maximum number of words of one layer, most of which are frequencies and biases.
 pub(super) const MAX_WORDS: usize = 1 << 15;
@@ -113,6 +114,13 @@ impl LayerFeatures {
                 words.extend(list.iter().map(|value| value.cast_unsigned()));
             }
         }
+        let fractions = self
+            .post_norms
+            .map(|norms| norms.map(|norm| norm.keeps_fraction));
+        if let Some(flags) = fractions.filter(|flags| flags.contains(&true)) {
+            words.push(POST_NORM_FRACTIONS_TAG);
+            words.extend(flags.map(u32::from));
+        }
         words.into_iter().map(u32::cast_signed).collect()
     }
 
@@ -161,6 +169,11 @@ impl LayerFeatures {
                 SINKS_TAG => features.sinks = words.list()?,
                 V_BIAS_TAG => features.v_bias = words.list()?,
                 ROUTER_BIAS_TAG => features.router_bias = words.list()?,
+                POST_NORM_FRACTIONS_TAG => {
+                    for norm in features.post_norms.as_mut()? {
+                        norm.keeps_fraction = words.flag()?;
+                    }
+                }
                 _ => return None,
             }
         }

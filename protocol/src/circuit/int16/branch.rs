@@ -11,6 +11,7 @@ use super::super::expr::Expr;
 use super::features::DeclaredMatrix;
 use super::projection::Projection;
 use super::residual::{BranchInput, add_accumulators, add_branch};
+use super::scale::NormRows;
 use super::{Context, Limbs, norm};
 
 /// The parts of a branch's output that all token blocks share.
@@ -65,16 +66,29 @@ impl<'a> BranchOutput<'a> {
             return project(&name(""), x);
         };
         let branch = project(&name("_branch"), &vec![Expr::default(); x.len()]);
-        let normed = norm::norm(
+        let rows = NormRows {
+            name: &name("_post_norm"),
+            log: context.tokens.log,
+        };
+        let fraction_bits = usize::from(post_norm.keeps_fraction) * usize::from(PostNorm::LOW_LOG);
+        let (normed, fractions) = norm::norm_with_fraction(
             builder,
-            context,
-            &name("_post_norm"),
+            rows,
             &branch,
+            context.stream_bits(),
             post_norm.eps,
+            fraction_bits,
         );
-        // Both products are at most 2^28, within the bounds on accumulators.
+        // Both accumulators are at most 2^28, within their bounds.
         let product = |_: &mut Builder, _: &str, block: usize, limb: usize| {
-            self.gains[block][limb].clone() * Expr::col(normed.blocks[block])
+            let whole = self.gains[block][limb].clone() * Expr::col(normed.blocks[block]);
+            match fractions.get(block) {
+                Some(&fraction) if limb == 0 => {
+                    let half = Expr::constant(1 << (PostNorm::LOW_LOG - 1));
+                    whole + self.gains[block][1].clone() * (Expr::col(fraction) - half)
+                }
+                _ => whole,
+            }
         };
         add_accumulators(
             builder,

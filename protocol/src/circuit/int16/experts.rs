@@ -197,7 +197,8 @@ fn scale_gate(builder: &mut Builder, name: &str, gate: u32, slot: &Slot, log_siz
     let scaled = builder.bound_column(&name, log_size, WINDOW);
     let remainder = Expr::col(slot.weight) * Expr::col(gate) + Expr::constant(1 << (MASS_LOG - 1))
         - Expr::col(scaled).scale(1 << MASS_LOG);
-    builder.virtual_range(&name, remainder, MASS_LOG, log_size, &[]);
+    let range = builder.range_table(MASS_LOG);
+    builder.lookup_over_integers(&name, range, vec![remainder], log_size, None, &[]);
     scaled
 }
 

@@ -42,6 +42,19 @@ pub(super) fn norm_rows(
     bits: StreamBits,
     eps: u64,
 ) -> Logical {
+    norm_with_fraction(builder, rows, x, bits, eps, 0).0
+}
+
+/// Like [`norm_rows`], but also commits the leading `fraction_bits` bits of each remainder, unless
+/// that number is 0. Returns their columns after the output.
+pub(super) fn norm_with_fraction(
+    builder: &mut Builder,
+    rows: NormRows<'_>,
+    x: &Limbs,
+    bits: StreamBits,
+    eps: u64,
+    fraction_bits: usize,
+) -> (Logical, Vec<u32>) {
     let name = rows.name;
     let width = Blocks {
         count: x.block_count(),
@@ -52,13 +65,24 @@ pub(super) fn norm_rows(
         fraction,
     } = add_scale_factor(builder, rows, x, width.count << width.log, bits, eps);
     let mut blocks = Vec::new();
+    let mut fractions = Vec::new();
     for i in 0..width.count {
         let u = builder.bound_column(&format!("{name}.{i}.u"), x.log, WINDOW);
         let high = Expr::weighted([(x.limbs[1][i], 1), (x.limbs[2][i], 1 << 8)]);
         let product = x.value(i) * whole.clone() + high * fraction.clone();
-        let remainder = product + Expr::constant(1 << (SHIFT - 1)) - Expr::col(u).scale(1 << SHIFT);
+        let mut remainder =
+            product + Expr::constant(1 << (SHIFT - 1)) - Expr::col(u).scale(1 << SHIFT);
+        if fraction_bits > 0 {
+            let column = builder.bound_column(
+                &format!("{name}.{i}.fraction"),
+                x.log,
+                (0, (1 << fraction_bits) - 1),
+            );
+            remainder = remainder - Expr::col(column).scale(1 << (SHIFT - fraction_bits));
+            fractions.push(column);
+        }
         let remainder_bound = PRODUCT_BOUND + (1 << (SHIFT - 1)) + (1 << (15 + SHIFT));
-        let range = builder.range_table(SHIFT);
+        let range = builder.range_table(SHIFT - fraction_bits);
         builder.lookup_over_integers(
             &format!("{name}.{i}.rest"),
             range,
@@ -69,9 +93,10 @@ pub(super) fn norm_rows(
         );
         blocks.push(u);
     }
-    Logical {
+    let u = Logical {
         blocks,
         lo: x.log,
         hi: width.hi(),
-    }
+    };
+    (u, fractions)
 }

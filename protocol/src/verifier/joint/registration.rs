@@ -3,7 +3,7 @@
 use super::{JOINT_PROOF_VERSION, TreeLayout};
 use crate::PROTOCOL_VERSION;
 use crate::circuit::segment::Circuit;
-use crate::circuit::segment_count;
+use crate::circuit::{Segments, segment_count};
 use crate::transcript::Digest;
 use crate::verifier::error::VerifyError;
 use crate::verifier::mode::Mode;
@@ -122,14 +122,15 @@ impl Registered {
         }
     }
 
-    /// Returns the number of value roots in the header of a proof.
+    /// Returns the number of value roots in the header of a proof without passes.
     #[must_use]
     pub fn value_root_count(&self) -> usize {
-        if self.is_joint() {
-            1
-        } else {
-            segment_count(&self.descriptor)
-        }
+        self.value_roots_of(Segments::new(&self.descriptor, 1))
+    }
+
+    /// Returns the number of value roots in the header of a proof with these segments.
+    pub(crate) const fn value_roots_of(&self, segments: Segments) -> usize {
+        if self.is_joint() { 1 } else { segments.count() }
     }
 
     /// Returns how the oracles of an opening are assigned to trees.
@@ -141,6 +142,16 @@ impl Registered {
             }
         } else {
             TreeLayout::Separate
+        }
+    }
+
+    /// Like [`Self::tree_layout`], for a proof with these segments.
+    #[must_use]
+    pub const fn tree_layout_for(&self, segments: Segments) -> TreeLayout {
+        if self.is_joint() && segments.passes() > 1 {
+            TreeLayout::JointWithPasses(segments)
+        } else {
+            self.tree_layout()
         }
     }
 

@@ -1,5 +1,6 @@
 //! Computes the parts and leaves of joint trees, and checks opened symbols against their roots.
 
+use crate::circuit::Segments;
 use crate::field::M31;
 use crate::transcript::{Digest, HashSuite};
 use crate::verifier::merkle::{self, MerkleError};
@@ -20,6 +21,22 @@ pub enum TreeLayout {
         /// once for all segments.
         tables: Option<Digest>,
     },
+    /// Like `Joint` without tables. The passes of a layer share its oracle of weights, which occurs
+    /// once in its tree and is opened once.
+    JointWithPasses(Segments),
+}
+
+impl TreeLayout {
+    /// Returns the oracle of an earlier pass whose symbols `oracle` reuses, if there is one.
+    #[must_use]
+    pub fn earlier_pass(self, oracle: usize) -> Option<usize> {
+        match self {
+            Self::JointWithPasses(segments) => {
+                Some(segments.first_oracle(oracle)).filter(|&first| first != oracle)
+            }
+            Self::Separate | Self::Joint { .. } => None,
+        }
+    }
 }
 
 /// Returns whether the parts of an oracle with `rows` rows are its symbols instead of their hash.
@@ -99,11 +116,11 @@ struct OpenedTree<'a> {
 /// Checks the opened symbols of all oracles, given by root and number of rows, against their trees.
 /// Returns the symbols of each oracle.
 ///
-/// Only the first oracle of a tree has nodes, and only the first oracle of function tables has
-/// symbols. Anything else would give a proof a second encoding.
+/// Only the first oracle of a tree has nodes, and a repeated oracle (function tables, or the
+/// weights of a later pass) has no symbols. Anything else would give a proof a second encoding.
 pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
     params: &OpeningParams,
-    tables: Option<Digest>,
+    layout: TreeLayout,
     oracles: &[(&Digest, usize)],
     positions: &[usize],
     openings: &'a [TreeOpening<M31>],
@@ -128,19 +145,27 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
         if known_tree.is_some() && !opening.nodes.is_empty() {
             return reject(MerkleError::NodeCount);
         }
-        let is_table = tables.as_ref() == Some(root);
-        let symbols = match known_tree {
-            Some(_) if is_table && !opening.symbols.is_empty() => {
+        let is_table = layout
+            == TreeLayout::Joint {
+                tables: Some(*root),
+            };
+        let repeated = if is_table {
+            known_tree.map(|_| tree.first)
+        } else {
+            layout.earlier_pass(oracle)
+        };
+        let symbols = match repeated {
+            Some(first) if oracles[first] != (root, rows) || !opening.symbols.is_empty() => {
                 return reject(MerkleError::Indices);
             }
-            Some(_) if is_table => &openings[tree.first].symbols,
-            _ => &opening.symbols,
+            Some(first) => &openings[first].symbols,
+            None => &opening.symbols,
         };
         let width = rows.saturating_add(params.salt as usize);
         if rows == 0 || symbols.len() != positions.len().saturating_mul(width) {
             return reject(MerkleError::Indices);
         }
-        if !is_table {
+        if !is_table && repeated.is_none() {
             tree.parts.push(parts::<S>(params, rows, symbols));
         }
         all_symbols.push(symbols.as_slice());

@@ -123,12 +123,12 @@ pub(super) fn verify_queries_in<S: HashSuite>(
             }
             proof.oracles.iter().map(|o| o.symbols.as_slice()).collect()
         }
-        TreeLayout::Joint { tables } => {
+        TreeLayout::Joint { .. } | TreeLayout::JointWithPasses(_) => {
             let oracles: Vec<_> = trees
                 .iter()
                 .map(|tree| (tree.root, tree.coefficients.len()))
                 .collect();
-            joint::verify_oracles::<S>(params, tables, &oracles, &positions, &proof.oracles)?
+            joint::verify_oracles::<S>(params, layout, &oracles, &positions, &proof.oracles)?
         }
     };
     let mut combined = vec![ZERO; positions.len()];

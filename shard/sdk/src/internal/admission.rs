@@ -2,9 +2,9 @@
 
 use super::job_bytes::JobSpec;
 use obelysk_net::engine::CheckError;
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::registered::Registered;
@@ -54,7 +54,8 @@ pub fn admit_with_circuits<S: HashSuite>(
     };
     let statement = LazyStatement::new::<S>(model, input, spec.mode).or_else(spec_error)?;
     let mut security_bits = f64::INFINITY;
-    for segment in 0..segment_count(&model.descriptor) {
+    let segments = model.segments(&statement.input);
+    for segment in 0..segments.count() {
         let circuit = circuit_source(&statement, segment).or_else(spec_error)?;
         // The budget lists the bits of security of each step of the segment's proof. The weakest
         // step counts.
@@ -65,7 +66,7 @@ pub fn admit_with_circuits<S: HashSuite>(
     if !model.opens_each(statement.mode) {
         security_bits = soundness::weaker(
             security_bits,
-            soundness::minimum(&soundness::joint_budget(model)),
+            soundness::minimum(&soundness::joint_budget_for(model, segments)),
         );
     }
     if !soundness::is_sufficient(security_bits) {

@@ -121,6 +121,28 @@ pub fn complete_all(
     Ok(tokens)
 }
 
+/// Checks that one proof holds these prompts with their longest completions.
+pub fn require_one_proof<'a>(
+    model: &ModelFolder,
+    prompts: impl IntoIterator<Item = &'a Prompt>,
+) -> Result<(), RequestError> {
+    let mut rows = 0;
+    let mut tokens = 0;
+    for prompt in prompts {
+        rows += prompt.rows();
+        tokens += prompt.max_tokens;
+    }
+    let max_rows = model.registered.max_tokens();
+    if rows > max_rows {
+        return Err(RequestError::TooManyRows { rows, max_rows });
+    }
+    let max = model.registered.descriptor.max_tokens();
+    if tokens > max {
+        return Err(RequestError::TooManyGenerated { tokens, max });
+    }
+    Ok(())
+}
+
 /// Opens the weights of a model that generates on `devices`, with a cache of `cache_bytes`.
 pub fn open_weights(
     host: &dyn Host,

@@ -8,7 +8,6 @@ use super::machine::MemoryBudget;
 use super::model_folder::ModelFolder;
 use crate::error::{Error, ProofFault};
 use obelysk_cuda::DeviceError;
-use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_shard::job::{self, JobError};
 
@@ -69,10 +68,8 @@ pub(super) fn forward_on_cpu(model: &ModelFolder, spec: &JobSpec) -> Result<(), 
         None => spec.input(),
     };
     let mut state = Vec::new();
-    for segment in 0..segment_count(&model.registered.descriptor) {
-        state = job::forward(&weights, &input, segment, &state)?
-            .hidden()
-            .unwrap_or_default();
+    for segment in 0..model.registered.segments(&input).count() {
+        state = job::forward_state(&weights, &input, segment, &state)?.unwrap_or_default();
     }
     Ok(())
 }

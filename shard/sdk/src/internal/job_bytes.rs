@@ -13,10 +13,11 @@
 //! `obelysk_node::joint_trees` describes what joint trees add.
 
 use obelysk_protocol::PROTOCOL_VERSION;
-use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES, MAX_TOKENS};
+use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use obelysk_protocol::circuit::lists::{self, MAX_OUTPUT_VALUES, SequenceLists};
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::circuit::{PublicInput, Sequence, segment_count};
+use obelysk_protocol::circuit::{PublicInput, Segments, Sequence};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
@@ -43,7 +44,7 @@ const MAX_COUNT: usize = 1 << 16;
 const GRANT_BYTES: usize = 2 * size_of::<Digest>();
 /// Maximum number of token ids, as in a proof header: every row (a token that the model reads) has
 /// one id, and every sequence, which has at least one row, predicts one more.
-const MAX_IDS: usize = 2 * MAX_TOKENS;
+const MAX_IDS: usize = MAX_LONG_TOKENS + MAX_SEQUENCES;
 /// The word that separates a job's token ids from its token lists. No vocabulary has this id, so
 /// earlier releases refuse such a job.
 const LISTS_MARKER: u32 = u32::MAX - 1;
@@ -646,7 +647,7 @@ fn read_boundaries(
     Ok((
         before,
         reader.many(
-            columns(segment + 1 < segment_count(descriptor)),
+            columns(segment + 1 < Segments::new(descriptor, tokens).count()),
             Reader::felt,
         )?,
     ))

@@ -21,7 +21,6 @@ use obelysk_net::engine::CheckError;
 use obelysk_net::submit::JobResult;
 use obelysk_net::usage;
 use obelysk_protocol::circuit::lists::SequenceLists;
-use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
@@ -285,7 +284,10 @@ fn prove_on(
     let prover = prover?;
     let started = Instant::now();
     let cpu_before = usage::cpu_time();
-    let bar = host.bar(2 * segment_count(&model.registered.descriptor), "proving");
+    let bar = host.bar(
+        2 * model.registered.segments(&spec.input()).count(),
+        "proving",
+    );
     let outcome = prover.prove_job(spec, mode, &|phase, _, _| {
         bar.set_message(phase);
         bar.inc(1);

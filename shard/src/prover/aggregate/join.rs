@@ -21,6 +21,7 @@ use crate::prover::opening::{Folds, draw_queries, fold_phase, grind_and_draw, op
 use obelysk_protocol::field::{M31, ONE, QM31, RoundPoly, ZERO, eq_vector, inner};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::code::CodeDomain;
+use obelysk_protocol::verifier::joint::TreeLayout;
 use obelysk_protocol::verifier::merkle::MerkleError;
 use obelysk_protocol::verifier::opening::{
     CombinedProof, MAX_ORACLES, OpeningError, OpeningParams, ReducedOracle, STEP, TreeOpening,
@@ -653,6 +654,7 @@ impl<B: CommitKernels> JointQueries<B> {
     pub fn finish_joint<S: HashSuite>(
         &mut self,
         backend: &B,
+        layout: TreeLayout,
         trees: &[&JointTree],
         answers: Vec<Vec<TreeOpening<M31>>>,
     ) -> Result<CombinedProof, AggregateError> {
@@ -675,6 +677,7 @@ impl<B: CommitKernels> JointQueries<B> {
         let roots: Vec<_> = oracles.map(|oracle| oracle.root).collect();
         attach_paths::<S>(
             &self.params,
+            layout,
             trees,
             &roots,
             &self.positions,

@@ -20,6 +20,7 @@ use join::{AggregateError, JointQueries, JointRounds};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
+use obelysk_protocol::verifier::joint::TreeLayout;
 use obelysk_protocol::verifier::opening::{
     CombinedProof, OpeningError, OpeningParams, ReducedOracle, TreeOpening,
 };
@@ -61,13 +62,14 @@ pub fn open_all<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
 pub fn open_all_joint<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
     transcript: Transcript<S>,
     params: &OpeningParams,
+    layout: TreeLayout,
     segments: Vec<(&B, Segment<B>)>,
     trees: &[&JointTree],
     answers: impl FnOnce(&[usize]) -> Result<Vec<Vec<TreeOpening<M31>>>, E>,
 ) -> Result<CombinedProof, E> {
     let (mut joint, aggregator) = run_until_queries(transcript, params, segments)?;
     let answers = answers(joint.positions())?;
-    Ok(joint.finish_joint::<S>(aggregator, trees, answers)?)
+    Ok(joint.finish_joint::<S>(aggregator, layout, trees, answers)?)
 }
 
 /// Runs steps 2 to 4 and draws the queries. Also returns the backend that aggregates.

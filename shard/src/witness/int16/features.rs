@@ -1,6 +1,6 @@
 //! Fills the columns of a layer's optional norms and of its stream shift.
 
-use super::{ColumnBuilder, fill_residual_add, norm};
+use super::{ColumnBuilder, RowBlock, fill_residual_add, norm};
 use obelysk_model::infer::int16::{NormTrace, PostNormTrace, QkNormTrace};
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{
@@ -73,6 +73,21 @@ pub(super) fn fill_post_norm(
         &trace.norm,
         eps,
     );
+    let channels = trace.fractions.len() / rows.rows();
+    for block in 0..rows.count {
+        let name = format!("{branch}_post_norm.{block}");
+        builder.set_row_block(
+            RowBlock {
+                rows,
+                block,
+                channels,
+            },
+            &name,
+            ".fraction",
+            0,
+            |k| trace.fractions[k].into(),
+        );
+    }
     let limbs = |&gain: &i32| {
         (
             gain & ((1 << PostNorm::LOW_LOG) - 1),

@@ -342,7 +342,7 @@ impl Deployment {
             let segments = hop.segments.len() as u64;
             // Each token takes one hidden state at every boundary, including the stage's input, and
             // one KV cache entry per segment.
-            let row_bytes = (segments + 1) * self.shape.row_bytes() as u64
+            let row_bytes = (segments + 1) * self.shape.largest_row_bytes() as u64
                 + segments * self.shape.cache_row_bytes;
             usize::try_from(hosts.get(&hop.host).map_or(0, |host| host.sequence_bytes) / row_bytes)
                 .unwrap_or(usize::MAX)
@@ -437,7 +437,7 @@ impl Deployment {
         self.export_count += 1;
         self.exports.insert(
             self.export_count,
-            Export::new(request, prefixes, self.shape.row_bytes()),
+            Export::new(request, prefixes, &self.shape.widths),
         );
         if padding_rows == 0 {
             self.request_uploads(self.export_count, hosts);

@@ -20,6 +20,7 @@ use obelysk_net::service::stages::{Prefix, Upload};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
 use obelysk_protocol::wire::BlobRef;
 use tokio::sync::{mpsc, oneshot};
 
@@ -60,8 +61,8 @@ pub(super) struct Export {
     /// The sequences that the export needs, each with its number of leading rows. Emptied when the
     /// uploads are requested.
     prefixes: Vec<Prefix>,
-    /// Size of one segment's output hidden state.
-    state_bytes: u64,
+    /// Size of each segment's output hidden state.
+    state_bytes: Vec<u64>,
     /// The node expected to upload each segment's result. An entry is removed when its upload
     /// begins.
     expected_uploaders: BTreeMap<u32, NodeId>,
@@ -80,11 +81,12 @@ pub(super) struct UploadGrant {
 }
 
 impl Export {
-    pub(super) fn new(request: ExportRequest, prefixes: Vec<Prefix>, row_bytes: usize) -> Self {
-        let state_bytes = prefixes
+    pub(super) fn new(request: ExportRequest, prefixes: Vec<Prefix>, widths: &[usize]) -> Self {
+        let rows: usize = prefixes.iter().map(|prefix| prefix.rows).sum();
+        let state_bytes = widths
             .iter()
-            .map(|prefix| (prefix.rows * row_bytes) as u64)
-            .sum();
+            .map(|width| (rows * width * size_of::<i32>()) as u64)
+            .collect();
         Self {
             request,
             prefixes,
@@ -130,7 +132,7 @@ impl Export {
         let length = if segment == self.head_segment {
             0
         } else {
-            self.state_bytes
+            *self.state_bytes.get(segment as usize)?
         };
         Some(UploadGrant {
             job: self.request.job,
@@ -154,7 +156,13 @@ impl Export {
     /// `stall` is the time allowed in addition to the transfers.
     pub(super) fn overdue(&self, stall: Duration) -> impl Iterator<Item = NodeId> {
         let is_late = self.requested_at.elapsed()
-            > upload_timeout(self.state_bytes * u64::from(self.head_segment), stall);
+            > upload_timeout(
+                self.state_bytes
+                    .iter()
+                    .take(self.head_segment as usize)
+                    .sum(),
+                stall,
+            );
         self.expected_uploaders
             .values()
             .copied()
@@ -178,6 +186,10 @@ pub(crate) async fn forward_results(
     let Some(input) = shared.checker.public_input(&model, spec) else {
         return Vec::new();
     };
+    // Stages save the states between layers, but a long text also has states between passes.
+    if input.tokens() > MAX_TOKENS {
+        return Vec::new();
+    }
     // `input.ids` holds each sequence's prompt followed by its completion, and `sequence.prompt`
     // and `sequence.completion` are their lengths.
     let mut ids = input.ids.iter().copied();
@@ -353,7 +365,7 @@ mod tests {
             padding_rows: 0,
             results,
         };
-        let mut export = Export::new(request, vec![Prefix::new(1, 4)], 8);
+        let mut export = Export::new(request, vec![Prefix::new(1, 4)], &[2; 8]);
         assert!(
             export.claim(NodeId(1), 0).is_none(),
             "no upload was requested yet"

@@ -128,9 +128,9 @@ async fn read_frames(
 ) -> Result<(), ServiceError> {
     while let Some((frame, length)) = service::receive_header(recv).await? {
         let limit = match &frame {
-            FromNode::Output { model, .. } => {
-                shape_of(shared, model).map_or(0, |shape| shape.row_bytes() * MAX_PASS_ROWS) as u64
-            }
+            FromNode::Output { model, .. } => shape_of(shared, model)
+                .map_or(0, |shape| shape.largest_row_bytes() * MAX_PASS_ROWS)
+                as u64,
             _ => 0,
         };
         if length > limit.min(MAX_PASS_BYTES) {

@@ -423,7 +423,9 @@ impl Pipeline {
         let Some(next) = self.stages.get_mut(index + 1) else {
             return self.handle_tokens(chunks, payload);
         };
-        let row_bytes = self.shape.row_bytes();
+        let row_bytes = self
+            .shape
+            .row_bytes(next.hop.segments.start.saturating_sub(1));
         if payload.len()
             != chunks
                 .iter()

@@ -2,7 +2,7 @@
 //! hidden state of one token position, and a stage is a node that runs consecutive segments.
 
 use obelysk_net::service::generate::Prompt;
-use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::{Sampling, segment_count};
 
 /// A model's sizes and limits.
@@ -13,8 +13,10 @@ pub(super) struct ModelShape {
     pub(super) segment_bytes: Vec<u64>,
     /// Whether the model is an int16 decoder, the only kind that generates on nodes.
     pub(super) can_generate: bool,
-    /// Number of values in a row (the hidden size).
-    pub(super) width: usize,
+    /// Number of values in a row that leaves each segment.
+    pub(super) widths: Vec<usize>,
+    /// Maximum number of rows in one proof.
+    pub(super) proof_rows: usize,
     /// Bits of a signed value of the residual stream.
     pub(super) stream_bits: u8,
     pub(super) vocab_size: u32,
@@ -32,7 +34,14 @@ impl ModelShape {
         Self {
             segment_bytes: int16.map_or_else(|| vec![1; segment_count(descriptor)], segment_bytes),
             can_generate: int16.is_some(),
-            width: descriptor.width() as usize,
+            widths: (0..segment_count(descriptor))
+                .map(|segment| {
+                    int16.map_or(descriptor.width() as usize, |model| {
+                        model.state_width(segment)
+                    })
+                })
+                .collect(),
+            proof_rows: descriptor.max_long_tokens(),
             stream_bits: int16.map_or(32, |model| model.stream_log),
             vocab_size: descriptor.vocab(),
             context_length: descriptor.positions() as usize,
@@ -51,9 +60,18 @@ impl ModelShape {
         self.segment_bytes.iter().copied().max().unwrap_or(0)
     }
 
-    /// Returns the size in bytes of one row of the residual stream.
-    pub(super) const fn row_bytes(&self) -> usize {
-        self.width * size_of::<i32>()
+    /// Returns the size in bytes of a row that leaves `segment`.
+    pub(super) fn row_bytes(&self, segment: u32) -> usize {
+        self.widths
+            .get(segment as usize)
+            .map_or(0, |width| width * size_of::<i32>())
+    }
+
+    pub(super) fn largest_row_bytes(&self) -> usize {
+        self.widths
+            .iter()
+            .max()
+            .map_or(0, |width| width * size_of::<i32>())
     }
 
     /// Returns whether all values of a payload are in the range that a segment can produce. The
@@ -97,8 +115,8 @@ impl ModelShape {
                 max: self.context_length,
             });
         }
-        if self.max_rows(prompt) > MAX_TOKENS {
-            return Err(PromptError::TooLongForProof);
+        if self.max_rows(prompt) > self.proof_rows {
+            return Err(PromptError::TooLongForProof(self.proof_rows));
         }
         if let Some(id) = prompt
             .ids
@@ -126,14 +144,18 @@ const WEIGHT_BYTES: u64 = 2;
 
 /// Returns the size in bytes of each segment's weight matrices: embedding, layers and head.
 fn segment_bytes(model: &Int16Model) -> Vec<u64> {
-    // Every matrix is counted as `rows` vectors of the hidden size. Attention has query and output
-    // projections for each head, and key and value projections for each KV head. The feed-forward
-    // network has two matrices of `ffn` rows, or three if it is gated.
+    // A matrix is counted as `rows` vectors of the hidden size. Attention has query and output
+    // projections for each head, and key and value projections for each KV head.
     let matrix_bytes = |rows: u64| WEIGHT_BYTES * u64::from(model.width) * rows;
     let attention_rows =
         2 * u64::from(model.head_dim) * (u64::from(model.heads) + u64::from(model.kv_heads));
     let layers = model.layers.iter().map(|layer| {
-        matrix_bytes(attention_rows + u64::from(model.ffn) * (2 + u64::from(layer.gated.is_some())))
+        let [gate, down] = model
+            .feed_forward_sides(layer)
+            .map(|shape| WEIGHT_BYTES * shape.inputs as u64 * shape.outputs as u64);
+        let feed_forward = gate * (1 + u64::from(layer.gated.is_some())) + down;
+        u64::from(layer.has_attention()) * matrix_bytes(attention_rows)
+            + u64::from(layer.has_feed_forward()) * feed_forward
     });
     let position_rows = if model.learned_positions {
         model.position_inputs()
@@ -156,10 +178,10 @@ pub(super) enum PromptError {
     #[error("a prompt has {tokens} tokens, and at most {max} fit this model: shorten it")]
     TooLongForModel { tokens: usize, max: usize },
     #[error(
-        "a prompt and its completion may have at most {MAX_TOKENS} tokens together, which is the \
+        "a prompt and its completion may have at most {0} tokens together, which is the \
          limit of one proof: shorten them"
     )]
-    TooLongForProof,
+    TooLongForProof(usize),
     #[error("token id {id} is outside the vocabulary of {vocab}: use the model's own tokenizer")]
     UnknownToken { id: u32, vocab: u32 },
     #[error(
@@ -177,7 +199,8 @@ mod tests {
         let shape = ModelShape {
             segment_bytes: vec![1; 3],
             can_generate: true,
-            width: 1,
+            widths: vec![1; 3],
+            proof_rows: 4,
             stream_bits: 24,
             vocab_size: 10,
             context_length: 4,

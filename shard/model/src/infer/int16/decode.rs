@@ -11,13 +11,14 @@ use super::super::source::Source;
 use super::super::{InferError, check_head_rows, check_size};
 use super::attention::{exp_weight, exponentials, normaliser};
 use super::experts::Mixture;
-use super::features::{ScoreScale, apply_post_gain, apply_qk_gain, coarsen, qk_norm_input};
+use super::features::{ScoreScale, apply_qk_gain, coarsen, post_norm, qk_norm_input};
 use super::forward::{
     activate, add_to_stream, embed_tokens, gated_product, limbs, norm_scale, normalise_element,
     rotate_pair, round_accumulator,
 };
 use super::range::{Overflow, RangeMonitor};
 use super::shape;
+use super::trace::ResidualAddTrace;
 use crate::biases::Biases;
 use crate::gains;
 use crate::packed::{PackedMatrix, PackedWeights, multiply_all, stride};
@@ -616,12 +617,15 @@ impl<'a> ForwardPass<'a> {
                 let mut output = vec![0; width];
                 add_projection(&mut output);
                 layer.monitor.wrap(Overflow::Branch, &mut output, watched);
-                let mut normed = vec![0; width];
-                normalise_row(norms[branch].eps, &output, &mut normed);
+                let output = ResidualAddTrace {
+                    x: output,
+                    ..ResidualAddTrace::default()
+                };
                 let gains = &layer.matrices.feature(gains::POST[branch]).gains;
+                let (_, products) = post_norm(norms[branch], gains[..width].to_vec(), output);
                 let addition = norms[branch].addition();
                 for (n, x) in x.iter_mut().enumerate() {
-                    *x = add_to_stream(&addition, n, *x, apply_post_gain(gains[n], normed[n]));
+                    *x = add_to_stream(&addition, n, *x, [products[2 * n], products[2 * n + 1]]);
                 }
             } else {
                 add_projection(x);

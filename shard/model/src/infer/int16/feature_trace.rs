@@ -40,6 +40,8 @@ pub struct PostNormTrace {
     pub branch: ResidualAddTrace,
     /// The norm of `branch.x`.
     pub norm: NormTrace,
+    /// The leading 12 bits of the norm's remainders, if the post-norm keeps them.
+    pub fractions: Vec<i16>,
     /// The gain of each channel.
     pub gains: Vec<i32>,
 }

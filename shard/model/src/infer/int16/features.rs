@@ -3,11 +3,13 @@
 
 use super::attention::HeadLayout;
 use super::feature_trace::{PostNormTrace, QkNormTrace};
-use super::forward::norm;
+use super::forward::{norm, scale_element};
 use super::trace::{NormTrace, ResidualAddTrace};
 use crate::bounded_cache::BoundedCache;
 use crate::gains;
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, NormSpec, QkNorm, SoftCap};
+use obelysk_protocol::circuit::descriptor::{
+    Int16Layer, Int16Model, NormSpec, PostNorm, QkNorm, SoftCap,
+};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
@@ -113,35 +115,40 @@ fn norm_heads(descriptor: &Int16Model, spec: &NormSpec, x: &[i32], rows: usize) 
     NormTrace { u, ..trace }
 }
 
-/// Returns the products of a post-norm's output with both limbs of its gain.
-#[inline(always)]
-pub(super) fn apply_post_gain(gain: i32, normed: i16) -> [i32; 2] {
-    gains::limbs(gain).map(|limb| limb.wrapping_mul(normed.into()))
-}
-
 /// Normalises a branch's output. Also returns the products with the gains, which are indexed by
 /// `[channel][limb][row]` like a branch's accumulators.
 pub(super) fn post_norm(
-    eps: u64,
+    spec: PostNorm,
     gains: Vec<i32>,
     branch: ResidualAddTrace,
 ) -> (PostNormTrace, Vec<i32>) {
     let rows = branch.x.len() / gains.len();
-    let norm = norm(&NormSpec { eps }, &branch.x, rows);
+    let norm = norm(&NormSpec { eps: spec.eps }, &branch.x, rows);
     let mut products = Vec::with_capacity(2 * branch.x.len());
-    for (normed, &gain) in norm.u.chunks_exact(rows).zip(&gains) {
-        for limb in [0, 1] {
+    let mut fractions = Vec::new();
+    for (channel, (normed, &gain)) in norm.u.chunks_exact(rows).zip(&gains).enumerate() {
+        let limbs = gains::limbs(gain);
+        for limb in limbs {
             products.extend(
                 normed
                     .iter()
-                    .map(|&normed| apply_post_gain(gain, normed)[limb]),
+                    .map(|&normed| limb.wrapping_mul(normed.into())),
             );
+        }
+        if spec.keeps_fraction {
+            let inputs = branch.x[channel * rows..].iter().zip(&norm.mantissa);
+            for (low, (&x, &mantissa)) in products[2 * channel * rows..].iter_mut().zip(inputs) {
+                let fraction = (scale_element(x, mantissa) >> 2 & 0xfff) as i16;
+                *low = low.wrapping_add(limbs[1] * i32::from(fraction - (1 << 11)));
+                fractions.push(fraction);
+            }
         }
     }
     (
         PostNormTrace {
             branch,
             norm,
+            fractions,
             gains,
         },
         products,

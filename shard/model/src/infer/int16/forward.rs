@@ -305,10 +305,16 @@ pub(super) fn norm_scale(s: u64) -> NormScale {
 /// low 8 bits are multiplied separately, by `x >> 8`.
 #[inline(always)]
 pub(super) fn normalise_element(x: i32, mantissa: u32) -> i16 {
+    (scale_element(x, mantissa) >> 14) as i16
+}
+
+/// Returns [`normalise_element`] with its 14-bit remainder.
+#[inline(always)]
+pub(super) fn scale_element(x: i32, mantissa: u32) -> i64 {
     let x = i64::from(x);
     let integer_part = i64::from(mantissa >> 8);
     let fraction = i64::from(mantissa & 255);
-    ((x * integer_part + (x >> 8) * fraction + (1 << 13)) >> 14) as i16
+    x * integer_part + (x >> 8) * fraction + (1 << 13)
 }
 
 /// Adds the bias to the accumulator of a projection that follows a norm, and rounds the sum to 16

@@ -352,8 +352,7 @@ impl LayerPass<'_> {
             return (self.add(Overflow::Stream, spec, x, acc), None);
         };
         let output = self.add(Overflow::Branch, spec, &vec![0; x.len()], acc);
-        let (trace, products) =
-            post_norm(norms[branch].eps, self.gains(gains::POST[branch]), output);
+        let (trace, products) = post_norm(norms[branch], self.gains(gains::POST[branch]), output);
         let sum = self.add(Overflow::Stream, &norms[branch].addition(), x, &products);
         (sum, Some(trace))
     }

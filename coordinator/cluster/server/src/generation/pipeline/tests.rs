@@ -9,7 +9,8 @@ fn pipeline(hosts: &[u64]) -> Pipeline {
     let shape = ModelShape {
         segment_bytes: vec![1; 4],
         can_generate: true,
-        width: 1,
+        widths: vec![1; 4],
+        proof_rows: 900,
         stream_bits: 24,
         vocab_size: 1000,
         context_length: 900,

@@ -75,11 +75,20 @@ pub(super) fn post_norm(
     let width = descriptor.width as usize;
     let rows = x.len() / width;
     let norm = norm(&NormSpec { eps: spec.eps }, &branch.x, rows);
-    let products = [0, 1].map(|limb| {
+    let mut products: [Vec<i32>; 2] = [0, 1].map(|limb| {
         (0..x.len())
             .map(|i| (gain_limb(gains, i / rows, limb) * i64::from(norm.u[i])) as i32)
             .collect()
     });
+    let mut fractions = Vec::new();
+    for i in (0..x.len()).filter(|_| spec.keeps_fraction) {
+        let x = i64::from(branch.x[i]);
+        let mantissa = i64::from(norm.mantissa[i % rows]);
+        let remainder = x * (mantissa >> 8) + (x >> 8) * (mantissa & 255) + (1 << 13)
+            - (i64::from(norm.u[i]) << 14);
+        fractions.push((remainder / 4) as i16);
+        products[0][i] += (gain_limb(gains, i / rows, 1) * (remainder / 4 - 2048)) as i32;
+    }
     let gains = (0..width)
         .map(|c| (gain_limb(gains, c, 0) + 4096 * gain_limb(gains, c, 1)) as i32)
         .collect();
@@ -88,6 +97,7 @@ pub(super) fn post_norm(
         PostNormTrace {
             branch,
             norm,
+            fractions,
             gains,
         },
     )

@@ -28,6 +28,7 @@ fn models() -> Vec<IntegerModel> {
         others.qk_norm = Some(QkNorm::new(false, [1 << 20; 2]));
         others.experts = all.experts.map(|_| Experts::new(9, 4, false, 12));
         let mut dense = all.clone();
+        dense.post_norms.as_mut().unwrap()[1].keeps_fraction = true;
         dense.qk_norm = None;
         dense.experts = None;
         // Dense blocks of the widest toy would exceed their bounds.
