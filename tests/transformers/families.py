@@ -35,7 +35,8 @@ LLAMA4 = {"head_dim": 8, "num_local_experts": 3, "no_rope_layer_interval": 2, "i
 GEMMA3 = {"head_dim": 12, "query_pre_attn_scalar": 9, "sliding_window": 4, "sliding_window_pattern": 2}
 GPT_OSS = {"model_type": "gpt_oss", "head_dim": 8, "num_local_experts": 3, "num_experts_per_tok": 2}
 MXFP4 = {"quantization_config": {"quant_method": "mxfp4", "dequantize": True}}
-VISION = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 0, "num_attention_heads": 1, "image_size": 4, "patch_size": 2}
+VISION = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 0, "num_attention_heads": 1}
+VISION |= {"image_size": 4, "patch_size": 2}
 VISION |= dict.fromkeys(["vision_output_dim", "projector_input_dim", "projector_output_dim"], 4)
 
 
