@@ -49,7 +49,7 @@ def norm(name: str) -> list[Gadget]:
             scratch=row + "(quotient|rest)",
             bounded_inputs=True,
         ),
-        Gadget("norm: output", rf"{name}\.\d+\.\d+\.u"),
+        Gadget("norm: output", rf"{name}\.\d+\.\d+\.(u|fraction)"),
     ]
 
 
@@ -73,12 +73,14 @@ ROUTER = [
     # Keys have 29 bits, but the ranking needs only this looser bound.
     Gadget("router: keys", r"router\.\d+\.key", bounded_inputs=True, bound=(-(2**29), 2**29)),
     Gadget("router: ranking", r"router\.\d+\.(selected\d+|unused|key\d+|gap\d*)", bounded_inputs=True),
-    Gadget("router: softmax", r"router\.\d+\.(lambda\.[01]|index|beyond|p|before|mass\.(below|above))"),
+    Gadget("router: softmax", r"router\.\d+\.(lambda\.[01]|(sink\.)?(index|beyond|p|before)|mass\.(below|above))"),
     Gadget("router: slot weights", r"router\.\d+\.weight\d+", bounded_inputs=True, constrained_inputs=True, bound=(0, 2**15)),
 ]
 
 EXPERTS = [
     Gadget("experts: projection", r"slot\d+\.(gate|up)\.\d+\.y"),
+    Gadget("experts: scaled gate", r"slot\d+\.inner\.\d+\.scaled", bounded_inputs=True),
+    Gadget("experts: clamp", r"slot\d+\.inner\.\d+\.clamped"),
     Gadget("experts: activation", r"slot\d+\.inner\.\d+\.(g|coarse)"),
     Gadget("experts: weighting", r"slot\d+\.inner\.\d+\.(whole|fraction)", bounded_inputs=True),
     Gadget("experts: gated product", r"slot\d+\.inner\.\d+\.[01]", bounded_inputs=True),
@@ -99,7 +101,7 @@ LAYER = [
     Gadget("soft cap", r"score\.\d+\.\d+\.\d+\.cap\.(point|value|slope|offset)"),
     Gadget(
         "attention weights",
-        r"lambda\.\d+\.[01]|score\.\d+\.\d+\.\d+\.(index|beyond|p|before)|mass\.\d+\.(below|above)",
+        r"lambda\.\d+\.[01]|(score\.\d+\.\d+|sink)\.\d+\.(index|beyond|p|before)|mass\.\d+\.(below|above)",
         # Nothing is looked up for a masked key.
         padded=r"score\.\d+\.\d+\.\d+\.(index|beyond)",
     ),
@@ -116,7 +118,7 @@ LAYER = [
 ]
 
 SELECTED_ROWS = Gadget("selected rows", r"selected\.\d+")
-HEAD = [SELECTED_ROWS, NEXT_TOKEN]
+HEAD = [SELECTED_ROWS, Gadget("soft cap on logits", r"gap\.\d+\.cap\.(point|value|slope|offset)"), NEXT_TOKEN]
 HEAD_WITH_HIDDEN_TEXT = [
     SELECTED_ROWS,
     Gadget(

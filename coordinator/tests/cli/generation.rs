@@ -8,7 +8,7 @@ use crate::endpoint::{Server, chat_request};
 use crate::faults::wait_until;
 use crate::nodes::{Running, coordinator_with, node, token};
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_model::tiny::{self, Family, Options, Variant};
 use obelysk_node::identity::Credential;
 use obelysk_node::service::Dialer;
 use obelysk_node::service::generate::{self, Prompt, Request, Update};
@@ -31,6 +31,10 @@ fn registrar_home(seed: u64) -> TestHome {
         ..Options::for_family(Family::Llama)
     };
     tiny::write(Family::Llama, &sandbox.path("source"), seed, &options).unwrap();
+    register_source(sandbox)
+}
+
+fn register_source(sandbox: TestHome) -> TestHome {
     // Short texts keep registration quick.
     sandbox.write(
         "source/calibration.txt",
@@ -280,6 +284,54 @@ fn a_client_without_weights_gets_the_same_tokens_and_proofs_as_a_local_run() {
         &cluster.address,
     ]);
     assert!(unknown.expect(2).stderr.contains("it has tiny"));
+}
+
+/// Llama 4's layers are sliced, and its shared expert reads the norm of the slice before it.
+#[test]
+fn slices_of_a_mixture_and_passes_of_a_long_batch_give_the_local_proofs() {
+    let registrar = TestHome::empty();
+    std::fs::create_dir(registrar.path("source")).unwrap();
+    let variant = Variant::Llama4Scout;
+    let options = Options {
+        layers: 1,
+        positions: 600,
+        heads: 1,
+        kv_heads: 1,
+        ..variant.options()
+    };
+    variant
+        .write(&registrar.path("source"), 1, &options)
+        .unwrap();
+    let registrar = register_source(registrar);
+    let mut cluster = Cluster::start(SETTINGS);
+    (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
+    cluster.push_model(&registrar);
+    for (sequences, tokens) in [(2, 5), (9, 511)] {
+        let line =
+            json!({ "ids": (0..tokens).map(|i| i % 97).collect::<Vec<_>>(), "max_tokens": 2 });
+        for sandbox in [&registrar, &cluster.client] {
+            sandbox.write(
+                "batch.jsonl",
+                format!("{line}\n").repeat(sequences).as_bytes(),
+            );
+        }
+        let prove = [
+            "prove",
+            "--batch",
+            "batch.jsonl",
+            "--ignore-eos",
+            "--out",
+            "p.obk",
+        ];
+        registrar
+            .run(&[&prove[..], &["--model", "tiny"]].concat())
+            .expect(0);
+        cluster.run(&prove).expect(0);
+        assert!(
+            cluster.client.read("p.obk") == registrar.read("p.obk"),
+            "{tokens} tokens"
+        );
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::models::{
     build_circuit, build_layer, layer_with_largest_activation, tiny_model,
 };
 use obelysk_protocol::circuit::descriptor::{
-    Experts, Int16Model, LayerFeatures, PostNorm, QkNorm, SoftCap,
+    Experts, Int16Model, LayerFeatures, PostNorm, QkNorm, Slice, SoftCap,
 };
 use obelysk_protocol::circuit::{BuildError, Circuit, PublicInput, Sequence};
 
@@ -57,11 +57,29 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
             layer_with_largest_activation(&mut limit, &|limit| build(model(shifts, limit)))?,
         )?;
     }
-    for model in attention_models().into_iter().chain(router_models()) {
+    for model in attention_models()
+        .into_iter()
+        .chain(router_models())
+        .chain(slice_models())
+    {
         add(
             format!("{} heads, {:?}", model.heads, model.layers[0].features()),
             build_layer(VARIANT, &model)?,
         )?;
+    }
+    let capped = with_features(tiny_model(GATED, 1), |features| {
+        features.logit_cap = Some(SoftCap::new(SoftCap::MAX_CAP, u64::MAX << 53));
+    });
+    for token in 0..capped.vocab {
+        let input = PublicInput {
+            ids: vec![0, token],
+            ..input.clone()
+        };
+        export(Case {
+            model: "capped logits".to_owned(),
+            stated_token: Some(token),
+            circuit: build_circuit(VARIANT, &capped, &input, LAYER + 1)?,
+        })?;
     }
     Ok(())
 }
@@ -123,6 +141,54 @@ fn router_models() -> Vec<Int16Model> {
         mixture(tiny_model(GATED, 1), 4, 3, true),
         mixture(wide_tile, 2, 2, true),
     ]
+}
+
+/// Returns slices with sinks at every score shift, slices of each kind of experts, and post-norms
+/// that keep their fractions.
+fn slice_models() -> Vec<Int16Model> {
+    let with_sinks = |score_shift| {
+        let model = tiny_model(
+            Shifts {
+                score_shift,
+                ..GATED
+            },
+            1,
+        );
+        let heads = model.heads as usize;
+        let values = (model.kv_heads * model.head_dim) as usize;
+        with_features(model, |features| {
+            features.slice = Some(Slice::Attention);
+            features.sinks = vec![LayerFeatures::MAX_SINK.cast_signed(); heads];
+            features.v_bias = vec![1 << 29; values];
+        })
+    };
+    let mixture = |edit: fn(&mut Experts)| {
+        with_features(tiny_model(GATED, 1), |features| {
+            features.slice = Some(Slice::FeedForward {
+                inner: 2,
+                shares_norm: false,
+            });
+            features.router_bias = vec![1 << 29, -1];
+            edit(
+                features
+                    .experts
+                    .insert(Experts::new(2, 1, true, GATED.score_shift)),
+            );
+        })
+    };
+    let others = [
+        mixture(|experts| experts.scales_input = true),
+        mixture(|experts| {
+            experts.has_biases = true;
+            experts.up_clamp = Some([-20_000, 30_000]);
+        }),
+        with_features(tiny_model(GATED, 1), |features| {
+            let mut norm = PostNorm::new(EPS, GATED.stream_shift);
+            norm.keeps_fraction = true;
+            features.post_norms = Some([norm; 2]);
+        }),
+    ];
+    SCORE_SHIFTS.map(with_sinks).chain(others).collect()
 }
 
 /// Fails if the verifier admits a shift just outside the exported ranges.

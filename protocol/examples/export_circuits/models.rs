@@ -78,7 +78,7 @@ pub struct Shifts {
     /// Bits in the low limb of the input of the feed-forward network's down projection.
     pub limb_bits: u8,
     /// Bits in the low limb of the input of the attention's output projection.
-    attention_limb_bits: u8,
+    pub attention_limb_bits: u8,
     /// Bits dropped from an attention score before the exponential.
     pub score_shift: u8,
     /// Bits dropped from the product of the gate's activation and the second projection. `None`

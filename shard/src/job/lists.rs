@@ -2,7 +2,7 @@
 //! reported as the job's fault and never becomes an invalid proof.
 
 use super::JobError;
-use obelysk_model::infer::int16::Int16HeadTrace;
+use obelysk_model::infer::int16::{Int16HeadTrace, LogitCap};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::int16::ABSENT;
@@ -47,7 +47,8 @@ pub(super) fn check(
 
 /// Returns the logits of a row, with their noise, from its accumulators.
 fn logits<'a>(model: &Int16Model, row: &HeadRow, sums: impl Iterator<Item = &'a i32>) -> Vec<i32> {
-    let mut logits: Vec<i32> = sums.copied().collect();
+    let cap = LogitCap::new(model);
+    let mut logits: Vec<i32> = sums.map(|&sum| cap.apply(sum)).collect();
     let (real, padding) = logits.split_at_mut(model.vocab as usize);
     for (logit, &bias) in real.iter_mut().zip(&model.head.bias) {
         *logit = logit.wrapping_add(bias);

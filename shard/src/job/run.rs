@@ -269,10 +269,17 @@ impl SegmentRun<'_> {
             .zip(self.segments().pass(self.segment))
     }
 
-    /// Returns whether only the CPU computes this witness: that of a long text, or of a layer with
-    /// features.
+    /// Returns whether only the CPU computes this witness: that of a long text, of a layer with
+    /// features, or of capped logits.
     fn needs_cpu(&self) -> bool {
+        let is_head = self.segment + 1 == self.segments().count();
+        let logit_cap = self
+            .model
+            .descriptor()
+            .int16()
+            .and_then(Int16Model::logit_cap);
         self.segments().passes() > 1
+            || (is_head && logit_cap.is_some())
             || self
                 .int16_pass()
                 .is_some_and(|(model, pass)| model.layers[pass.layer].has_features())

@@ -4,10 +4,10 @@ use crate::common::{NaiveGrinder, assert_segment_verifies, segment_input_at, vio
 use crate::equations::{Columns, recount};
 use obelysk_model::IntegerModel;
 use obelysk_model::check::check;
-use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, embed, layer_with_features};
+use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, embed, layer_pass, state_after};
 use obelysk_model::toy::{Int16Toy, int16_of, int16_with_features};
 use obelysk_protocol::circuit::descriptor::LayerFeatures;
-use obelysk_protocol::circuit::{self, Circuit, PublicInput, Sequence, exp_tables};
+use obelysk_protocol::circuit::{self, Circuit, PublicInput, Segments, Sequence, exp_tables};
 use obelysk_protocol::transcript::{Blake2s, Transcript};
 use obelysk_protocol::verifier::segment::{SegmentInput, verify};
 use obelysk_shard::kernels::proof::ProofKernels as _;
@@ -35,11 +35,24 @@ pub struct FeatureLayer {
 pub struct LayerRun {
     pub trace: Int16LayerTrace,
     pub features: FeatureTrace,
+    /// The hidden state for the next segment.
+    pub output: Vec<i32>,
 }
 
 impl FeatureLayer {
     pub fn new(toy: &Int16Toy, features: LayerFeatures, tokens: u32) -> Self {
-        let model = int16_with_features(&Int16Toy { layers: 1, ..*toy }, &[features]);
+        Self::of_layers(toy, &[features], tokens)
+    }
+
+    /// Returns the first pass of the first of these layers.
+    pub fn of_layers(toy: &Int16Toy, features: &[LayerFeatures], tokens: u32) -> Self {
+        let model = int16_with_features(
+            &Int16Toy {
+                layers: features.len(),
+                ..*toy
+            },
+            features,
+        );
         check(&model.descriptor, &model.weights).unwrap();
         let input = PublicInput {
             ids: (0..=tokens).map(|t| (5 * t + 3) % toy.vocab).collect(),
@@ -61,9 +74,14 @@ impl FeatureLayer {
         let mut model = self.model.clone();
         change(&mut model);
         let weights = &model.weights.segments[1];
+        let pass = Segments::new(&model.descriptor, self.input.tokens()).pass_after(0);
         let (trace, features) =
-            layer_with_features(int16_of(&model), 0, weights, &self.x, &self.input).unwrap();
-        LayerRun { trace, features }
+            layer_pass(int16_of(&model), &pass, weights, &self.x, &self.input).unwrap();
+        LayerRun {
+            output: state_after(int16_of(&model), &pass, &self.x, &trace),
+            trace,
+            features,
+        }
     }
 
     pub fn columns(&self, run: &LayerRun) -> Columns {
@@ -77,7 +95,7 @@ impl FeatureLayer {
     }
 
     fn segment_input(&self, run: &LayerRun) -> SegmentInput<'_> {
-        let states = [&self.x, &run.trace.ffn.x];
+        let states = [&self.x, &run.output];
         segment_input_at(&self.model, &self.circuit, 1, &self.input, |l| states[l])
     }
 
@@ -91,26 +109,35 @@ impl FeatureLayer {
 
     /// Proves false columns, asserts that the verifier rejects them, and returns the names of the
     /// equations that they violate.
-    pub fn rejected(&self, run: &LayerRun, mut columns: Columns) -> Vec<String> {
-        recount(&self.circuit, &mut columns);
-        let input = self.segment_input(run);
-        let backend = Simd::default();
-        let backend_columns: Vec<_> = columns.iter().map(|v| backend.column(v)).collect();
-        let matrices = matrix_rows(&self.circuit, &self.model.weights.segments[1].matrices);
-        let transcript = || Transcript::<Blake2s>::new("t");
-        let (proof, _) = prove(
-            &mut transcript(),
-            &backend,
-            &input,
-            &backend_columns,
-            &matrices,
-            &NaiveGrinder,
-        )
-        .unwrap();
-        assert!(
-            verify(&mut transcript(), &input, &proof).is_err(),
-            "the forgery was accepted"
-        );
-        violated_equations(&self.model, &input, &columns, 1)
+    pub fn rejected(&self, run: &LayerRun, columns: Columns) -> Vec<String> {
+        rejected_equations(&self.model, &self.segment_input(run), columns, 1)
     }
+}
+
+/// Like [`FeatureLayer::rejected`], for any segment.
+pub fn rejected_equations(
+    model: &IntegerModel,
+    input: &SegmentInput<'_>,
+    mut columns: Columns,
+    segment: usize,
+) -> Vec<String> {
+    recount(input.circuit, &mut columns);
+    let backend = Simd::default();
+    let backend_columns: Vec<_> = columns.iter().map(|v| backend.column(v)).collect();
+    let matrices = matrix_rows(input.circuit, &model.weights.segments[segment].matrices);
+    let transcript = || Transcript::<Blake2s>::new("t");
+    let (proof, _) = prove(
+        &mut transcript(),
+        &backend,
+        input,
+        &backend_columns,
+        &matrices,
+        &NaiveGrinder,
+    )
+    .unwrap();
+    assert!(
+        verify(&mut transcript(), input, &proof).is_err(),
+        "the forgery was accepted"
+    );
+    violated_equations(model, input, &columns, segment)
 }

@@ -7,7 +7,8 @@ use super::toys::{SEQUENCE_LENGTHS, input, toys};
 use crate::common::{assert_proof_is_deterministic, at_half_rate, with_cheap_code};
 use crate::decoder::fixture::ModelFixture;
 use obelysk_model::IntegerModel;
-use obelysk_model::toy::{Int16Toy, all_features, int16_with_features};
+use obelysk_model::toy::{Int16Toy, SLICES, all_features, int16_with_features, slices};
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{Experts, LayerFeatures, QkNorm};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
@@ -22,6 +23,37 @@ use std::fs;
 
 fn with_all_features(toy: &Int16Toy) -> IntegerModel {
     int16_with_features(toy, &[all_features(toy), LayerFeatures::default()])
+}
+
+fn sliced(toy: &Int16Toy) -> IntegerModel {
+    int16_with_features(
+        &Int16Toy {
+            layers: SLICES,
+            ..*toy
+        },
+        &slices(toy),
+    )
+}
+
+#[test]
+fn slices_verify_for_any_shape_and_length() {
+    let backend = Simd::default();
+    for (toy, lengths) in [
+        (
+            Int16Toy {
+                kv_heads: 6,
+                ..toys()[0]
+            },
+            0,
+        ),
+        (toys()[2], 5),
+    ] {
+        let fixture = ModelFixture::<Blake2s, _>::new(&backend, with_cheap_code(sliced(&toy)));
+        fixture.prove_and_verify(
+            &backend,
+            &input(&fixture.model, SEQUENCE_LENGTHS[lengths], 1),
+        );
+    }
 }
 
 #[test]
@@ -52,7 +84,9 @@ fn each_feature_verifies_alone() {
 #[test]
 fn all_features_verify_together_for_any_shape_and_length() {
     for (toy, tokens) in toys().iter().zip([1, 2, 130, 17]) {
-        FeatureLayer::new(toy, all_features(toy), tokens).assert_verifies();
+        let mut features = all_features(toy);
+        features.post_norms.as_mut().unwrap()[1].keeps_fraction = true;
+        FeatureLayer::new(toy, features, tokens).assert_verifies();
     }
 }
 
@@ -81,7 +115,19 @@ fn hidden_weights_gains_and_biases_verify() {
         biases: true,
         ..toys()[0]
     };
-    let model = at_half_rate(with_all_features(&toy), 17);
+    assert_verifies_when_hidden(at_half_rate(with_all_features(&toy), 17));
+}
+
+#[test]
+fn hidden_slices_verify() {
+    let toy = Int16Toy {
+        hidden_weights: true,
+        ..toys()[0]
+    };
+    assert_verifies_when_hidden(at_half_rate(sliced(&toy), 15));
+}
+
+fn assert_verifies_when_hidden(model: IntegerModel) {
     let input = input(&model, SEQUENCE_LENGTHS[1], 1);
     let registrar = Registrar::new::<Blake2s>(model, Key::new([1; 32]));
     let proved = registrar
@@ -108,9 +154,40 @@ fn golden_proof_with_all_features_verifies() {
 #[test]
 #[ignore = "writes golden files"]
 fn write_golden_proof_with_all_features() {
-    let backend = Simd::default();
     let model = at_half_rate(with_all_features(&toys()[0]), 15);
     let input = input(&model, SEQUENCE_LENGTHS[1], 1);
+    write_golden(model, &input, "features-2.obk");
+}
+
+#[test]
+fn golden_proof_of_slices_in_passes_verifies() {
+    let read = |name: &str| fs::read(format!("{GOLDEN}/passes-1/proofs/{name}")).unwrap();
+    let registered = Registered::read(&read("registered.obr")).unwrap();
+    assert!(registered.write() == read("registered.obr"));
+    let accepted = verify_reduced::<Blake2s>(&registered, &read("passes-2.obk")).unwrap();
+    assert_eq!(accepted.ids.len(), 9 * 513);
+}
+
+#[test]
+#[ignore = "writes golden files"]
+fn write_golden_proof_of_slices_in_passes() {
+    let toy = Int16Toy {
+        ffn: 8,
+        ..super::long::toy(4)
+    };
+    let mut features = slices(&toy);
+    features[3] = only(|f| {
+        f.post_norms = all_features(&toy).post_norms;
+        f.post_norms.as_mut().unwrap()[1].keeps_fraction = true;
+        f.logit_cap = Some(super::logit_cap::CAP);
+    });
+    let model = at_half_rate(int16_with_features(&toy, &features), 18);
+    let input = input(&model, &[(512, 1); 9], 1);
+    write_golden(model, &input, "passes-2.obk");
+}
+
+fn write_golden(model: IntegerModel, input: &PublicInput, name: &str) {
+    let backend = Simd::default();
     let dir = tempfile::tempdir().unwrap();
     let security = SecurityParams::standard(1).joint();
     let registered =
@@ -118,10 +195,6 @@ fn write_golden_proof_with_all_features() {
     fs::create_dir_all(format!("{GOLDEN}/new")).unwrap();
     fs::write(format!("{GOLDEN}/new/registered.obr"), registered.write()).unwrap();
     let loaded = LoadedModel::<Blake2s, _>::new(registered, model, dir.path().to_path_buf());
-    let proved = prove_with_mode(&backend, &loaded, &input, Mode::Aggregated, &|_, _, _| ());
-    fs::write(
-        format!("{GOLDEN}/new/features-2.obk"),
-        proved.unwrap().0.write(),
-    )
-    .unwrap();
+    let proved = prove_with_mode(&backend, &loaded, input, Mode::Aggregated, &|_, _, _| ());
+    fs::write(format!("{GOLDEN}/new/{name}"), proved.unwrap().0.write()).unwrap();
 }

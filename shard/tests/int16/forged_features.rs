@@ -1,4 +1,4 @@
-//! Provers that cheat in one step of a layer feature. Each is rejected, by the equation of that step.
+//! Provers that cheat in one step of a layer feature. That step's equation rejects each.
 
 use super::feature_layer::{FeatureLayer, LayerRun, only};
 use crate::equations::column_index;
@@ -22,10 +22,12 @@ fn mixture(active: u32) -> FeatureLayer {
 
 fn with_all_features() -> FeatureLayer {
     let toy = Int16Toy::default();
-    FeatureLayer::new(&toy, all_features(&toy), 3)
+    let mut features = all_features(&toy);
+    features.post_norms.as_mut().unwrap()[0].keeps_fraction = true;
+    FeatureLayer::new(&toy, features, 3)
 }
 
-fn matrix<'a>(model: &'a mut IntegerModel, name: &str) -> &'a mut Matrix {
+pub fn matrix<'a>(model: &'a mut IntegerModel, name: &str) -> &'a mut Matrix {
     let matrices = &mut model.weights.segments[1].matrices;
     matrices.iter_mut().find(|m| m.name == name).unwrap()
 }
@@ -34,7 +36,7 @@ fn routing(run: &mut LayerRun) -> &mut ExpertsTrace {
     run.features.experts.as_mut().unwrap()
 }
 
-fn change_features(model: &mut IntegerModel, change: impl FnOnce(&mut LayerFeatures)) {
+pub fn change_features(model: &mut IntegerModel, change: impl FnOnce(&mut LayerFeatures)) {
     let Descriptor::Language(model) = &mut model.descriptor else {
         unreachable!()
     };
@@ -43,7 +45,7 @@ fn change_features(model: &mut IntegerModel, change: impl FnOnce(&mut LayerFeatu
     model.layers[0].set_features(&features);
 }
 
-fn violations(layer: &FeatureLayer, run: &LayerRun) -> Vec<String> {
+pub fn violations(layer: &FeatureLayer, run: &LayerRun) -> Vec<String> {
     layer.rejected(run, layer.columns(run))
 }
 
@@ -201,7 +203,15 @@ fn scale_of_another_head_is_rejected() {
 fn false_roundings_and_splits_are_rejected() {
     let layer = with_all_features();
     let run = layer.run(|_| ());
-    let cases: [(&str, &[(&str, i64)]); 9] = [
+    let cases: [(&str, &[(&str, i64)]); 11] = [
+        ("in r2", &[("attn_post_norm.0.0.fraction", 1)]),
+        (
+            "in r12",
+            &[
+                ("attn_post_norm.0.0.fraction", 4096),
+                ("attn_post_norm.0.0.u", -1),
+            ],
+        ),
         ("in r2", &[("shifted.0.0", 1)]),
         ("in bytes", &[("q.0.low", 256), ("q.0.high", -1)]),
         ("in r14", &[("k.0.scaled", 1)]),

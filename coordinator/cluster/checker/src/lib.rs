@@ -26,7 +26,9 @@ use std::fmt::Display;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use obelysk_model::bounded_cache::{BoundedCache, Key};
-use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate, SegmentEstimate};
+use obelysk_model::validate::{
+    DEFAULT_RATE, ResourceEstimate, SegmentEstimate, segment_memory_bytes,
+};
 use obelysk_node::admission::admit_with_circuits;
 use obelysk_node::calibration;
 use obelysk_node::engine::{
@@ -965,10 +967,13 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             return Vec::new();
         };
         let descriptor = &job.model.descriptor;
+        if job.segments().passes() > 1 {
+            return segment_memory_bytes(descriptor, &job.spec.input()).unwrap_or_default();
+        }
         let estimate = ResourceEstimate::estimate(
             descriptor,
             descriptor.layer_count() as u64,
-            job.spec.token_ids().len(),
+            job.spec.token_ids().len().min(descriptor.max_tokens()),
             DEFAULT_RATE,
         );
         let Ok(estimate) = estimate else {

@@ -35,6 +35,8 @@ pub struct LayerFeatures {
     pub v_bias: Vec<i32>,
     /// A bias on the router's accumulator for each expert, or empty.
     pub router_bias: Vec<i32>,
+    /// A soft cap on the logits of the head that follows. Only the last layer can have it.
+    pub logit_cap: Option<SoftCap>,
 }
 
 /// RMSNorms of the queries and keys. Their gains are weights.
@@ -58,11 +60,11 @@ impl QkNorm {
     }
 }
 
-/// The function `c tanh(s / c)` of an attention score s.
+/// The function `c tanh(s / c)` of an attention score or a logit s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SoftCap {
-    /// The cap c, with `10 + score_shift` fractional bits.
+    /// The cap c, with `10 + score_shift` fractional bits, or those of the head's logits.
     pub cap: u32,
     /// `2^64 exp(-2 s / c)` for the real value s of the integer score `2^STEP_LOG`.
     pub decay: u64,
@@ -276,6 +278,12 @@ impl Int16Model {
     #[must_use]
     pub fn has_layer_features(&self) -> bool {
         self.layers.iter().any(Int16Layer::has_features)
+    }
+
+    /// Returns the soft cap on the logits, if it is part of the proved function.
+    #[must_use]
+    pub fn logit_cap(&self) -> Option<SoftCap> {
+        self.layers.last()?.features().logit_cap
     }
 
     /// Returns the matrices that a layer's features add, in order. They follow the down projection

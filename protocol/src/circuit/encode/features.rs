@@ -18,6 +18,7 @@ const SINKS_TAG: u32 = 12;
 const V_BIAS_TAG: u32 = 13;
 const ROUTER_BIAS_TAG: u32 = 14;
 const POST_NORM_FRACTIONS_TAG: u32 = 15;
+const LOGIT_CAP_TAG: u32 = 16;
 
 /// Maximum number of words of one layer, most of which are frequencies and biases.
 pub(super) const MAX_WORDS: usize = 1 << 15;
@@ -121,6 +122,10 @@ impl LayerFeatures {
             words.push(POST_NORM_FRACTIONS_TAG);
             words.extend(flags.map(u32::from));
         }
+        if let Some(cap) = self.logit_cap {
+            words.extend([LOGIT_CAP_TAG, cap.cap]);
+            words.extend(halves(cap.decay));
+        }
         words.into_iter().map(u32::cast_signed).collect()
     }
 
@@ -173,6 +178,9 @@ impl LayerFeatures {
                     for norm in features.post_norms.as_mut()? {
                         norm.keeps_fraction = words.flag()?;
                     }
+                }
+                LOGIT_CAP_TAG => {
+                    features.logit_cap = Some(SoftCap::new(words.word()?, words.long()?));
                 }
                 _ => return None,
             }

@@ -113,6 +113,19 @@ pub(super) fn check_across_layers(model: &Int16Model) -> Result<(), &'static str
     if (0..model.layers.len()).any(|index| model.shares_norm(index) && !follows_slice(index)) {
         return Err("a slice shares its norm, but does not follow a feed-forward slice");
     }
+    let has_head_biases = !model.head.bias.is_empty() || model.hides(Bias::Head);
+    if model
+        .layers
+        .iter()
+        .rev()
+        .skip(1)
+        .any(|layer| layer.features().logit_cap.is_some())
+        || model
+            .logit_cap()
+            .is_some_and(|cap| cap.cap > SoftCap::MAX_CAP || has_head_biases)
+    {
+        return Err("a cap on logits is too large, not in the last layer, or meets a biased head");
+    }
     check_frequency_sets(model)
 }
 

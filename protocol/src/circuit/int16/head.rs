@@ -19,7 +19,7 @@ use super::super::table::{RowIndex, TableColumn};
 use super::hidden_text::HiddenTokens;
 use super::listed::{self, ListOffsets, MassColumns};
 use super::projection::{Projection, ProjectionInput};
-use super::{Context, boundary, claim_input, norm};
+use super::{Context, boundary, claim_input, norm, soft_cap};
 use std::sync::Arc;
 
 /// The logit assigned to padding indices beyond the vocabulary. It is below every real logit.
@@ -278,14 +278,19 @@ fn constrain_argmax(
         } else {
             Expr::default()
         };
-        let logit = matrix.sum_with_bias(
+        let sum = matrix.sum_with_bias(
             builder,
             &format!("{name}.sum"),
             i,
             &ProjectionInput::Dense(u.clone()),
             LOGIT_TOP,
             block_rows.len(),
-        ) + absent;
+        );
+        // A capped logit is below 2^28, within the bound on other logits, and 0 stays 0.
+        let logit = match model.logit_cap() {
+            Some(cap) => soft_cap::apply(builder, &name, cap, sum, log_size),
+            None => sum,
+        } + absent;
         let gap = Expr::weighted([(parts[0], 1), (parts[1], 1 << low_log)]);
         // A real token's logit is within its bound, and the logit of a padding index is exactly
         // `ABSENT`.

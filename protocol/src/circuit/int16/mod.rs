@@ -39,7 +39,7 @@ pub use residual::{high_top, low_top};
 pub use rope::{RopeCache, rope_tables};
 pub use router::{EXCLUDED_OFFSET, LOGIT_LOW_LOG, expert_key};
 pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
-pub use soft_cap::{CappedScore, ScoreCapTable};
+pub use soft_cap::{CAPPED_LOGIT_BOUND, CappedScore, ScoreCapTable};
 pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
 
 use super::attention::ExpTables;

@@ -1,4 +1,4 @@
-//! Constrains the soft cap `c tanh(s / c)` on attention scores.
+//! Constrains the soft cap `c tanh(s / c)` on attention scores or logits.
 //!
 //! A score is split as `s = 2^13 j + r`, with j the nearest grid point. A table gives the
 //! function's value and slope at j, and the result is `value + slope r`. The grid covers every
@@ -16,6 +16,9 @@ const TAG_SOFT_CAP: u32 = 450;
 const HALF_ROWS: i32 = 1 << 15;
 /// Half the distance between two grid points.
 const HALF_STEP: i32 = 1 << (SoftCap::STEP_LOG - 1);
+
+/// Largest magnitude of an accumulator of a head whose logits are capped.
+pub const CAPPED_LOGIT_BOUND: i64 = (HALF_ROWS as i64 - 1) << SoftCap::STEP_LOG;
 
 /// The values and slopes of a soft cap at its 65,536 grid points.
 #[derive(Clone, Debug)]

@@ -250,6 +250,17 @@ fn proof_of_a_layer_with_features_matches_the_cpu() {
     assert!(launched.contains("claim_vectors") && !launched.contains("block_softmax"));
 }
 
+#[test]
+fn proof_of_slices_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let config = Int16Toy {
+        layers: 3,
+        ..Int16Toy::default()
+    };
+    let job = Job::decoder(toy::int16_with_features(&config, &toy::slices(&config)));
+    job.assert_matches_cpu(&CudaBackend::new(host), Mode::Aggregated);
+}
+
 /// Asserts that a proof with hidden weights equals the CPU's, including its random masking symbols.
 fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security: SecurityParams) {
     let mut model = toy::int16(&Int16Toy {

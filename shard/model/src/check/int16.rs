@@ -20,7 +20,8 @@ use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Layer, Int16Model, ResidualProjection};
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
 use obelysk_protocol::circuit::int16::{
-    READER_TOP, StreamBits, dimensions, high_top, logit_bound, low_top, score_bound,
+    CAPPED_LOGIT_BOUND, READER_TOP, StreamBits, dimensions, high_top, logit_bound, low_top,
+    score_bound,
 };
 
 /// Runs the checks that need no weights.
@@ -127,7 +128,9 @@ pub(crate) fn check_segment_numbered(
                 "head",
                 matrix,
                 hidden_biases.hidden_or(Bias::Head, &descriptor.head.bias),
-                logit_bound(descriptor.has_one_witness()),
+                (descriptor.logit_cap()).map_or(logit_bound(descriptor.has_one_witness()), |_| {
+                    CAPPED_LOGIT_BOUND
+                }),
             )
             .map(|_| ())
         }

@@ -144,6 +144,7 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
     for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {
         let mut plain = LayerFeatures::default();
         plain.slice = features.slice;
+        plain.logit_cap = features.logit_cap;
         layer.set_features(&plain);
     }
     let mut weights = random_weights(&mut rng, toy, &descriptor);
@@ -246,7 +247,9 @@ fn random_weights(rng: &mut Prng, toy: &Int16Toy, descriptor: &Int16Model) -> We
             "head" => (inputs, descriptor.vocab as usize),
             _ => (inputs, outputs),
         };
-        let limit = max_weight(toy, &name);
+        // Capped logits have half the range.
+        let limit =
+            max_weight(toy, &name) >> u8::from(name == "head" && descriptor.logit_cap().is_some());
         let weight = |i: usize| {
             if i % inputs < unpadded.0 && i / inputs < unpadded.1 {
                 rng.range(-limit, limit) as i16

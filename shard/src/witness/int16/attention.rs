@@ -6,8 +6,8 @@
 //! `lambda - (score >> shift)`, where `lambda` is the query's softmax offset; `before` is the
 //! previous entry. The `turn` columns hold queries and keys after the rotary embedding.
 
-use super::super::{ColumnBuilder, centred, column};
-use super::features::fill_qk_norm;
+use super::super::{ColumnBuilder, centred};
+use super::features::{fill_qk_norm, fill_soft_cap};
 use super::fill_projection;
 use super::softmax::{SoftmaxTables, fill_normaliser};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
@@ -187,14 +187,14 @@ fn fill_head_block(
                 *sum = [sum[0] + centred(*p), sum[1] + centred(*before)];
             }
         }
-        if let Some(cap) = &inputs.cap {
-            fill_soft_cap(builder, &name, cap, &columns[4]);
-        }
         for (column, values) in ["index", "beyond", "p", "before", "sum"]
             .into_iter()
             .zip(columns)
         {
             builder.set_elements(&format!("{name}.{column}"), values);
+        }
+        if let Some(cap) = &inputs.cap {
+            fill_soft_cap(builder, &name, cap);
         }
     }
     let lambda: Vec<i32> = (0..rows).map(lambda).collect();
@@ -211,18 +211,4 @@ fn fill_head_block(
         &lambda,
         &sums,
     );
-}
-
-/// Fills the soft cap's columns for a column of scores, including the masked ones.
-fn fill_soft_cap(builder: &mut ColumnBuilder<'_>, name: &str, cap: &ScoreCapTable, scores: &[M31]) {
-    for (part, suffix) in ["point", "offset", "value", "slope"]
-        .into_iter()
-        .enumerate()
-    {
-        let values = column(scores.len(), |k| {
-            let score = cap.locate(centred(scores[k]) as i32);
-            [score.point, score.offset, score.value, score.slope][part].into()
-        });
-        builder.set_elements(&format!("{name}.cap.{suffix}"), values);
-    }
 }

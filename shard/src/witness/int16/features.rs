@@ -1,11 +1,13 @@
-//! Fills the columns of a layer's optional norms and of its stream shift.
+//! Fills the columns of a layer's optional norms, soft caps and stream shift.
 
+use super::super::{centred, column};
 use super::{ColumnBuilder, RowBlock, fill_residual_add, norm};
 use obelysk_model::infer::int16::{NormTrace, PostNormTrace, QkNormTrace};
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{
     Bias, Int16Model, PostNorm, QkNorm, ResidualProjection,
 };
+use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::shape::Blocks;
 use std::borrow::Cow;
 
@@ -155,4 +157,22 @@ fn cells<T: Copy>(values: &[T], rows: TokenBlocks, block: usize, channels: &[usi
     let run =
         |channel: &usize| &values[channel * rows.rows() + (block << rows.log)..][..1 << rows.log];
     channels.iter().flat_map(run).copied().collect()
+}
+
+/// Fills the soft cap's columns for the sum `{name}.sum`, which must already be filled.
+pub(super) fn fill_soft_cap(builder: &mut ColumnBuilder<'_>, name: &str, cap: &ScoreCapTable) {
+    let Some(&sum) = builder.column_indices.get(format!("{name}.sum").as_str()) else {
+        return;
+    };
+    for (part, suffix) in ["point", "offset", "value", "slope"]
+        .into_iter()
+        .enumerate()
+    {
+        let scores = &builder.columns[sum];
+        let values = column(scores.len(), |k| {
+            let score = cap.locate(centred(scores[k]) as i32);
+            [score.point, score.offset, score.value, score.slope][part].into()
+        });
+        builder.set_elements(&format!("{name}.cap.{suffix}"), values);
+    }
 }

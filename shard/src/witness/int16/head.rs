@@ -2,11 +2,12 @@
 //! token's logit, including the sampling noise of sampled completions.
 
 use super::super::ColumnBuilder;
+use super::features::fill_soft_cap;
 use obelysk_model::infer::int16::Int16HeadTrace;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::descriptor::{Bias, Int16Model};
 use obelysk_protocol::circuit::input::CheckedRow;
-use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, best_offset};
+use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, ScoreCapTable, best_offset};
 use obelysk_protocol::circuit::lists::{self, MASS_GAP_LOGS, MassTable};
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
@@ -26,6 +27,12 @@ pub(super) fn fill(
     builder.set_cells(rows, "selected", "", &trace.u);
     builder.set_cells(rows, "selected", ".sum", &trace.u);
     builder.set_cells(rows, "gap", ".sum", &trace.acc);
+    let cap = model.logit_cap().map(ScoreCapTable::new);
+    if let Some(cap) = &cap {
+        for block in 0..rows.count * model.blocks_of(Bias::Head).count {
+            fill_soft_cap(builder, &format!("gap.{block}"), cap);
+        }
+    }
     // `draws` is `None` for a greedy row, which has no noise.
     let sampling_noise = |checked_row: &CheckedRow| {
         let mut row = vec![0; model.vocab as usize];
@@ -61,7 +68,10 @@ pub(super) fn fill(
             .and_then(|noise| noise.as_ref()?.get(token))
             .copied()
             .unwrap_or(0);
-        i64::from(trace.acc[token * rows.rows() + row]) + i64::from(bias(token)) + i64::from(noise)
+        let sum = trace.acc[token * rows.rows() + row];
+        i64::from(cap.as_ref().map_or(sum, |cap| cap.apply(sum)))
+            + i64::from(bias(token))
+            + i64::from(noise)
     };
     // Padding rows in the last block get the token that an all-zero hidden state would produce.
     let padding_token = (0..model.vocab as usize)

@@ -1,7 +1,9 @@
 //! Tests the validation, encoding and cost of layer features.
 
 use super::{Dimensions, build_all_segments, cost, model_with_shape};
-use crate::circuit::descriptor::{Descriptor, Experts, LayerFeatures, PostNorm, QkNorm, SoftCap};
+use crate::circuit::descriptor::{
+    Descriptor, Experts, LayerFeatures, PostNorm, QkNorm, Sections, Slice, SoftCap,
+};
 use crate::circuit::encode::{decode, encode};
 use crate::circuit::exp_tables;
 use crate::circuit::functions::FunctionLayout;
@@ -24,6 +26,7 @@ fn all_features() -> LayerFeatures {
         score_cap: Some(SoftCap::new(SoftCap::MAX_CAP, 0)),
         post_norms: Some([PostNorm::new(1 << 20, 2); 2]),
         experts: Some(Experts::new(128, 8, true, 12)),
+        ..LayerFeatures::default()
     }
 }
 
@@ -83,6 +86,68 @@ fn features_outside_their_ranges_are_rejected() {
     assert!(check(&[all_features(), LayerFeatures::default(), third]).is_err());
 }
 
+/// Returns attention with sinks, experts with biases and a clamp, and a shared expert.
+fn slices() -> [LayerFeatures; 3] {
+    let mut slices: [LayerFeatures; 3] = Default::default();
+    slices[0].slice = Some(Slice::Attention);
+    slices[0].sinks = vec![1 << 15; 32];
+    slices[1].slice = feed_forward(256, false);
+    slices[1].experts = Some(Experts {
+        has_biases: true,
+        up_clamp: Some([-5, 7]),
+        ..Experts::new(3, 2, true, 9)
+    });
+    slices[1].router_bias = vec![1 << 29; 3];
+    slices[2].slice = feed_forward(8192, true);
+    slices
+}
+
+const fn feed_forward(inner: u32, shares_norm: bool) -> Option<Slice> {
+    Some(Slice::FeedForward { inner, shares_norm })
+}
+
+#[test]
+fn inconsistent_slices_sinks_and_caps_are_rejected() {
+    let public = |layers: &[LayerFeatures]| {
+        let mut model = model(layers).int16().unwrap().clone();
+        model.hidden_weights = false;
+        let mut descriptor = Descriptor::Language(model);
+        descriptor
+            .set_sections(&Sections::default().with_one_witness())
+            .unwrap();
+        descriptor
+    };
+    assert_eq!(build_all_segments(&public(&slices()), 8, 1).len(), 5);
+    assert!(
+        dimensions(model(&slices()).int16().unwrap())
+            .unwrap_err()
+            .contains("hidden")
+    );
+    let changes: [fn(&mut [LayerFeatures; 3]); 13] = [
+        |f| f.swap(0, 2),
+        |f| f.swap(1, 2),
+        |f| f[2].slice = feed_forward(0, true),
+        |f| f[2].slice = feed_forward(8191, true),
+        |f| f[0].experts = all_features().experts,
+        |f| f[2].qk_norm = all_features().qk_norm,
+        |f| f[2].post_norms = all_features().post_norms,
+        |f| f[0].sinks[3] += 1,
+        |f| f[0].sinks.truncate(31),
+        |f| f[1].router_bias.push(0),
+        |f| f[1].experts.as_mut().unwrap().up_clamp = Some([1, 0]),
+        |f| f[1].experts.as_mut().unwrap().scales_input = true,
+        |f| f[1].logit_cap = all_features().score_cap,
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let mut features = slices();
+        change(&mut features);
+        assert!(
+            dimensions(public(&features).int16().unwrap()).is_err(),
+            "{case}"
+        );
+    }
+}
+
 #[test]
 fn features_need_one_witness_and_no_contract() {
     let descriptor = model(&[all_features()]);
@@ -95,13 +160,20 @@ fn features_need_one_witness_and_no_contract() {
 
 #[test]
 fn section_has_one_encoding() {
-    let descriptor = model(&[all_features(), LayerFeatures::default()]);
+    let [attention, mut experts, _] = slices();
+    experts.logit_cap = all_features().score_cap;
+    let mut all = all_features();
+    all.post_norms.as_mut().unwrap()[0].keeps_fraction = true;
+    all.experts.as_mut().unwrap().scales_input = true;
+    let attention = LayerFeatures {
+        sinks: vec![-1],
+        v_bias: vec![2],
+        ..attention
+    };
+    let descriptor = model(&[all, LayerFeatures::default(), attention, experts]);
     let bytes = encode(&descriptor);
     assert!(decode(&bytes).unwrap() == descriptor);
-    let plain = encode(&model(&[
-        LayerFeatures::default(),
-        LayerFeatures::default(),
-    ]));
+    let plain = encode(&model(&vec![LayerFeatures::default(); 4]));
     for at in 4..6 + bytes.len() - plain.len() {
         assert!(decode(&bytes[..at]).is_err());
         for flip in [1, 2, 0x80] {
@@ -113,7 +185,7 @@ fn section_has_one_encoding() {
             );
         }
     }
-    let empty_section = [12u32, 2, 0, 0].map(u32::to_le_bytes).concat();
+    let empty_section = [20u32, 4, 0, 0, 0, 0].map(u32::to_le_bytes).concat();
     assert!(decode(&[&bytes[..8], &empty_section, &plain[6..]].concat()).is_err());
 }
 

@@ -11,7 +11,7 @@ use super::super::source::Source;
 use super::super::{InferError, check_head_rows, check_size};
 use super::attention::{exp_weight, exponentials, normaliser};
 use super::experts::Mixture;
-use super::features::{ScoreScale, apply_qk_gain, coarsen, post_norm, qk_norm_input};
+use super::features::{LogitCap, ScoreScale, apply_qk_gain, coarsen, post_norm, qk_norm_input};
 use super::forward::{
     activate, add_to_stream, embed_tokens, gated_product, limbs, norm_scale, normalise_element,
     rotate_pair, round_accumulator,
@@ -171,6 +171,7 @@ pub(super) fn next_tokens(
         .collect();
     let u = normalise_rows(&descriptor.head.norm, &x, width);
     let biases = weights.biases.hidden_or(Bias::Head, &descriptor.head.bias);
+    let cap = LogitCap::new(descriptor);
     let best_per_chunk =
         weights.matrices[0].map_products(descriptor.vocab as usize, &u, |ids, logits| {
             let mut best = vec![(i32::MIN, ids.start); rows.len()];
@@ -192,11 +193,10 @@ pub(super) fn next_tokens(
                         .unwrap_or(0)
                 };
                 for (row, (best, &logit)) in best.iter_mut().zip(logits).enumerate() {
-                    let logit = logit.wrapping_add(bias).wrapping_add(if any_sampled {
-                        noise(row)
-                    } else {
-                        0
-                    });
+                    let logit = cap
+                        .apply(logit)
+                        .wrapping_add(bias)
+                        .wrapping_add(if any_sampled { noise(row) } else { 0 });
                     if logit > best.0 {
                         *best = (logit, j);
                     }

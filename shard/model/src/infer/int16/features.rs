@@ -52,6 +52,27 @@ impl ScoreScale {
     }
 }
 
+/// Applies a model's soft cap, if it has one, to the accumulators of its head.
+#[derive(Debug)]
+pub struct LogitCap(Option<Arc<ScoreCapTable>>);
+
+impl LogitCap {
+    /// Returns the model's cap.
+    #[must_use]
+    pub fn new(model: &Int16Model) -> Self {
+        Self(model.logit_cap().map(cap_table))
+    }
+
+    /// Returns the logit of an accumulator, before any bias and noise.
+    #[must_use]
+    #[inline(always)]
+    pub fn apply(&self, accumulator: i32) -> i32 {
+        self.0
+            .as_ref()
+            .map_or(accumulator, |cap| cap.apply(accumulator))
+    }
+}
+
 /// Returns a soft cap's table. It is cached, because generation needs it for every token.
 fn cap_table(cap: SoftCap) -> Arc<ScoreCapTable> {
     static TABLES: LazyLock<BoundedCache<ScoreCapTable, (u32, u64)>> =

@@ -11,7 +11,7 @@ use super::super::InferError;
 use super::super::kernel::accumulate;
 use super::decode::min_rows_per_task;
 use super::trace::{Int16EmbedTrace, Int16HeadTrace, NormTrace};
-use super::{padded_rows, shape};
+use super::{LogitCap, padded_rows, shape};
 use crate::biases::Biases;
 use crate::weights::{Matrix, SegmentWeights};
 use obelysk_parallel::prelude::*;
@@ -124,6 +124,7 @@ fn logits_and_tokens(
         head_rows,
         noise.len(),
     );
+    let cap = LogitCap::new(descriptor);
     let select_tokens = |(block_index, noise): (usize, &[Option<Noise>])| {
         let mut best = vec![ArgMax::default(); noise.len()];
         let mut logits = [0i32; ARGMAX_BLOCK.1];
@@ -132,8 +133,9 @@ fn logits_and_tokens(
             for (row, (best, noise)) in best.iter_mut().zip(noise).enumerate() {
                 for (logit, j) in logits.iter_mut().zip(first_id..) {
                     let bias = descriptor.head.bias.get(j).copied().unwrap_or(0);
-                    *logit =
-                        acc[j * head_rows + block_index * ARGMAX_BLOCK.0 + row].wrapping_add(bias);
+                    *logit = cap
+                        .apply(acc[j * head_rows + block_index * ARGMAX_BLOCK.0 + row])
+                        .wrapping_add(bias);
                 }
                 noise
                     .iter()

@@ -30,6 +30,7 @@ use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
 pub use feature_trace::{ExpertsTrace, FeatureTrace, PostNormTrace, QkNormTrace, SlotTrace};
+pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
 pub use forward::{embed, head, normalised_stream};
 pub use layer::{layer, layer_pass, layer_with_features};

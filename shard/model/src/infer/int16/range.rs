@@ -63,7 +63,10 @@ impl<'a> RangeMonitor<'a> {
         let end = descriptor.layers[layer]
             .activation_table()
             .last_chunk::<PLATEAU_ENTRIES>();
+        // Experts that clamp their up projection also clamp the gate, as their float original does.
+        let experts = descriptor.layers[layer].features().experts;
         let clamp = end
+            .filter(|_| experts.is_none_or(|experts| experts.up_clamp.is_none()))
             .filter(|end| end[0] > 0 && **end == [end[0]; PLATEAU_ENTRIES])
             .map(|end| end[0]);
         Self {

@@ -319,8 +319,12 @@ pub fn head(
         sampling_noise(descriptor, &checked[k]).map_or(0, |noise| noise.for_token(j as u32))
     };
     let bias = |j: usize| descriptor.head.bias.get(j).copied().unwrap_or(0);
+    let cap = descriptor.logit_cap().map(ScoreCapTable::new);
     let logit = |j: usize, k: usize| {
-        i64::from(acc[j * head_rows + k]) + i64::from(bias(j)) + i64::from(noise(j, k))
+        let sum = acc[j * head_rows + k];
+        i64::from(cap.as_ref().map_or(sum, |cap| cap.apply(sum)))
+            + i64::from(bias(j))
+            + i64::from(noise(j, k))
     };
     let best = |k: usize| {
         let largest = (0..descriptor.vocab as usize)

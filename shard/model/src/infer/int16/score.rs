@@ -283,10 +283,17 @@ fn head_logits(
     let biases = weights.biases.hidden_or(Bias::Head, &model.head.bias);
     let chunks =
         weights.matrices[0].map_products(model.vocab as usize, &u, |_, sums| sums.to_vec());
+    let cap = super::LogitCap::new(model);
     let row_logits = |row: usize| {
         let mut logits = Vec::with_capacity(model.head_outputs());
         for chunk in &chunks {
-            logits.extend(chunk.iter().skip(row).step_by(rows));
+            logits.extend(
+                chunk
+                    .iter()
+                    .skip(row)
+                    .step_by(rows)
+                    .map(|&sum| cap.apply(sum)),
+            );
         }
         for (logit, &bias) in logits.iter_mut().zip(biases) {
             *logit = i32::wrapping_add(*logit, bias);
