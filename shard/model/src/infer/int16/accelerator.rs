@@ -17,6 +17,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub use super::range::{Overflow, RangeMonitor};
+
 /// The reason why an accelerator failed. Its message states the cause and the remedy.
 pub type AcceleratorError = Arc<dyn Error + Send + Sync>;
 
@@ -75,7 +77,7 @@ pub struct TokenRequest {
 /// What a forward pass returns.
 #[derive(Clone, Copy, Debug)]
 pub enum PassOutput<'a> {
-    /// The residual stream after each of the pass's segments, by segment, row and channel. Such a
+    /// The hidden state after each of the pass's segments, by segment, row and channel. Such a
     /// pass does not include the head.
     Rows,
     /// One token id for each request. Such a pass ends with the head.
@@ -89,8 +91,8 @@ pub struct Pass<'a> {
     pub segments: Range<usize>,
     /// The rows. They are empty if the pass runs only the head, which has no KV cache.
     pub rows: &'a [Row],
-    /// One token id per row if the pass begins with the embedding, and otherwise the residual
-    /// stream, row by row.
+    /// One token id per row if the pass begins with the embedding, and otherwise the hidden
+    /// state, row by row.
     pub input: &'a [i32],
     /// What the pass returns.
     pub output: PassOutput<'a>,
@@ -209,20 +211,14 @@ impl Drop for AcceleratorCache {
 /// description, so that an accelerator can index both without further checks.
 ///
 /// # Errors
-/// Fails if the weights cannot be read or do not fit the descriptor, or if the segment is a layer
-/// with features, which only the CPU runs.
+/// Fails if the weights cannot be read or do not fit the descriptor.
 pub fn checked_segment<'s>(
     descriptor: &Int16Model,
     source: &'s dyn Source,
     index: usize,
 ) -> Result<Segment<'s>, InferError> {
-    if (1..=descriptor.layers.len()).contains(&index)
-        && shape::checked_layer_spec(descriptor, index - 1)?.has_features()
-    {
-        return Err(InferError::Kind(
-            descriptor.name.clone(),
-            "an int16 decoder without layer features",
-        ));
+    if (1..=descriptor.layers.len()).contains(&index) {
+        shape::checked_layer_spec(descriptor, index - 1)?;
     }
     let weights = source.segment(index)?;
     shape::check_matrices(descriptor, &weights, index)?;

@@ -21,7 +21,8 @@ static WARNINGS: Mutex<VecDeque<Warning>> = Mutex::new(VecDeque::new());
 
 /// A value that can leave its calibrated range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Overflow {
+#[non_exhaustive]
+pub enum Overflow {
     /// The residual stream.
     Stream,
     /// A branch's output before its post-norm.
@@ -49,8 +50,8 @@ struct Warning {
 }
 
 /// Watches the values of one layer.
-#[derive(Clone, Copy)]
-pub(super) struct RangeMonitor<'a> {
+#[derive(Clone, Copy, Debug)]
+pub struct RangeMonitor<'a> {
     descriptor: &'a Int16Model,
     layer: usize,
     /// The value at which the activation table is clamped, if it is.
@@ -59,6 +60,7 @@ pub(super) struct RangeMonitor<'a> {
 
 impl<'a> RangeMonitor<'a> {
     /// Creates the monitor of a layer, which must exist.
+    #[must_use]
     pub fn new(descriptor: &'a Int16Model, layer: usize) -> Self {
         let end = descriptor.layers[layer]
             .activation_table()
@@ -76,9 +78,15 @@ impl<'a> RangeMonitor<'a> {
         }
     }
 
+    /// Returns the magnitude of a clipped activation, if the layer can clip one.
+    #[must_use]
+    pub const fn clipped_activation(&self) -> Option<i32> {
+        self.clamp
+    }
+
     /// Wraps `sums` to the residual stream's bits, and warns if that changes one of the first
     /// `watched`.
-    pub fn wrap(&self, overflow: Overflow, sums: &mut [i32], watched: usize) {
+    pub(super) fn wrap(&self, overflow: Overflow, sums: &mut [i32], watched: usize) {
         let wrap = |sum: i32| wrap_stream(self.descriptor, sum);
         // A loop without an early exit vectorises.
         if sums[..watched]
@@ -92,7 +100,7 @@ impl<'a> RangeMonitor<'a> {
     }
 
     /// Warns if one of the activations was clipped. They are read only if the table is clamped.
-    pub fn watch_activations(&self, mut activations: impl Iterator<Item = i32>) {
+    pub(super) fn watch_activations(&self, mut activations: impl Iterator<Item = i32>) {
         if self
             .clamp
             .is_some_and(|clamp| activations.any(|value| value.wrapping_abs() == clamp))
@@ -104,7 +112,7 @@ impl<'a> RangeMonitor<'a> {
     /// Warns once for each model and kind, because an overflow tends to recur in later layers and
     /// tokens.
     #[cold]
-    fn warn(&self, overflow: Overflow) {
+    pub fn warn(&self, overflow: Overflow) {
         let model = &self.descriptor.name;
         let mut warnings = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
         if warnings

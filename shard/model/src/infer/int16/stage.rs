@@ -436,7 +436,14 @@ impl Stage {
         }
         if let Some(offload) = self.active_offload() {
             let segments = self.segments.start..self.layers(descriptor).end;
-            return batch.run_on(offload.accelerator(), segments, source, states, progress);
+            return batch.run_on(
+                offload.accelerator(),
+                descriptor,
+                segments,
+                source,
+                states,
+                progress,
+            );
         }
         let mut x = std::mem::take(&mut batch.input);
         if self.segments.start == 0 {
@@ -592,6 +599,7 @@ impl Batch {
     fn run_on(
         &self,
         accelerator: &dyn Accelerator,
+        descriptor: &Int16Model,
         segments: Range<usize>,
         source: &dyn Source,
         states: &mut [SequenceState],
@@ -619,10 +627,12 @@ impl Batch {
             source,
             progress,
         })?;
-        for (i, x) in outputs
-            .chunks_exact(outputs.len() / segments.len())
-            .enumerate()
-        {
+        let mut remaining = &outputs[..];
+        for (i, segment) in segments.enumerate() {
+            let values = self.tokens.len() * row_width(descriptor, segment + 1);
+            let x = remaining
+                .split_off(..values)
+                .ok_or(InferError::Segment(segment))?;
             self.save(x, i + 1, states);
         }
         Ok(())
