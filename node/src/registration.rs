@@ -52,6 +52,9 @@ pub enum TaskSpec {
         step: Step,
         /// Index of the segment.
         segment: usize,
+        /// The largest number of weights in a slice of a layer, unless it is the default.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        slice_weights: Option<u64>,
     },
     /// Builds a part of the joint tree of weights.
     JointTree {
@@ -155,12 +158,16 @@ impl Executor {
                 files,
                 step,
                 segment,
+                slice_weights,
             } => {
                 tracing::info!(?step, segment, "registering a segment");
                 let (paths, inputs) = later_inputs
                     .split_at_checked(files.len())
                     .ok_or_else(release_mismatch)?;
-                let plan = self.load_plan(&files, paths, &scratch.join("source"))?;
+                let mut plan = self.load_plan(&files, paths, &scratch.join("source"))?;
+                if let Some(max_weights) = slice_weights {
+                    plan = plan.with_slice_weights(max_weights).map_err(step_failure)?;
+                }
                 // The digest also identifies the registration format and the part of the test text
                 // that the administrator chose.
                 let format_3 = plan

@@ -48,12 +48,6 @@ def reference_logits(checkpoint: Path, texts: list[list[int]], cache: Path | Non
         yield logits.double()
 
 
-def apply_cap(unscaled: Tensor, expected: Tensor, cap: float) -> Tensor:
-    """Caps integer logits. Their unit is not registered, but it is a power of two, which the medians reveal."""
-    ratio = cap * torch.atanh(expected.abs().median() / cap) / unscaled.abs().median()
-    return cap * torch.tanh(unscaled * ratio.log2().round().exp2() / cap)
-
-
 @torch.no_grad()
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
@@ -68,13 +62,10 @@ def main() -> None:
 
     texts = corpus.sequences(args.checkpoint, args.text, args.length)[: args.sequences]
     config = AutoConfig.from_pretrained(args.checkpoint).get_text_config()
-    cap = getattr(config, "final_logit_softcapping", None)
-    needs_cap = (args.model / "descriptor.bin").is_file()
     outputs = obelysk_logits(args.program, args.model, texts, config.vocab_size)
     agreements, divergences, losses = [], [], []
     references = reference_logits(args.checkpoint, texts, args.cache)
-    for ids, output, expected in zip(texts, outputs, references, strict=True):
-        found = apply_cap(output, expected, cap) if cap and needs_cap else output
+    for ids, found, expected in zip(texts, outputs, references, strict=True):
         agreements.append(expected.argmax(-1) == found.argmax(-1))
         expected = expected.log_softmax(-1)
         divergences.append((expected.exp() * (expected - found.log_softmax(-1))).sum(-1))
@@ -82,7 +73,7 @@ def main() -> None:
     divergence = torch.cat(divergences)
     print(
         f"{len(divergence)} tokens: same next token {torch.cat(agreements).double().mean():.2%}, "
-        f"KL divergence {divergence.mean():.3g} nats (worst token {divergence.max():.3g}), "
+        f"KL divergence {divergence.mean():.3g} nats (median {divergence.median():.3g}, worst token {divergence.max():.3g}), "
         f"float perplexity {torch.cat(losses).mean().exp():.1f}"
     )
 

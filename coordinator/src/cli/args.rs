@@ -300,9 +300,13 @@ pub enum ModelCommand {
         #[arg(long, value_enum, value_name = "PART")]
         test_text: Option<super::register::TestText>,
         /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
-        /// rotated for mixtures of experts and above 268 million weights, where possible].
+        /// rotated with layer features and above 268 million weights, where possible].
         #[arg(long, value_enum)]
         basis: Option<super::register::Basis>,
+        /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
+        /// a whole layer. Slices are part of the model id [default: 1073741824].
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        slice_weights: Option<u64>,
         /// Registration format of a 16-bit decoder [default: 3].
         #[arg(long, value_enum)]
         format: Option<super::register::Format>,
@@ -362,9 +366,13 @@ pub enum ModelCommand {
         #[arg(long, value_enum, value_name = "PART")]
         test_text: Option<super::register::TestText>,
         /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
-        /// rotated for mixtures of experts and above 268 million weights, where possible].
+        /// rotated with layer features and above 268 million weights, where possible].
         #[arg(long, value_enum)]
         basis: Option<super::register::Basis>,
+        /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
+        /// a whole layer. Slices are part of the model id [default: 1073741824].
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        slice_weights: Option<u64>,
         /// Registration format of a 16-bit decoder. An integer model keeps its existing format, as
         /// does a registered name unless you pass `--replace` [default: 3].
         #[arg(long, value_enum, conflicts_with = "hidden")]

@@ -43,6 +43,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             accept_low_fidelity,
             test_text,
             basis,
+            slice_weights,
             format,
             name,
         } => {
@@ -55,6 +56,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 accept_low_fidelity,
                 test_text,
                 basis,
+                slice_weights,
                 format,
                 ..QuantiseRequest::default()
             };
@@ -75,6 +77,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             accept_low_fidelity,
             test_text,
             basis,
+            slice_weights,
             format,
             security,
             trees,
@@ -99,6 +102,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     accept_low_fidelity,
                     test_text,
                     basis,
+                    slice_weights,
                     format,
                     security,
                     trees,
@@ -115,6 +119,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .accept_low_fidelity(accept_low_fidelity)
                 .test_text(test_text)
                 .basis(basis)
+                .slice_weights(slice_weights)
                 .format(format)
                 .security(security)
                 .trees(trees)
@@ -441,13 +446,19 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         let row = |entry: &soundness::Entry| json!({ "segment": entry.segment, "challenge": entry.challenge, "bits": entry.bits, "grinding": entry.grinding });
         budget.iter().map(row).collect()
     };
-    let experts = descriptor
-        .int16()
-        .and_then(|model| model.layers.first()?.features().experts);
+    let parts = descriptor.int16().map_or(&[][..], |model| &model.layers);
+    let experts = parts.iter().find_map(|part| part.features().experts);
+    let slices = parts
+        .iter()
+        .filter_map(|part| part.features().slice)
+        .count();
+    // A sliced layer has one slice with attention.
+    let layers =
+        descriptor.layer_count() - parts.iter().filter(|part| !part.has_attention()).count();
     out.json(&json!({
         "model_id": hex(&model.id), "name": name, "folder": model.path, "manifest": hex(&registered.manifest),
         "vocab": descriptor.vocab(), "positions": descriptor.positions(), "width": descriptor.width(), "heads": descriptor.heads(), "head_dim": descriptor.head_dim(),
-        "ffn": descriptor.ffn(), "layers": descriptor.layer_count(), "segments": segment_count(descriptor),
+        "ffn": descriptor.ffn(), "layers": layers, "slices": slices, "segments": segment_count(descriptor),
         "row_log": descriptor.row_log(), "blowup_log": descriptor.blowup_log(), "tile_logs": [descriptor.tile_k_log(), descriptor.tile_n_log()],
         "queries": registered.security.queries, "grinding": { "seed": seed_grinding, "fold": registered.security.g_fold, "query": registered.security.g_query },
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
@@ -478,9 +489,12 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
             descriptor.heads(),
             descriptor.head_dim(),
             descriptor.ffn(),
-            descriptor.layer_count()
+            layers
         ),
     );
+    if slices > 0 {
+        out.field("slices", format_args!("{slices} in all layers"));
+    }
     if let Some(experts) = experts {
         out.field(
             "experts",
@@ -587,6 +601,9 @@ pub fn print_fidelity(out: &Out, report: &Value) {
                 format.escape_debug()
             ),
         );
+    }
+    if report["omits_vision_tower"] == true {
+        out.field("vision tower", "left out: this model reads only text");
     }
     let is_decoder = report.get("top1_agreement").is_some();
     if is_decoder {

@@ -332,6 +332,32 @@ fn nodes_measure_a_sample_and_then_the_full_text_if_it_is_poor() {
 }
 
 #[test]
+fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
+    let cluster = Cluster::start_with(Family::Llama, Options::for_family(Family::Llama));
+    let sandbox = &cluster.sandbox;
+    let source = format!("buckets/{BUCKET}/tiny");
+    let variant = tiny::Variant::GptOss;
+    variant
+        .write(&sandbox.path(&source), 1, &variant.options())
+        .unwrap();
+    let server = cluster.start_mirror();
+    let _node = cluster.start_node("only", None, &[]);
+    let slices = "--slice-weights=30000";
+    let url = format!("{}/folder", server.url());
+    let result = cluster.register(&url, &[slices, "--trust-nodes"]).expect(0);
+    let local = [
+        "model",
+        "register",
+        &source,
+        "--name=local",
+        "--json",
+        slices,
+    ];
+    let local = sandbox.run(&local).expect(0);
+    assert_eq!(result.json()["model_id"], local.json()["model_id"]);
+}
+
+#[test]
 fn nodes_build_the_joint_tree_and_prove_with_it() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);

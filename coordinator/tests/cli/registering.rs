@@ -500,6 +500,41 @@ fn the_rotated_basis_survives_an_outlying_weight_and_is_recomputed() {
 }
 
 #[test]
+fn slices_are_kept_by_a_name_and_recomputed_from_a_bare_registration() {
+    let sandbox = TestHome::empty();
+    let options = Options::for_family(Family::Qwen2);
+    write_checkpoint(&sandbox, Family::Qwen2, &options);
+    let limit = (2 * options.width * options.ffn).to_string();
+    let sliced = |extra: &[&str]| {
+        register(
+            &sandbox,
+            "m",
+            &[&["--slice-weights", limit.as_str()], extra].concat(),
+        )
+    };
+    for (flag, cause) in [
+        ("--weights=int8", "--slice-weights"),
+        ("--format=2", "sliced layers"),
+        ("--hidden", "cannot be hidden"),
+    ] {
+        let stderr = sliced(&[flag]).expect(2).stderr;
+        assert!(stderr.contains(cause), "{stderr}");
+    }
+    let id = model_id(&sliced(&[]).expect(0));
+    assert_eq!(model_id(&register(&sandbox, "m", &[]).expect(0)), id);
+    let shown = sandbox
+        .run(&["model", "show", "m", "--json"])
+        .expect(0)
+        .json();
+    assert_eq!(shown["layers"], options.layers);
+    assert!(shown["slices"].as_u64() >= Some(3 * options.layers as u64));
+    sandbox.write("bare.obr", &sandbox.read("home/models/m/registered.obr"));
+    sandbox
+        .run(&["model", "check", "bare.obr", "--source", "float"])
+        .expect(0);
+}
+
+#[test]
 fn layer_features_give_way_to_int8_or_are_refused_with_the_cause() {
     let sandbox = TestHome::empty();
     write_checkpoint(

@@ -2,14 +2,14 @@
 //! the folder holds a stored int16 model or a float checkpoint.
 //!
 //! Each line of standard input is a text, as token ids separated by spaces. For every token,
-//! standard output receives one little-endian f32 per id of the vocabulary. An int16 model with a
-//! soft cap on its logits has no registered scale, so its logits are written unscaled and uncapped.
+//! standard output receives one little-endian f32 per id of the vocabulary.
 
 use obelysk_model::graph::decoder::DecoderGraph;
 use obelysk_model::graph::decoder_float;
 use obelysk_model::import::import;
 use obelysk_model::infer::int16;
 use obelysk_model::{StoredModel, WeightSource as _};
+use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -56,14 +56,20 @@ fn run_int16(folder: &Path, texts: &[Vec<u32>]) -> Result<()> {
         }
     }
     weights = stored.segment(model.layers.len() + 1)?;
-    let unit = 0.5f32.powi(model.head.fraction.unwrap_or(0).into());
+    let fraction = model
+        .head
+        .fraction
+        .ok_or("the logits have no scale: quantise again")?;
+    let unit = 0.5f32.powi(fraction.into());
+    let cap = model.logit_cap().map(ScoreCapTable::new);
     for (x, input) in &streams {
         let sums = int16::head(model, &weights, x, input)?.acc;
         let rows = sums.len() / model.head_outputs();
         for token in 0..input.tokens() {
             write((0..model.vocab as usize).map(|id| {
                 let bias = model.head.bias.get(id).unwrap_or(&0);
-                (sums[id * rows + token] + bias) as f32 * unit
+                let sum = sums[id * rows + token] + bias;
+                cap.as_ref().map_or(sum, |cap| cap.apply(sum)) as f32 * unit
             }))?;
         }
     }

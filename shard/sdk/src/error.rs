@@ -445,6 +445,9 @@ pub enum RegistrationError {
     /// A basis was requested for an encoder, for int8 weights or for an integer model.
     #[error("--basis applies only when a float decoder is quantised to int16: remove it")]
     BasisNeedsFloatDecoder,
+    /// Slices were requested for an encoder, for int8 weights or for an integer model.
+    #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]
+    SlicesNeedFloatDecoder,
     /// Stored codewords were requested together with joint trees.
     #[error(
         "a registration with joint trees stores no codewords: remove --codewords, or use --trees \

@@ -49,6 +49,7 @@ pub struct Options<'a> {
     pub accept_low_fidelity: bool,
     pub test_text: Option<TestText>,
     pub basis: Option<Basis>,
+    pub slice_weights: Option<u64>,
     pub format: Format,
     pub security: Security,
     pub trees: Option<Trees>,

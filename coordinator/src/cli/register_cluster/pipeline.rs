@@ -114,6 +114,10 @@ impl<'a> Pipeline<'a> {
                 }
                 other => other.into(),
             })?;
+        let plan = match options.slice_weights {
+            Some(max_weights) => plan.with_slice_weights(max_weights)?,
+            None => plan,
+        };
         FeaturePolicy::for_suite(options.suite).check(plan.first_feature(), format)?;
         let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
         if security != Security::default() {
@@ -169,7 +173,7 @@ impl<'a> Pipeline<'a> {
         // test text: those of the float model and of the integer model.
         let test_tokens = plan.test_tokens() + self.sample.as_ref().map_or(0, Plan::test_tokens);
         VALUE_BYTES
-            * plan.config().width as u64
+            * plan.state_width() as u64
             * (plan.calibration_tokens() + 2 * test_tokens) as u64
     }
 
@@ -359,9 +363,8 @@ impl<'a> Pipeline<'a> {
         };
         let mut jobs = Vec::new();
         for (segment, settings) in settings.into_iter().enumerate() {
-            // Only a layer is quantised with a stream: the output of the previous segment's scan.
-            let is_layer = (1..scans.len()).contains(&segment);
-            let stream = if is_layer {
+            // Layers and the head are quantised with the output of the previous segment's scan.
+            let stream = if segment > 0 {
                 Input::Blob(scans[segment - 1][STREAM_OUTPUT])
             } else {
                 empty
@@ -447,6 +450,7 @@ impl<'a> Pipeline<'a> {
         let spec = TaskSpec::Step {
             plan: Id(plan.digest()),
             files: common.files.clone(),
+            slice_weights: plan.slice_weights(),
             step,
             segment,
         };
@@ -572,6 +576,7 @@ mod tests {
             files: vec!["config.json".to_owned()],
             step,
             segment: 2,
+            slice_weights: None,
         };
         let encode = |spec: TaskSpec| {
             serde_json::to_string(&spec)

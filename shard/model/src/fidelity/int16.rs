@@ -13,7 +13,8 @@ use crate::infer::InferError;
 use crate::infer::int16::{self as integer, padded_rows};
 use crate::quantise::int16::Rotation;
 use crate::weights::{IntegerModel, SegmentWeights};
-use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::descriptor::{Int16Model, SoftCap};
+use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 
 /// The state of one text between two segments: the residual streams of both models, each followed
@@ -147,23 +148,35 @@ impl DecoderTotals {
             );
         }
         let head = segment(descriptor.layers.len() + 1)?;
-        self.add_logits(graph, descriptor, head, fraction, &stream_pairs)
+        self.add_logits(
+            graph,
+            descriptor,
+            head,
+            fraction,
+            descriptor.logit_cap(),
+            &stream_pairs,
+        )
     }
 
     /// Adds the logits of texts that have passed all layers; `fraction` is the number of fraction
-    /// bits of an integer logit.
+    /// bits of an integer logit, and `cap` is the integer model's own cap on logits.
     pub fn add_logits(
         &mut self,
         graph: &DecoderGraph,
         descriptor: &Int16Model,
         weights: &SegmentWeights,
         fraction: i32,
+        cap: Option<SoftCap>,
         texts: &[StreamPair],
     ) -> Result<(), FidelityError> {
         let float_head = graph.head().map_err(crate::graph::FloatError::from)?;
+        let table = cap.map(ScoreCapTable::new);
         for text in texts {
-            let integer =
+            let mut integer =
                 integer::head_accumulators(descriptor, weights, &text.integer, &text.input)?;
+            if let Some(table) = &table {
+                integer.iter_mut().for_each(|sum| *sum = table.apply(*sum));
+            }
             let float = float::logits_by_id(graph, &float_head, &text.float, text.input.tokens())?;
             let comparisons = LogitPair {
                 next_ids: &text.input.ids[1..],
@@ -172,7 +185,7 @@ impl DecoderTotals {
                 integer_stride: integer.len() / descriptor.head_outputs(),
                 bias: &descriptor.head.bias,
                 unit: 2f64.powi(-fraction),
-                cap: graph.config.logit_cap,
+                cap: graph.config.logit_cap.filter(|_| cap.is_none()),
             }
             .compare();
             for comparison in &comparisons {

@@ -26,7 +26,7 @@ mod tests;
 pub use plan::{AssembleOutput, Plan, is_sampled_by_default, test_pieces};
 pub use record::is_intact;
 
-pub(crate) use plan::{MAX_TEST_CHUNKS, layer_weights, step_memory_bytes, table_weights};
+pub(crate) use plan::{MAX_TEST_CHUNKS, step_memory_bytes, table_weights};
 
 use crate::check::int16::{check_descriptor, check_segment_numbered};
 use crate::fidelity::FidelityError;
@@ -122,8 +122,10 @@ impl Steps {
     /// Creates the steps after checking the name, shape and format of every tensor.
     ///
     /// # Errors
-    /// Fails if a tensor is missing, has the wrong shape or is not part of the architecture.
+    /// Fails if a tensor is missing, has the wrong shape or is not part of the architecture, or
+    /// if the plan asks to hide weights that cannot be hidden.
     pub fn new(plan: Plan, tensors: &TensorStore) -> Result<Self, StepError> {
+        int16::check_can_hide(plan.config(), &plan.options)?;
         let graph = DecoderGraph::from_headers(plan.config(), tensors)?;
         Ok(Self { plan, graph })
     }
@@ -197,6 +199,7 @@ impl Steps {
         descriptor.stream_log = scales.format.bits.0;
         descriptor.head.norm = int16::norm_spec(plan.config(), scales.head_fraction);
         let mut logit_fraction = 0;
+        let mut logit_cap = None;
         let weights = if segment == 0 {
             int16::quantise_embedding(self.float_model(), &descriptor, scales.format.fraction)?
         } else if plan.is_layer(segment) {
@@ -218,16 +221,17 @@ impl Steps {
             } else {
                 Vec::new()
             };
-            let (head, matrix, fraction) = int16::quantise_head(
+            let head = int16::quantise_head(
                 self.float_model(),
                 &descriptor,
                 &descriptor.head.norm,
                 &input,
             )?;
-            descriptor.head = head;
-            logit_fraction = fraction;
+            descriptor.head = head.spec;
+            logit_fraction = head.fraction;
+            logit_cap = head.cap;
             SegmentWeights {
-                matrices: vec![matrix],
+                matrices: vec![head.matrix],
             }
         };
         // `descriptor` describes only this segment, so in it a layer or the head has segment
@@ -241,6 +245,7 @@ impl Steps {
                 Description {
                     model: descriptor,
                     logit_fraction,
+                    logit_cap,
                 },
             ),
             weights,
@@ -264,6 +269,7 @@ impl Steps {
         let Description {
             model: mut descriptor,
             logit_fraction,
+            logit_cap,
         } = plan.read_description(segment, description)?;
         let Some(layer_index) = segment.checked_sub(1) else {
             let chunks: Vec<StreamPair> = plan
@@ -279,7 +285,14 @@ impl Steps {
         let mut chunks = plan.read_test_streams(layer_index, streams)?;
         if !plan.is_layer(segment) {
             let mut totals = DecoderTotals::default();
-            totals.add_logits(&self.graph, &descriptor, weights, logit_fraction, &chunks)?;
+            totals.add_logits(
+                &self.graph,
+                &descriptor,
+                weights,
+                logit_fraction,
+                logit_cap,
+                &chunks,
+            )?;
             return Ok(MeasureOutput {
                 streams: Vec::new(),
                 statistics: plan.write_totals(&totals),

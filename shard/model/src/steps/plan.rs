@@ -165,10 +165,12 @@ fn checked_dimensions(
 pub struct Plan {
     config: DecoderConfig,
     tokenizer: TextTokenizer,
-    options: QuantiseOptions,
+    pub(super) options: QuantiseOptions,
     texts: Texts,
     /// The format that the weights are dequantised from, if any.
     source_format: Option<String>,
+    /// Whether the checkpoint has a vision tower, which is left out.
+    omits_vision_tower: bool,
     /// The largest number of weights in a slice, unless it is the default.
     slice_weights: Option<u64>,
     /// A descriptor with the dimensions, tile sizes and code rate, but no layers.
@@ -216,7 +218,6 @@ impl Plan {
         };
         quantise::validate_options(options)?;
         int16::check_supported(&config)?;
-        int16::check_can_hide(&config, options)?;
         let dimensions = checked_dimensions(&config, options)?;
         let layout = Descriptor::Language(dimensions.clone());
         let texts = Texts::from_folder(folder)?;
@@ -240,6 +241,7 @@ impl Plan {
             options: options.clone(),
             texts,
             source_format: import::dequantised_from(folder)?,
+            omits_vision_tower: import::omits_vision_tower(folder)?,
             layout,
             digest: [0; 32],
             rotation: None,
@@ -279,11 +281,10 @@ impl Plan {
     /// Attention is never cut. [`Self::find_by_digest`] does not search for this setting.
     ///
     /// # Errors
-    /// Fails if the model cannot be sliced, would have too many slices, or has biases to hide.
+    /// Fails if the model cannot be sliced, or would have too many slices.
     pub fn with_slice_weights(mut self, max_weights: u64) -> Result<Self, StepError> {
         self.config = self.config.with_slice_weights(max_weights)?;
         self.slice_weights = Some(max_weights);
-        int16::check_can_hide(&self.config, &self.options)?;
         let mut sections = self.layout.sections();
         self.dimensions = checked_dimensions(&self.config, &self.options)?;
         self.layout = Descriptor::Language(self.dimensions.clone());
@@ -301,6 +302,19 @@ impl Plan {
     #[must_use]
     pub fn slice_weights(&self) -> Option<u64> {
         self.slice_weights
+    }
+
+    /// Returns a limit for [`Self::with_slice_weights`] that gives the slices of `model`. Returns
+    /// `None` if this plan has them already, or if no limit gives them.
+    #[must_use]
+    pub fn find_slice_weights(&self, model: &Int16Model) -> Option<u64> {
+        slices::find_limit(&self.config, model)
+    }
+
+    /// Returns the largest number of values per token that one segment passes to the next.
+    #[must_use]
+    pub fn state_width(&self) -> usize {
+        max_state_width(&self.config)
     }
 
     /// Returns whether registration uses [`Self::with_rotated_basis`] unless told otherwise.
@@ -448,7 +462,7 @@ impl Plan {
     pub fn record_bytes(&self) -> u64 {
         let values = self.segments() * self.calibration_tokens()
             + 4 * self.test_chunks.len() * CALIBRATION_SEQUENCE_TOKENS;
-        4 * values as u64 * max_state_width(&self.config) as u64
+        4 * values as u64 * self.state_width() as u64
     }
 
     /// Estimates the peak memory of the largest step, in bytes.
@@ -519,9 +533,8 @@ impl Plan {
         statistics: &[Vec<u8>],
     ) -> Result<AssembleOutput, StepError> {
         let head_segment = self.segments() - 1;
-        let mut model = self
-            .read_description(head_segment, record_at(descriptions, head_segment))?
-            .model;
+        let head = self.read_description(head_segment, record_at(descriptions, head_segment))?;
+        let mut model = head.model;
         let mut totals = self.read_totals(record_at(statistics, head_segment))?;
         for segment in 0..head_segment {
             let part = self
@@ -544,9 +557,13 @@ impl Plan {
                 .layers
                 .extend(self.is_layer(segment).then_some(cosines));
         }
+        int16::set_logit_cap(&mut model, head.logit_cap);
         let fidelity = totals.report()?;
         let report = fidelity::stored_report(&fidelity);
-        let report = fidelity::with_source_format(report, self.source_format.as_deref());
+        let mut report = fidelity::with_source_format(report, self.source_format.as_deref());
+        if self.omits_vision_tower {
+            report["omits_vision_tower"] = true.into();
+        }
         let report = format!("{report:#}").into_bytes();
         Ok(AssembleOutput {
             descriptor: Descriptor::Language(model),

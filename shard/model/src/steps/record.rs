@@ -12,9 +12,9 @@ use crate::fidelity::int16::StreamPair;
 use crate::infer::int16::padded_rows;
 use crate::quantise::int16::{
     EmbeddingScan, LayerCalibration, LayerScan, ResidualStreams, StreamFormat, StreamFormatSet,
-    StreamScales,
+    StreamScales, proved_logit_cap,
 };
-use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures, SoftCap};
 use obelysk_protocol::circuit::encode::{decode, encode};
 
 const MAGIC: [u8; 4] = *b"OBKQ";
@@ -55,6 +55,8 @@ pub(super) struct Description {
     pub model: Int16Model,
     /// Fraction bits of a logit. Meaningful only for the head.
     pub logit_fraction: i32,
+    /// The head's cap on logits, which the assembled descriptor stores in its last layer.
+    pub logit_cap: Option<SoftCap>,
 }
 
 /// Checks that `record` is a complete, uncorrupted record of this version, of any kind and plan.
@@ -159,6 +161,14 @@ impl Reader<'_> {
         Some(self.read_magnitude()?)
             .filter(|&value| value <= f64::from(f32::MAX))
             .ok_or("an activation is out of range")
+    }
+
+    fn read_cap(&mut self) -> ParseResult<SoftCap> {
+        let cap = u32::from_le_bytes(self.read_array()?);
+        let decay = u64::from_le_bytes(self.read_array()?);
+        (cap <= SoftCap::MAX_CAP)
+            .then_some(SoftCap::new(cap, decay))
+            .ok_or("its cap on logits is too large")
     }
 
     /// Reads two magnitudes for every token of `sequences`.
@@ -362,6 +372,10 @@ impl Plan {
     pub(super) fn write_description(&self, segment: usize, description: Description) -> Vec<u8> {
         self.write(Kind::Description, segment, 0, |writer| {
             writer.0.extend(description.logit_fraction.to_le_bytes());
+            if let Some(cap) = description.logit_cap {
+                writer.0.extend(cap.cap.to_le_bytes());
+                writer.0.extend(cap.decay.to_le_bytes());
+            }
             writer
                 .0
                 .extend(encode(&Descriptor::Language(description.model)));
@@ -375,6 +389,9 @@ impl Plan {
     ) -> Result<Description, StepError> {
         self.parse(Kind::Description, segment, record, |reader| {
             let logit_fraction = i32::from_le_bytes(reader.read_array()?);
+            let is_capped =
+                segment + 1 == self.segments() && proved_logit_cap(self.config()).is_some();
+            let logit_cap = is_capped.then(|| reader.read_cap()).transpose()?;
             let Ok(Descriptor::Language(model)) = decode(std::mem::take(&mut reader.0)) else {
                 return Err("it does not describe a 16-bit decoder");
             };
@@ -400,6 +417,7 @@ impl Plan {
             Ok(Description {
                 model,
                 logit_fraction,
+                logit_cap,
             })
         })
     }

@@ -4,6 +4,7 @@
 
 use crate::import::DecoderConfig;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, Slice};
+use std::collections::BTreeSet;
 
 /// Returns `slice` as a description records it.
 pub(super) fn with_own_norm(mut slice: Option<Slice>) -> Option<Slice> {
@@ -11,6 +12,30 @@ pub(super) fn with_own_norm(mut slice: Option<Slice>) -> Option<Slice> {
         *shares_norm = false;
     }
     slice
+}
+
+/// See [`super::Plan::find_slice_weights`].
+pub(super) fn find_limit(config: &DecoderConfig, model: &Int16Model) -> Option<u64> {
+    let matches = |config: &DecoderConfig| {
+        let wanted = model.layers.iter().map(|layer| layer.features().slice);
+        wanted.eq((0..config.layers).map(|index| config.slice(index)))
+    };
+    if matches(config) {
+        return None;
+    }
+    // A limit can be lowered to the size of the largest feed-forward slice that respects it.
+    let weights = |layer: &Int16Layer| {
+        let rows = 3 * u64::from(model.inner_width(layer));
+        let experts = layer.features().experts;
+        let rows = experts.map_or(rows, |experts| {
+            (rows + 1).saturating_mul(experts.count.into())
+        });
+        rows.saturating_mul(model.width.into())
+    };
+    let limits: BTreeSet<u64> = model.layers.iter().map(weights).chain([u64::MAX]).collect();
+    limits
+        .into_iter()
+        .find(|&limit| config.with_slice_weights(limit).as_ref().is_ok_and(matches))
 }
 
 /// Replaces a layer's slice.

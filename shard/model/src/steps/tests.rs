@@ -240,7 +240,7 @@ fn slices_are_quantised_one_at_a_time_in_the_rotated_basis() {
         let folder = write_checkpoint(Family::Llama);
         variant.write(folder.path(), 1, &variant.options()).unwrap();
         let whole = Plan::read(folder.path(), &QuantiseOptions::default()).unwrap();
-        let limit = layer_weights(whole.config()) / 2;
+        let limit = super::plan::layer_weights(whole.config()) / 2;
         let plan = whole.clone().with_slice_weights(limit).unwrap();
         assert!(plan.segments() > whole.segments() && plan.digest() != whole.digest());
         let (steps, outputs) = run_plan(folder.path(), plan.with_rotated_basis().unwrap());
@@ -250,6 +250,13 @@ fn slices_are_quantised_one_at_a_time_in_the_rotated_basis() {
             .unwrap();
         assert!(assembled.fidelity.divergence < 0.01, "{variant:?}");
         let model = assembled.descriptor.int16().unwrap();
+        let found = whole.find_slice_weights(model).unwrap();
+        let again = whole
+            .with_rotated_basis()
+            .unwrap()
+            .with_slice_weights(found)
+            .unwrap();
+        assert_eq!(again.digest(), plan.digest());
         for (index, layer) in model.layers.iter().enumerate() {
             assert_eq!(layer.features().slice, plan.config().slice(index));
             let matrices = &outputs.weights[index + 1].matrices;

@@ -10,6 +10,7 @@ mod progress;
 mod quantising;
 mod recompute;
 mod security;
+mod slices;
 mod streaming;
 mod test_text;
 mod trees;
@@ -183,6 +184,9 @@ pub fn register_with_encoder(
             .or_else(|| public_int16_format(existing_descriptor?))
             .unwrap_or_default(),
         basis: options.basis.or_else(|| Basis::of(existing.as_ref()?)),
+        slice_weights: options
+            .slice_weights
+            .or_else(|| slices::weights_limit(existing.as_ref()?, source)),
         features: match existing_descriptor {
             Some(Descriptor::Decoder(_)) if !for_contract => FeaturePolicy::KeepInt8,
             _ => FeaturePolicy::for_suite(suite),
@@ -248,6 +252,9 @@ fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool
         (true, false) => return Err(RegistrationError::QuantisedHidden.into()),
         _ => {}
     }
+    if options.slice_weights.is_some() {
+        return Err(RegistrationError::SlicesNeedFloatDecoder.into());
+    }
     if options.basis.is_some() {
         return Err(RegistrationError::BasisNeedsFloatDecoder.into());
     }
@@ -309,7 +316,10 @@ fn quantise_for_contract(
     request: QuantiseRequest,
     dest: &Path,
 ) -> Result<QuantiseOutput, Error> {
-    if request.weights == Some(Weights::Int16) || request.basis == Some(Basis::Rotated) {
+    if request.weights == Some(Weights::Int16)
+        || request.basis == Some(Basis::Rotated)
+        || request.slice_weights.is_some()
+    {
         return quantiser.quantise(request, dest);
     }
     match quantiser.quantise(

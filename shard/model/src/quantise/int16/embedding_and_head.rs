@@ -5,12 +5,13 @@ use super::super::QuantiseError;
 use super::basis::FloatModel;
 use super::calibration::norm_feedback;
 use super::folded::{finest_scale, round_biases, zero_matrix};
+use super::logit_cap::{LogitFormat, proved_logit_cap};
 use super::normed_projection::{NormedProjection, centre};
 use super::scan::ResidualStreams;
 use crate::graph::decoder::DecoderGraph;
 use crate::weights::{Matrix, SegmentWeights, split_into_digits};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Int16Head, Int16Model, NormSpec};
+use obelysk_protocol::circuit::descriptor::{Int16Head, Int16Model, NormSpec, SoftCap};
 use obelysk_protocol::circuit::int16::logit_bound;
 
 /// Number of table rows that are in memory at once.
@@ -118,16 +119,25 @@ pub(crate) fn quantise_embedding(
 
 /// Maximum number of fractional bits of a logit. With more, there would be no headroom for sampling
 /// noise at temperature 2.
-const MAX_LOGIT_FRACTION: i32 = 23;
+pub(super) const MAX_LOGIT_FRACTION: i32 = 23;
 
-/// Quantises the head. Returns its description, its matrix and the fractional bits of its logits.
-/// Only refined rounding reads `input`, the calibration streams after the last layer.
+/// The quantised head.
+pub(crate) struct QuantisedHead {
+    pub spec: Int16Head,
+    pub matrix: Matrix,
+    /// Fractional bits of a logit.
+    pub fraction: i32,
+    /// The cap that turns accumulators into logits, if there is one.
+    pub cap: Option<SoftCap>,
+}
+
+/// Quantises the head. Only refined rounding reads `input`, the calibration streams that enter it.
 pub(crate) fn quantise_head(
     float: FloatModel<'_>,
     descriptor: &Int16Model,
     norm: &NormSpec,
     input: &ResidualStreams,
-) -> Result<(Int16Head, Matrix, i32), QuantiseError> {
+) -> Result<QuantisedHead, QuantiseError> {
     let graph = float.graph;
     let mut gain = graph.final_norm()?;
     let bias = graph.final_norm_bias()?;
@@ -142,16 +152,24 @@ pub(crate) fn quantise_head(
         head.matrix = head.matrix.centred();
         centre(&mut head.bias);
     }
-    // Take the largest power of two by which the weights can be multiplied without any logit
-    // exceeding the circuit's bound. That bound depends on whether the model is in format 3, with
-    // one witness per input.
-    let fraction = libm::ilogb(finest_scale(
-        &head.matrix,
-        &head.bias,
-        logit_bound(descriptor.has_one_witness()),
-    ))
-    .min(MAX_LOGIT_FRACTION);
-    let scale = 2f64.powi(fraction);
+    let LogitFormat {
+        scale,
+        fraction,
+        cap,
+    } = match proved_logit_cap(&graph.config) {
+        Some(cap) => LogitFormat::capped(descriptor, &head.matrix, cap),
+        None => {
+            // Take the largest power of two at which no logit can exceed the circuit's bound.
+            let limit = logit_bound(descriptor.has_one_witness());
+            let fraction =
+                libm::ilogb(finest_scale(&head.matrix, &head.bias, limit)).min(MAX_LOGIT_FRACTION);
+            LogitFormat {
+                scale: 2f64.powi(fraction),
+                fraction,
+                cap: None,
+            }
+        }
+    };
     let outputs = descriptor.head_outputs();
     let matrix = if float.is_refined() {
         head.matrix
@@ -159,18 +177,19 @@ pub(crate) fn quantise_head(
     } else {
         head.matrix.round("head", scale, outputs)
     };
-    // A soft cap preserves the order of logits but changes every probability. The scale is not
-    // registered then, which disables sampling.
+    // A soft cap preserves the order of logits but changes every probability. If the integer model
+    // omits it, the scale is not registered, which disables sampling.
     let sampling_fraction = u8::try_from(fraction)
         .ok()
-        .filter(|_| graph.config.logit_cap.is_none());
-    Ok((
-        Int16Head {
+        .filter(|_| graph.config.logit_cap.is_none() || cap.is_some());
+    Ok(QuantisedHead {
+        spec: Int16Head {
             norm: norm.clone(),
             bias: round_biases(&head.bias, scale),
             fraction: sampling_fraction,
         },
         matrix,
         fraction,
-    ))
+        cap,
+    })
 }

@@ -142,7 +142,10 @@ impl LayerContext<'_> {
         // If worst cases that no real text approaches cost too much precision, the table is clamped
         // well above the observed maximum.
         let least = CLAMP_HEADROOM * self.max_activation.max(unit);
-        let clamp = if self.is_refined {
+        let clamp = if self.config.clamped_swiglu().is_some() {
+            // The model has its own clamp, from which inference could not tell a lower one.
+            f64::INFINITY
+        } else if self.is_refined {
             1.0 / self.publishable_scale(1.0 / least)
         } else {
             2f64.powi(libm::ilogb(least) + 1)

@@ -18,6 +18,7 @@ mod experts;
 mod feed_forward;
 mod folded;
 mod layout;
+mod logit_cap;
 mod normed_projection;
 mod post_norm;
 mod qk_norm;
@@ -47,6 +48,7 @@ pub(crate) use embedding_and_head::{quantise_embedding, quantise_head};
 pub(crate) use layout::{
     choose_commitment_layout, distinct_layers, initial_descriptor, stored_layer_weights,
 };
+pub(crate) use logit_cap::{proved_logit_cap, set_logit_cap};
 pub(crate) use rotation::Rotation;
 pub(crate) use scan::{
     EmbeddingScan, LayerCalibration, LayerScan, ResidualStreams, choose_stream_scales,
@@ -155,21 +157,22 @@ pub fn quantise_int16(
         segments.push(weights);
         progress(layers + layer_index + 1, 2 * layers);
     }
-    let (spec, matrix, fraction) = quantise_head(
+    let head = quantise_head(
         float,
         &descriptor,
         &norm_spec(&graph.config, stream_scales[0].head_fraction),
         &streams,
     )?;
-    descriptor.head = spec;
+    descriptor.head = head.spec;
+    set_logit_cap(&mut descriptor, head.cap);
     segments.push(SegmentWeights {
-        matrices: vec![matrix],
+        matrices: vec![head.matrix],
     });
     scales.push(TensorScale {
         name: "head".into(),
         e: None,
         k: None,
-        fraction,
+        fraction: head.fraction,
     });
     let mut model = IntegerModel {
         descriptor: Descriptor::Language(descriptor),
@@ -387,18 +390,22 @@ impl LayerContext<'_> {
         }
     }
 
-    /// Adjusts a scale that the public descriptor reveals. With hidden weights, it is rounded down
-    /// to a multiple of 1/8 in log2.
     fn publishable_scale(&self, scale: f64) -> f64 {
-        if self.descriptor.hidden_weights {
-            scale.min(libm::exp2((libm::log2(scale) * 8.0).floor() / 8.0))
-        } else {
-            scale
-        }
+        publishable_scale(self.descriptor, scale)
     }
 
     fn scale_error(&self, tensor: &str) -> QuantiseError {
         QuantiseError::Scale(format!("layer.{}.{tensor}", self.layer_index))
+    }
+}
+
+/// Adjusts a scale that the public descriptor reveals. With hidden weights, it is rounded down to a
+/// multiple of 1/8 in log2.
+fn publishable_scale(descriptor: &Int16Model, scale: f64) -> f64 {
+    if descriptor.hidden_weights {
+        scale.min(libm::exp2((libm::log2(scale) * 8.0).floor() / 8.0))
+    } else {
+        scale
     }
 }
 

@@ -15,6 +15,8 @@ use obelysk_protocol::circuit::int16::high_top;
 /// Headroom of a branch's output beyond that of the residual stream, whose maximum varies less
 /// between texts.
 const EXTRA_HEADROOM: f64 = 4.0;
+/// Largest ratio of a gain to the median gain at which 16 bits suffice for the norm's output.
+const MAX_PLAIN_GAIN_RATIO: f32 = 8.0;
 
 /// Calibration statistics of a branch's output, before its norm.
 #[derive(Default)]
@@ -111,8 +113,15 @@ impl FloatPostNorm<'_> {
         let input = self.input_format(stream)?;
         let shift = self.shift(stream)?;
         let gains: Vec<i32> = self.rounded_gains(stream, shift).collect();
+        let mut spec = PostNorm::new(norm_spec(self.context.config, input.fraction).eps, shift);
+        let mut magnitudes: Vec<f32> = self.gains.iter().map(|gain| gain.abs()).collect();
+        magnitudes.sort_by(f32::total_cmp);
+        let limit = MAX_PLAIN_GAIN_RATIO * magnitudes[magnitudes.len() / 2];
+        // With hidden weights, the descriptor must not show which layers have such gains.
+        spec.keeps_fraction =
+            self.context.descriptor.hidden_weights || magnitudes.last() > Some(&limit);
         Some(QuantisedPostNorm {
-            spec: PostNorm::new(norm_spec(self.context.config, input.fraction).eps, shift),
+            spec,
             input,
             gains: crate::gains::matrix(self.context.descriptor, self.matrix, &gains),
         })

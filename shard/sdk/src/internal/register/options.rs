@@ -56,6 +56,7 @@ pub struct RegisterOptions {
     pub(super) accept_low_fidelity: bool,
     pub(super) test_text: Option<TestText>,
     pub(super) basis: Option<Basis>,
+    pub(super) slice_weights: Option<u64>,
     pub(super) format: Option<Format>,
     pub(super) security: Security,
     pub(super) trees: Option<Trees>,
@@ -76,6 +77,7 @@ impl Default for RegisterOptions {
             accept_low_fidelity: false,
             test_text: None,
             basis: None,
+            slice_weights: None,
             format: None,
             security: Security::default(),
             trees: None,
@@ -142,11 +144,20 @@ impl RegisterOptions {
     }
 
     /// Sets the basis of an int16 decoder's residual stream. It is part of the model id. Without
-    /// this option, a registered name keeps its basis. Otherwise mixtures of experts and models
+    /// this option, a registered name keeps its basis. Otherwise models with layer features or
     /// above 268 million weights are rotated, where the architecture allows it.
     #[must_use]
     pub fn basis(mut self, basis: impl Into<Option<Basis>>) -> Self {
         self.basis = basis.into();
+        self
+    }
+
+    /// Cuts an int16 decoder's layers into slices of at most this many weights, so that no machine
+    /// needs a whole layer. Slices are part of the model id. Without this option, a registered name
+    /// keeps its slices, and otherwise the limit is 2^30.
+    #[must_use]
+    pub fn slice_weights(mut self, max_weights: impl Into<Option<u64>>) -> Self {
+        self.slice_weights = max_weights.into();
         self
     }
 

@@ -18,7 +18,7 @@ use obelysk_model::calibrate::{self, calibrate};
 use obelysk_model::fidelity::{self, LowFidelity, stored_report, with_source_format};
 use obelysk_model::graph::Graph;
 use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::{Config, Imported, dequantised_from, import};
+use obelysk_model::import::{Config, Imported, dequantised_from, import, omits_vision_tower};
 use obelysk_model::manifest::{Texts, write_generation_files};
 use obelysk_model::quantise::{QuantiseOptions, quantise, quantise_decoder};
 use obelysk_model::steps::Plan;
@@ -68,6 +68,8 @@ pub struct QuantiseRequest {
     pub trees: Trees,
     /// The basis of an int16 decoder's residual stream, or `None` for the default.
     pub basis: Option<Basis>,
+    /// The largest number of weights in a slice of a layer, or `None` for the default.
+    pub slice_weights: Option<u64>,
     /// How layer features are treated.
     pub features: FeaturePolicy,
 }
@@ -146,14 +148,21 @@ impl<'a> Quantiser<'a> {
                  dequantised weights, not of the original checkpoint"
             ));
         }
+        if omits_vision_tower(self.source)? {
+            self.host
+                .note("the vision tower is left out: this model reads only text");
+        }
         let is_rotated = request.basis == Some(Basis::Rotated);
-        if is_rotated
-            && (request.weights == Some(Weights::Int8)
-                || matches!(imported.config, Config::Encoder(_)))
-        {
+        let is_int8 =
+            request.weights == Some(Weights::Int8) || matches!(imported.config, Config::Encoder(_));
+        if is_rotated && is_int8 {
             return Err(RegistrationError::BasisNeedsFloatDecoder.into());
         }
-        let may_use_int8 = request.weights.is_none() && !is_rotated;
+        if request.slice_weights.is_some() && is_int8 {
+            return Err(RegistrationError::SlicesNeedFloatDecoder.into());
+        }
+        let may_use_int8 =
+            request.weights.is_none() && !is_rotated && request.slice_weights.is_none();
         let quantised = match imported.config {
             Config::Encoder(_) if request.hidden => {
                 return Err(RegistrationError::HiddenEncoder.into());
@@ -222,6 +231,10 @@ impl<'a> Quantiser<'a> {
         request: QuantiseRequest,
         dest: &Path,
     ) -> Result<QuantiseOutput, Error> {
+        let plan = match request.slice_weights {
+            Some(max_weights) => plan.with_slice_weights(max_weights)?,
+            None => plan,
+        };
         let plan = if request.hidden {
             plan
         } else {
@@ -256,7 +269,10 @@ impl<'a> Quantiser<'a> {
         }
         std::fs::write(dest.join(MANIFEST_FILE), &streamed.manifest)?;
         let report = stored_report(&streamed.assembled.fidelity);
-        let report = with_source_format(report, dequantised_from(self.source)?.as_deref());
+        let mut report = with_source_format(report, dequantised_from(self.source)?.as_deref());
+        if omits_vision_tower(self.source)? {
+            report["omits_vision_tower"] = true.into();
+        }
         Ok(QuantiseOutput {
             report,
             committed: streamed.roots.map(|roots| (descriptor, roots)),

@@ -5,7 +5,7 @@ use super::{
     Basis, CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, TestText,
     check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
 };
-use super::{Trees, Weights, trees};
+use super::{Trees, Weights, slices, trees};
 use crate::Error;
 use crate::internal::encoder::Encoder;
 use crate::internal::home::HomeFolder;
@@ -64,6 +64,7 @@ pub fn recompute(
             trees: commit_options.trees,
             test_text: Some(test_text),
             basis: Some(basis),
+            slice_weights: slices::weights_limit(claimed, source),
             purpose: Purpose::Check,
             format: Format::of(descriptor),
             ..QuantiseRequest::default()
