@@ -536,7 +536,7 @@ fn head_norm_bound(
 /// `tr(G^64)^(1/128)` with `G = W W^T`, which is at most 7 % too high for 64 rows. It uses only
 /// fixed-order sums and square roots, so every machine computes the same number. A final margin
 /// covers the rounding error.
-fn singular_value_bound(rows: &[Vec<f64>]) -> f64 {
+pub(crate) fn singular_value_bound(rows: &[Vec<f64>]) -> f64 {
     let mut power = gram(rows);
     let mut traces = Vec::new();
     // Six squarings give `G^64`. Each power is divided by its trace to avoid overflow, and the fold

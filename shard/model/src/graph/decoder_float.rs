@@ -357,7 +357,30 @@ fn check_token_count(config: &DecoderConfig, tokens: usize) -> Result<(), FloatE
     }
 }
 
-fn attention_block(
+/// Returns attention's output projection, given the rotated queries and keys, and the values.
+pub(crate) fn attention_output(
+    config: &DecoderConfig,
+    l: usize,
+    weights: &DecoderLayer,
+    qkv: [&[f32]; 3],
+    tokens: usize,
+    observe: &mut dyn FnMut(Stage, &[f32]),
+) -> Vec<f32> {
+    let mix = causal_attention(
+        config,
+        config.windows[l],
+        weights.sinks(config),
+        qkv,
+        tokens,
+    );
+    observe(Stage::Mix, &mix);
+    let out = PackedMatrix::new(&mix, tokens).apply_weights(&weights.o, weights.o_bias.as_deref());
+    observe(Stage::AttnOut, &out);
+    out
+}
+
+/// Returns what attention adds to the stream `x`.
+pub(crate) fn attention_block(
     config: &DecoderConfig,
     l: usize,
     weights: &DecoderLayer,
@@ -397,17 +420,7 @@ fn attention_block(
         tokens,
     );
     observe(Stage::K, &k);
-    let mix = causal_attention(
-        config,
-        config.windows[l],
-        weights.sinks(config),
-        [&q, &k, &v],
-        tokens,
-    );
-    observe(Stage::Mix, &mix);
-    let mut out =
-        PackedMatrix::new(&mix, tokens).apply_weights(&weights.o, weights.o_bias.as_deref());
-    observe(Stage::AttnOut, &out);
+    let mut out = attention_output(config, l, weights, [&q, &k, &v], tokens, observe);
     if let Some(gain) = &weights.post_attn_norm {
         out = norm(config, &out, gain, None, tokens);
         observe(Stage::PostAttnNorm, &out);

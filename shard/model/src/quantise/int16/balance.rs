@@ -127,7 +127,8 @@ fn row_lengths(matrix: &[f32], bias: Option<&[f32]>, width: usize) -> Vec<f64> {
         .collect()
 }
 
-fn scale_outputs(matrix: &mut [f32], bias: Option<&mut [f32]>, factors: &[f32]) {
+/// Multiplies each row of a matrix, or each of equal groups of rows, by its factor.
+pub(super) fn scale_outputs(matrix: &mut [f32], bias: Option<&mut [f32]>, factors: &[f32]) {
     for (row, factor) in matrix
         .chunks_exact_mut(matrix.len() / factors.len())
         .zip(factors)

@@ -233,7 +233,8 @@ mod tests {
             out
         };
         let nearest = folded.round("m", 1.0, 8);
-        let with_feedback = folded.round_with_feedback("m", 1.0, &feedback, |_, _| true);
+        let with_feedback =
+            folded.round_with_feedback("m", 1.0, folded.outputs(), &feedback, |_, _| true);
         assert!(
             error(&with_feedback) < 0.2 * error(&nearest),
             "{} against {}",
@@ -241,9 +242,18 @@ mod tests {
             error(&nearest)
         );
         assert!(
-            folded.round_with_feedback("m", 1.0, &BlockFeedback::none(), |_, _| true) == nearest
+            folded.round_with_feedback(
+                "m",
+                1.0,
+                folded.outputs(),
+                &BlockFeedback::none(),
+                |_, _| true
+            ) == nearest
         );
         // Rows that would fail the registration check are rounded without feedback.
-        assert!(folded.round_with_feedback("m", 1.0, &feedback, |_, _| false) == nearest);
+        assert!(
+            folded.round_with_feedback("m", 1.0, folded.outputs(), &feedback, |_, _| false)
+                == nearest
+        );
     }
 }

@@ -23,6 +23,7 @@ mod normed_projection;
 mod post_norm;
 mod qk_norm;
 mod rotation;
+mod saturated_heads;
 mod scan;
 mod scores;
 mod stream;
@@ -247,7 +248,11 @@ pub(crate) fn quantise_layer(
     stream: StreamScales,
 ) -> Result<(Int16Layer, SegmentWeights), QuantiseError> {
     let config = &float.graph.config.layer_config(layer_index);
-    let float_layer = float.layer(layer_index)?;
+    let mut float_layer = float.layer(layer_index)?;
+    if float.is_refined() {
+        let token_weights = &calibration.token_weights[0];
+        saturated_heads::soften(config, layer_index, &mut float_layer, input, token_weights);
+    }
     LayerContext {
         layer_index,
         config,
