@@ -8,6 +8,7 @@
 use obelysk_model::infer::int16::input_norm;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::int16::StreamBits;
 use obelysk_protocol::circuit::{PublicInput, Segments, TokenBlocks};
 use obelysk_protocol::field::{QM31, eq_vector, signed};
 use std::ops::Add;
@@ -35,6 +36,18 @@ pub fn state_len(descriptor: &Descriptor, input: &PublicInput, segment: usize) -
         Some(model) => segments.pass_after(segment - 1).input_len(model),
         None => hidden_len(descriptor, input),
     }
+}
+
+/// Returns whether a state's values fit their bits. Boundary values fix them only mod p, so a state
+/// that carries its norm could otherwise match them and yet leave the next segment without a witness.
+#[must_use]
+pub fn is_in_range(descriptor: &Descriptor, input: &PublicInput, state: &[i32]) -> bool {
+    descriptor.int16().is_none_or(|model| {
+        let (x, u) = state.split_at(hidden_len(descriptor, input).min(state.len()));
+        let (min, max) = StreamBits(model.stream_log).window();
+        x.iter().all(|&x| (min..=max).contains(&x.into()))
+            && u.iter().all(|&u| i16::try_from(u).is_ok())
+    })
 }
 
 /// Evaluates the hidden state at the boundary that follows `segment`. The proofs of both adjacent
@@ -143,6 +156,21 @@ pub fn output(descriptor: &Descriptor, input: &PublicInput, hidden: &[i32]) -> V
 mod tests {
     use super::*;
     use obelysk_protocol::field::signed_ext;
+
+    #[test]
+    fn a_state_that_is_right_only_modulo_p_or_in_its_low_bits_is_out_of_range() {
+        let descriptor = obelysk_model::toy::int16(&Default::default()).descriptor;
+        let input = PublicInput::blank(&descriptor, 1);
+        for (index, value, expected) in [
+            (15, -1 << 23, true),
+            (15, 5 - i32::MAX, false),
+            (16, 1 << 16, false),
+        ] {
+            let mut state = [0; 32];
+            state[index] = value;
+            assert_eq!(is_in_range(&descriptor, &input, &state), expected);
+        }
+    }
 
     #[test]
     fn limbs_recombine_to_the_value() {

@@ -13,6 +13,7 @@ mod committed;
 mod lists;
 mod opening;
 mod prefetch;
+mod resident_products;
 mod run;
 mod values;
 

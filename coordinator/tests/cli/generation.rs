@@ -306,7 +306,7 @@ fn slices_of_a_mixture_and_passes_of_a_long_batch_give_the_local_proofs() {
     let mut cluster = Cluster::start(SETTINGS);
     (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
     cluster.push_model(&registrar);
-    for (sequences, tokens) in [(2, 5), (9, 511)] {
+    for (sequences, tokens) in [(9, 511), (2, 5)] {
         let line =
             json!({ "ids": (0..tokens).map(|i| i % 97).collect::<Vec<_>>(), "max_tokens": 2 });
         for sandbox in [&registrar, &cluster.client] {
@@ -332,6 +332,8 @@ fn slices_of_a_mixture_and_passes_of_a_long_batch_give_the_local_proofs() {
             "{tokens} tokens"
         );
     }
+    let shown = registrar.run(&["model", "show", "tiny", "--tokens", "4608", "--json"]);
+    assert!(shown.expect(0).json()["security_bits"].as_f64().unwrap() >= 100.0);
 }
 
 #[test]

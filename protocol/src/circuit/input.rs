@@ -222,7 +222,8 @@ impl TextLayout {
 
 impl PublicInput {
     /// Returns a statement of `rows` rows whose tokens are all 0, to size or check a model's
-    /// circuits. A decoder's sequences are as long as its context allows.
+    /// circuits. A decoder's sequences are as long as its context allows, and as many of their
+    /// tokens are generated as a proof allows.
     #[must_use]
     pub fn blank(descriptor: &Descriptor, rows: usize) -> Self {
         if let Descriptor::Encoder(encoder) = descriptor {
@@ -233,9 +234,16 @@ impl PublicInput {
             };
         }
         let longest = descriptor.positions().saturating_sub(1).max(1);
+        let mut excess = rows.saturating_sub(MAX_TOKENS) as u32;
+        let sequence = |start| {
+            let length = (rows as u32).saturating_sub(start).min(longest);
+            let prompted = excess.min(length.saturating_sub(1));
+            excess = excess.saturating_sub(prompted);
+            Sequence::greedy(prompted.saturating_add(1), length.saturating_sub(prompted))
+        };
         let sequences: Vec<_> = (0..rows as u32)
             .step_by(longest as usize)
-            .map(|start| Sequence::greedy(1, (rows as u32).saturating_sub(start).min(longest)))
+            .map(sequence)
             .collect();
         Self {
             ids: vec![0; rows.saturating_add(sequences.len())],

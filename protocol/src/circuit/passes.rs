@@ -14,6 +14,8 @@ use std::ops::Range;
 pub const MAX_LONG_TOKENS: usize = 16_384;
 /// Maximum number of segments in such a proof. Each has two oracles, and one opening takes 4,096.
 pub const MAX_SEGMENTS: usize = 1 << 11;
+/// Widest head in such a proof, which bounds the verifier's table of rotations.
+const MAX_HEAD_DIM: u32 = 1024;
 /// Maximum number of pairs (block of queries, block of keys) in a pass: as many as in a text of
 /// [`MAX_TOKENS`].
 const MAX_PAIRS: usize = {
@@ -211,7 +213,10 @@ impl Descriptor {
     /// int16 decoders with public weights exceed [`Self::max_tokens`].
     #[must_use]
     pub fn max_long_tokens(&self) -> usize {
-        if self.int16().is_none_or(|model| model.hidden_weights) {
+        if self
+            .int16()
+            .is_none_or(|model| model.hidden_weights || model.head_dim > MAX_HEAD_DIM)
+        {
             return self.max_tokens();
         }
         (MAX_TOKENS..=MAX_LONG_TOKENS)

@@ -110,7 +110,7 @@ impl SegmentRun<'_> {
     }
 
     /// Checks all that kernels rely on when they index weights and states.
-    fn is_input_valid(&self) -> bool {
+    pub fn is_input_valid(&self) -> bool {
         let descriptor = self.model.descriptor();
         let input = self.input;
         let rows_fit = || match descriptor {

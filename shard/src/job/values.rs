@@ -1,6 +1,7 @@
 //! Computes a segment's witness values, either from a trace of the forward pass or directly on a
 //! backend that supports it.
 
+use super::resident_products::offloading;
 use super::run::{CpuWitness, SegmentRun};
 use super::{Backend, DeviceState, JobError, LoadedModel, SegmentTrace, narrow_to_i16};
 use crate::kernels::CommitKernels;
@@ -70,7 +71,10 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         circuit,
         columns,
         output_state,
-    } = run.on_cpu(backend, missed)?;
+    } = match missed {
+        Some(_) => run.on_cpu(backend, missed)?,
+        None => offloading(backend, model, &run, |missed| run.on_cpu(backend, missed))?,
+    };
     let _span = tracing::info_span!("encode").entered();
     let row_log = usize::from(model.registered.descriptor.row_log());
     let WitnessBuffers {
@@ -114,7 +118,9 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
         input_state,
     };
     let Some(circuit) = run.circuit_for(backend) else {
-        return run.state_on_cpu(backend, None);
+        return offloading(backend, model, &run, |missed| {
+            run.state_on_cpu(backend, missed)
+        });
     };
     match compute_on_backend(backend, model, &run, &circuit)? {
         Ok(values) => Ok(values.x),

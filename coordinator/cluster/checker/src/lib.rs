@@ -199,7 +199,16 @@ impl Job {
             .filter(|permit| !permit.grants.is_empty() && segment + 1 < self.segment_count());
         let key = salting_permit.map(|permit| permit.shared.key.boundary(segment as u32));
         let state = strip_salt(blob.copied().unwrap_or_default(), key.as_ref()).map_err(reject)?;
-        hidden_from_bytes(&self.model.descriptor, state, self.hidden_len(segment)).map_err(reject)
+        let descriptor = &self.model.descriptor;
+        let state =
+            hidden_from_bytes(descriptor, state, self.hidden_len(segment)).map_err(reject)?;
+        if hidden::is_in_range(descriptor, &self.spec.input(), &state) {
+            Ok(state)
+        } else {
+            Err(reject(
+                "the hidden state has a value that no segment can produce",
+            ))
+        }
     }
 
     /// Returns the number of output channels in a segment's commit. Only an encoder's head has any.

@@ -34,6 +34,12 @@ pub(super) async fn grant_access(
     grants: &NodeGrants,
     message: &mut Message,
 ) -> Result<(), TransportError> {
+    if let Message::Assign(assign) = message {
+        let segment = super::long_jobs::weights_of(shared, assign)
+            .await
+            .map_err(temporarily_unavailable)?;
+        grants.grant_segments(assign.model, segment..segment + 1);
+    }
     // `divides` is true for a model whose weights are hidden, or that is not known yet.
     if let Message::Assign(assign) = message
         && shared.checker.divides(&assign.model)

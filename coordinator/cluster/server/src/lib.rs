@@ -25,6 +25,7 @@ mod delivery;
 pub mod evidence;
 mod fallback;
 mod generation;
+mod long_jobs;
 mod memory_budget;
 mod models;
 mod observer;
@@ -454,6 +455,7 @@ impl Shared {
                         the model's secret; upgrade the client";
             return Err(obelysk_net::engine::CheckError::Spec(text.to_owned()).into());
         }
+        long_jobs::check_state_size(self, &model, &spec)?;
         let peak_bytes = self.checker.peak_bytes(&spec);
         let blob = BlobRef::of(&spec);
         let job_id_preimage = [&blob.digest[..], &model[..], &key[..]].concat();

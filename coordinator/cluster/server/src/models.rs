@@ -54,11 +54,10 @@ impl NodeGrants {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the access that an assignment grants. Call it before the message is sent.
+    /// Lets the node fetch the inputs of an assignment. Call it before the message is sent.
     pub(super) fn record_assignment(&self, message: &Message) {
         if let Message::Assign(assign) = message {
             let mut grants = self.lock();
-            grants.segments.insert((assign.model, assign.segment));
             grants
                 .inputs
                 .push_back([&assign.inputs[..], &[assign.spec, assign.extra]].concat());
@@ -67,7 +66,7 @@ impl NodeGrants {
         }
     }
 
-    /// Lets the node fetch the weights of segments that are placed on it.
+    /// Lets the node fetch the weights of segments that are placed on it or that its work needs.
     pub(super) fn grant_segments(&self, model: [u8; 32], segments: std::ops::Range<u32>) {
         self.lock()
             .segments

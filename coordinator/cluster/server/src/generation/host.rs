@@ -159,7 +159,7 @@ pub(super) fn shape_of(shared: &Shared, model: &Id<32>) -> Option<ModelShape> {
         .checker
         .registration(&model.0)
         .filter(|registered| registered.epoch.is_none())?;
-    Some(ModelShape::from_descriptor(&registered.descriptor))
+    Some(ModelShape::from_registration(&registered))
 }
 
 /// Returns the shapes of the node's models that are published. These models are placed before any

@@ -2,8 +2,9 @@
 //! hidden state of one token position, and a stage is a node that runs consecutive segments.
 
 use obelysk_net::service::generate::Prompt;
-use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
 use obelysk_protocol::circuit::{Sampling, segment_count};
+use obelysk_protocol::verifier::registered::Registered;
 
 /// A model's sizes and limits.
 #[derive(Debug, Clone)]
@@ -29,7 +30,8 @@ pub(super) struct ModelShape {
 }
 
 impl ModelShape {
-    pub(super) fn from_descriptor(descriptor: &Descriptor) -> Self {
+    pub(super) fn from_registration(registered: &Registered) -> Self {
+        let descriptor = &registered.descriptor;
         let int16 = descriptor.int16();
         Self {
             segment_bytes: int16.map_or_else(|| vec![1; segment_count(descriptor)], segment_bytes),
@@ -41,7 +43,7 @@ impl ModelShape {
                     })
                 })
                 .collect(),
-            proof_rows: descriptor.max_long_tokens(),
+            proof_rows: registered.max_tokens(),
             stream_bits: int16.map_or(32, |model| model.stream_log),
             vocab_size: descriptor.vocab(),
             context_length: descriptor.positions() as usize,
@@ -118,6 +120,9 @@ impl ModelShape {
         if self.max_rows(prompt) > self.proof_rows {
             return Err(PromptError::TooLongForProof(self.proof_rows));
         }
+        if self.max_rows(prompt) + 1 - prompt.ids.len() > MAX_TOKENS {
+            return Err(PromptError::TooManyGenerated);
+        }
         if let Some(id) = prompt
             .ids
             .iter()
@@ -182,6 +187,8 @@ pub(super) enum PromptError {
          limit of one proof: shorten them"
     )]
     TooLongForProof(usize),
+    #[error("one proof holds at most {MAX_TOKENS} generated tokens: lower the length limit")]
+    TooManyGenerated,
     #[error("token id {id} is outside the vocabulary of {vocab}: use the model's own tokenizer")]
     UnknownToken { id: u32, vocab: u32 },
     #[error(
