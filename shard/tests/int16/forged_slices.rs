@@ -51,7 +51,7 @@ fn other_sinks_biases_and_limits_are_rejected() {
     type Change = fn(&mut LayerFeatures);
     let cases: [(usize, &str, Change); 5] = [
         (ATTENTION, "in r16", |f| f.sinks.clear()),
-        (ATTENTION, "in r16", |f| f.sinks.swap(0, 1)),
+        (ATTENTION, "in language.over.9", |f| f.sinks.swap(0, 1)),
         (ATTENTION, "in r15", |f| f.v_bias.clear()),
         (CLAMPED, "router.0.acc", |f| f.router_bias.rotate_left(1)),
         (CLAMPED, "in clamp", |f| {
