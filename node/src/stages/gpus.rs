@@ -88,9 +88,7 @@ impl StageGpus {
             let fits = |model| Generator::fits(self.devices.gpus(), model, segments.clone());
             placements.retain(|_, other| {
                 let is_idle = |generator| Arc::strong_count(generator) == 1;
-                descriptor
-                    .int16()
-                    .is_none_or(|model| model.has_layer_features() || fits(model))
+                descriptor.int16().is_none_or(fits)
                     || !other.generator.as_ref().is_some_and(is_idle)
             });
             generator = self
@@ -180,11 +178,6 @@ mod tests {
             "a busy stage keeps its memory"
         );
         drop(generator);
-        let toy = Int16Toy::default();
-        let with_features = toy::int16_with_features(&toy, &[toy::all_features(&toy)]).descriptor;
-        let placed =
-            stage_gpus(device.as_lost(), true).generator([3; 32], &with_features, SEGMENTS);
-        assert!(placed.expect("no GPU is used").is_none());
         assert!(
             place(&gpus, 2).expect("works").is_some(),
             "an idle stage makes room"

@@ -103,7 +103,7 @@ __device__ __forceinline__ void add_pair(u32 pair, Factors<HEADS> first, Factors
 
 // Computes the logits of a page for HEADS query heads at a time. A thread handles one position.
 template <u32 HEADS>
-__device__ __forceinline__ void page_logits(const PageTask& task, Heads heads, const short* queries, u32 shift, i32* scores) {
+__device__ __forceinline__ void page_logits(const PageTask& task, Heads heads, const short* queries, const CapPoint* cap, u32 shift, i32* scores) {
     Factors<HEADS>* factors = shared_array<Factors<HEADS>>();
     const Bytes16* keys = (const Bytes16*)heads.keys(task.page, task.kv_head) + threadIdx.x;
     bool is_visible = threadIdx.x >= task.first_slot && threadIdx.x < task.end_slot;
@@ -133,18 +133,18 @@ __device__ __forceinline__ void page_logits(const PageTask& task, Heads heads, c
         }
 #pragma unroll
         for (u32 h = 0; h < HEADS; h++)
-            if (is_visible && head + h < heads.group) scores[task.scores + (u64)(head + h) * task.score_stride + threadIdx.x] = (i32)sums[h] >> shift;
+            if (is_visible && head + h < heads.group) scores[task.scores + (u64)(head + h) * task.score_stride + threadIdx.x] = (i32)soft_cap(cap, sums[h]) >> shift;
     }
 }
 
-// Computes the attention logits: the scores without their low `shift` bits. A block of
+// Computes the attention logits: the capped scores without their low `shift` bits. A block of
 // PAGE_POSITIONS threads handles one `PageTask`.
-extern "C" __global__ void attention_logits(const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 window, u32 pages_per_row, const short* queries, u32 shift, i32* scores) {
+extern "C" __global__ void attention_logits(const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 window, u32 pages_per_row, const short* queries, const CapPoint* cap, u32 shift, i32* scores) {
     Heads heads{kv_heads, group, padded_dim, layer};
     PageTask task = page_task(rows, pages, heads, window, pages_per_row);
     if (task.end_slot == 0) return;
-    if (group <= HEADS_AT_ONCE / 2) page_logits<HEADS_AT_ONCE / 2>(task, heads, queries, shift, scores);
-    else page_logits<HEADS_AT_ONCE>(task, heads, queries, shift, scores);
+    if (group <= HEADS_AT_ONCE / 2) page_logits<HEADS_AT_ONCE / 2>(task, heads, queries, cap, shift, scores);
+    else page_logits<HEADS_AT_ONCE>(task, heads, queries, cap, shift, scores);
 }
 
 // The weights of a query sum to at most WHOLE_MASS.
@@ -169,26 +169,31 @@ __device__ __forceinline__ u32 log_of_mass(u64 mass) {
     return (u32)((u64)log * 11357 >> 16);
 }
 
-// Replaces the logits of one row and query head in each block with their weights. These are the
-// exponentials at lambda - logit, for the smallest lambda, not below any logit, at which they sum to
-// at most WHOLE_MASS. The search for lambda starts at an estimate, which affects only its duration.
-extern "C" __global__ void attention_weights(const Row* rows, u32 query_heads, u32 window, const u32* exponentials, i32* scores) {
+// A thread's part of the logits of a softmax: every blockDim.x-th from `first`, and perhaps a sink.
+struct Logits {
+    const i32* values;
+    u32 first, end;
+    bool has_sink;
+    i32 sink;
+};
+
+// Returns the smallest lambda, not below any logit of the block, at which the exponentials at
+// lambda - logit sum to at most WHOLE_MASS. The search starts at an estimate, which affects only its
+// duration.
+__device__ __forceinline__ i64 softmax_normaliser(const u32* exponentials, Logits logits) {
     u64* shared = shared_array<u64>();
-    Row row = rows[blockIdx.x / query_heads];
-    i32* logits = scores + first_score(row, query_heads, blockIdx.x % query_heads);
-    u32 first = first_visible(row.position, window) + threadIdx.x, end = row.position + 1;
-    u64 least = ~0u;
+    u64 least = logits.has_sink ? descending((u32)logits.sink) : ~0u;
 #pragma unroll 4
-    for (u32 j = first; j < end; j += blockDim.x) least = Least()(least, descending((u32)logits[j]));
+    for (u32 j = logits.first; j < logits.end; j += blockDim.x) least = Least()(least, descending((u32)logits.values[j]));
     i64 largest = (i32)descending((u32)block_reduce(least, Least(), shared));
     // Lambda - largest is in [low, high]. Steps double until it is bracketed, and then bisect.
     i32 low = 0, high = EXPONENTIALS, probe = 0, step = 1;
 #pragma unroll 1
     while (low < high) {
         if (probe < low || probe >= high) probe = (low + high) / 2;
-        u64 mass = 0;
+        u64 mass = logits.has_sink ? attention_weight(exponentials, largest + probe, logits.sink) : 0;
 #pragma unroll 4
-        for (u32 j = first; j < end; j += blockDim.x) mass += attention_weight(exponentials, largest + probe, logits[j]);
+        for (u32 j = logits.first; j < logits.end; j += blockDim.x) mass += attention_weight(exponentials, largest + probe, logits.values[j]);
         mass = block_reduce(mass, Add(), shared);
         if (mass <= WHOLE_MASS) high = probe;
         else low = probe + 1;
@@ -199,8 +204,20 @@ extern "C" __global__ void attention_weights(const Row* rows, u32 query_heads, u
             step = (i32)smaller(2 * step, EXPONENTIALS);
         }
     }
+    return largest + low;
+}
+
+// Replaces the logits of one row and query head in each block with their weights. `sinks` has one
+// more logit for each query head, or is null.
+extern "C" __global__ void attention_weights(const Row* rows, u32 query_heads, u32 window, const i32* sinks, const u32* exponentials, i32* scores) {
+    Row row = rows[blockIdx.x / query_heads];
+    i32* logits = scores + first_score(row, query_heads, blockIdx.x % query_heads);
+    u32 first = first_visible(row.position, window) + threadIdx.x, end = row.position + 1;
+    bool has_sink = sinks && threadIdx.x == 0;
+    i32 sink = has_sink ? sinks[blockIdx.x % query_heads] : 0;
+    i64 lambda = softmax_normaliser(exponentials, Logits{logits, first, end, has_sink, sink});
 #pragma unroll 1
-    for (u32 j = first; j < end; j += blockDim.x) logits[j] = (i32)attention_weight(exponentials, largest + low, logits[j]);
+    for (u32 j = first; j < end; j += blockDim.x) logits[j] = (i32)attention_weight(exponentials, lambda, logits[j]);
 }
 
 // Adds a page's weighted values to `mix`, for HEADS query heads at a time. A thread handles two

@@ -61,3 +61,24 @@ __device__ __forceinline__ u32 descending(u32 v) { return v ^ 0x7fffffffu; }
 
 // Adds the bias to an accumulator and drops 15 bits, with rounding.
 __device__ __forceinline__ i32 round_accumulator(u32 acc, u32 bias) { return (short)((i32)(acc + bias + 16384u) >> 15); }
+
+// Drops `shift` bits of a signed value, with rounding.
+__device__ __forceinline__ i32 coarsen(u32 v, u32 shift) { return (i32)(v + ((1u << shift) >> 1)) >> shift; }
+
+// A soft cap at one of its CAP_POINTS grid points.
+struct __align__(8) CapPoint { u32 value, slope; };
+
+// Applies a soft cap, unless it is null.
+__device__ __forceinline__ u32 soft_cap(const CapPoint* cap, u32 score) {
+    if (!cap) return score;
+    u32 point = (u32)coarsen(score, CAP_STEP_LOG), index = point + CAP_POINTS / 2;
+    if (index >= CAP_POINTS) return 0;
+    CapPoint nearest = cap[index];
+    return nearest.value + nearest.slope * (score - (point << CAP_STEP_LOG));
+}
+
+// Records that a value of a row has left its calibrated range. `overflow` starts as 0, and ends as
+// the complement of the first layer in which that happened to a token.
+__device__ __forceinline__ void report_overflow(const Row* row, u32 layer, u32* overflow) {
+    if (!row->is_padding) atomicMax(overflow, ~layer);
+}

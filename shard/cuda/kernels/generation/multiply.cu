@@ -17,9 +17,17 @@ __device__ __forceinline__ Digits load_weights(const unsigned char* weights, u32
     return load_digits(weights + (u64)smaller(n, outputs - 1) * stride + k, (u64)outputs * stride);
 }
 
-__device__ __forceinline__ Digits load_column(const unsigned char* digits, u32 columns, u32 stride, u32 column, u32 k) {
-    return column < columns ? load_digits(digits + 2ull * column * stride + k, stride) : Digits{};
+__device__ __forceinline__ Digits load_column(const unsigned char* digits, bool exists, u32 stride, u32 column, u32 k) {
+    return exists ? load_digits(digits + 2ull * column * stride + k, stride) : Digits{};
 }
+
+// Says where the `count` columns of a product are read and written: here, in order.
+struct DenseColumns {
+    u32 count;
+
+    __device__ __forceinline__ u32 input(u32 column) const { return column; }
+    __device__ __forceinline__ u32 output(u32 column) const { return column; }
+};
 
 #if TENSOR_CORES
 // A warp's products of 32 outputs and 8 columns, as two fragments of 16 outputs (see `tensor.cuh`).
@@ -54,14 +62,14 @@ struct Products {
 };
 
 // A block computes WARP_OUTPUTS outputs of 8 GROUPS columns, and its warps divide the inputs, so
-// that even the narrowest matrix of a large model has a block for each multiprocessor. Blocks with
-// the same outputs are neighbours, so only the first reads the weights from DRAM.
-template <u32 GROUPS>
-__device__ __forceinline__ void multiply_by_inputs(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
+// that even the narrowest matrix of a large model has a block for each multiprocessor.
+template <u32 GROUPS, typename COLUMNS>
+__device__ __forceinline__ void multiply_block(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, COLUMNS columns, u32 first_output, u32 first_column, u32* out) {
     u32* partial_sums = shared_array<u32>();
     u32 warp = threadIdx.x / WARP, warps = blockDim.x / WARP, g = threadIdx.x % WARP / 4, t = threadIdx.x % 4;
-    u32 across = (columns + 8 * GROUPS - 1) / (8 * GROUPS);
-    u32 first_output = blockIdx.x / across * WARP_OUTPUTS, first_column = blockIdx.x % across * 8 * GROUPS;
+    u32 inputs[GROUPS];
+#pragma unroll
+    for (u32 p = 0; p < GROUPS; p++) inputs[p] = columns.input(first_column + 8 * p + g);
     Products products[GROUPS] = {};
 #pragma unroll 1
     for (u32 k = STEP_INPUTS * warp; k < stride; k += STEP_INPUTS * warps) {
@@ -69,7 +77,7 @@ __device__ __forceinline__ void multiply_by_inputs(const unsigned char* weights,
 #pragma unroll
         for (u32 i = 0; i < 4; i++) w[i] = load_weights(weights, outputs, stride, first_output + g + 8 * i, k + 16 * t);
 #pragma unroll
-        for (u32 p = 0; p < GROUPS; p++) x[p] = load_column(digits, columns, stride, first_column + 8 * p + g, k + 16 * t);
+        for (u32 p = 0; p < GROUPS; p++) x[p] = load_column(digits, first_column + 8 * p + g < columns.count, stride, inputs[p], k + 16 * t);
 #pragma unroll
         for (u32 p = 0; p < GROUPS; p++) products[p].add(w, x[p]);
     }
@@ -82,12 +90,19 @@ __device__ __forceinline__ void multiply_by_inputs(const unsigned char* weights,
     u32 n = threadIdx.x % WARP;
     if (first_output + n >= outputs) return;
 #pragma unroll 1
-    for (u32 column = warp; column < smaller(8 * GROUPS, columns - first_column); column += warps) {
+    for (u32 column = warp; column < smaller(8 * GROUPS, columns.count - first_column); column += warps) {
         u32 sum = 0;
 #pragma unroll 1
         for (u32 other = 0; other < warps; other++) sum += partial_sums[(other * GROUPS * 8 + column) * PARTIAL_SUM_STRIDE + n];
-        out[(u64)(first_column + column) * outputs + first_output + n] = sum;
+        out[(u64)columns.output(first_column + column) * outputs + first_output + n] = sum;
     }
+}
+
+// Blocks with the same outputs are neighbours, so only the first reads the weights from DRAM.
+template <u32 GROUPS>
+__device__ __forceinline__ void multiply_by_inputs(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
+    u32 across = (columns + 8 * GROUPS - 1) / (8 * GROUPS);
+    multiply_block<GROUPS>(weights, outputs, stride, digits, DenseColumns{columns}, blockIdx.x / across * WARP_OUTPUTS, blockIdx.x % across * 8 * GROUPS, out);
 }
 #endif
 
@@ -126,7 +141,7 @@ extern "C" __global__ void multiply_tiled(const unsigned char* weights, u32 outp
             u32 k = step * STEP_INPUTS + 16 * t;
             next[0] = load_weights(weights, outputs, stride, first_output + line, k);
             next[1] = load_weights(weights, outputs, stride, first_output + TILE_COLUMNS + line, k);
-            next[2] = load_column(digits, columns, stride, first_column + line, k);
+            next[2] = load_column(digits, first_column + line < columns, stride, first_column + line, k);
         }
         if (step > 0) {
             const Bytes16* tile = tiles + (step - 1) % 2 * 2 * PLANE + lane;
@@ -164,13 +179,11 @@ __device__ __forceinline__ u32 dot_bytes(const Bytes16& a, const Bytes16& b) {
 
 __device__ __forceinline__ u32 dot_weights(const Digits& w, const Bytes16& b) { return dot_bytes(w.low, b) + (dot_bytes(w.high, b) << 8); }
 
-// The product for GPUs without int8 tensor cores. A warp computes PLAIN_SIDE outputs of as many
-// columns, and its lanes divide the inputs.
-extern "C" __global__ void multiply_plain(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
+// A warp computes PLAIN_SIDE outputs of as many columns, and its lanes divide the inputs.
+template <typename COLUMNS>
+__device__ __forceinline__ void multiply_square(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, COLUMNS columns, u32 first_output, u32 first_column, u32* out) {
     const u32 ONES = 0x01010101u, SIGNS = 0x80808080u;
-    u32 lane = threadIdx.x % WARP, warp = blockIdx.x * (blockDim.x / WARP) + threadIdx.x / WARP, across = (columns + PLAIN_SIDE - 1) / PLAIN_SIDE;
-    u32 first_output = warp / across * PLAIN_SIDE, first_column = warp % across * PLAIN_SIDE;
-    if (first_output >= outputs) return;
+    u32 lane = threadIdx.x % WARP;
     u32 sums[PLAIN_SIDE][PLAIN_SIDE] = {};
 #pragma unroll 1
     for (u32 k = 16 * lane; k < stride; k += 16 * WARP) {
@@ -178,7 +191,7 @@ extern "C" __global__ void multiply_plain(const unsigned char* weights, u32 outp
 #pragma unroll
         for (u32 j = 0; j < PLAIN_SIDE; j++) {
             // Subtracting 128 makes the low bytes signed. The sum of the weights makes up for it.
-            x[j] = load_column(digits, columns, stride, first_column + j, k);
+            x[j] = load_column(digits, first_column + j < columns.count, stride, columns.input(first_column + j), k);
             x[j].low = Bytes16{x[j].low.x ^ SIGNS, x[j].low.y ^ SIGNS, x[j].low.z ^ SIGNS, x[j].low.w ^ SIGNS};
         }
 #pragma unroll
@@ -193,9 +206,16 @@ extern "C" __global__ void multiply_plain(const unsigned char* weights, u32 outp
     for (u32 i = 0; i < PLAIN_SIDE; i++)
 #pragma unroll
         for (u32 j = 0; j < PLAIN_SIDE; j++) {
-            if (first_output + i >= outputs || first_column + j >= columns) continue;
+            if (first_output + i >= outputs || first_column + j >= columns.count) continue;
             u32 sum = sums[i][j];
             for (u32 step = WARP / 2; step > 0; step >>= 1) sum += __shfl_xor_sync(ALL_LANES, sum, step);
-            if (lane == 0) out[(u64)(first_column + j) * outputs + first_output + i] = sum;
+            if (lane == 0) out[(u64)columns.output(first_column + j) * outputs + first_output + i] = sum;
         }
+}
+
+// The product for GPUs without int8 tensor cores.
+extern "C" __global__ void multiply_plain(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
+    u32 warp = blockIdx.x * (blockDim.x / WARP) + threadIdx.x / WARP, across = (columns + PLAIN_SIDE - 1) / PLAIN_SIDE;
+    u32 first_output = warp / across * PLAIN_SIDE;
+    if (first_output < outputs) multiply_square(weights, outputs, stride, digits, DenseColumns{columns}, first_output, warp % across * PLAIN_SIDE, out);
 }

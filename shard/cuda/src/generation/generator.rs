@@ -62,7 +62,9 @@ impl Generator {
         let count = (1..gpus.len())
             .find(|&count| Self::fits(&gpus[..count], model, segments.clone()))
             .unwrap_or(gpus.len());
-        gpus[..count].iter().try_for_each(ensure_checked)?;
+        gpus[..count]
+            .iter()
+            .try_for_each(|gpu| ensure_checked(gpu, model))?;
         Self::unchecked(&gpus[..count], model, segments)
     }
 
@@ -152,7 +154,9 @@ impl Generator {
         let model = &self.model;
         let head = model.layers.len() + 1;
         let Range { start, end } = pass.segments;
-        let input_width = if start == 0 { 1 } else { model.width as usize };
+        let input_width = start
+            .checked_sub(1)
+            .map_or(1, |layer| model.state_width(layer));
         let row_count = pass.input.len() / input_width;
         let output_is_valid = match pass.output {
             PassOutput::Rows => end <= head,
@@ -167,6 +171,7 @@ impl Generator {
         output_is_valid
             && self.segments.contains(&start)
             && (start + 1..=self.segments.end).contains(&end)
+            && !model.shares_norm(0)
             && row_count > 0
             && pass.input.len() == row_count * input_width
             && (start == head || pass.rows.len() == row_count)
@@ -179,7 +184,6 @@ impl Generator {
 
     /// Passes the rows from GPU to GPU. They go through the host, because a row is only a few KiB.
     fn run_parts(&self, parts: &mut [Part], pass: &Pass<'_>) -> Result<Vec<i32>, GenerationError> {
-        let stream_values = pass.rows.len() * self.model.width as usize;
         let mut outputs: Vec<i32> = Vec::new();
         for part in parts {
             let segments = part.segments.start.max(pass.segments.start)
@@ -192,7 +196,8 @@ impl Generator {
                 input: if segments.start == pass.segments.start {
                     pass.input
                 } else {
-                    &outputs[outputs.len() - stream_values..]
+                    let width = self.model.state_width(segments.start - 1);
+                    &outputs[outputs.len() - pass.rows.len() * width..]
                 },
                 requests: match pass.output {
                     PassOutput::Tokens(requests) if segments.end == pass.segments.end => requests,

@@ -1,5 +1,6 @@
 //! Defines a GPU as generation sees it: a share of its memory, and launches with checked arguments.
 
+use super::check::Check;
 use super::driver::{Allocation, DeviceDriver, Driver};
 use super::kernels;
 use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
@@ -23,8 +24,8 @@ pub struct GenerationGpu {
     used: Arc<AtomicUsize>,
     /// Bytes of the weights that generators have assigned to this GPU, uploaded or not.
     assigned: Arc<AtomicUsize>,
-    /// Whether the kernels gave the CPU's results, once they have been compared.
-    pub(super) matches_cpu: Arc<OnceLock<bool>>,
+    /// Whether the kernels gave the CPU's results, for each [`Check`] that has run.
+    pub(super) matches_cpu: Arc<[OnceLock<bool>; Check::ALL.len()]>,
     /// Frees memory that other users of the device can do without.
     reclaim: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -61,7 +62,9 @@ impl GenerationGpu {
     /// Skips the comparison with the CPU, for a device that only counts operations.
     #[must_use]
     pub fn without_check(self) -> Self {
-        self.matches_cpu.get_or_init(|| true);
+        for matches in &*self.matches_cpu {
+            matches.get_or_init(|| true);
+        }
         self
     }
 
@@ -181,6 +184,11 @@ impl Buffer {
     /// Returns the address of the byte at `offset`.
     pub fn at(&self, offset: usize) -> Address {
         Address(self.allocation.address() + offset as u64)
+    }
+
+    /// Like [`Self::at`], for an array that may be absent.
+    pub fn at_or_null(&self, offset: Option<usize>) -> Address {
+        offset.map_or(Address::NULL, |offset| self.at(offset))
     }
 
     pub fn upload<T: Pod>(&self, offset: usize, values: &[T]) -> Result<(), DeviceError> {

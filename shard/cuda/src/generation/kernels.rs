@@ -2,13 +2,14 @@
 //! code that launches them.
 
 use crate::source::{ParamKind, declarations};
+use obelysk_protocol::circuit::descriptor::{Experts, PostNorm, QkNorm, SoftCap};
 use obelysk_protocol::circuit::exp_tables;
-use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, reciprocals};
+use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, WEIGHTED_FRACTION_LOG, reciprocals};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 /// Files in the order in which they are compiled.
-const FILES: [&str; 7] = [
+const FILES: [&str; 9] = [
     include_str!("../../kernels/prelude.cuh"),
     include_str!("../../kernels/tensor.cuh"),
     include_str!("../../kernels/noise.cuh"),
@@ -16,6 +17,8 @@ const FILES: [&str; 7] = [
     include_str!("../../kernels/generation/multiply.cu"),
     include_str!("../../kernels/generation/stream.cu"),
     include_str!("../../kernels/generation/attention.cu"),
+    include_str!("../../kernels/generation/norms.cu"),
+    include_str!("../../kernels/generation/experts.cu"),
 ];
 
 /// Threads in a warp.
@@ -48,6 +51,13 @@ pub(super) const PAGE_POSITIONS: usize = 64;
 pub(super) const HEADS_AT_ONCE: usize = 8;
 /// Channels of the queries that are in shared memory at a time.
 pub(super) const SHARED_CHANNELS: usize = 128;
+/// Routes that share one read of their expert's weights.
+pub(super) const EXPERT_BATCH: usize = NARROW_COLUMNS;
+/// Grid points of a soft cap.
+pub(super) const CAP_POINTS: usize = 1 << 16;
+
+// `route_rows` has a thread for each expert.
+const _: () = assert!(Experts::MAX_COUNT as usize <= BLOCK_THREADS);
 
 /// Returns the source of the generation kernels as one string.
 #[must_use]
@@ -66,6 +76,14 @@ pub fn text() -> &'static str {
             ("PAGE_POSITIONS", PAGE_POSITIONS),
             ("HEADS_AT_ONCE", HEADS_AT_ONCE),
             ("SHARED_CHANNELS", SHARED_CHANNELS),
+            ("EXPERT_BATCH", EXPERT_BATCH),
+            ("CAP_POINTS", CAP_POINTS),
+            ("CAP_STEP_LOG", SoftCap::STEP_LOG),
+            ("QK_GAIN_LOG", QkNorm::GAIN_LOG),
+            ("GAIN_LOW_LOG", PostNorm::LOW_LOG.into()),
+            ("LOGIT_DROP_LOG", Experts::LOGIT_DROP_LOG),
+            ("LOGIT_SCALE_LOG", Experts::LOGIT_SCALE_LOG),
+            ("WEIGHTED_FRACTION_LOG", WEIGHTED_FRACTION_LOG),
             ("FIRST_SIGMA", *SIGMA.start()),
             ("LAST_SIGMA", *SIGMA.end()),
             ("EXACT_SIGMA", EXACT),

@@ -3,6 +3,7 @@
 use super::kernels::{PAGE_POSITIONS, STEP_INPUTS, VECTOR_BYTES};
 use bytemuck::Pod;
 use obelysk_protocol::circuit::descriptor::Int16Model;
+use std::ops::Range;
 
 /// Alignment of the arrays in a buffer: a cache line, so that a warp's load spans few of them.
 const ALIGNMENT: usize = 128;
@@ -11,7 +12,6 @@ const ALIGNMENT: usize = 128;
 #[derive(Clone, Copy)]
 pub(super) struct Dimensions {
     pub width: usize,
-    pub ffn: usize,
     pub vocab: usize,
     pub query_heads: usize,
     pub kv_heads: usize,
@@ -25,7 +25,6 @@ impl Dimensions {
         let head_dim = model.head_dim as usize;
         Self {
             width: model.width as usize,
-            ffn: model.ffn as usize,
             vocab: model.vocab as usize,
             query_heads: model.heads as usize,
             kv_heads: model.kv_heads as usize,
@@ -43,10 +42,19 @@ impl Dimensions {
         self.query_heads * self.head_dim
     }
 
+    pub const fn key_width(self) -> usize {
+        self.kv_heads * self.head_dim
+    }
+
     /// Returns the size of a page of a KV cache with this many layers.
     pub const fn page_bytes(self, layers: usize) -> usize {
         layers * self.kv_heads * 2 * PAGE_POSITIONS * self.padded_dim * size_of::<i16>()
     }
+}
+
+/// Returns the indices of the layers among `segments`, which must not be empty.
+pub(super) fn layers_of(model: &Int16Model, segments: &Range<usize>) -> Range<usize> {
+    segments.start.saturating_sub(1)..(segments.end - 1).min(model.layers.len())
 }
 
 /// Returns the bytes in a row of digits of a matrix product with this many inputs.

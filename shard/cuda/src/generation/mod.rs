@@ -2,17 +2,21 @@
 //!
 //! A [`Generator`] is the [`Accelerator`](obelysk_model::infer::int16::accelerator::Accelerator) of
 //! one model, or of one stage of it. Weights and KV caches stay on the GPUs, so a step is one small
-//! upload, twelve launches for each layer, and one download. The kernels are a module of their own,
-//! which is compiled and checked against the CPU when a [`GenerationGpu`] is first used.
+//! upload, twelve launches for each plain layer, and one download. The kernels are a module of
+//! their own, which is compiled and checked against the CPU when a [`GenerationGpu`] is first used.
 
 mod check;
 mod driver;
+mod experts;
 mod generator;
 mod gpu;
 mod kernels;
+mod layer_weights;
 mod layout;
+mod overflow;
 mod part;
 mod pass;
+mod state;
 mod weights;
 mod workspace;
 

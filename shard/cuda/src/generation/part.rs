@@ -6,7 +6,7 @@
 
 use super::gpu::{Buffer, CountedBytes, GenerationGpu, Grid};
 use super::kernels::{PAGE_POSITIONS, VECTOR_BYTES};
-use super::layout::{Dimensions, Upload};
+use super::layout::{Dimensions, Upload, layers_of};
 use super::pass::{Launcher, Stream};
 use super::weights::{SegmentArrays, SegmentLayout, Tables};
 use super::workspace::{PartialPass, Workspace};
@@ -74,8 +74,8 @@ impl ResidentWeights {
 pub(super) struct Part {
     gpu: GenerationGpu,
     pub segments: Range<usize>,
-    /// Those of the segments that are layers.
-    layers: Range<usize>,
+    /// The layers that have attention, in their order in a page.
+    cached_layers: Vec<usize>,
     size: Dimensions,
     weights: ResidentWeights,
     tables: Tables,
@@ -99,7 +99,9 @@ impl Part {
         table_buffer.upload(0, &upload.bytes)?;
         Ok(Self {
             gpu: gpu.clone(),
-            layers: segments.start.max(1)..segments.end.min(model.layers.len() + 1),
+            cached_layers: layers_of(model, &segments)
+                .filter(|&layer| model.layers[layer].has_attention())
+                .collect(),
             size: Dimensions::of(model),
             weights: ResidentWeights {
                 gpu: gpu.clone(),
@@ -136,7 +138,7 @@ impl Part {
     /// Adds pages to a cache until it has room for `positions` positions.
     fn grow_cache(&mut self, cache: CacheId, positions: usize) -> Result<(), DeviceError> {
         let pages = self.caches.entry(cache).or_default();
-        let page_bytes = self.size.page_bytes(self.layers.len());
+        let page_bytes = self.size.page_bytes(self.cached_layers.len());
         while page_bytes > 0 && pages.len() * PAGE_POSITIONS < positions {
             pages.push(self.weights.allocate(page_bytes, self.segments.start)?);
         }
@@ -179,7 +181,7 @@ impl Part {
     }
 
     /// Runs a pass whose indices have been checked. Returns the tokens if it ends with the head,
-    /// and otherwise the residual stream.
+    /// and otherwise the hidden states.
     pub fn run(
         &mut self,
         model: &Int16Model,
@@ -224,34 +226,28 @@ impl Part {
             let arrays = SegmentLayout::new(model, segment).arrays;
             // A prefill chunk that completes no prompt needs no head.
             if matches!(arrays, SegmentArrays::Head(_)) && pass.requests.is_empty() {
-                return Ok(Vec::new());
+                return Ok(workspace.download_tokens(model, buffer)?);
             }
             let weights = self.weights.get(model, source, segment)?;
             match arrays {
                 SegmentArrays::Embedding(layout) => launcher.embed(weights, &layout, stream)?,
                 SegmentArrays::Layer(layout) => {
-                    if segment == pass.segments.start.max(1) {
-                        launcher.normalise(model.norm_before(segment - 1), x)?;
+                    let index = segment - 1;
+                    if segment == pass.segments.start.max(1) && !model.shares_norm(index) {
+                        launcher.normalise(index, x)?;
                     }
-                    let cache_layer = segment - self.layers.start;
-                    launcher.layer(weights, &layout, segment - 1, cache_layer, stream)?;
+                    let cache_layer = self.cached_layers.partition_point(|&layer| layer < index);
+                    launcher.layer(weights, &layout, index, cache_layer, stream)?;
                     progress();
                 }
                 SegmentArrays::Head(layout) => {
-                    launcher.head(weights, layout, x)?;
-                    let best: Vec<u64> =
-                        buffer.download(workspace.best_tokens, workspace.request_count)?;
-                    return Ok(best.into_iter().map(|best| best as i32).collect());
+                    launcher.head(weights, &layout, x)?;
+                    return Ok(workspace.download_tokens(model, buffer)?);
                 }
             }
             x = stream.after;
         }
-        let stream_count = if pass.saves_rows {
-            pass.segments.len()
-        } else {
-            1
-        };
-        Ok(buffer.download(workspace.streams, stream_count * stream_values)?)
+        Ok(workspace.download_states(model, buffer, pass)?)
     }
 }
 

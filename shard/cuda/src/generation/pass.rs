@@ -1,15 +1,21 @@
 //! Launches the kernels of one forward pass on one GPU.
 
+use super::experts::Mixture;
 use super::gpu::{Address, Buffer, GenerationGpu, Grid, KernelArg, block_threads};
 use super::kernels::{
     BLOCK_THREADS, HEADS_AT_ONCE, NARROW_COLUMNS, PAGE_POSITIONS, PARTIAL_SUM_STRIDE, PLAIN_SIDE,
     SHARED_CHANNELS, STEP_INPUTS, TILE_COLUMNS, TILE_OUTPUTS, WARP, WARP_OUTPUTS, WIDE_COLUMNS,
 };
+use super::layer_weights::{AttentionLayout, BranchLayout, FeedForwardLayout, LayerLayout};
 use super::layout::{Dimensions, stride};
-use super::weights::{EmbeddingLayout, LayerLayout, Planes, Projection, Tables};
+use super::overflow;
+use super::weights::{EmbeddingLayout, HeadLayout, Planes, Tables};
 use super::workspace::Workspace;
 use crate::DeviceError;
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, NormSpec, ResidualProjection};
+use obelysk_model::infer::int16::accelerator::Overflow;
+use obelysk_protocol::circuit::descriptor::{
+    Int16Layer, Int16Model, LayerFeatures, NormSpec, PostNorm, QkNorm, ResidualProjection,
+};
 
 /// Most columns that are multiplied without tiles. With fewer than three tiles across, the
 /// projections into the stream of an 8B model would leave half of a large GPU idle.
@@ -35,10 +41,48 @@ pub(super) struct Stream {
     pub after: Address,
 }
 
+/// The layer that a pass is running.
+pub(super) struct Layer<'a> {
+    pub index: usize,
+    pub spec: &'a Int16Layer,
+    pub weights: &'a Buffer,
+    features: LayerFeatures,
+    /// The layer's place in the pages of KV caches.
+    cache_layer: usize,
+}
+
+/// The addition of a branch's output to the stream, and the norm that follows it.
+struct Addition<'a> {
+    layout: &'a BranchLayout,
+    spec: &'a ResidualProjection,
+    post_norm: Option<PostNorm>,
+    stream: Stream,
+    stream_shift: u8,
+    next_norm: &'a NormSpec,
+    /// Receives the norm, which is skipped if this is null.
+    digits: Address,
+}
+
 impl Launcher<'_> {
     /// Returns the address of an array of the workspace.
-    fn at(&self, offset: usize) -> Address {
+    pub fn at(&self, offset: usize) -> Address {
         self.buffer.at(offset)
+    }
+
+    /// Returns the address of the input of the next matrix product.
+    pub fn digits(&self) -> Address {
+        self.at(self.workspace.digits)
+    }
+
+    /// Returns the address at which kernels report one kind of overflow.
+    pub fn overflow(&self, kind: Overflow) -> Address {
+        self.at(self.workspace.overflows + overflow::offset(kind))
+    }
+
+    /// Returns the address of the norm that layer `index` reads.
+    fn norm_before(&self, index: usize) -> Address {
+        let shared = self.workspace.shared_norms.get(&index);
+        self.at(*shared.unwrap_or(&self.workspace.digits))
     }
 
     /// Looks up the embeddings of the token ids at `stream.before`.
@@ -68,9 +112,11 @@ impl Launcher<'_> {
         )
     }
 
-    /// Normalises all rows of `x` for the first layer of the pass.
-    pub fn normalise(&self, norm: &NormSpec, x: Address) -> Result<(), DeviceError> {
-        self.normalise_selected(norm, x, Address::NULL, self.workspace.row_count)
+    /// Normalises all rows of `x` for layer `index`, the first of the pass.
+    pub fn normalise(&self, index: usize, x: Address) -> Result<(), DeviceError> {
+        let norm = self.model.norm_before(index);
+        let rows = self.workspace.row_count;
+        self.normalise_selected(norm, x, Address::NULL, rows, self.norm_before(index))
     }
 
     fn normalise_selected(
@@ -79,6 +125,7 @@ impl Launcher<'_> {
         x: Address,
         selected: Address,
         count: usize,
+        digits: Address,
     ) -> Result<(), DeviceError> {
         self.gpu.launch(
             "normalise_rows",
@@ -90,7 +137,7 @@ impl Launcher<'_> {
                 &self.table_buffer.at(self.tables.reciprocals),
                 &self.size.width,
                 &stride(self.size.width),
-                &self.at(self.workspace.digits),
+                &digits,
             ],
         )
     }
@@ -103,45 +150,113 @@ impl Launcher<'_> {
         layout: &LayerLayout,
         index: usize,
         cache_layer: usize,
-        stream: Stream,
+        mut stream: Stream,
     ) -> Result<(), DeviceError> {
         let spec = &self.model.layers[index];
-        let rows = self.workspace.row_count;
-        self.multiply(weights, layout.qkv.planes, rows)?;
-        self.store_heads(weights.at(layout.qkv.bias), cache_layer)?;
-        self.attend(spec, cache_layer)?;
-        self.split_mix(spec)?;
-        self.add_branch(weights, layout.o, &spec.o, stream, &spec.ffn_norm)?;
-        self.multiply(weights, layout.gate_and_up.planes, rows)?;
-        self.activate(weights, layout, spec)?;
-        let in_place = Stream {
-            before: stream.after,
-            ..stream
+        let layer = &Layer {
+            index,
+            spec,
+            weights,
+            features: spec.features(),
+            cache_layer,
         };
+        let post_norm = |branch: usize| layer.features.post_norms.map(|norms| norms[branch]);
+        let mut stream_shift = layer.features.stream_shift;
+        let norm = self.norm_before(index);
         let next_norm = self.model.norm_before(index + 1);
-        self.add_branch(weights, layout.down, &spec.down, in_place, next_norm)
+        let next_digits = if self.model.shares_norm(index + 1) {
+            Address::NULL
+        } else {
+            self.norm_before(index + 1)
+        };
+        if let Some(attention) = &layout.attention {
+            self.attention(layer, attention, norm)?;
+            let is_last = layout.feed_forward.is_none();
+            let addition = Addition {
+                layout: &attention.o,
+                spec: &spec.o,
+                post_norm: post_norm(0),
+                stream,
+                stream_shift,
+                next_norm: if is_last { next_norm } else { &spec.ffn_norm },
+                digits: if is_last { next_digits } else { norm },
+            };
+            self.add_branch(layer, &addition)?;
+            stream.before = stream.after;
+            stream_shift = 0;
+        }
+        if let Some(feed_forward) = &layout.feed_forward {
+            self.feed_forward(layer, feed_forward, norm)?;
+            let addition = Addition {
+                layout: &feed_forward.down,
+                spec: &spec.down,
+                post_norm: post_norm(1),
+                stream,
+                stream_shift,
+                next_norm,
+                digits: next_digits,
+            };
+            self.add_branch(layer, &addition)?;
+        }
+        Ok(())
     }
 
-    /// Multiplies the workspace's digits by a matrix, into its accumulators.
-    fn multiply(
+    /// Runs attention, up to the accumulators of both limbs of its output projection.
+    fn attention(
+        &self,
+        layer: &Layer<'_>,
+        layout: &AttentionLayout,
+        norm: Address,
+    ) -> Result<(), DeviceError> {
+        let rows = self.workspace.row_count;
+        self.multiply(layer.weights, layout.qkv.planes, norm, rows)?;
+        let bias = layer.weights.at(layout.qkv.bias);
+        if let Some((qk_norm, gains)) = layer.features.qk_norm.zip(layout.qk_gains) {
+            self.normalise_heads(qk_norm, bias, layer.weights.at(gains))?;
+        }
+        self.store_heads(layer, bias)?;
+        self.attend(layer, layout)?;
+        self.split_mix(layer.spec)?;
+        let o = layout.o.projection.planes;
+        self.multiply(layer.weights, o, self.digits(), 2 * rows)
+    }
+
+    /// Runs a feed-forward block, up to the accumulators of both limbs of its down projection.
+    fn feed_forward(
+        &self,
+        layer: &Layer<'_>,
+        layout: &FeedForwardLayout,
+        norm: Address,
+    ) -> Result<(), DeviceError> {
+        if let Some((experts, router)) = layer.features.experts.zip(layout.router) {
+            let mixture = Mixture {
+                launcher: self,
+                layer,
+                layout,
+                experts,
+            };
+            return mixture.run(router, norm);
+        }
+        let rows = self.workspace.row_count;
+        self.multiply(layer.weights, layout.gate_and_up.planes, norm, rows)?;
+        self.activate(layer, layout)?;
+        let down = layout.down.projection.planes;
+        self.multiply(layer.weights, down, self.digits(), 2 * rows)
+    }
+
+    /// Multiplies `digits` by a matrix, into the workspace's accumulators.
+    pub fn multiply(
         &self,
         weights: &Buffer,
         planes: Planes,
+        digits: Address,
         columns: usize,
     ) -> Result<(), DeviceError> {
         let blocks = |block_outputs: usize, block_columns: usize| {
             planes.outputs.div_ceil(block_outputs) * columns.div_ceil(block_columns)
         };
         let by_inputs = |block_columns: usize| {
-            let threads = block_threads(planes.stride / STEP_INPUTS * WARP);
-            Grid {
-                blocks: blocks(WARP_OUTPUTS, block_columns),
-                threads,
-                shared_bytes: threads / WARP
-                    * block_columns
-                    * PARTIAL_SUM_STRIDE
-                    * size_of::<u32>(),
-            }
+            grid_by_inputs(planes, blocks(WARP_OUTPUTS, block_columns), block_columns)
         };
         let (kernel, grid) = if !self.gpu.info().has_tensor_cores() {
             let threads = blocks(PLAIN_SIDE, PLAIN_SIDE) * WARP;
@@ -166,14 +281,49 @@ impl Launcher<'_> {
                 &weights.at(planes.offset),
                 &planes.outputs,
                 &planes.stride,
-                &self.at(self.workspace.digits),
+                &digits,
                 &columns,
                 &self.at(self.workspace.accumulators),
             ],
         )
     }
 
-    fn store_heads(&self, bias: Address, cache_layer: usize) -> Result<(), DeviceError> {
+    fn normalise_heads(
+        &self,
+        norm: QkNorm,
+        bias: Address,
+        gains: Address,
+    ) -> Result<(), DeviceError> {
+        let size = self.size;
+        let [query_norms, key_norms] = if norm.per_head {
+            [size.query_heads, size.kv_heads]
+        } else {
+            [1, 1]
+        };
+        let blocks = self.workspace.row_count * (query_norms + key_norms);
+        self.gpu.launch(
+            "normalise_heads",
+            Grid::for_reductions(blocks, size.query_width() / query_norms),
+            &[
+                &bias,
+                &self.table_buffer.at(self.tables.head_sources),
+                &gains,
+                &size.query_width(),
+                &size.key_width(),
+                &query_norms,
+                &key_norms,
+                &norm.eps[0],
+                &norm.eps[1],
+                &self.table_buffer.at(self.tables.reciprocals),
+                &self.at(self.workspace.accumulators),
+            ],
+        )
+    }
+
+    fn store_heads(&self, layer: &Layer<'_>, bias: Address) -> Result<(), DeviceError> {
+        let own_frequencies = layer.features.frequencies.as_ref();
+        let frequencies = own_frequencies.unwrap_or(&self.model.frequencies);
+        let rotations = self.workspace.rotations.get(frequencies).copied();
         let work = self.workspace;
         let count = work.row_count * self.size.all_heads() * self.size.padded_dim;
         self.gpu.launch(
@@ -183,13 +333,13 @@ impl Launcher<'_> {
                 &self.at(work.accumulators),
                 &bias,
                 &self.table_buffer.at(self.tables.head_sources),
-                &work.rotations.map_or(Address::NULL, |at| self.at(at)),
+                &self.buffer.at_or_null(rotations),
                 &self.at(work.rows),
                 &self.at(work.pages),
                 &self.size.kv_heads,
                 &self.model.order().group(),
                 &self.size.padded_dim,
-                &cache_layer,
+                &layer.cache_layer,
                 &self.size.head_dim,
                 &count,
                 &self.at(work.queries),
@@ -199,7 +349,9 @@ impl Launcher<'_> {
     }
 
     /// Computes the attention output of all rows from their queries and caches.
-    fn attend(&self, spec: &Int16Layer, cache_layer: usize) -> Result<(), DeviceError> {
+    fn attend(&self, layer: &Layer<'_>, layout: &AttentionLayout) -> Result<(), DeviceError> {
+        let spec = layer.spec;
+        let cap = layer.weights.at_or_null(layout.cap.map(|cap| cap.offset));
         let work = self.workspace;
         let visible = match spec.window as usize {
             0 => work.longest_context,
@@ -221,7 +373,7 @@ impl Launcher<'_> {
             &self.size.kv_heads,
             &self.model.order().group(),
             &self.size.padded_dim,
-            &cache_layer,
+            &layer.cache_layer,
             &spec.window,
             &pages_per_row,
         ];
@@ -231,7 +383,7 @@ impl Launcher<'_> {
         };
         for_pages(
             "attention_logits",
-            &[&self.at(work.queries), &spec.score_shift, &scores],
+            &[&self.at(work.queries), &cap, &spec.score_shift, &scores],
         )?;
         self.gpu.launch(
             "attention_weights",
@@ -240,6 +392,7 @@ impl Launcher<'_> {
                 &rows,
                 &self.size.query_heads,
                 &spec.window,
+                &layer.weights.at_or_null(layout.sinks),
                 &self.table_buffer.at(self.tables.exponentials),
                 &scores,
             ],
@@ -261,18 +414,14 @@ impl Launcher<'_> {
                 &spec.o.low,
                 &stride,
                 &count,
-                &self.at(self.workspace.digits),
+                &self.digits(),
             ],
         )
     }
 
-    fn activate(
-        &self,
-        weights: &Buffer,
-        layout: &LayerLayout,
-        spec: &Int16Layer,
-    ) -> Result<(), DeviceError> {
-        let stride = stride(self.size.ffn);
+    fn activate(&self, layer: &Layer<'_>, layout: &FeedForwardLayout) -> Result<(), DeviceError> {
+        let Layer { spec, weights, .. } = layer;
+        let stride = stride(layout.inner);
         let count = self.workspace.row_count * stride;
         self.gpu.launch(
             "activate",
@@ -283,42 +432,74 @@ impl Launcher<'_> {
                 &weights.at(layout.activation),
                 &u8::from(spec.gated.is_some()),
                 &spec.gated.unwrap_or(0),
-                &self.size.ffn,
+                &layout.inner,
                 &spec.down.low,
                 &stride,
                 &count,
-                &self.at(self.workspace.digits),
+                &self.digits(),
+                &overflow::clipped_activation(self.model, layer.index),
+                &self.at(self.workspace.rows),
+                &layer.index,
+                &self.overflow(Overflow::Activation),
             ],
         )
     }
 
-    /// Projects both limbs of a branch's input, adds the result to the stream, and normalises that.
-    fn add_branch(
+    /// Adds the accumulators to the stream, through any post-norm, and normalises the result.
+    fn add_branch(&self, layer: &Layer<'_>, addition: &Addition<'_>) -> Result<(), DeviceError> {
+        let bias = layer.weights.at(addition.layout.projection.bias);
+        let Some((norm, gains)) = addition.post_norm.zip(addition.layout.gains) else {
+            return self.add_and_normalise(layer, addition, bias);
+        };
+        self.gpu.launch(
+            "normalise_branch",
+            Grid::for_reductions(self.workspace.row_count, self.size.width),
+            &[
+                &bias,
+                &addition.spec.low,
+                &addition.spec.shift,
+                &self.model.stream_log,
+                &norm.eps,
+                &self.table_buffer.at(self.tables.reciprocals),
+                &layer.weights.at(gains),
+                &u8::from(norm.keeps_fraction),
+                &self.size.width,
+                &self.at(self.workspace.accumulators),
+                &self.at(self.workspace.rows),
+                &layer.index,
+                &self.overflow(Overflow::Branch),
+            ],
+        )?;
+        let spec = &norm.addition();
+        self.add_and_normalise(layer, &Addition { spec, ..*addition }, Address::NULL)
+    }
+
+    fn add_and_normalise(
         &self,
-        weights: &Buffer,
-        projection: Projection,
-        spec: &ResidualProjection,
-        stream: Stream,
-        next_norm: &NormSpec,
+        layer: &Layer<'_>,
+        addition: &Addition<'_>,
+        bias: Address,
     ) -> Result<(), DeviceError> {
-        let rows = self.workspace.row_count;
-        self.multiply(weights, projection.planes, 2 * rows)?;
         self.gpu.launch(
             "add_and_normalise",
-            Grid::for_reductions(rows, self.size.width),
+            Grid::for_reductions(self.workspace.row_count, self.size.width),
             &[
-                &stream.before,
+                &addition.stream.before,
+                &addition.stream_shift,
                 &self.at(self.workspace.accumulators),
-                &weights.at(projection.bias),
-                &spec.low,
-                &spec.shift,
+                &bias,
+                &addition.spec.low,
+                &addition.spec.shift,
                 &self.model.stream_log,
-                &stream.after,
-                &next_norm.eps,
+                &addition.stream.after,
+                &addition.next_norm.eps,
                 &self.table_buffer.at(self.tables.reciprocals),
                 &self.size.width,
                 &stride(self.size.width),
-                &self.at(self.workspace.digits),
+                &addition.digits,
+                &self.at(self.workspace.rows),
+                &layer.index,
+                &self.overflow(Overflow::Stream),
             ],
         )
     }
@@ -327,13 +508,14 @@ impl Launcher<'_> {
     pub fn head(
         &self,
         weights: &Buffer,
-        layout: Projection,
+        layout: &HeadLayout,
         x: Address,
     ) -> Result<(), DeviceError> {
         let work = self.workspace;
         let selected = self.at(work.requested_rows);
-        self.normalise_selected(&self.model.head.norm, x, selected, work.request_count)?;
-        self.multiply(weights, layout.planes, work.request_count)?;
+        let count = work.request_count;
+        self.normalise_selected(&self.model.head.norm, x, selected, count, self.digits())?;
+        self.multiply(weights, layout.projection.planes, self.digits(), count)?;
         let row_grid = Grid::for_elements(self.size.vocab.div_ceil(TOKENS_PER_THREAD));
         self.gpu.launch(
             "choose_tokens",
@@ -343,7 +525,8 @@ impl Launcher<'_> {
             },
             &[
                 &self.at(work.accumulators),
-                &weights.at(layout.bias),
+                &weights.at_or_null(layout.cap.map(|cap| cap.offset)),
+                &weights.at(layout.projection.bias),
                 &self.at(work.noise),
                 &self.table_buffer.at(self.tables.gumbel),
                 &self.size.vocab,
@@ -351,5 +534,15 @@ impl Launcher<'_> {
                 &self.at(work.best_tokens),
             ],
         )
+    }
+}
+
+/// Returns the grid of a matrix product whose warps divide the inputs.
+pub(super) fn grid_by_inputs(planes: Planes, blocks: usize, block_columns: usize) -> Grid {
+    let threads = block_threads(planes.stride / STEP_INPUTS * WARP);
+    Grid {
+        blocks,
+        threads,
+        shared_bytes: threads / WARP * block_columns * PARTIAL_SUM_STRIDE * size_of::<u32>(),
     }
 }

@@ -4,15 +4,18 @@
 //! only copies. The channels therefore stay in proof order, and tables give their model order.
 
 use super::gpu::Buffer;
+use super::kernels::CAP_POINTS;
+use super::layer_weights::LayerLayout;
 use super::layout::{Dimensions, Offsets, Upload, stride};
 use crate::DeviceError;
-use obelysk_model::biases::{Biases, without_bias_matrices};
+use obelysk_model::biases::Biases;
 use obelysk_model::infer::int16::decode::channel_orders;
-use obelysk_model::weights::{Matrix, SegmentWeights, int16_slot};
-use obelysk_protocol::circuit::descriptor::{Bias, Int16Layer, Int16Model};
+use obelysk_model::weights::{Matrix, SegmentWeights};
+use obelysk_protocol::circuit::descriptor::{Bias, Int16Model, SoftCap};
 use obelysk_protocol::circuit::exp_tables;
-use obelysk_protocol::circuit::int16::reciprocals;
+use obelysk_protocol::circuit::int16::{ScoreCapTable, reciprocals};
 use obelysk_protocol::circuit::sampling::gumbel_tables;
+use std::ops::Range;
 
 /// A matrix in a segment's buffer: the plane of low digits, followed by that of high digits.
 #[derive(Clone, Copy)]
@@ -32,15 +35,41 @@ impl Planes {
         }
     }
 
+    /// Adds `count` matrices of a product, and returns the first.
+    pub fn repeated(offsets: &mut Offsets, inputs: usize, outputs: usize, count: usize) -> Self {
+        Self {
+            outputs,
+            ..Self::new(offsets, count * outputs, stride(inputs))
+        }
+    }
+
+    /// Returns one of the [repeated](Self::repeated) matrices.
+    pub const fn nth(self, index: usize) -> Self {
+        Self {
+            offset: self.offset + index * 2 * self.outputs * self.stride,
+            ..self
+        }
+    }
+
     /// Uploads the first `outputs` rows of `matrices`, one matrix after the other.
-    fn upload(&self, buffer: &Buffer, matrices: &[Matrix]) -> Result<(), DeviceError> {
+    pub fn upload(&self, buffer: &Buffer, matrices: &[&Matrix]) -> Result<(), DeviceError> {
+        self.upload_inputs(buffer, matrices, 0..matrices[0].inputs)
+    }
+
+    /// Like [`Self::upload`], for a range of each row.
+    pub fn upload_inputs(
+        &self,
+        buffer: &Buffer,
+        matrices: &[&Matrix],
+        inputs: Range<usize>,
+    ) -> Result<(), DeviceError> {
         let mut first_row = 0;
         for matrix in matrices {
             let rows = matrix.outputs.min(self.outputs - first_row);
             for (plane, digits) in matrix.digits().enumerate() {
                 let offset = self.offset + (plane * self.outputs + first_row) * self.stride;
                 let digits = &digits[..rows * matrix.inputs];
-                if matrix.inputs == self.stride {
+                if matrix.inputs == self.stride && inputs.len() == self.stride {
                     buffer.upload(offset, digits)?;
                     continue;
                 }
@@ -49,7 +78,7 @@ impl Planes {
                     .chunks_exact_mut(self.stride)
                     .zip(digits.chunks_exact(matrix.inputs))
                 {
-                    padded[..row.len()].copy_from_slice(row);
+                    padded[..inputs.len()].copy_from_slice(&row[inputs.clone()]);
                 }
                 buffer.upload(offset, &padded)?;
             }
@@ -68,28 +97,33 @@ pub(super) struct Projection {
 }
 
 impl Projection {
-    fn new(offsets: &mut Offsets, inputs: usize, outputs: usize) -> Self {
+    pub fn new(offsets: &mut Offsets, inputs: usize, outputs: usize) -> Self {
         Self {
             planes: Planes::new(offsets, outputs, stride(inputs)),
             bias: offsets.add::<i32>(outputs),
         }
     }
 
-    /// Uploads the matrices, and the sum of `biases`, of which missing entries are zero.
-    fn upload(
+    /// Uploads the matrices and their [biases](Self::upload_biases).
+    pub fn upload(
         &self,
         buffer: &Buffer,
-        matrices: &[Matrix],
+        matrices: &[&Matrix],
         biases: &[&[i32]],
     ) -> Result<(), DeviceError> {
+        self.upload_biases(buffer, biases)?;
+        self.planes.upload(buffer, matrices)
+    }
+
+    /// Uploads the sum of `biases`, of which missing entries are zero.
+    pub fn upload_biases(&self, buffer: &Buffer, biases: &[&[i32]]) -> Result<(), DeviceError> {
         let mut sums = vec![0i32; self.planes.outputs];
         for bias in biases {
             for (sum, &bias) in sums.iter_mut().zip(*bias) {
                 *sum = sum.wrapping_add(bias);
             }
         }
-        buffer.upload(self.bias, &sums)?;
-        self.planes.upload(buffer, matrices)
+        buffer.upload(self.bias, &sums)
     }
 }
 
@@ -100,61 +134,46 @@ pub(super) struct EmbeddingLayout {
     pub positions: Option<Planes>,
 }
 
-/// The arrays of a layer. Projections of the same input are stacked into one matrix.
+/// The value and slope of a soft cap at each of its grid points.
 #[derive(Clone, Copy)]
-pub(super) struct LayerLayout {
-    pub qkv: Projection,
-    pub o: Projection,
-    /// The gate projection, followed by the up projection if there is one.
-    pub gate_and_up: Projection,
-    pub down: Projection,
-    /// Offset of the activation table.
-    pub activation: usize,
+pub(super) struct CapTable {
+    cap: SoftCap,
+    pub offset: usize,
 }
 
-impl LayerLayout {
-    fn upload(
-        &self,
-        buffer: &Buffer,
-        model: &Int16Model,
-        spec: &Int16Layer,
-        weights: &SegmentWeights,
-    ) -> Result<(), DeviceError> {
-        let hidden = Biases::from_weights(weights);
-        let matrices = without_bias_matrices(model, &weights.matrices);
-        let [q, k, v] = int16_slot::QKV;
-        let mut qk_bias = hidden.hidden_or(Bias::Q, &spec.q_bias).to_vec();
-        qk_bias.resize(matrices[q].outputs, 0);
-        let k_bias = hidden.hidden_or(Bias::K, &spec.k_bias);
-        qk_bias.extend(k_bias.iter().take(matrices[k].outputs));
-        self.qkv.upload(buffer, &matrices[q..=v], &[&qk_bias])?;
-        let o_biases = [&spec.o.bias, hidden.hidden(Bias::O)];
-        self.o.upload(
-            buffer,
-            &matrices[int16_slot::O..int16_slot::GATE],
-            &o_biases,
-        )?;
-        let (gate_and_up, down) =
-            matrices[int16_slot::GATE..].split_at(1 + usize::from(spec.gated.is_some()));
-        // The kernels do not read the biases of the up projection.
-        let gate_bias = hidden.hidden_or(Bias::Gate, &spec.gate_bias);
-        self.gate_and_up.upload(buffer, gate_and_up, &[gate_bias])?;
-        self.down
-            .upload(buffer, down, &[&spec.down.bias, hidden.hidden(Bias::Down)])?;
-        buffer.upload(self.activation, &spec.activation)
+impl CapTable {
+    pub fn new(offsets: &mut Offsets, cap: SoftCap) -> Self {
+        Self {
+            cap,
+            offset: offsets.add::<[i32; 2]>(CAP_POINTS),
+        }
+    }
+
+    pub fn upload(&self, buffer: &Buffer) -> Result<(), DeviceError> {
+        let table = ScoreCapTable::new(self.cap);
+        let half = CAP_POINTS as i32 / 2;
+        let points: Vec<[i32; 2]> = (-half..half)
+            .map(|point| table.locate(point << SoftCap::STEP_LOG))
+            .map(|point| [point.value, point.slope])
+            .collect();
+        buffer.upload(self.offset, &points)
     }
 }
 
+/// The arrays of the head.
+pub(super) struct HeadLayout {
+    pub projection: Projection,
+    pub cap: Option<CapTable>,
+}
+
 /// The arrays of a segment of each kind.
-#[derive(Clone, Copy)]
 pub(super) enum SegmentArrays {
     Embedding(EmbeddingLayout),
-    Layer(LayerLayout),
-    Head(Projection),
+    Layer(Box<LayerLayout>),
+    Head(HeadLayout),
 }
 
 /// The layout of one segment's buffer.
-#[derive(Clone, Copy)]
 pub(super) struct SegmentLayout {
     segment: usize,
     pub arrays: SegmentArrays,
@@ -172,18 +191,13 @@ impl SegmentLayout {
                     .learned_positions
                     .then(|| Planes::new(offsets, size.width, model.position_inputs())),
             }),
-            Some(Some(spec)) => SegmentArrays::Layer(LayerLayout {
-                qkv: Projection::new(offsets, size.width, size.all_heads() * size.head_dim),
-                o: Projection::new(offsets, size.query_width(), size.width),
-                gate_and_up: Projection::new(
-                    offsets,
-                    size.width,
-                    size.ffn << u8::from(spec.gated.is_some()),
-                ),
-                down: Projection::new(offsets, size.ffn, size.width),
-                activation: offsets.add::<i32>(spec.activation.len()),
+            Some(Some(spec)) => {
+                SegmentArrays::Layer(Box::new(LayerLayout::new(offsets, model, spec)))
+            }
+            Some(None) => SegmentArrays::Head(HeadLayout {
+                projection: Projection::new(offsets, size.width, size.vocab),
+                cap: model.logit_cap().map(|cap| CapTable::new(offsets, cap)),
             }),
-            Some(None) => SegmentArrays::Head(Projection::new(offsets, size.width, size.vocab)),
         };
         Self {
             segment,
@@ -201,18 +215,19 @@ impl SegmentLayout {
     ) -> Result<(), DeviceError> {
         match &self.arrays {
             SegmentArrays::Embedding(layout) => {
-                layout.tokens.upload(buffer, &weights.matrices[..1])?;
+                layout.tokens.upload(buffer, &[&weights.matrices[0]])?;
                 layout.positions.map_or(Ok(()), |planes| {
-                    planes.upload(buffer, &weights.matrices[1..2])
+                    planes.upload(buffer, &[&weights.matrices[1]])
                 })
             }
-            SegmentArrays::Layer(layout) => {
-                layout.upload(buffer, model, &model.layers[self.segment - 1], weights)
-            }
+            SegmentArrays::Layer(layout) => layout.upload(buffer, model, self.segment - 1, weights),
             SegmentArrays::Head(layout) => {
                 let hidden = Biases::from_weights(weights);
                 let bias = hidden.hidden_or(Bias::Head, &model.head.bias);
-                layout.upload(buffer, &weights.matrices[..1], &[bias])
+                layout
+                    .projection
+                    .upload(buffer, &[&weights.matrices[0]], &[bias])?;
+                layout.cap.map_or(Ok(()), |cap| cap.upload(buffer))
             }
         }
     }

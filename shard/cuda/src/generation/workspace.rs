@@ -1,12 +1,14 @@
 //! Lays out the inputs and activations of one forward pass in a single buffer. The inputs come
-//! first, so that they are one upload.
+//! first, so that they are one upload, and the outputs follow, so that they are one download.
 
 use super::gpu::Buffer;
-use super::layout::{Dimensions, Offsets, Upload, stride};
+use super::layout::{Dimensions, Offsets, Upload, layers_of, stride};
+use super::{overflow, state};
+use crate::DeviceError;
 use bytemuck::{Pod, Zeroable};
 use obelysk_model::infer::int16::accelerator::{CacheId, Row, TokenRequest};
-use obelysk_model::infer::int16::decode::rotations;
-use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_model::infer::int16::decode::rotations_of;
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -14,12 +16,67 @@ use std::ops::Range;
 pub(super) struct PartialPass<'a> {
     pub segments: Range<usize>,
     pub rows: &'a [Row],
-    /// Token ids if the segments begin with the embedding, and otherwise the residual stream.
+    /// Token ids if the segments begin with the embedding, and otherwise the hidden state.
     pub input: &'a [i32],
     /// The tokens to choose, if the segments end with the head.
     pub requests: &'a [TokenRequest],
-    /// Whether the stream after every segment is returned, instead of only the last.
+    /// Whether the state after every segment is returned, instead of only the last.
     pub saves_rows: bool,
+}
+
+impl PartialPass<'_> {
+    /// Returns the segments whose output is returned, if the pass does not end with the head.
+    fn returned_segments(&self) -> Range<usize> {
+        if self.saves_rows {
+            self.segments.clone()
+        } else {
+            self.segments.end - 1..self.segments.end
+        }
+    }
+}
+
+/// The offsets of the arrays of `kernels/generation/experts.cu`, which are empty without experts.
+pub(super) struct Routing {
+    pub counts: usize,
+    pub routes: usize,
+    pub queues: usize,
+    pub batches: usize,
+    /// The output of the last product with the experts, by route.
+    pub accumulators: usize,
+}
+
+/// The largest sizes that one row needs in any of a pass's layers.
+#[derive(Default)]
+struct RowSizes {
+    digits: usize,
+    accumulators: usize,
+    experts: usize,
+    routes: usize,
+    routed_accumulators: usize,
+}
+
+impl RowSizes {
+    fn new(model: &Int16Model, layers: &[Int16Layer]) -> Self {
+        let size = Dimensions::of(model);
+        // The projections into the stream have two columns for each row.
+        let mut most = Self {
+            digits: 2 * stride(size.width.max(size.query_width())),
+            accumulators: (size.all_heads() * size.head_dim).max(2 * size.width),
+            ..Self::default()
+        };
+        for layer in layers.iter().filter(|layer| layer.has_feed_forward()) {
+            let inner = model.inner_width(layer) as usize;
+            let experts = layer.features().experts;
+            let routes = experts.map_or(0, |experts| experts.active as usize);
+            most.experts = most.experts.max(experts.map_or(0, |e| e.count as usize));
+            most.routes = most.routes.max(routes);
+            most.digits = most.digits.max(2 * routes.max(1) * stride(inner));
+            most.accumulators = most.accumulators.max(2 * inner).max(most.experts);
+            let routed = 2 * routes * inner.max(size.width);
+            most.routed_accumulators = most.routed_accumulators.max(routed);
+        }
+        most
+    }
 }
 
 /// `Row` in `kernels/generation/common.cuh`.
@@ -48,13 +105,17 @@ pub(super) struct Workspace {
     pub rows: usize,
     /// The addresses of the pages of all the rows' caches.
     pub pages: usize,
-    /// `None` if the model does not use RoPE.
-    pub rotations: Option<usize>,
+    /// The rotations for each list of frequencies. There are none without RoPE.
+    pub rotations: BTreeMap<Vec<u64>, usize>,
     pub requested_rows: usize,
     pub noise: usize,
+    /// The [reports of overflows](overflow), with which the outputs begin.
+    pub overflows: usize,
     /// For each request, a 64-bit value whose low word becomes the token.
     pub best_tokens: usize,
 
+    /// For each slice whose norm other slices read too, the digits of that norm.
+    pub shared_norms: BTreeMap<usize, usize>,
     /// The residual stream, or one after the other for each segment if rows are saved.
     pub streams: usize,
     /// The input of the next matrix product.
@@ -65,6 +126,7 @@ pub(super) struct Workspace {
     pub scores: usize,
     /// The attention output, before rounding.
     pub mix: usize,
+    pub routing: Routing,
 }
 
 impl Workspace {
@@ -104,38 +166,55 @@ impl Workspace {
             .map(|request| request.noise.map_or([0; 6], |noise| noise.parameters()))
             .collect();
         let mut upload = Upload::default();
-        let input = upload.add(pass.input);
+        let layers = layers_of(model, &pass.segments);
+        let row_sizes = RowSizes::new(model, &model.layers[layers.clone()]);
+        let (input, input_norm) = if model.shares_norm(layers.start) {
+            let (stream, norm) = state::split(pass.input, size.width);
+            (upload.add(&stream), norm)
+        } else {
+            (upload.add(pass.input), Vec::new())
+        };
         let rows = upload.add(&rows);
         let pages = upload.add(&page_table);
-        let rotations = model
-            .rotates()
-            .then(|| upload.add(&short_rotations(model, pass.rows)));
+        let mut rotations = BTreeMap::new();
+        for layer in &model.layers[layers.clone()] {
+            let features = layer.features();
+            let frequencies = features.frequencies.as_ref().unwrap_or(&model.frequencies);
+            if model.rotates() && layer.has_attention() && !rotations.contains_key(frequencies) {
+                let offset = upload.add(&short_rotations(frequencies, pass.rows));
+                rotations.insert(frequencies.clone(), offset);
+            }
+        }
+        let counts = upload.add(&vec![0u32; 1 + row_sizes.experts]);
         let requested_rows = upload.add(&requested_rows);
         let noise = upload.add(&noise);
+        let overflows = upload.add(&[0u32; overflow::KINDS.len()]);
         let best_tokens = upload.add(&vec![u64::MAX; request_count]);
+        let input_norm = upload.add(&input_norm);
 
         let mut offsets = Offsets {
             bytes: upload.bytes.len(),
         };
-        let stream_count = if pass.saves_rows {
-            pass.segments.len()
-        } else {
-            1
-        };
-        // The projections into the stream have two columns for each row.
-        let columns = request_count.max(2 * row_count);
-        let widest_input = size.width.max(size.query_width()).max(size.ffn);
-        let widest_output = (size.all_heads() * size.head_dim).max(2 * size.width.max(size.ffn));
+        let stream_count = pass.returned_segments().len();
+        let shared_norms = place_shared_norms(model, pass, input_norm, &mut offsets);
+        let digits = (row_count * row_sizes.digits).max(request_count * stride(size.width));
         let query_values = row_count * size.query_heads * size.padded_dim;
         let contexts = pass.rows.iter().map(|row| row.position as usize + 1);
         Self {
             streams: offsets.add::<i32>(stream_count * row_count * size.width),
-            digits: offsets.add::<i16>(columns * stride(widest_input)),
+            digits: offsets.add::<i16>(digits),
             accumulators: offsets
-                .add::<i32>((row_count * widest_output).max(request_count * size.vocab)),
+                .add::<i32>((row_count * row_sizes.accumulators).max(request_count * size.vocab)),
             queries: offsets.add::<i16>(query_values),
             scores: offsets.add::<i32>(all_positions * size.query_heads),
             mix: offsets.add::<i32>(query_values),
+            routing: Routing {
+                counts,
+                routes: offsets.add::<[u32; 2]>(row_count * row_sizes.routes),
+                queues: offsets.add::<u32>(row_count * row_sizes.experts),
+                batches: offsets.add::<[u32; 2]>(row_count * row_sizes.routes),
+                accumulators: offsets.add::<i32>(row_count * row_sizes.routed_accumulators),
+            },
             bytes: offsets.bytes,
             upload,
             row_count,
@@ -147,15 +226,83 @@ impl Workspace {
             rotations,
             requested_rows,
             noise,
+            overflows,
             best_tokens,
+            shared_norms,
         }
+    }
+
+    /// Waits for a pass that ends with the head, and returns its tokens.
+    pub fn download_tokens(
+        &self,
+        model: &Int16Model,
+        buffer: &Buffer,
+    ) -> Result<Vec<i32>, DeviceError> {
+        let first = self.output_word(self.best_tokens);
+        let words = buffer.download(self.overflows, first + 2 * self.request_count)?;
+        overflow::warn(model, &words);
+        Ok(words.into_iter().skip(first).step_by(2).collect())
+    }
+
+    /// Waits for any other pass, and returns its hidden states.
+    pub fn download_states(
+        &self,
+        model: &Int16Model,
+        buffer: &Buffer,
+        pass: &PartialPass<'_>,
+    ) -> Result<Vec<i32>, DeviceError> {
+        let width = model.width as usize;
+        let values = self.row_count * width;
+        let segments = pass.returned_segments();
+        let first = self.output_word(self.streams);
+        let words = buffer.download(self.overflows, first + segments.len() * values)?;
+        overflow::warn(model, &words);
+        let mut states = Vec::with_capacity(words.len());
+        // The layer that follows a segment has the segment's number as its index.
+        for (next_layer, stream) in segments.zip(words[first..].chunks_exact(values)) {
+            if model.shares_norm(next_layer) {
+                let norm = &words[self.output_word(self.shared_norms[&next_layer])..];
+                state::join(stream, bytemuck::cast_slice(norm), width, &mut states);
+            } else {
+                states.extend_from_slice(stream);
+            }
+        }
+        Ok(states)
+    }
+
+    /// Returns the index of an array's first word in the downloaded outputs.
+    const fn output_word(&self, offset: usize) -> usize {
+        (offset - self.overflows) / size_of::<i32>()
     }
 }
 
+/// Returns [`Workspace::shared_norms`]. Unless rows are saved, each norm replaces the one before.
+fn place_shared_norms(
+    model: &Int16Model,
+    pass: &PartialPass<'_>,
+    input_norm: usize,
+    offsets: &mut Offsets,
+) -> BTreeMap<usize, usize> {
+    let layers = layers_of(model, &pass.segments);
+    let digits = pass.rows.len() * stride(model.width as usize);
+    let mut norms = BTreeMap::new();
+    if model.shares_norm(layers.start) {
+        norms.insert(layers.start, input_norm);
+    }
+    for layer in layers.filter(|layer| model.shares_norm(layer + 1)) {
+        let offset = match norms.last_key_value() {
+            Some((&last, &offset)) if last == layer || !pass.saves_rows => offset,
+            _ => offsets.add::<i16>(digits),
+        };
+        norms.extend([(layer, offset), (layer + 1, offset)]);
+    }
+    norms
+}
+
 /// Returns the rows' rotary cosines and sines, which have 14 fractional bits and so fit 16 bits.
-fn short_rotations(model: &Int16Model, rows: &[Row]) -> Vec<[i16; 2]> {
+fn short_rotations(frequencies: &[u64], rows: &[Row]) -> Vec<[i16; 2]> {
     let positions: Vec<u32> = rows.iter().map(|row| row.rotary_position).collect();
-    rotations(model, &positions)
+    rotations_of(frequencies, &positions)
         .into_iter()
         .map(|rotation| rotation.map(|value| value as i16))
         .collect()

@@ -74,13 +74,6 @@ impl GenerationDevices {
             );
             return Ok(None);
         };
-        if model.has_layer_features() {
-            note(
-                "models with layer features, such as experts or QK norms, generate on the CPU; the \
-                 GPU is used only for their proofs",
-            );
-            return Ok(None);
-        }
         if !Generator::fits(&self.gpus, model, segments.clone()) {
             let needed = format_bytes(Generator::weight_bytes(model, segments.clone()) as u64);
             let free = format_bytes(self.free_weight_bytes() as u64);

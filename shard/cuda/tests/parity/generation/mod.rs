@@ -2,6 +2,8 @@
 
 mod budgets;
 mod faults;
+mod features;
+mod overflows;
 mod traffic;
 mod wrapper;
 
@@ -58,14 +60,17 @@ fn wide() -> Int16Toy {
     }
 }
 
-/// Returns a model that would fail the registration check: its sums overflow, its shifts are at
-/// their limits, and its logits tie.
 fn extreme() -> IntegerModel {
-    let mut model = toy::int16(&Int16Toy {
+    make_extreme(toy::int16(&Int16Toy {
         biases: true,
         vocab: 200,
         ..llama()
-    });
+    }))
+}
+
+/// Makes a model fail the registration check: its sums overflow, its shifts are at their limits,
+/// and its logits tie.
+fn make_extreme(mut model: IntegerModel) -> IntegerModel {
     let mut rng = Prng::new(3);
     for matrix in model
         .weights
@@ -101,7 +106,7 @@ fn extreme() -> IntegerModel {
         layer.gated = Some(1 + 14 * i);
         layer.q_bias.fill(i32::MAX);
         layer.down.bias.fill(i32::MIN);
-        layer.activation = (0..1 << 16).map(|_| rng.next_u64() as i32).collect();
+        layer.activation[..1 << 16].fill_with(|| rng.next_u64() as i32);
     }
     model
 }
@@ -297,6 +302,9 @@ fn every_layout_matches_the_cpu_and_every_kernel_is_launched() {
         assert_batch_matches(&gpus, &model);
     }
     assert_eq!(gpus[0].used_bytes(), 0);
+    assert!(host.launched().is_disjoint(&features::KERNELS.into()));
+    let with_features = toy::int16_with_features(&llama(), &[toy::all_features(&llama())]);
+    assert_batch_matches(&gpus, &with_features);
     let mut launched = host.launched();
     launched.insert("multiply_plain");
     assert_eq!(launched, kernel_names().collect::<BTreeSet<_>>());

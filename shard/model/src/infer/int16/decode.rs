@@ -248,11 +248,7 @@ pub fn channel_orders(descriptor: &Int16Model) -> [Vec<usize>; 4] {
 
 /// Returns the rotary cosine and sine of every channel pair, for each of `rotary_positions`.
 #[must_use]
-pub fn rotations(descriptor: &Int16Model, rotary_positions: &[u32]) -> Vec<[i32; 2]> {
-    rotations_of(&descriptor.frequencies, rotary_positions)
-}
-
-fn rotations_of(frequencies: &[u64], rotary_positions: &[u32]) -> Vec<[i32; 2]> {
+pub fn rotations_of(frequencies: &[u64], rotary_positions: &[u32]) -> Vec<[i32; 2]> {
     // The angle is the position `p` times the frequency `f`. Its cosine and sine get 14
     // fractional bits.
     let rotation = |(&p, &f): (&u32, &u64)| {

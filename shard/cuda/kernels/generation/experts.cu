@@ -1,0 +1,102 @@
+// Mixtures of experts. Route `row * active + slot` is a row's use of an expert. Each expert has a
+// queue of its routes, which is cut into batches of EXPERT_BATCH. Products run over the batches, so
+// they never read an unused expert, and the host need not know the routes.
+//
+// `counts` has the number of batches, followed by the length of each queue. It is zero between
+// layers. The order of queues and batches depends on timing, but no result does.
+
+struct Route { u32 expert; i32 weight; };
+
+// The routes from place `first` of an expert's queue.
+struct Batch { u32 expert, first; };
+
+// Chooses and weighs the experts of one row in each block, which has a thread for each expert. A
+// queue has room for all rows. `acc` is overwritten.
+extern "C" __global__ void route_rows(u32* acc, const u32* bias, u32 experts, u32 active, u32 renormalise, u32 has_sink, u32 shift, const u32* exponentials, Route* routes, u32* counts, u32* queues, Batch* batches) {
+    u64* shared = shared_array<u64>();
+    acc += (u64)blockIdx.x * experts;
+    u32 expert = threadIdx.x, slot = active;
+    bool exists = expert < experts;
+    i32 logit = exists ? (i32)(acc[expert] + bias[expert]) >> LOGIT_DROP_LOG : 0;
+    u64 key = exists ? (u64)descending((u32)logit) << 32 | expert : ~0ull;
+#pragma unroll 1
+    for (u32 i = 0; i < active; i++)
+        if (block_reduce(slot < active ? ~0ull : key, Least(), shared) == key) slot = i;
+    bool is_counted = renormalise ? slot < active : exists;
+    i32 score = logit * (1 << LOGIT_SCALE_LOG) >> shift;
+    if (exists) acc[expert] = (u32)score;
+    // A sigmoid is the softmax of its argument against a sink at zero.
+    i64 lambda = softmax_normaliser(exponentials, Logits{(const i32*)acc, expert, is_counted ? experts : 0, has_sink && expert == 0, 0});
+    if (slot == active) return;
+    u32 route = blockIdx.x * active + slot, place = atomicAdd(counts + 1 + expert, 1u);
+    routes[route] = Route{expert, (i32)attention_weight(exponentials, lambda, score)};
+    queues[(u64)expert * gridDim.x + place] = route;
+    if (place % EXPERT_BATCH == 0) batches[atomicAdd(counts, 1u)] = Batch{expert, place};
+}
+
+// The columns of a batch. A route has LIMBS of them, and `sharing` routes have the same input.
+template <u32 LIMBS>
+struct RoutedColumns {
+    u32 count, sharing;
+    const u32* queue;
+
+    __device__ __forceinline__ u32 input(u32 column) const { return column < count ? output(column) / sharing : 0; }
+    __device__ __forceinline__ u32 output(u32 column) const { return queue[column / LIMBS] * LIMBS + column % LIMBS; }
+};
+
+template <u32 LIMBS>
+__device__ __forceinline__ void multiply_batch(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, RoutedColumns<LIMBS> columns, u32 first_output, u32* out) {
+#if TENSOR_CORES
+    multiply_block<LIMBS * EXPERT_BATCH / 8>(weights, outputs, stride, digits, columns, first_output, 0, out);
+#else
+    u32 end = smaller(first_output + WARP_OUTPUTS, outputs);
+#pragma unroll 1
+    for (u32 n = first_output + threadIdx.x / WARP * PLAIN_SIDE; n < end; n += blockDim.x / WARP * PLAIN_SIDE)
+#pragma unroll 1
+        for (u32 column = 0; column < columns.count; column += PLAIN_SIDE) multiply_square(weights, outputs, stride, digits, columns, n, column, out);
+#endif
+}
+
+// Multiplies every route's input by its expert's matrix. `weights` has one matrix after the other.
+// The input is the route's row if `limbs` is 1, and otherwise two columns of its own. A block
+// computes WARP_OUTPUTS outputs of one batch.
+extern "C" __global__ void multiply_experts(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 limbs, u32 rows, u32 active, const u32* counts, const u32* queues, const Batch* batches, u32 max_batches, u32* out) {
+    if (blockIdx.x % max_batches >= counts[0]) return;
+    Batch batch = batches[blockIdx.x % max_batches];
+    const u32* queue = queues + (u64)batch.expert * rows + batch.first;
+    u32 count = smaller(EXPERT_BATCH, counts[1 + batch.expert] - batch.first), first_output = blockIdx.x / max_batches * WARP_OUTPUTS;
+    weights += 2ull * batch.expert * outputs * stride;
+    if (limbs == 1) multiply_batch(weights, outputs, stride, digits, RoutedColumns<1>{count, active, queue}, first_output, out);
+    else multiply_batch(weights, outputs, stride, digits, RoutedColumns<2>{2 * count, 1, queue}, first_output, out);
+}
+
+// Like `activate`, for routes, whose up projection is clamped and weighted. `bias` has a row like
+// those of `acc` for each expert. `n` is the number of routes times `stride`.
+extern "C" __global__ void activate_experts(const u32* acc, const u32* bias, const i32* activation, const Route* routes, u32 active, u32 scales_input, u32 min_up, u32 max_up, u32 shift, u32 inner, u32 low_bits, u32 stride, u32 n, unsigned char* digits, u32 clipped, const Row* rows, u32 layer, u32* overflow) {
+    u32 i = thread_index(), index = i / stride, k = i % stride;
+    if (i >= n) return;
+    i32 v = 0;
+    if (k < inner) {
+        Route route = routes[index];
+        acc += 2ull * index * inner + k;
+        bias += 2ull * route.expert * inner + k;
+        i32 gate = round_accumulator(acc[0], bias[0]), up = round_accumulator(acc[inner], bias[inner]);
+        if (scales_input) gate = round_accumulator((u32)(route.weight * gate), 0);
+        u32 f = (u32)activation[gate + 32768];
+        if (is_clipped(f, clipped)) report_overflow(rows + index / active, layer, overflow);
+        i32 weighted = coarsen((u32)(route.weight * min(max(up, (i32)min_up), (i32)max_up)), 15 - WEIGHTED_FRACTION_LOG);
+        u32 whole = (u32)(weighted >> WEIGHTED_FRACTION_LOG), fraction = (u32)weighted % (1u << WEIGHTED_FRACTION_LOG);
+        v = coarsen(f * whole + (u32)coarsen(f, WEIGHTED_FRACTION_LOG) * fraction, shift);
+    }
+    put_limbs(digits, stride, index, k, v, low_bits);
+}
+
+// Adds up the `values` accumulators of each row's routes, which gives `n` sums, and clears `counts`.
+extern "C" __global__ void sum_routes(const u32* routed, u32 active, u32 values, u32 n, u32* acc, u32 experts, u32* counts) {
+    u32 i = thread_index(), sum = 0;
+    if (i <= experts) counts[i] = 0;
+    if (i >= n) return;
+#pragma unroll 4
+    for (u32 slot = 0; slot < active; slot++) sum += routed[((u64)(i / values) * active + slot) * values + i % values];
+    acc[i] = sum;
+}

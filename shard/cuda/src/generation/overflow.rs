@@ -1,0 +1,30 @@
+//! Turns the kernels' reports of values outside their calibrated range into the CPU's warnings.
+//! The reports are downloaded with a pass's output.
+
+use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
+use obelysk_protocol::circuit::descriptor::Int16Model;
+
+/// The kinds of overflow, each of which has one word for `report_overflow` in `common.cuh`.
+pub(super) const KINDS: [Overflow; 3] = [Overflow::Activation, Overflow::Branch, Overflow::Stream];
+
+/// Returns the offset of a kind's word, in bytes.
+pub(super) fn offset(kind: Overflow) -> usize {
+    KINDS.iter().take_while(|&&other| other != kind).count() * size_of::<u32>()
+}
+
+/// Returns the magnitude of a layer's clipped activations, or 0 if it clips none.
+pub(super) fn clipped_activation(model: &Int16Model, layer: usize) -> u32 {
+    RangeMonitor::new(model, layer)
+        .clipped_activation()
+        .map_or(0, i32::cast_unsigned)
+}
+
+/// Warns of the overflows that the first of `words` report.
+pub(super) fn warn(model: &Int16Model, words: &[i32]) {
+    for (kind, word) in KINDS.into_iter().zip(words) {
+        let layer = (!word).cast_unsigned() as usize;
+        if layer < model.layers.len() {
+            RangeMonitor::new(model, layer).warn(kind);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Tests that a device gives the CPU's warnings about values outside their calibrated range.
+
+use super::features::unchecked;
+use super::{llama, whole_model};
+use crate::devices;
+use obelysk_model::infer::BatchGenerator;
+use obelysk_model::infer::int16::accelerator::Offload;
+use obelysk_model::infer::int16::stage::{Chunk, Stage};
+use obelysk_model::toy;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer, LayerFeatures};
+use std::fmt::Debug;
+use std::sync::Mutex;
+use tracing::field::Field;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+
+static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+/// Collects the warnings of all threads in [`WARNINGS`].
+struct Collector;
+
+impl Subscriber for Collector {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() == Level::WARN
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        event.record(&mut |_: &Field, value: &dyn Debug| {
+            WARNINGS.lock().unwrap().push(format!("{value:?}"));
+        });
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+    fn enter(&self, _: &Id) {}
+    fn exit(&self, _: &Id) {}
+}
+
+/// Changes layer 1 of a toy, and asserts that a stage and a batch each give the expected warning.
+fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected: Option<&str>) {
+    let Some(host) = devices::host() else { return };
+    let gpus = [unchecked(host)];
+    for is_stage in [false, true] {
+        let mut model = toy::int16_with_features(&llama(), std::slice::from_ref(features));
+        let Descriptor::Language(descriptor) = &mut model.descriptor else {
+            unreachable!("the toy is an int16 decoder");
+        };
+        // A warning is given once for each name.
+        let name = format!("overflows-{is_stage}-{}", features.experts.is_some());
+        descriptor.name.clone_from(&name);
+        change(&mut descriptor.layers[1]);
+        let offload = Some(Offload::required(whole_model(&gpus, &model)));
+        if is_stage {
+            let descriptor = toy::int16_of(&model);
+            let mut stage = Stage::with_offload(descriptor, 0..3, offload).unwrap();
+            let chunks = [Chunk::new(0, 0, &[3, 1, 4])];
+            stage
+                .try_run(descriptor, &model.weights, &chunks, &|| ())
+                .unwrap();
+        } else {
+            let mut batch = BatchGenerator::with_offload(&model.descriptor, offload).unwrap();
+            batch.join(&[3, 1, 4]).unwrap();
+            batch.try_step(&model.weights).unwrap();
+        }
+        let mut warnings = std::mem::take(&mut *WARNINGS.lock().unwrap());
+        warnings.retain(|text| text.contains(&name));
+        assert_eq!(warnings.len(), expected.iter().len(), "{warnings:?}");
+        for (text, expected) in warnings.iter().zip(expected) {
+            assert!(
+                text.starts_with("layer 1 ") && text.contains(expected),
+                "{text}"
+            );
+        }
+    }
+}
+
+#[test]
+fn each_overflow_gives_one_warning_that_names_its_layer() {
+    tracing::subscriber::set_global_default(Collector).unwrap();
+    let wrap = |layer: &mut Int16Layer| layer.o.bias = vec![1 << 26; 16];
+    let clip = |layer: &mut Int16Layer| {
+        for value in &mut layer.activation[..1 << 16] {
+            *value = 2000.min(*value);
+        }
+    };
+    for (features, wrapped) in [
+        (LayerFeatures::default(), "residual stream wrapped"),
+        (toy::all_features(&llama()), "branch's output wrapped"),
+    ] {
+        assert_warns(&features, |_| (), None);
+        assert_warns(&features, wrap, Some(wrapped));
+        assert_warns(&features, clip, Some("clipped"));
+    }
+}
