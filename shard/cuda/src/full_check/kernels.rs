@@ -295,7 +295,8 @@ fn poseidon_roots<K: CommitKernels>(backend: &K) -> [Digest; 2] {
 
 /// Checks the generation module. The first generator on a GPU compares it with the CPU.
 pub(super) fn generation<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
-    let model = toy::int16(&Int16Toy::default());
+    let shape = Int16Toy::default();
+    let model = toy::int16_with_features(&shape, &[toy::all_features(&shape)]);
     Generator::new(&gpu.generation_gpus(), toy::int16_of(&model), 0..1)?;
     Ok(())
 }
