@@ -39,7 +39,8 @@ pub fn state_len(descriptor: &Descriptor, input: &PublicInput, segment: usize) -
 }
 
 /// Returns whether a state's values fit their bits. Boundary values fix them only mod p, so a state
-/// that carries its norm could otherwise match them and yet leave the next segment without a witness.
+/// that carries its norm could otherwise match them and yet leave the next segment without a
+/// witness.
 #[must_use]
 pub fn is_in_range(descriptor: &Descriptor, input: &PublicInput, state: &[i32]) -> bool {
     descriptor.int16().is_none_or(|model| {

@@ -26,6 +26,7 @@ pub use aggregated::Recommit;
 pub use commitments::{Commitments, CommitmentsBuilder};
 pub use keys::{EdgeKeys, ProofKeys, Secret, SegmentKeys, SegmentSecret, SharedKeys};
 pub use link::link;
+pub use pad_capacity::row_log_for_pads;
 pub use weights::{commit_weights, register_hidden};
 
 use crate::job::{Backend, BackendGrinder, JobError, SegmentRun};
@@ -109,7 +110,8 @@ pub struct MaskedSegment<B: Backend> {
 }
 
 impl<B: Backend> MaskedSegment<B> {
-    /// Returns the Merkle root of the commitment. With joint trees, a segment has no root of its own.
+    /// Returns the Merkle root of the commitment. With joint trees, a segment has no root of its
+    /// own.
     #[must_use]
     pub fn root(&self) -> Digest {
         self.values.root()

@@ -425,7 +425,8 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     let statement =
         Statement::for_registered_suite(registered, blank_input(descriptor, tokens), MODE_FORKED)?;
     let budget = soundness::budget(registered, Mode::Forked, &statement.circuits);
-    let joint_budget = soundness::joint_budget(registered);
+    let joint_budget =
+        soundness::joint_budget_for(registered, registered.segments(&statement.input));
     let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &statement.circuits);
     let joint_bits =
         soundness::minimum(&joint_budget).min(soundness::minimum(&mode2_segment_budget));

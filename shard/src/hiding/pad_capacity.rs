@@ -3,7 +3,7 @@
 
 use crate::registration::blank_input;
 use obelysk_model::weights::segment_shapes;
-use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::field::ZERO;
@@ -27,6 +27,27 @@ const MIN_ROW_LOG: u8 = 10;
 pub(super) const SPARE_PADS: u32 = 4;
 /// Size of the all-zero dummy proof. It exceeds the size of the claims and openings of any segment.
 const DUMMY_PROOF_BYTES: usize = 64 << 20;
+
+/// Returns log2 of the shortest rows, from the descriptor's up to eight times as long, that hold
+/// the pads of all its proofs.
+#[must_use]
+pub fn row_log_for_pads(descriptor: &Descriptor) -> Option<u8> {
+    let model = descriptor.int16()?;
+    (model.row_log..=model.row_log.saturating_add(3)).find(|&row_log| {
+        let registered = Registered {
+            descriptor: Descriptor::Language(Int16Model {
+                row_log,
+                ..model.clone()
+            }),
+            roots: Vec::new(),
+            tables: None,
+            security: SecurityParams::with_tails(model.blowup_log),
+            manifest: Digest::default(),
+            epoch: Some([0; 16]),
+        };
+        registered.opening().validate().is_ok() && check_model(&registered).is_ok()
+    })
+}
 
 /// Rejects a model whose pads do not fit in its rows.
 pub(super) fn check_model(registered: &Registered) -> Result<(), VerifyError> {

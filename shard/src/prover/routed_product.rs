@@ -1,8 +1,8 @@
 //! Proves the routed products of a mixture of experts, without a vector over all channels, experts
 //! and tokens.
 //!
-//! A routed product is `sum_(c, e, t) eq(rho, t) selected(t, e) input(t, c) W(c, e)`, and its rounds
-//! bind the token t last. Until then, the sum over t of the first three factors is one multilinear
+//! A routed product is `sum_(c, e, t) eq(rho, t) selected(t, e) input(t, c) W(c, e)`, and it
+//! binds the token t last. Until then, the sum over t of the first three factors is one multilinear
 //! function of c and e, the *gathered input*. A token selects one expert, so gathering reads each
 //! input once. The token rounds then run on vectors with one element per token.
 
@@ -83,7 +83,7 @@ impl RoutedProduct {
     }
 }
 
-/// Computes `sum_t token_weights(t) selected(t, e) input(t, c)` over the `vars` variables of (c, e).
+/// Computes `sum_t token_weights(t) selected(t, e) input(t, c)` over `vars` variables of (c, e).
 fn gather(
     selected: &[M31],
     input_blocks: &[Cow<'_, [M31]>],

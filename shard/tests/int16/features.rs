@@ -15,6 +15,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_shard::hiding::row_log_for_pads;
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove_with_mode;
@@ -115,7 +116,10 @@ fn hidden_weights_gains_and_biases_verify() {
         biases: true,
         ..toys()[0]
     };
-    assert_verifies_when_hidden(at_half_rate(with_all_features(&toy), 17));
+    let model = at_half_rate(with_all_features(&toy), 15);
+    let row_log = row_log_for_pads(&model.descriptor).unwrap();
+    assert!(row_log > 15);
+    assert_verifies_when_hidden(at_half_rate(model, row_log));
 }
 
 #[test]

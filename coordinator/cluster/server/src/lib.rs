@@ -658,7 +658,8 @@ impl Handle {
     /// dropped.
     ///
     /// # Errors
-    /// [`CoordinatorError`]: the specification is not a job, the store is full, or the coordinator has stopped.
+    /// [`CoordinatorError`]: the specification is not a job, the store is full, or the coordinator
+    /// has stopped.
     pub async fn submit(
         &self,
         spec: Vec<u8>,

@@ -129,7 +129,8 @@ impl LayerFeatures {
         words.into_iter().map(u32::cast_signed).collect()
     }
 
-    /// Decodes features. Returns `None` for an unknown tag, too many words, or any encoding but the canonical one.
+    /// Decodes features. Returns `None` for an unknown tag, too many words, or any encoding but the
+    /// canonical one.
     pub(crate) fn from_words(encoded: &[i32]) -> Option<Self> {
         let mut features = Self::default();
         let mut words = Words(encoded.iter());

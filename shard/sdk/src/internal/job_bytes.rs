@@ -4,9 +4,12 @@
 //!
 //! | Kind | Blob |
 //! |---|---|
-//! | forward | the hidden state after the segment, 2 bytes per value of an encoder, 3 of an int8 decoder, 4 of an int16 decoder; with grants then its [`state_salt`]; empty for the head |
-//! | commit | value root, BLAKE3 of the forward blob, and for an encoder's head the pooled output as `i64` |
-//! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk`; with hidden weights the whole segment as there |
+//! | forward | the hidden state after the segment, 2 bytes per value of an encoder, 3 of an int8
+//! decoder, 4 of an int16 decoder; with grants then its [`state_salt`]; empty for the head |
+//! | commit | value root, BLAKE3 of the forward blob, and for an encoder's head the pooled output
+//! as `i64` |
+//! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk`;
+//! with hidden weights the whole segment as there |
 //! | open | the opening as in `proof.obk`; in mode 2 its rows; with hidden weights nothing |
 //! | joint | see `obelysk_node::joint_bytes` |
 //!

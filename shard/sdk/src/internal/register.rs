@@ -534,6 +534,9 @@ fn commit_integer_model(
     if trees == Trees::Joint && (security != Security::Bits128 || joint_row_log.is_some()) {
         trees::set_joint_row_log(dest, joint_row_log)?;
     }
+    if hidden && joint_row_log.is_none() {
+        trees::lengthen_rows_for_pads(dest)?;
+    }
     let model = &StoredModel::open(dest, 0)?;
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
     let mut security = security.parameters(model.descriptor(), suite)?;

@@ -26,8 +26,8 @@ pub struct RecomputedRegistration {
     pub listing: Listing,
 }
 
-/// Registers `source` with the format, precision, code rate, trees and hash suite of `claimed`. For an
-/// int16 decoder, an interrupted run resumes.
+/// Registers `source` with the format, precision, code rate, trees and hash suite of `claimed`. For
+/// an int16 decoder, an interrupted run resumes.
 pub fn recompute(
     host: &dyn Host,
     home: &HomeFolder,

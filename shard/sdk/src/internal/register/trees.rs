@@ -162,3 +162,18 @@ pub fn set_joint_row_log(folder: &Path, row_log: Option<u8>) -> Result<(), Error
     };
     Ok(store::set_row_log(folder, row_log)?)
 }
+
+/// Lengthens the rows of the hidden model in `folder` if its layer features need more pads than
+/// they hold.
+pub(super) fn lengthen_rows_for_pads(folder: &Path) -> Result<(), Error> {
+    let model = StoredModel::open(folder, 0)?;
+    let descriptor = model.descriptor();
+    if descriptor
+        .int16()
+        .is_some_and(|model| model.has_layer_features())
+        && let Some(row_log) = obelysk_shard::hiding::row_log_for_pads(descriptor)
+    {
+        store::set_row_log(folder, row_log)?;
+    }
+    Ok(())
+}
