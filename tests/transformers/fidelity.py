@@ -73,7 +73,7 @@ def main() -> None:
     divergence = torch.cat(divergences)
     print(
         f"{len(divergence)} tokens: same next token {torch.cat(agreements).double().mean():.2%}, "
-        f"KL divergence {divergence.mean():.3g} nats (median {divergence.median():.3g}, worst token {divergence.max():.3g}), "
+        f"KL divergence {divergence.mean():.3e} nats (median {divergence.median():.3g}, worst token {divergence.max():.3g}), "
         f"float perplexity {torch.cat(losses).mean().exp():.1f}"
     )
 
