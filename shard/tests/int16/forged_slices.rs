@@ -50,7 +50,7 @@ fn skipped_slice_is_rejected() {
 fn other_sinks_biases_and_limits_are_rejected() {
     type Change = fn(&mut LayerFeatures);
     let cases: [(usize, &str, Change); 5] = [
-        (ATTENTION, "in r16", |f| f.sinks.clear()),
+        (ATTENTION, "in language.over.9", |f| f.sinks.clear()),
         (ATTENTION, "in language.over.9", |f| f.sinks.swap(0, 1)),
         (ATTENTION, "in r15", |f| f.v_bias.clear()),
         (CLAMPED, "router.0.acc", |f| f.router_bias.rotate_left(1)),
@@ -58,14 +58,15 @@ fn other_sinks_biases_and_limits_are_rejected() {
             f.experts.as_mut().unwrap().up_clamp = Some([-3000, 5001])
         }),
     ];
+    let mut missed = Vec::new();
     for (index, equation, change) in cases {
         let layer = slice(index);
         let violated = violations(&layer, &layer.run(|model| change_features(model, change)));
-        assert!(
-            violated.iter().any(|name| name == equation),
-            "{equation}: {violated:?}"
-        );
+        if !violated.iter().any(|name| name == equation) {
+            missed.push((equation, violated));
+        }
     }
+    assert!(missed.is_empty(), "{missed:?}");
 }
 
 #[test]

@@ -126,7 +126,8 @@ fn build_all_segments(d: &Descriptor, prompt: u32, completion: u32) -> Vec<Circu
         sequences: vec![Sequence::greedy(prompt, completion)],
         output: Vec::new(),
     };
-    (0..3)
+    (0..)
+        .take(d.int16().unwrap().layers.len() + 2)
         .map(|s| {
             build(d, &exp_tables(), &input, s)
                 .unwrap_or_else(|e| panic!("segment {s} of {prompt} + {completion}: {e}"))
