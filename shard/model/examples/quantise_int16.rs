@@ -1,6 +1,6 @@
 //! Quantises a decoder's folder to int16 step by step, and prints each layer's shifts and the
-//! fidelity to the float model. Usage: `quantise_int16 FOLDER OUT [rotated|original] [full]
-//! [slice=WEIGHTS]`. The defaults are those of registration.
+//! fidelity to the float model. Usage: `quantise_int16 FOLDER OUT [rotated|original]
+//! [standard|extended] [full] [slice=WEIGHTS]`. The defaults are those of registration.
 
 use obelysk_model::import::import;
 use obelysk_model::manifest::write_generation_files;
@@ -13,7 +13,7 @@ use std::path::Path;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [folder, out, flags @ ..] = &args[..] else {
-        return Err("usage: quantise_int16 FOLDER OUT [rotated|original] [full] [slice=N]".into());
+        return Err("usage: quantise_int16 FOLDER OUT [BASIS] [PRECISION] [full] [slice=N]".into());
     };
     let [folder, out] = [folder, out].map(Path::new);
     let mut plan = Plan::read(folder, &QuantiseOptions::default())?
@@ -24,6 +24,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     if has("rotated") || plan.is_rotated_by_default() && !has("original") {
         plan = plan.with_rotated_basis()?;
+    }
+    if has("extended") || plan.is_extended_by_default() && !has("standard") {
+        plan = plan.with_extended_precision();
     }
     let plan = if has("full") {
         plan.with_full_test_text()?
@@ -58,10 +61,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let report = &assembled.fidelity;
     for (layer, cosine) in model.layers.iter().zip(&report.layers) {
         println!(
-            "eps {} stream {} scores {} o {} product {:?} down {}+{} error {:.1e}",
+            "eps {} stream {} scores {} mix {} o {}+{} product {:?} down {}+{} error {:.1e}",
             layer.ffn_norm.eps,
             layer.features().stream_shift,
             layer.score_shift,
+            layer.features().mix_fraction,
+            layer.o.low,
             layer.o.shift,
             layer.gated,
             layer.down.low,

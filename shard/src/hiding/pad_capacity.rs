@@ -99,7 +99,7 @@ fn distinct_segments(descriptor: &Descriptor) -> Vec<usize> {
         let features = layer.features();
         (
             layer.window,
-            features.stream_shift,
+            [features.stream_shift, features.mix_fraction, layer.o.low],
             features.qk_norm.map(|norm| norm.per_head),
             features.score_cap.is_some(),
             features

@@ -37,6 +37,9 @@ pub struct LayerFeatures {
     pub router_bias: Vec<i32>,
     /// A soft cap on the logits of the head that follows. Only the last layer can have it.
     pub logit_cap: Option<SoftCap>,
+    /// Number of bits that attention's output, the mix, keeps below the unit of the values. An
+    /// average over many keys is much smaller than a value, and would otherwise lose precision.
+    pub mix_fraction: u8,
 }
 
 /// RMSNorms of the queries and keys. Their gains are weights.
@@ -237,6 +240,15 @@ impl LayerFeatures {
     pub const MAX_STREAM_SHIFT: u8 = 8;
     /// Largest magnitude of a sink, which is within the bound on scores for every score shift.
     pub const MAX_SINK: u32 = 1 << 15;
+    /// Largest `mix_fraction`.
+    pub const MAX_MIX_FRACTION: u8 = 4;
+
+    /// Returns the number of bits that are rounded off a weighted sum of values to get the mix.
+    /// Attention weights have 15 fractional bits.
+    #[must_use]
+    pub const fn mix_shift(&self) -> u8 {
+        15u8.saturating_sub(self.mix_fraction)
+    }
 }
 
 impl Int16Layer {

@@ -19,6 +19,7 @@ const V_BIAS_TAG: u32 = 13;
 const ROUTER_BIAS_TAG: u32 = 14;
 const POST_NORM_FRACTIONS_TAG: u32 = 15;
 const LOGIT_CAP_TAG: u32 = 16;
+const MIX_FRACTION_TAG: u32 = 17;
 
 /// Maximum number of words of one layer, most of which are frequencies and biases.
 pub(super) const MAX_WORDS: usize = 1 << 15;
@@ -126,6 +127,9 @@ impl LayerFeatures {
             words.extend([LOGIT_CAP_TAG, cap.cap]);
             words.extend(halves(cap.decay));
         }
+        if self.mix_fraction != 0 {
+            words.extend([MIX_FRACTION_TAG, self.mix_fraction.into()]);
+        }
         words.into_iter().map(u32::cast_signed).collect()
     }
 
@@ -183,6 +187,7 @@ impl LayerFeatures {
                 LOGIT_CAP_TAG => {
                     features.logit_cap = Some(SoftCap::new(words.word()?, words.long()?));
                 }
+                MIX_FRACTION_TAG => features.mix_fraction = words.byte()?,
                 _ => return None,
             }
         }

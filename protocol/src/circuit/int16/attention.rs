@@ -17,10 +17,11 @@ use super::super::passes::{Pass, VisibleKeys};
 use super::super::segment::{Coord, Eval, Factor, PublicColumn, log2_ceil};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::features::DeclaredFeatures;
-use super::projection::{self, Projection};
-use super::residual::{BranchInput, byte_pair_table};
+use super::mix::{self, MixFormat};
+use super::projection::Projection;
+use super::residual::BranchInput;
 use super::rope::apply_rope;
-use super::softmax::{MASS_LOG, Softmax};
+use super::softmax::Softmax;
 use super::{Context, claim_input, qk_norm, soft_cap};
 use std::sync::Arc;
 
@@ -190,6 +191,7 @@ pub(super) fn build(
             columns.iter().enumerate().map(value).collect()
         })
         .collect();
+    let mix = MixFormat::new(layer, &features.spec);
     (0..pass.blocks.len())
         .map(|t| {
             let scores = add_softmax(
@@ -205,7 +207,7 @@ pub(super) fn build(
                     k: &k,
                 },
             );
-            mix_values(builder, &shape, t, &scores, &v)
+            mix_values(builder, &shape, mix, t, &scores, &v)
         })
         .collect()
 }
@@ -336,12 +338,11 @@ fn add_softmax(
         .collect()
 }
 
-/// Adds the mix `m = floor((sum_j p v + 2^14) / 2^15)` of attention weights p and values v, for all
-/// group members in token block `t`. It fits in 16 bits without clipping, and is committed as two
-/// bytes.
+/// Adds the mix, the sum of the values v weighted by p, for all group members in token block `t`.
 fn mix_values(
     builder: &mut Builder,
     shape: &AttentionShape,
+    format: MixFormat,
     t: usize,
     scores: &[Vec<PairWeights>],
     v: &[Vec<Factor>],
@@ -384,42 +385,13 @@ fn mix_values(
                     ],
                 )
             };
-            // The weights are non-negative and sum to at most 2^15, and values lie in
-            // `[-2^15, 2^15)`.
-            let bound = 1i64 << 30;
             let total = builder.sum(
                 &format!("{name}.sum"),
                 weights.iter().map(product).collect(),
                 n,
-                (-bound, bound - (1 << MASS_LOG)),
+                mix::SUM_WINDOW,
             );
-            let [low, high] = [0, 1].map(|l| builder.column(&format!("{name}.{l}"), n));
-            let byte_pairs = byte_pair_table(builder);
-            builder.lookup_over_integers(
-                &name,
-                byte_pairs,
-                vec![Expr::col(low), Expr::col(high) + Expr::constant(128)],
-                n,
-                None,
-                &[None, Some((0, 255))],
-            );
-            builder.assume_window(high, (-128, 127));
-            let half = 1i64 << (MASS_LOG - 1);
-            let remainder = total + Expr::constant(half)
-                - Expr::weighted([(low, 1 << MASS_LOG), (high, 1 << (MASS_LOG + 8))]);
-            let window = (
-                half - bound - (projection::WINDOW.1 << MASS_LOG),
-                half + bound - (1 << MASS_LOG) - (projection::WINDOW.0 << MASS_LOG),
-            );
-            let range = builder.range_table(MASS_LOG);
-            builder.lookup_over_integers(
-                &format!("{name}.rest"),
-                range,
-                vec![remainder],
-                n,
-                None,
-                &[Some(window)],
-            );
+            let [low, high] = format.round(builder, &name, total, n);
             limbs[0].push(low);
             limbs[1].push(high);
         }

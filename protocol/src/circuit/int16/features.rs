@@ -25,6 +25,9 @@ pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'stat
     if features.stream_shift > LayerFeatures::MAX_STREAM_SHIFT {
         return Err("a layer drops more than 8 bits of the residual stream");
     }
+    if features.mix_fraction > LayerFeatures::MAX_MIX_FRACTION {
+        return Err("attention's output keeps more than 4 fractional bits");
+    }
     if (features.frequencies.as_ref())
         .is_some_and(|own| !model.rotates() || own.len() != model.frequencies.len())
     {
@@ -96,6 +99,7 @@ fn check_slice(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'sta
                 || features.score_cap.is_some()
                 || !features.sinks.is_empty()
                 || !features.v_bias.is_empty()
+                || features.mix_fraction != 0
         }
     };
     if has_unused_features {

@@ -15,7 +15,7 @@ use super::residual::{self, BranchInput};
 use super::{Context, Limbs, attention, claim_input, experts, feed_forward, norm};
 use std::ops::Range;
 
-/// What all steps of a layer read.
+/// The inputs that all steps of a layer share.
 struct Layer<'a> {
     context: &'a Context<'a>,
     spec: &'a Int16Layer,

@@ -17,6 +17,7 @@ mod head;
 mod hidden_text;
 mod layer;
 mod listed;
+mod mix;
 mod norm;
 mod projection;
 mod qk_norm;
@@ -381,7 +382,7 @@ fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static st
         layer.gated.is_none_or(|s| (1..=14).contains(&s)) && (1..=12).contains(&layer.score_shift);
     let is_valid = projection_is_valid(&layer.o)
         && projection_is_valid(&layer.down)
-        && layer.o.low == 8
+        && (layer.o.low == 8 || layer.features().mix_fraction != 0)
         && vectors_are_valid
         && activation_is_valid
         && shifts_are_valid;

@@ -216,7 +216,7 @@ impl Launcher<'_> {
         }
         self.store_heads(layer, bias)?;
         self.attend(layer, layout)?;
-        self.split_mix(layer.spec)?;
+        self.split_mix(layer)?;
         let o = layout.o.projection.planes;
         self.multiply(layer.weights, o, self.digits(), 2 * rows)
     }
@@ -400,7 +400,7 @@ impl Launcher<'_> {
         for_pages("attention_mix", &[&scores, &self.at(work.mix)])
     }
 
-    fn split_mix(&self, spec: &Int16Layer) -> Result<(), DeviceError> {
+    fn split_mix(&self, layer: &Layer<'_>) -> Result<(), DeviceError> {
         let stride = stride(self.size.query_width());
         let count = self.workspace.row_count * stride;
         self.gpu.launch(
@@ -411,7 +411,8 @@ impl Launcher<'_> {
                 &(self.size.query_heads * self.size.padded_dim),
                 &self.table_buffer.at(self.tables.mix_sources),
                 &self.size.query_width(),
-                &spec.o.low,
+                &layer.features.mix_shift(),
+                &layer.spec.o.low,
                 &stride,
                 &count,
                 &self.digits(),

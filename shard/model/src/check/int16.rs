@@ -228,7 +228,7 @@ fn check_layer(
             layer_matrices.o(),
             &layer.o,
             hidden_biases.hidden_or(Bias::O, &layer.o.bias),
-            &vec![1 << 15; layer_matrices.o().inputs],
+            &vec![1 << (15 + features.mix_fraction); layer_matrices.o().inputs],
             None,
         )?;
     }

@@ -39,7 +39,7 @@ pub(crate) struct Extras {
     pub clamped_swiglu: Option<ClampedSwiglu>,
     /// See [`DecoderConfig::bias_channel`].
     pub bias_channel: Option<usize>,
-    /// What each layer holds if the model is sliced, and otherwise nothing.
+    /// The contents of each slice. Empty if the model is not sliced.
     pub parts: Vec<Part>,
 }
 

@@ -140,6 +140,7 @@ impl Steps {
         int16::FloatModel {
             graph: &self.graph,
             rotation: self.plan.rotation.as_ref(),
+            is_extended: self.plan.is_extended,
         }
     }
 

@@ -26,6 +26,10 @@ const MAX_SMALL_MODEL_WEIGHTS: u64 = 1 << 29;
 const MAX_TINY_MODEL_WEIGHTS: u64 = 1 << 24;
 /// Largest model without layer features that keeps its original basis by default.
 const MAX_UNROTATED_WEIGHTS: u64 = 1 << 28;
+/// Smallest width at which a model with layer features gets extended precision by default.
+const MIN_EXTENDED_WIDTH: usize = 1024;
+/// [`MIN_EXTENDED_WIDTH`] for a rotated model that needs no layer features otherwise.
+const MIN_PLAIN_EXTENDED_WIDTH: usize = 4096;
 /// Number of chunks in a sample of the test text: 1,024 tokens, which cost about as much as the
 /// calibration.
 const SAMPLE_CHUNKS: usize = 4;
@@ -182,6 +186,8 @@ pub struct Plan {
     pub(super) dimensions: Int16Model,
     /// The rotation of the residual stream, unless it keeps the checkpoint's basis.
     pub(super) rotation: Option<Rotation>,
+    /// See [`Self::with_extended_precision`].
+    pub(super) is_extended: bool,
     /// Token sequences of the calibration text.
     pub(super) calibration: Vec<Vec<u32>>,
     /// Chunks of the test text, each of at least two tokens.
@@ -245,6 +251,7 @@ impl Plan {
             layout,
             digest: [0; 32],
             rotation: None,
+            is_extended: false,
             slice_weights: None,
             parent_digest: None,
             dimensions,
@@ -275,6 +282,27 @@ impl Plan {
         }
         self.rotation = Some(Rotation::new(self.config.width));
         Ok(self.with_new_digest())
+    }
+
+    /// Gives the residual stream a scale per layer, and attention's output fractional bits. Both are
+    /// layer features, so the plan needs format 3 or hidden weights.
+    #[must_use]
+    pub fn with_extended_precision(mut self) -> Self {
+        self.is_extended = true;
+        self.with_new_digest()
+    }
+
+    /// Returns whether registration uses [`Self::with_extended_precision`] unless told otherwise.
+    /// Rounding errors grow with the width, because a typical value is `sqrt(width)` times below
+    /// its bound.
+    #[must_use]
+    pub fn is_extended_by_default(&self) -> bool {
+        let width = self.config.width;
+        self.dimensions.has_one_witness()
+            && match self.first_feature() {
+                Some(_) => width >= MIN_EXTENDED_WIDTH,
+                None => self.rotation.is_some() && width >= MIN_PLAIN_EXTENDED_WIDTH,
+            }
     }
 
     /// Cuts the layers into slices of at most `max_weights` weights, each of which is a segment.
@@ -329,7 +357,7 @@ impl Plan {
     /// cannot use format 2, and no contract verifies its proofs.
     #[must_use]
     pub fn first_feature(&self) -> Option<&'static str> {
-        int16::first_feature(&self.config)
+        int16::first_feature(&self.config).or(self.is_extended.then_some("extended precision"))
     }
 
     fn with_new_digest(mut self) -> Self {
@@ -343,6 +371,9 @@ impl Plan {
         }
         if int16::is_refined(&self.config, self.rotation.is_some()) {
             self.digest = blake3::derive_key("obelysk plan refined", &self.digest);
+        }
+        if self.is_extended {
+            self.digest = blake3::derive_key("obelysk plan extended", &self.digest);
         }
         if self.config.is_sliced() {
             let sizes = (0..self.config.layers)
@@ -366,9 +397,14 @@ impl Plan {
     }
 
     /// Returns the plan that has `digest`, if it is this plan, its sample or its form with the full
-    /// test text, or one of these in the rotated basis.
+    /// test text, or one of these in the rotated basis or with extended precision.
     #[must_use]
     pub fn find_by_digest(&self, digest: &[u8; 32]) -> Option<Self> {
+        self.find_basis(digest)
+            .or_else(|| self.clone().with_extended_precision().find_basis(digest))
+    }
+
+    fn find_basis(&self, digest: &[u8; 32]) -> Option<Self> {
         self.find_test_text(digest).or_else(|| {
             self.clone()
                 .with_rotated_basis()
@@ -508,6 +544,7 @@ impl Plan {
             &self.config,
             &embedding,
             layers.collect::<Result<_, _>>()?,
+            self.first_feature().is_some(),
         )?;
         let non_layer = LayerCalibration::default();
         let segments = std::iter::once(&non_layer)

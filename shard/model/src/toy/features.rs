@@ -24,6 +24,7 @@ const MAX_POST_GAIN: i32 = 1 << 22;
 pub fn all_features(toy: &Int16Toy) -> LayerFeatures {
     let mut features = LayerFeatures::default();
     features.stream_shift = 2;
+    features.mix_fraction = 2;
     features.frequencies = toy.rotates.then(|| {
         (0..u64::from(toy.head_dim / 2))
             .map(|j| u64::MAX / (7 + 9 * j))

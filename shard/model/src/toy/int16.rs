@@ -151,6 +151,7 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
     let has_experts = features.iter().any(|features| features.experts.is_some());
     for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {
         layer.set_features(features);
+        layer.o.low += features.mix_fraction;
         if has_experts {
             layer.gate_bias.clear();
             layer.down.bias.clear();

@@ -174,7 +174,7 @@ pub fn segment_memory_bytes(
         .collect()
 }
 
-/// What the size of a pass's circuit depends on, within one proof.
+/// The properties that determine the size of a pass's circuit within one proof.
 #[derive(Default, PartialEq)]
 struct PassKind {
     blocks: Range<usize>,

@@ -8,7 +8,7 @@
 
 use super::super::{ColumnBuilder, centred};
 use super::features::{fill_qk_norm, fill_soft_cap};
-use super::fill_projection;
+use super::fill_branch_input, fill_projection;
 use super::softmax::{SoftmaxTables, fill_normaliser};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
 use obelysk_parallel::prelude::*;
@@ -127,12 +127,13 @@ pub(super) fn fill(
             );
         }
     }
-    builder.set_cells_with(rows, "mix", ".0", trace.mix.len(), |k| {
-        i64::from(trace.mix[k]) & 255
-    });
-    builder.set_cells_with(rows, "mix", ".1", trace.mix.len(), |k| {
-        i64::from(trace.mix[k]) >> 8
-    });
+    fill_branch_input(
+        builder,
+        rows,
+        "mix",
+        &trace.rounded_mix(&features),
+        spec.o.low,
+    );
     builder.set_cells(rows, "mix", ".sum", &trace.mix_acc);
 }
 

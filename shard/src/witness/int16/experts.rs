@@ -1,7 +1,7 @@
 //! Fills the columns of a mixture of experts: the router, and the feed-forward block of each slot.
 
 use super::softmax::{SoftmaxCell, SoftmaxTables, fill_normaliser};
-use super::{ColumnBuilder, fill_inner_limbs, fill_projection};
+use super::{ColumnBuilder, fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::ExpertsTrace;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{Experts, Int16Layer};
@@ -47,7 +47,7 @@ pub(super) fn fill(
         builder.set_cells_with(rows, &name, ".fraction", count, |k| {
             (slot.weighted[k] & ((1 << WEIGHTED_FRACTION_LOG) - 1)).into()
         });
-        fill_inner_limbs(builder, rows, &name, &slot.inner, layer.down.low);
+        fill_branch_input(builder, rows, &name, &slot.inner, layer.down.low);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Fills the columns of one pass of a layer.
 
 use super::{
-    ColumnBuilder, attention, experts, features, fill_inner_limbs, fill_projection,
+    ColumnBuilder, attention, experts, features, fill_branch_input, fill_projection,
     fill_residual_add, norm,
 };
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, row_range};
@@ -87,5 +87,5 @@ fn fill_feed_forward(
         fill_projection(builder, rows, "up", &trace.up);
         builder.set_cells(rows, "inner", ".g", &trace.act);
     }
-    fill_inner_limbs(builder, rows, "inner", &trace.inner, spec.down.low);
+    fill_branch_input(builder, rows, "inner", &trace.inner, spec.down.low);
 }

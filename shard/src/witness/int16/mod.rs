@@ -248,19 +248,19 @@ fn fill_projection(
     builder.set_cells(rows, name, ".y", &trace.y);
 }
 
-/// Fills the two limbs of the down projection's inputs.
-fn fill_inner_limbs(
+/// Fills the two limbs of the input of `o` or `down`.
+fn fill_branch_input(
     builder: &mut ColumnBuilder<'_>,
     rows: TokenBlocks,
     name: &str,
-    inner: &[i32],
+    input: &[i32],
     low_bits: u8,
 ) {
-    builder.set_cells_with(rows, name, ".0", inner.len(), |k| {
-        (inner[k] & ((1 << low_bits) - 1)).into()
+    builder.set_cells_with(rows, name, ".0", input.len(), |k| {
+        (input[k] & ((1 << low_bits) - 1)).into()
     });
-    builder.set_cells_with(rows, name, ".1", inner.len(), |k| {
-        (inner[k] >> low_bits).into()
+    builder.set_cells_with(rows, name, ".1", input.len(), |k| {
+        (input[k] >> low_bits).into()
     });
 }
 

@@ -21,6 +21,7 @@ const QWEN3_30B: Dimensions = Dimensions {
 fn all_features() -> LayerFeatures {
     LayerFeatures {
         stream_shift: 3,
+        mix_fraction: 2,
         frequencies: Some(vec![0; 64]),
         qk_norm: Some(QkNorm::new(true, [1 << 20, 1 << 40])),
         score_cap: Some(SoftCap::new(SoftCap::MAX_CAP, 0)),
@@ -58,8 +59,9 @@ fn unused_experts_cost_only_their_router_cells() {
 fn features_outside_their_ranges_are_rejected() {
     let check = |layers: &[LayerFeatures]| dimensions(model(layers).int16().unwrap());
     assert_eq!(check(&[all_features(), LayerFeatures::default()]), Ok(()));
-    let changes: [fn(&mut LayerFeatures); 11] = [
+    let changes: [fn(&mut LayerFeatures); 12] = [
         |f| f.stream_shift = 9,
+        |f| f.mix_fraction = 5,
         |f| f.frequencies = Some(vec![0; 63]),
         |f| f.score_cap = Some(SoftCap::new(u32::MAX, 0)),
         |f| f.post_norms = Some([PostNorm::new(1 << 20, 3); 2]),

@@ -398,11 +398,11 @@ impl<'a> ForwardPass<'a> {
                 cache.values.extend_from_slice(values);
             }
         }
-        let mix = self.attend(spec, cache, &queries);
+        let sums = self.attend(spec, cache, &queries);
         let o = layer.matrices.o();
         let inputs = self.limb_columns(o.inputs, |row, low, high| {
-            for (&at, &v) in self.channel_orders[3].iter().zip(&mix[row * o.inputs..]) {
-                [low[at], high[at]] = limbs(&spec.o, v.into());
+            for (&at, &sum) in self.channel_orders[3].iter().zip(&sums[row * o.inputs..]) {
+                [low[at], high[at]] = limbs(&spec.o, coarsen(sum, layer.features.mix_shift()));
             }
         });
         multiply_all([o], &inputs)
@@ -453,8 +453,8 @@ impl<'a> ForwardPass<'a> {
         out
     }
 
-    /// Returns the attention output (the mix) of every row.
-    fn attend(&self, spec: &Int16Layer, cache: &[Vec<KvHeadCache>], queries: &[i16]) -> Vec<i16> {
+    /// Returns the weighted sums of values of every row, with 15 fractional bits.
+    fn attend(&self, spec: &Int16Layer, cache: &[Vec<KvHeadCache>], queries: &[i16]) -> Vec<i32> {
         let dim = self.descriptor.head_dim as usize;
         let kv_heads = self.descriptor.kv_heads as usize;
         let exp = exponentials();
@@ -465,7 +465,7 @@ impl<'a> ForwardPass<'a> {
             .iter()
             .max()
             .map_or(1, |&last| last as usize + 1);
-        let mut out = vec![0i16; queries.len()];
+        let mut out = vec![0i32; queries.len()];
         // A group is the query heads of one row that share a KV head.
         let groups = out
             .par_chunks_exact_mut(values_per_group)
@@ -486,8 +486,7 @@ impl<'a> ForwardPass<'a> {
                 let heads = values_per_group / dim;
                 let mut scores = vec![0i32; (last_position + 1 - first_position) * heads];
                 dot_products(keys, queries, dim, &mut scores, heads);
-                let mut acc = vec![0i32; dim];
-                for (head, out) in out.chunks_exact_mut(dim).enumerate() {
+                for (head, acc) in out.chunks_exact_mut(dim).enumerate() {
                     let logits: Vec<i32> = scores
                         .iter()
                         .skip(head)
@@ -496,10 +495,8 @@ impl<'a> ForwardPass<'a> {
                         .chain(scale.sink(head * kv_heads + i % kv_heads))
                         .collect();
                     // `lambda` is an integer log-sum-exp, so the table's entries at
-                    // `lambda - logit` are the softmax weights. Their 15 fractional bits are
-                    // dropped from the sum below.
+                    // `lambda - logit` are the softmax weights.
                     let lambda = i64::from(normaliser(&logits, exp));
-                    acc.fill(0);
                     wide!(
                         for (&logit, values) in logits.iter().zip(values.chunks_exact(dim)) {
                             let weight = exp_weight(exp, lambda - i64::from(logit));
@@ -510,9 +507,6 @@ impl<'a> ForwardPass<'a> {
                             }
                         }
                     );
-                    out.iter_mut()
-                        .zip(&acc)
-                        .for_each(|(out, &acc)| *out = (acc.wrapping_add(1 << 14) >> 15) as i16);
                 }
             });
         out

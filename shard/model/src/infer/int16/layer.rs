@@ -280,7 +280,7 @@ impl LayerPass<'_> {
         trace.scores = scores;
         trace.lambda = lambda;
         trace.mix_acc = mix_acc;
-        let mix: Vec<i32> = trace.mix.iter().map(|&v| v.into()).collect();
+        let mix = trace.rounded_mix(&self.features);
         self.project_limbs(&self.spec.o, self.matrices.o(), Bias::O, &mix)
     }
 

@@ -130,7 +130,11 @@ pub fn layer_with_features(
                 .clone()
         });
         attend(descriptor, spec, qk, input, &mut trace);
-        let mix: Vec<i32> = trace.mix.iter().map(|&v| v.into()).collect();
+        let mix: Vec<i32> = trace
+            .mix_acc
+            .iter()
+            .map(|&acc| rounded(acc.into(), 15 - options.mix_fraction) as i32)
+            .collect();
         let acc = project_limbs(
             &spec.o,
             matrices.o(),

@@ -175,6 +175,7 @@ fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
     let inner = descriptor.inner_width(spec) as usize;
     check_size("inner channels", inner, inner.max(1))?;
     super::super::check_shift("stream_shift", features.stream_shift.max(1))?;
+    super::super::check_shift("mix_shift", features.mix_shift())?;
     for norm in features.post_norms.iter().flatten() {
         super::super::check_shift("shift", norm.shift.max(1))?;
     }

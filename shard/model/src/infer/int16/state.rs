@@ -1,10 +1,11 @@
 //! Reads and updates the hidden state that one pass hands to the next: the residual stream of all
 //! rows, followed by its norm where a slice shares that. Both are indexed by `[channel][row]`.
 
+use super::features::coarsen;
 use super::forward::norm;
 use super::trace::Int16LayerTrace;
 use obelysk_protocol::circuit::Pass;
-use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::descriptor::{Int16Model, LayerFeatures};
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -50,6 +51,20 @@ pub fn state_after(
 }
 
 impl Int16LayerTrace {
+    /// Returns the input of the output projection: [`Self::mix`], or the finer rounding of
+    /// [`Self::mix_acc`] in a layer whose mix keeps fractional bits.
+    #[must_use]
+    pub fn rounded_mix(&self, features: &LayerFeatures) -> Vec<i32> {
+        if features.mix_fraction == 0 {
+            return self.mix.iter().map(|&mix| mix.into()).collect();
+        }
+        let shift = features.mix_shift();
+        self.mix_acc
+            .iter()
+            .map(|&acc| coarsen(acc, shift))
+            .collect()
+    }
+
     /// Returns the hidden state for the next segment, if the trace covers all rows.
     #[must_use]
     pub fn output_state(&self) -> Vec<i32> {

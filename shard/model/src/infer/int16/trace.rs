@@ -74,7 +74,7 @@ pub struct Int16LayerTrace {
     pub lambda: Vec<i32>,
     /// Attention-weighted sum of values, `sum_j p v`.
     pub mix_acc: Vec<i32>,
-    /// Attention output: `floor((mix_acc + 2^14) / 2^15)`.
+    /// Attention output: `floor((mix_acc + 2^14) / 2^15)`. See also [`Self::rounded_mix`].
     pub mix: Vec<i16>,
     /// Output projection and the residual stream after attention.
     pub attn: ResidualAddTrace,

@@ -38,6 +38,8 @@ const MAX_VALUE_COARSENING: i32 = 6;
 /// The attention output enters the output projection as two limbs, its low bits and its remaining
 /// high bits, which are multiplied separately. This is the number of low bits.
 const LOW_LIMB_BITS: u8 = 8;
+/// The share of the values' rounding step that is assumed to remain in their weighted average.
+const AVERAGED_VALUE_ERROR: f64 = 0.5;
 
 /// The quantised query and key projections, with the format of their scores.
 pub(super) struct QueryKey {
@@ -59,6 +61,8 @@ pub(super) struct ValueOutput {
     pub o: ResidualProjection,
     /// The values' biases, unless they are folded into those of `o`.
     pub v_bias: Vec<i32>,
+    /// See [`LayerFeatures::mix_fraction`].
+    pub mix_fraction: u8,
 }
 
 /// Returns the checkpoint's channel index for every position in proof order, the layout that the
@@ -220,8 +224,7 @@ impl LayerContext<'_> {
     }
 
     /// Returns the value matrix, the output projection into the residual stream, and the candidate
-    /// encodings of the values. An encoding is a unit and a limb width, and each candidate's unit
-    /// is twice that of the one before.
+    /// encodings of its input. An encoding is a unit and a limb width.
     fn prepare_value_output(&self) -> (NormedProjection<'_>, Branch<'_>, Vec<InputEncoding>) {
         let descriptor = self.descriptor;
         let float_layer = self.float_layer;
@@ -265,18 +268,31 @@ impl LayerContext<'_> {
             feedback: &self.observed.o_feedback,
             has_one_witness: descriptor.has_one_witness(),
         };
-        let encoding = |coarser_bits: i32| InputEncoding {
-            // The unit of a 16-bit value is `2^15 / scale`. The limb width is given as a (smallest,
-            // largest) range, which here allows only one width.
-            unit: 32_768.0 / finest_v * 2f64.powi(coarser_bits),
-            earlier_unit: 0.0,
-            low_limb_bits: (LOW_LIMB_BITS, LOW_LIMB_BITS),
+        // The unit of a 16-bit value is `2^15 / scale`.
+        let encodings = (0..=MAX_VALUE_COARSENING)
+            .flat_map(|bits| self.mix_encodings(32_768.0 / finest_v * 2f64.powi(bits)));
+        (v, branch, encodings.collect())
+    }
+
+    /// Returns the possible encodings of attention's output, if the values have `value_unit`.
+    fn mix_encodings(&self, value_unit: f64) -> Vec<InputEncoding> {
+        if !self.keeps_mix_fraction {
+            return vec![InputEncoding {
+                unit: value_unit,
+                earlier_unit: 0.0,
+                low_limb_bits: (LOW_LIMB_BITS, LOW_LIMB_BITS),
+                extra_bits: 0,
+            }];
+        }
+        let encoding = |fraction: u8| InputEncoding {
+            unit: value_unit / 2f64.powi(fraction.into()),
+            earlier_unit: AVERAGED_VALUE_ERROR * value_unit,
+            low_limb_bits: (5, 12),
+            extra_bits: fraction,
         };
-        (
-            v,
-            branch,
-            (0..=MAX_VALUE_COARSENING).map(encoding).collect(),
-        )
+        (1..=LayerFeatures::MAX_MIX_FRACTION)
+            .map(encoding)
+            .collect()
     }
 
     /// Returns the residual stream formats for which the output projection can be quantised.
@@ -295,7 +311,8 @@ impl LayerContext<'_> {
             .stats()
             .choose(stream, &encodings)
             .ok_or_else(|| self.scale_error("o"))?;
-        let unit = encodings[params.encoding_index].unit;
+        let encoding = encodings[params.encoding_index];
+        let unit = encoding.unit * 2f64.powi(encoding.extra_bits.into());
         let matrices = [
             // Convert the chosen unit back to a scale: `scale = 2^15 / unit`.
             v.matrix.round("v", 32_768.0 / unit, v.matrix.outputs()),
@@ -305,6 +322,7 @@ impl LayerContext<'_> {
             matrices,
             o: params.spec,
             v_bias: round_biases(&v.bias, 32_768.0 / unit),
+            mix_fraction: encoding.extra_bits,
         })
     }
 

@@ -30,6 +30,8 @@ pub(crate) fn obstacle_to_rotation(config: &DecoderConfig) -> Option<&'static st
 pub(crate) struct FloatModel<'a> {
     pub graph: &'a DecoderGraph,
     pub rotation: Option<&'a Rotation>,
+    /// See [`Plan::with_extended_precision`](crate::steps::Plan::with_extended_precision).
+    pub is_extended: bool,
 }
 
 impl FloatModel<'_> {

@@ -37,7 +37,9 @@ impl Table {
     /// values, shaped `[rows, width]`.
     fn read(
         self,
-        FloatModel { graph, rotation }: FloatModel<'_>,
+        FloatModel {
+            graph, rotation, ..
+        }: FloatModel<'_>,
         mut visit: impl FnMut(usize, &[f64]),
     ) -> Result<(), QuantiseError> {
         let config = &graph.config;

@@ -341,6 +341,7 @@ impl LayerContext<'_> {
                 unit: table.unit,
                 earlier_unit: 0.0,
                 low_limb_bits: (5, 12),
+                extra_bits: 0,
             };
         };
         // An entry's rounding error is multiplied by the up projection, which is typically
@@ -356,6 +357,7 @@ impl LayerContext<'_> {
                 0.0
             },
             low_limb_bits: (MIN_PRODUCT_LOW_BITS.saturating_sub(shift).max(5), 12),
+            extra_bits: 0,
         }
     }
 

@@ -130,6 +130,7 @@ pub fn quantise_int16(
     let float = FloatModel {
         graph,
         rotation: None,
+        is_extended: false,
     };
     let (mut streams, embedding_scan) = scan_embedding(float, sequences)?;
     let mut inputs = Vec::new();
@@ -139,7 +140,9 @@ pub fn quantise_int16(
         scans.push(scan_layer(float, &descriptor, layer_index, &mut streams)?);
         progress(layer_index + 1, 2 * layers);
     }
-    let (stream_scales, calibration) = choose_stream_scales(&graph.config, &embedding_scan, scans)?;
+    let per_segment = first_feature(&graph.config).is_some();
+    let (stream_scales, calibration) =
+        choose_stream_scales(&graph.config, &embedding_scan, scans, per_segment)?;
     let stream = stream_scales[0].format;
     descriptor.stream_log = stream.bits.0;
     let mut scales = vec![TensorScale {
@@ -262,6 +265,7 @@ pub(crate) fn quantise_layer(
         observed: &Observations::new(float, layer_index, &float_layer, input, calibration),
         bounds_by_block: float.bounds_by_block(config),
         is_refined: float.is_refined(),
+        keeps_mix_fraction: float.is_extended,
     }
     .quantise(stream)
 }
@@ -304,6 +308,8 @@ struct LayerContext<'a> {
     bounds_by_block: bool,
     /// See [`is_refined`].
     is_refined: bool,
+    /// Whether attention's output keeps fractional bits.
+    keeps_mix_fraction: bool,
     observed: &'a Observations,
 }
 
@@ -342,6 +348,7 @@ impl LayerContext<'_> {
             features.qk_norm = query_key.norm;
             features.score_cap = query_key.scores.cap;
             features.sinks = self.quantise_sinks()?;
+            features.mix_fraction = value_output.mix_fraction;
             features.v_bias = value_output.v_bias;
             matrices.extend(query_key.matrices.into_iter().chain(value_output.matrices));
             feature_matrices.splice(..0, query_key.gains);

@@ -9,7 +9,7 @@ use super::calibration::Observations;
 use super::post_norm::BranchOutput;
 use super::stream::{StreamFormat, StreamFormatSet};
 use super::stream_scales::StreamScales;
-use super::{LayerContext, embedding_and_head, first_feature};
+use super::{LayerContext, embedding_and_head};
 use crate::graph::FloatError;
 use crate::graph::decoder_float::{Stage, embed, layer};
 use crate::import::DecoderConfig;
@@ -140,6 +140,7 @@ pub(crate) fn scan_layer(
         observed: &observed,
         bounds_by_block: float.bounds_by_block(config),
         is_refined: float.is_refined(),
+        keeps_mix_fraction: float.is_extended,
     };
     scan.supported_formats = match context.post_norms() {
         Some(norms) => norms.map(|norm| norm.supported_formats()),
@@ -157,11 +158,12 @@ pub(crate) fn scan_layer(
 }
 
 /// Returns each segment's scales of the residual stream, and each layer's calibration data. Scales
-/// differ only in a model that has layer features anyway, because not every backend supports them.
+/// differ only with `per_segment`, which needs layer features.
 pub(crate) fn choose_stream_scales(
     config: &DecoderConfig,
     embedding: &EmbeddingScan,
     scans: Vec<LayerScan>,
+    per_segment: bool,
 ) -> Result<(Vec<StreamScales>, Vec<LayerCalibration>), QuantiseError> {
     let width = config.width;
     let max_stream_value = scans
@@ -195,9 +197,10 @@ pub(crate) fn choose_stream_scales(
             tensor.unwrap_or_else(|| "residual stream".into()),
         ));
     };
-    let scales = match first_feature(config) {
-        Some(_) => StreamScales::per_segment(width, stream, embedding, &scans),
-        None => vec![StreamScales::uniform(stream); scans.len() + 2],
+    let scales = if per_segment {
+        StreamScales::per_segment(width, stream, embedding, &scans)
+    } else {
+        vec![StreamScales::uniform(stream); scans.len() + 2]
     };
     let mut layers: Vec<LayerCalibration> = scans
         .into_iter()

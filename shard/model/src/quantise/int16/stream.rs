@@ -126,6 +126,8 @@ pub(super) struct InputEncoding {
     pub earlier_unit: f64,
     /// Smallest and largest low limb width `a` allowed with this unit.
     pub low_limb_bits: (u8, u8),
+    /// With [`InputBounds::FullRange`], the number of bits that inputs have beyond 16.
+    pub extra_bits: u8,
 }
 
 /// A choice of quantisation parameters for a branch.
@@ -351,9 +353,8 @@ impl BranchStats {
     /// Returns the residual stream formats for which [`Self::choose`] succeeds.
     pub fn supported_formats(&self, encodings: &[InputEncoding]) -> StreamFormatSet {
         StreamFormatSet::from_predicate(|stream| {
-            candidate_params(stream, encodings).any(|params| {
-                self.passes_check(stream, encodings[params.encoding_index].unit, &params)
-            })
+            candidate_params(stream, encodings)
+                .any(|params| self.passes_check(stream, encodings[params.encoding_index], &params))
         })
     }
 
@@ -369,7 +370,7 @@ impl BranchStats {
             let encoding = encodings[params.encoding_index];
             params.error = self.expected_error(stream, encoding, &params.spec);
             if best.as_ref().is_none_or(|best| params.error < best.error)
-                && self.passes_check(stream, encoding.unit, &params)
+                && self.passes_check(stream, encoding, &params)
             {
                 best = Some(params);
             }
@@ -385,18 +386,25 @@ impl BranchStats {
 
     /// Returns whether every row would pass the registration check. It allows for rounding, which
     /// may add half a unit to each weight and one unit to each input.
-    fn passes_check(&self, stream: StreamFormat, unit: f64, params: &BranchParams) -> bool {
+    fn passes_check(
+        &self,
+        stream: StreamFormat,
+        encoding: InputEncoding,
+        params: &BranchParams,
+    ) -> bool {
+        let unit = encoding.unit;
+        let full_range = FULL_RANGE * 2f64.powi(encoding.extra_bits.into());
         let limb_base = 2f64.powi(i32::from(params.spec.low));
         let inputs = self.inputs as f64;
         let shift_factor = 2f64.powi(i32::from(params.spec.shift));
         let total_input_bound = if self.is_full_range {
-            inputs * FULL_RANGE
+            inputs * full_range
         } else {
             self.total_input_bound / unit
         };
         self.rows.iter().all(|row| {
             let output_bound = if self.is_full_range {
-                row.l1_norm * FULL_RANGE
+                row.l1_norm * full_range
             } else {
                 row.output_bound / unit
             };
