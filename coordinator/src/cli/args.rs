@@ -303,6 +303,10 @@ pub enum ModelCommand {
         /// rotated with layer features and above 268 million weights, where possible].
         #[arg(long, value_enum)]
         basis: Option<super::register::Basis>,
+        /// Precision of a 16-bit decoder's intermediate values. It is part of the model id
+        /// [default: extended with layer features from 1,024 channels].
+        #[arg(long, value_enum)]
+        precision: Option<super::register::Precision>,
         /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
         /// a whole layer. Slices are part of the model id [default: 1073741824].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -369,6 +373,11 @@ pub enum ModelCommand {
         /// rotated with layer features and above 268 million weights, where possible].
         #[arg(long, value_enum)]
         basis: Option<super::register::Basis>,
+        /// Precision of a 16-bit decoder's intermediate values. It is part of the model id
+        /// [default: extended with layer features from 1,024 channels, otherwise from 4,096, where
+        /// possible].
+        #[arg(long, value_enum)]
+        precision: Option<super::register::Precision>,
         /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
         /// a whole layer. Slices are part of the model id [default: 1073741824].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]

@@ -43,6 +43,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             accept_low_fidelity,
             test_text,
             basis,
+            precision,
             slice_weights,
             format,
             name,
@@ -56,8 +57,10 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 accept_low_fidelity,
                 test_text,
                 basis,
+                precision,
                 slice_weights,
                 format,
+                features: register::FeaturePolicy::WhereNeeded,
                 ..QuantiseRequest::default()
             };
             quantise(out, home, &source, request, &dest)
@@ -77,6 +80,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             accept_low_fidelity,
             test_text,
             basis,
+            precision,
             slice_weights,
             format,
             security,
@@ -102,6 +106,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     accept_low_fidelity,
                     test_text,
                     basis,
+                    precision,
                     slice_weights,
                     format,
                     security,
@@ -119,6 +124,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .accept_low_fidelity(accept_low_fidelity)
                 .test_text(test_text)
                 .basis(basis)
+                .precision(precision)
                 .slice_weights(slice_weights)
                 .format(format)
                 .security(security)

@@ -343,8 +343,11 @@ fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
     let server = cluster.start_mirror();
     let _node = cluster.start_node("only", None, &[]);
     let slices = "--slice-weights=30000";
+    let precision = "--precision=extended";
     let url = format!("{}/folder", server.url());
-    let result = cluster.register(&url, &[slices, "--trust-nodes"]).expect(0);
+    let result = cluster
+        .register(&url, &[slices, precision, "--trust-nodes"])
+        .expect(0);
     let local = [
         "model",
         "register",
@@ -352,6 +355,7 @@ fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
         "--name=local",
         "--json",
         slices,
+        precision,
     ];
     let local = sandbox.run(&local).expect(0);
     assert_eq!(result.json()["model_id"], local.json()["model_id"]);

@@ -500,6 +500,29 @@ fn the_rotated_basis_survives_an_outlying_weight_and_is_recomputed() {
 }
 
 #[test]
+fn extended_precision_is_kept_by_a_name_and_recomputed_from_a_bare_registration() {
+    let sandbox = TestHome::empty();
+    write_checkpoint(&sandbox, Family::Llama, &Options::for_family(Family::Llama));
+    let extended = "--precision=extended";
+    for (flag, cause) in [
+        ("--weights=int8", "--precision"),
+        ("--format=2", "extended precision"),
+        ("--suite=poseidon252", "extended precision"),
+    ] {
+        let stderr = register(&sandbox, "m", &[extended, flag]).expect(2).stderr;
+        assert!(stderr.contains(cause), "{stderr}");
+    }
+    let id = |name: &str, args: &[&str]| model_id(&register(&sandbox, name, args).expect(0));
+    let first = id("m", &[extended]);
+    assert_eq!(id("m", &[]), first);
+    assert_ne!(id("standard", &[]), first);
+    sandbox.write("bare.obr", &sandbox.read("home/models/m/registered.obr"));
+    sandbox
+        .run(&["model", "check", "bare.obr", "--source", "float"])
+        .expect(0);
+}
+
+#[test]
 fn slices_are_kept_by_a_name_and_recomputed_from_a_bare_registration() {
     let sandbox = TestHome::empty();
     let options = Options::for_family(Family::Qwen2);

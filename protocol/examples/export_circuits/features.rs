@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::models::{
-    Case, CircuitVariant, GATED, LAYER, SCORE_SHIFTS, STREAM_BITS, Shifts, all_shifts,
+    Case, CircuitVariant, GATED, LAYER, LIMB_BITS, SCORE_SHIFTS, STREAM_BITS, Shifts, all_shifts,
     build_circuit, build_layer, layer_with_largest_activation, tiny_model,
 };
 use obelysk_protocol::circuit::descriptor::{
@@ -61,6 +61,7 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
         .into_iter()
         .chain(router_models())
         .chain(slice_models())
+        .chain(mix_models())
     {
         add(
             format!("{} heads, {:?}", model.heads, model.layers[0].features()),
@@ -191,9 +192,24 @@ fn slice_models() -> Vec<Int16Model> {
     SCORE_SHIFTS.map(with_sinks).chain(others).collect()
 }
 
+/// Returns slices of attention whose mix has each number of fractional bits, in each split.
+fn mix_models() -> impl Iterator<Item = Int16Model> {
+    let model = |fraction, low_bits| {
+        let mut model = tiny_model(GATED, 1);
+        model.layers[0].o.low = low_bits;
+        with_features(model, |features| {
+            features.slice = Some(Slice::Attention);
+            features.mix_fraction = fraction;
+        })
+    };
+    (1..=LayerFeatures::MAX_MIX_FRACTION)
+        .flat_map(move |fraction| LIMB_BITS.map(move |low_bits| model(fraction, low_bits)))
+}
+
 /// Fails if the verifier admits a shift just outside the exported ranges.
 fn check_ranges() -> Result<()> {
-    let edits: [fn(&mut LayerFeatures); 4] = [
+    let edits: [fn(&mut LayerFeatures); 5] = [
+        |features| features.mix_fraction = LayerFeatures::MAX_MIX_FRACTION + 1,
         |features| features.stream_shift = LayerFeatures::MAX_STREAM_SHIFT + 1,
         |features| features.experts = Some(Experts::new(2, 1, true, SCORE_SHIFTS.start() - 1)),
         |features| features.experts = Some(Experts::new(2, 1, true, SCORE_SHIFTS.end() + 1)),

@@ -445,6 +445,9 @@ pub enum RegistrationError {
     /// A basis was requested for an encoder, for int8 weights or for an integer model.
     #[error("--basis applies only when a float decoder is quantised to int16: remove it")]
     BasisNeedsFloatDecoder,
+    /// A precision was requested for an encoder, for int8 weights or for an integer model.
+    #[error("--precision applies only when a float decoder is quantised to int16: remove it")]
+    PrecisionNeedsFloatDecoder,
     /// Slices were requested for an encoder, for int8 weights or for an integer model.
     #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]
     SlicesNeedFloatDecoder,

@@ -41,7 +41,9 @@ pub use home::Home;
 #[doc(inline)]
 pub use internal::{
     device::DeviceChoice,
-    register::{Basis, Format, RegisterOptions, Security, Suite, TestText, Trees, Weights},
+    register::{
+        Basis, Format, Precision, RegisterOptions, Security, Suite, TestText, Trees, Weights,
+    },
     texts::{CompletionEnd, SequenceText},
 };
 pub use model::{Inference, Model};

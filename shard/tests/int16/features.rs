@@ -69,6 +69,8 @@ fn each_feature_verifies_alone() {
     for features in [
         only(|f| f.stream_shift = 1),
         only(|f| f.stream_shift = 8),
+        only(|f| f.mix_fraction = 1),
+        only(|f| f.mix_fraction = 4),
         only(|f| f.frequencies = all.frequencies),
         only(|f| f.qk_norm = all.qk_norm),
         only(|f| f.qk_norm = Some(QkNorm::new(false, [1 << 14, 1 << 40]))),

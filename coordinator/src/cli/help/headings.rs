@@ -116,7 +116,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &[
             (
                 "Quantisation",
-                "weights basis slice-weights accept-low-fidelity test-text",
+                "weights basis precision slice-weights accept-low-fidelity test-text",
             ),
             (
                 "Commitment",

@@ -19,7 +19,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
-use super::register::{Basis, Format, Security, TestText, Trees, is_model_file};
+use super::register::{Basis, Format, Precision, Security, TestText, Trees, is_model_file};
 pub use args::ClusterArgs;
 use driver::Driver;
 use obelysk_node::CoordinatorAddress;
@@ -49,6 +49,7 @@ pub struct Options<'a> {
     pub accept_low_fidelity: bool,
     pub test_text: Option<TestText>,
     pub basis: Option<Basis>,
+    pub precision: Option<Precision>,
     pub slice_weights: Option<u64>,
     pub format: Format,
     pub security: Security,

@@ -9,7 +9,9 @@
 use super::super::exit::{Code, Failure};
 use super::super::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use super::super::output::Out;
-use super::super::register::{Basis, FeaturePolicy, Plans, SAMPLE_NOT_CONCLUSIVE, Security, Trees};
+use super::super::register::{
+    Basis, FeaturePolicy, Plans, Precision, SAMPLE_NOT_CONCLUSIVE, Security, Trees,
+};
 use super::Options;
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::{Driver, Input, Job};
@@ -118,8 +120,10 @@ impl<'a> Pipeline<'a> {
             Some(max_weights) => plan.with_slice_weights(max_weights)?,
             None => plan,
         };
-        FeaturePolicy::for_suite(options.suite).check(plan.first_feature(), format)?;
+        let policy = FeaturePolicy::for_suite(options.suite);
+        policy.check(plan.first_feature(), format)?;
         let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
+        let plan = Precision::apply(options.precision, plan, policy, format)?;
         if security != Security::default() {
             security.check_config(&Config::Decoder(plan.config().clone()), suite)?;
         }

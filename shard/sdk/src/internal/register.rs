@@ -6,6 +6,7 @@ mod features;
 mod format;
 mod joint;
 mod options;
+mod precision;
 mod progress;
 mod quantising;
 mod recompute;
@@ -19,6 +20,7 @@ pub use basis::{Basis, BasisGuess};
 pub use features::FeaturePolicy;
 pub use format::Format;
 pub use options::{RegisterOptions, Suite, Weights};
+pub use precision::Precision;
 pub use progress::folder_bytes;
 pub use quantising::{Purpose, QuantiseRequest, Quantiser};
 pub use recompute::{RecomputedRegistration, recompute};
@@ -184,6 +186,7 @@ pub fn register_with_encoder(
             .or_else(|| public_int16_format(existing_descriptor?))
             .unwrap_or_default(),
         basis: options.basis.or_else(|| Basis::of(existing.as_ref()?)),
+        precision: options.precision.or(existing_descriptor.map(Precision::of)),
         slice_weights: options
             .slice_weights
             .or_else(|| slices::weights_limit(existing.as_ref()?, source)),
@@ -255,6 +258,9 @@ fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool
     if options.slice_weights.is_some() {
         return Err(RegistrationError::SlicesNeedFloatDecoder.into());
     }
+    if options.precision.is_some() {
+        return Err(RegistrationError::PrecisionNeedsFloatDecoder.into());
+    }
     if options.basis.is_some() {
         return Err(RegistrationError::BasisNeedsFloatDecoder.into());
     }
@@ -318,6 +324,7 @@ fn quantise_for_contract(
 ) -> Result<QuantiseOutput, Error> {
     if request.weights == Some(Weights::Int16)
         || request.basis == Some(Basis::Rotated)
+        || request.precision == Some(Precision::Extended)
         || request.slice_weights.is_some()
     {
         return quantiser.quantise(request, dest);

@@ -8,8 +8,8 @@
 
 use super::super::{ColumnBuilder, centred};
 use super::features::{fill_qk_norm, fill_soft_cap};
-use super::fill_branch_input, fill_projection;
 use super::softmax::{SoftmaxTables, fill_normaliser};
+use super::{fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::TokenBlocks;

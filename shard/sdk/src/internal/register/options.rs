@@ -1,6 +1,6 @@
 //! Defines the options for registering a model.
 
-use super::{Basis, Format, Security, TestText, Trees};
+use super::{Basis, Format, Precision, Security, TestText, Trees};
 use crate::internal::NodeSuite;
 use crate::{DeviceChoice, Error};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -56,6 +56,7 @@ pub struct RegisterOptions {
     pub(super) accept_low_fidelity: bool,
     pub(super) test_text: Option<TestText>,
     pub(super) basis: Option<Basis>,
+    pub(super) precision: Option<Precision>,
     pub(super) slice_weights: Option<u64>,
     pub(super) format: Option<Format>,
     pub(super) security: Security,
@@ -77,6 +78,7 @@ impl Default for RegisterOptions {
             accept_low_fidelity: false,
             test_text: None,
             basis: None,
+            precision: None,
             slice_weights: None,
             format: None,
             security: Security::default(),
@@ -158,6 +160,15 @@ impl RegisterOptions {
     #[must_use]
     pub fn slice_weights(mut self, max_weights: impl Into<Option<u64>>) -> Self {
         self.slice_weights = max_weights.into();
+        self
+    }
+
+    /// Sets the precision of a 16-bit decoder's intermediate values, which is part of the model id.
+    /// Without this option, a registered name keeps its precision, and wide models get the
+    /// extended one.
+    #[must_use]
+    pub fn precision(mut self, precision: impl Into<Option<Precision>>) -> Self {
+        self.precision = precision.into();
         self
     }
 

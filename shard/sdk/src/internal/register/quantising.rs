@@ -7,7 +7,7 @@
 use super::Weights;
 use super::progress::ProgressFolder;
 use super::streaming::{self, StreamingDriver};
-use super::{Basis, CommitOptions, FeaturePolicy, Format, Plans, TestText, Trees};
+use super::{Basis, CommitOptions, FeaturePolicy, Format, Plans, Precision, TestText, Trees};
 use crate::Error;
 use crate::error::RegistrationError;
 use crate::internal::encoder::Encoder;
@@ -68,6 +68,8 @@ pub struct QuantiseRequest {
     pub trees: Trees,
     /// The basis of an int16 decoder's residual stream, or `None` for the default.
     pub basis: Option<Basis>,
+    /// The precision of an int16 decoder's intermediate values, or `None` for the default.
+    pub precision: Option<Precision>,
     /// The largest number of weights in a slice of a layer, or `None` for the default.
     pub slice_weights: Option<u64>,
     /// How layer features are treated.
@@ -161,8 +163,14 @@ impl<'a> Quantiser<'a> {
         if request.slice_weights.is_some() && is_int8 {
             return Err(RegistrationError::SlicesNeedFloatDecoder.into());
         }
-        let may_use_int8 =
-            request.weights.is_none() && !is_rotated && request.slice_weights.is_none();
+        let is_extended = request.precision == Some(Precision::Extended);
+        if is_extended && is_int8 {
+            return Err(RegistrationError::PrecisionNeedsFloatDecoder.into());
+        }
+        let may_use_int8 = request.weights.is_none()
+            && !is_rotated
+            && !is_extended
+            && request.slice_weights.is_none();
         let quantised = match imported.config {
             Config::Encoder(_) if request.hidden => {
                 return Err(RegistrationError::HiddenEncoder.into());
@@ -244,6 +252,7 @@ impl<'a> Quantiser<'a> {
             plan.with_sections(&request.format.sections())?
         };
         let plan = Basis::apply(request.basis, plan)?;
+        let plan = Precision::apply(request.precision, plan, request.features, request.format)?;
         let plans = Plans::new(plan, request.test_text, request.trees)?;
         // Release any lock that this process already holds, because locking the folder again would
         // deadlock.

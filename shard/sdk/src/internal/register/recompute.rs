@@ -2,8 +2,8 @@
 //! options of an existing registration. The caller compares the two.
 
 use super::{
-    Basis, CommitOptions, Format, Purpose, QuantiseRequest, Quantiser, Security, TestText,
-    check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
+    Basis, CommitOptions, Format, Precision, Purpose, QuantiseRequest, Quantiser, Security,
+    TestText, check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
 };
 use super::{Trees, Weights, slices, trees};
 use crate::Error;
@@ -64,6 +64,7 @@ pub fn recompute(
             trees: commit_options.trees,
             test_text: Some(test_text),
             basis: Some(basis),
+            precision: Some(Precision::of(descriptor)),
             slice_weights: slices::weights_limit(claimed, source),
             purpose: Purpose::Check,
             format: Format::of(descriptor),
