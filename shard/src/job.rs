@@ -13,7 +13,6 @@ mod committed;
 mod lists;
 mod opening;
 mod prefetch;
-mod resident_products;
 mod run;
 mod values;
 

@@ -4,6 +4,10 @@
 // Weights are stored in the tile layout of their registration (see `TiledWeights`). Each has
 // `digits` signed base-256 digits. Digits of equal significance form a plane, and planes are
 // `plane` bytes apart.
+//
+// A product reads `inputs` of a matrix's `stored_inputs` inputs. For experts, which are stacked along
+// the inputs, `first_inputs` has the first one for every ROUTED_COLUMNS columns. It is otherwise null.
+#define ROUTED_COLUMNS (PRODUCT_SIDE / 2)
 
 // Splits the activations x[k][t], for input k and column t, into bytes in the layout of `ByteRows`.
 // Every eight columns give 16 rows: their unsigned low bytes, then their signed high bytes. Columns
@@ -30,10 +34,11 @@ extern "C" __global__ void split_columns(const short* x, u32 columns, u64 n, Pie
 }
 
 // Computes out[n][t] with one thread per element. Works for any tile size and alignment.
-extern "C" __global__ void multiply_each(const signed char* weights, u64 plane, u32 digits, const short* x, u32 inputs, u32 columns, u32 a, u32 b, u64 outputs, i32* out) {
+extern "C" __global__ void multiply_each(const signed char* weights, u64 plane, u32 digits, const short* x, u32 inputs, u32 stored_inputs, const u32* first_inputs, u32 columns, u32 a, u32 b, u64 outputs, i32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < outputs * columns; i += step) {
-        const signed char* row = weights + weight_at(i / columns, 0, inputs, a, b);
+        u32 first = first_inputs ? first_inputs[i % columns / ROUTED_COLUMNS] : 0;
+        const signed char* row = weights + weight_at(i / columns, first, stored_inputs, a, b);
         const short* column = x + i % columns;
         u32 sum = 0;
         for (u32 digit = digits; digit-- > 0;) {
@@ -47,16 +52,17 @@ extern "C" __global__ void multiply_each(const signed char* weights, u64 plane, 
 // Like multiply_each, for the output of split_columns and tiles of at least 16 inputs. A thread
 // block computes 128 outputs by 64 columns. The digits are joined by Horner's rule, so they share
 // one set of sums.
-extern "C" __global__ void multiply_tiles(const signed char* weights, u64 plane, u32 digits, const Piece* bytes, u32 inputs, u32 columns, u32 a, u32 b, u64 outputs, i32* out) {
+extern "C" __global__ void multiply_tiles(const signed char* weights, u64 plane, u32 digits, const Piece* bytes, u32 inputs, u32 stored_inputs, const u32* first_inputs, u32 columns, u32 a, u32 b, u64 outputs, i32* out) {
     SHARED(Piece, shared);
     ByteRows right = {bytes, (columns + 7) / 8 * 16};
+    if (first_inputs) weights += (u64)first_inputs[block_corner(right.rows).right / PRODUCT_SIDE] << b;
     LaneSums sums = {};
 #pragma unroll 1
     for (u32 digit = digits; digit-- > 0;) {
 #pragma unroll
         for (u32 s = 0; s < 64; s++) sums.at[s / 16][s / 4 % 4][s % 4] = (i32)((u32)sums.at[s / 16][s / 4 % 4][s % 4] << 8);
         // The second and the fourth group of right rows hold high bytes.
-        add_product<0xa>(sums, TiledWeights{weights + digit * plane, outputs, inputs, a, b}, right, shared);
+        add_product<0xa>(sums, TiledWeights{weights + digit * plane, outputs, inputs, a, b, stored_inputs}, right, shared);
     }
     Corner corner = warp_corner(right.rows);
     u32 g = threadIdx.x % WARP / 4, t = threadIdx.x % 4;

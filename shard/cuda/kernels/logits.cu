@@ -53,8 +53,11 @@ extern "C" __global__ void target_logits(const i32* acc, const i32* bias, const 
 // null. Two more columns then get the limbs of each gap's entry, which are added to `mass_sums`:
 // first the low limbs of all rows, then the high limbs.
 //
+// With a soft cap, `acc` is capped, and the accumulator's column comes from `uncapped`, which is
+// otherwise null.
+//
 // Each of the `n` iterations handles the four tokens of one row that share their random words.
-extern "C" __global__ void logit_gaps(const i32* acc, const i32* bias, const i32* gumbel, const HeadRow* head_rows, u64 rows, const u64* at, u32 log, const i64* best, u32 token_log, u64 vocab, u64 tokens, u64 n, u32* wrong, const ListedToken* listed, const u32* mass, u32 mass_len, u32* mass_sums) {
+extern "C" __global__ void logit_gaps(const i32* uncapped, const i32* acc, const i32* bias, const i32* gumbel, const HeadRow* head_rows, u64 rows, const u64* at, u32 log, const i64* best, u32 token_log, u64 vocab, u64 tokens, u64 n, u32* wrong, const ListedToken* listed, const u32* mass, u32 mass_len, u32* mass_sums) {
     u32 kinds = mass ? 5 : 3, low_bits = mass ? MASS_GAP_LOW_BITS : GAP_LOW_BITS;
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
@@ -89,7 +92,7 @@ extern "C" __global__ void logit_gaps(const i32* acc, const i32* bias, const i32
             u64 cell = (((r >> token_log) * tokens + token) << token_log) | (r & ((1ull << token_log) - 1));
             put(at, kinds, 0, log, cell, gap & ((1 << low_bits) - 1));
             put(at, kinds, 1, log, cell, gap >> low_bits);
-            put(at, kinds, 2, log, cell, sum);
+            put(at, kinds, 2, log, cell, uncapped ? uncapped[token * rows + r] : sum);
             if (mass) {
                 u64 high = (u64)(gap >> low_bits);
                 u32 entry = high < mass_len ? mass[high] : 0;

@@ -41,7 +41,7 @@ extern "C" __global__ void basis_bytes(const u32* factors, u32 h, u32 positions,
 extern "C" __global__ void chunk_symbols(const signed char* rows, u32 chunk_log, u64 chunks, const Piece* bytes, u32 positions, u32* sums) {
     SHARED(Piece, shared);
     LaneSums own = {};
-    add_product<0>(own, TiledWeights{rows, chunks, 1u << chunk_log, chunk_log, 0}, ByteRows{bytes, 4 * positions}, shared);
+    add_product<0>(own, TiledWeights{rows, chunks, 1u << chunk_log, chunk_log, 0, 1u << chunk_log}, ByteRows{bytes, 4 * positions}, shared);
     Corner corner = warp_corner(4 * positions);
     u32 g = threadIdx.x % WARP / 4, position = corner.right / 4 + 2 * (threadIdx.x % 4);
     if (position >= positions) return;

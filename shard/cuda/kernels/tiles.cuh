@@ -28,6 +28,8 @@ struct TiledWeights {
     const signed char* data;
     u64 rows;
     u32 depth, a, b;
+    // The number of stored inputs, of which the product reads the first `depth`.
+    u32 stored_depth;
 };
 
 // The right operand. Piece `i * rows + n` holds the bytes of row n from k = 16 i.
@@ -138,7 +140,7 @@ __device__ __forceinline__ void add_product(LaneSums& sums, TiledWeights left, B
 #pragma unroll
     for (u32 r = 0; r < 2; r++) {
         u32 row = 16 * warp + 8 * r + lane / 4;
-        left_rows[r] = left.data + weight_at(block.left + row < left.rows ? block.left + row : left.rows - 1, 0, left.depth, left.a, left.b);
+        left_rows[r] = left.data + weight_at(block.left + row < left.rows ? block.left + row : left.rows - 1, 0, left.stored_depth, left.a, left.b);
         right_rows[r] = block.right + row < right.rows ? block.right + row : right.rows - 1;
     }
     Piece a[2], b[2];

@@ -96,7 +96,7 @@ impl SegmentRun<'_> {
     /// Returns whether the backend computes this segment's witness and the input is valid.
     pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
-        backend.multiplier().is_some() && !self.needs_cpu() && self.is_input_valid()
+        backend.multiplier().is_some() && self.is_input_valid()
     }
 
     fn circuit(&self) -> Result<Circuit, JobError> {
@@ -110,7 +110,7 @@ impl SegmentRun<'_> {
     }
 
     /// Checks all that kernels rely on when they index weights and states.
-    pub fn is_input_valid(&self) -> bool {
+    fn is_input_valid(&self) -> bool {
         let descriptor = self.model.descriptor();
         let input = self.input;
         let rows_fit = || match descriptor {
@@ -183,19 +183,26 @@ impl SegmentRun<'_> {
                 })),
             },
             Descriptor::Language(model) => {
+                let pass = self.segments().pass(self.segment);
                 let input = Int16Input {
                     model,
-                    layer: layer.unwrap_or(0),
+                    layer: pass.as_ref().map_or(0, |pass| pass.layer),
                     input,
                     circuit,
                     tables,
                     positions: &int16::positions_of(input),
                     x,
                 };
-                compute(match layer {
-                    None => WitnessInput::Int16Embedding(input),
-                    Some(layer) if layer < model.layers.len() => WitnessInput::Int16Layer(input),
-                    Some(_) => WitnessInput::Int16Head(input),
+                // Backends that know neither passes nor features still get the plain layers.
+                let is_plain = |pass: &Pass| {
+                    pass.blocks.len() == pass.tokens.count
+                        && !model.layers[pass.layer].has_features()
+                };
+                compute(match &pass {
+                    None if self.segment == 0 => WitnessInput::Int16Embedding(input),
+                    Some(pass) if is_plain(pass) => WitnessInput::Int16Layer(input),
+                    Some(pass) => WitnessInput::Int16LayerPass(input, pass),
+                    None => WitnessInput::Int16Head(input),
                 })
             }
         }
@@ -267,22 +274,6 @@ impl SegmentRun<'_> {
             .descriptor()
             .int16()
             .zip(self.segments().pass(self.segment))
-    }
-
-    /// Returns whether only the CPU computes this witness: that of a long text, of a layer with
-    /// features, or of capped logits.
-    fn needs_cpu(&self) -> bool {
-        let is_head = self.segment + 1 == self.segments().count();
-        let logit_cap = self
-            .model
-            .descriptor()
-            .int16()
-            .and_then(Int16Model::logit_cap);
-        self.segments().passes() > 1
-            || (is_head && logit_cap.is_some())
-            || self
-                .int16_pass()
-                .is_some_and(|(model, pass)| model.layers[pass.layer].has_features())
     }
 
     fn witness_of(&self, trace: &CpuTrace) -> Result<CpuWitness, JobError> {

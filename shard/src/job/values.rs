@@ -1,7 +1,6 @@
 //! Computes a segment's witness values, either from a trace of the forward pass or directly on a
 //! backend that supports it.
 
-use super::resident_products::offloading;
 use super::run::{CpuWitness, SegmentRun};
 use super::{Backend, DeviceState, JobError, LoadedModel, SegmentTrace, narrow_to_i16};
 use crate::kernels::CommitKernels;
@@ -71,10 +70,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         circuit,
         columns,
         output_state,
-    } = match missed {
-        Some(_) => run.on_cpu(backend, missed)?,
-        None => offloading(backend, model, &run, |missed| run.on_cpu(backend, missed))?,
-    };
+    } = run.on_cpu(backend, missed)?;
     let _span = tracing::info_span!("encode").entered();
     let row_log = usize::from(model.registered.descriptor.row_log());
     let WitnessBuffers {
@@ -118,9 +114,7 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
         input_state,
     };
     let Some(circuit) = run.circuit_for(backend) else {
-        return offloading(backend, model, &run, |missed| {
-            run.state_on_cpu(backend, missed)
-        });
+        return run.state_on_cpu(backend, None);
     };
     match compute_on_backend(backend, model, &run, &circuit)? {
         Ok(values) => Ok(values.x),
@@ -137,7 +131,8 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
     circuit: &Circuit,
 ) -> Result<Result<LayerValues<B>, NoWitness>, JobError> {
     let _span = tracing::info_span!("forward").entered();
-    let oracle = model.oracle(backend, run.segment)?;
+    let segment = model.registered.segments(run.input).registered(run.segment);
+    let oracle = model.oracle(backend, segment)?;
     let weights = oracle.as_ref().as_ref().map(RegisteredOracle::values);
     Ok(run.on_backend(backend, circuit, weights, None))
 }

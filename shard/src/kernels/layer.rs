@@ -10,7 +10,7 @@ use obelysk_protocol::circuit::descriptor::{
     Decoder, DecoderLayer, Encoder, Int16Model, LayerSpec,
 };
 use obelysk_protocol::circuit::input::CheckedRow;
-use obelysk_protocol::circuit::{Circuit, PublicInput};
+use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
 use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::masks::Key;
 
@@ -126,6 +126,9 @@ pub enum WitnessInput<'a> {
     Int16Layer(Int16Input<'a>),
     /// An int16 decoder's head. The layer index is not read.
     Int16Head(Int16Input<'a>),
+    /// One pass of an int16 decoder's layer, which may have features. The input has the whole hidden
+    /// state that enters the pass.
+    Int16LayerPass(Int16Input<'a>, &'a Pass),
 }
 
 /// The source of the random rows that are committed with the witness of hidden weights; see

@@ -18,6 +18,8 @@ pub(super) const STAGE_LOG: u32 = 6;
 pub(super) const ROW_GROUP: usize = 8;
 /// Number of rows of each operand that a thread block multiplies.
 const BLOCK_SIDE: usize = 128;
+/// Number of columns that one thread block multiplies, which must therefore share an expert.
+pub(super) const ROUTED_COLUMNS: usize = BLOCK_SIDE / 2;
 /// Number of threads per block, for which `tiles.cuh` is written.
 const BLOCK_THREADS: u32 = 256;
 /// Size of the shared memory: two stages of both operands.
@@ -29,6 +31,17 @@ pub(super) struct Matrices<'a, D: Device> {
     pub(super) entries: &'a [(MatrixShape, usize)],
     /// log2 of a tile's input and output dimensions.
     pub(super) tile_logs: (usize, usize),
+    /// The experts of the columns, if the matrices stack experts along their inputs.
+    pub(super) routing: Option<Routing<'a>>,
+}
+
+/// Assigns experts to the columns of a product.
+#[derive(Clone, Copy)]
+pub(super) struct Routing<'a> {
+    /// Number of inputs of one expert.
+    pub(super) inputs: usize,
+    /// For every [`ROUTED_COLUMNS`] columns, their expert's first input, which starts a tile.
+    pub(super) first_inputs: &'a [u32],
 }
 
 impl<D: Device> Matrices<'_, D> {
@@ -77,6 +90,7 @@ impl<D: Device> CudaBackend<D> {
             weights: resident.weights,
             entries: &[(shape, offset)],
             tile_logs,
+            routing: None,
         };
         cast_vec(
             self.multiply_all_digits(
@@ -161,7 +175,13 @@ impl<D: Device> CudaBackend<D> {
         columns: usize,
     ) -> Buffer<D> {
         let entries = matrices.joined_entries();
-        let inputs = entries.first().map_or(0, |(shape, _)| shape.inputs);
+        let stored_inputs = entries.first().map_or(0, |(shape, _)| shape.inputs);
+        let inputs = matrices
+            .routing
+            .map_or(stored_inputs, |routing| routing.inputs);
+        let first_inputs = matrices
+            .routing
+            .map(|routing| self.upload(cast_slice(routing.first_inputs)));
         let outputs: usize = entries.iter().map(|(shape, _)| shape.outputs).sum();
         let out = self.buffer(4 * outputs * columns);
         let weights = &matrices.weights.data;
@@ -181,6 +201,8 @@ impl<D: Device> CudaBackend<D> {
                 Arg::U32(digits as u32),
                 bytes.as_ref().unwrap_or(x).arg(),
                 Arg::U32(inputs as u32),
+                Arg::U32(stored_inputs as u32),
+                first_inputs.as_ref().map_or(Arg::Address(0), Buffer::arg),
                 Arg::U32(columns as u32),
                 Arg::U32(tile_inputs_log as u32),
                 Arg::U32(tile_outputs_log as u32),

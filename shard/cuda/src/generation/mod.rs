@@ -13,7 +13,7 @@ mod gpu;
 mod kernels;
 mod layer_weights;
 mod layout;
-mod overflow;
+pub(crate) mod overflow;
 mod part;
 mod pass;
 mod state;

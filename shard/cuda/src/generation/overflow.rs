@@ -5,10 +5,10 @@ use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 
 /// The kinds of overflow, each of which has one word for `report_overflow` in `common.cuh`.
-pub(super) const KINDS: [Overflow; 3] = [Overflow::Activation, Overflow::Branch, Overflow::Stream];
+pub(crate) const KINDS: [Overflow; 3] = [Overflow::Activation, Overflow::Branch, Overflow::Stream];
 
 /// Returns the offset of a kind's word, in bytes.
-pub(super) fn offset(kind: Overflow) -> usize {
+pub(crate) fn offset(kind: Overflow) -> usize {
     KINDS.iter().take_while(|&&other| other != kind).count() * size_of::<u32>()
 }
 

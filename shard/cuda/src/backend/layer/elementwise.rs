@@ -52,6 +52,14 @@ impl<D: Device> ForwardPass<'_, D> {
         Some(())
     }
 
+    /// Allocates an array of `len` zeros.
+    pub(super) fn zero_cells(&self, len: usize) -> Cells<D> {
+        Cells {
+            data: self.backend.zeros(len),
+            len,
+        }
+    }
+
     /// Uploads integers as a constant buffer for a kernel to read.
     pub(super) fn upload_integers(&self, values: &[i32]) -> Buffer<D> {
         self.backend.constant(cast_slice(values))

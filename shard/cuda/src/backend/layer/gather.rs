@@ -1,5 +1,5 @@
-//! Reads single weights out of the resident matrices, for embeddings and for hidden biases, so that
-//! neither passes through the host.
+//! Reads single weights out of the resident matrices, for embeddings, gains and biases, so that
+//! none of them passes through the host.
 
 use super::{Cells, ForwardPass};
 use crate::device::{Arg, Device};
@@ -40,6 +40,12 @@ pub(super) struct HiddenBias<D: Device> {
     blocks: Blocks,
     /// The columns of the projection's product to which the biases are added.
     columns: Range<usize>,
+}
+
+/// Returns the inputs of a matrix of biases or gains that hold one limb. Inputs `2 i` and `2 i + 1`
+/// belong to block i.
+fn inputs_of_limb(blocks: Blocks, limb: u32) -> Vec<u32> {
+    (0..blocks.count as u32).map(|i| 2 * i + limb).collect()
 }
 
 impl<D: Device> ForwardPass<'_, D> {
@@ -118,11 +124,10 @@ impl<D: Device> ForwardPass<'_, D> {
         for bias in model.hidden_biases_of(segment) {
             let blocks = model.blocks_of(bias);
             let matrix = index_of(bias.name())?;
-            // Inputs `2 i` and `2 i + 1` of a bias matrix hold the two digits of block i.
             let digit = |digit: u32| Selection {
                 matrix,
                 factor: BIAS_RADIX.pow(digit),
-                inputs: (0..blocks.count as u32).map(|i| 2 * i + digit).collect(),
+                inputs: inputs_of_limb(blocks, digit),
             };
             // A branch's projection has the rows of two limbs, and the high limb gets the biases.
             let first_column = if matches!(bias, Bias::O | Bias::Down) {
@@ -160,17 +165,49 @@ impl<D: Device> ForwardPass<'_, D> {
         if bias.columns.end > columns || acc.len != bias.values.len * columns {
             return None;
         }
-        let n = (bias.values.len * bias.columns.len()) as u64;
+        self.add_per_output(&bias.values, bias.blocks, &bias.columns, acc);
+        Some(())
+    }
+
+    /// Returns one limb of the gains in `matrix`, an index among those not used yet. Each gain is
+    /// repeated for one block of rows.
+    pub(super) fn gather_gains(
+        &self,
+        matrix: usize,
+        blocks: Blocks,
+        limb: u32,
+    ) -> Option<Cells<D>> {
+        let selection = Selection {
+            matrix,
+            factor: 1,
+            inputs: inputs_of_limb(blocks, limb),
+        };
+        let values = self.gather(&[selection], blocks.count)?;
+        let rows = 1 << self.token_log();
+        let gains = self.zero_cells(values.len * rows);
+        self.add_per_output(&values, blocks, &(0..rows), &gains);
+        Some(gains)
+    }
+
+    /// Adds one value for each output, in the order of [`HiddenBias::values`], to some columns of
+    /// `acc`.
+    fn add_per_output(
+        &self,
+        values: &Cells<D>,
+        blocks: Blocks,
+        columns: &Range<usize>,
+        acc: &Cells<D>,
+    ) {
+        let n = (values.len * columns.len()) as u64;
         let args = [
-            bias.values.arg(),
-            Arg::U32(bias.blocks.log as u32),
-            Arg::U64(bias.blocks.count as u64),
-            Arg::U64(columns as u64),
-            Arg::U64(bias.columns.len() as u64),
+            values.arg(),
+            Arg::U32(blocks.log as u32),
+            Arg::U64(blocks.count as u64),
+            Arg::U64((acc.len / values.len) as u64),
+            Arg::U64(columns.len() as u64),
             Arg::U64(n),
-            acc.data.arg_at(size_of::<i32>() * bias.columns.start),
+            acc.data.arg_at(size_of::<i32>() * columns.start),
         ];
         self.backend.launch_over("add_biases", n, &args);
-        Some(())
     }
 }

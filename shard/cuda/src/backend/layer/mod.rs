@@ -10,21 +10,21 @@ mod column_store;
 mod elementwise;
 mod embedding;
 mod encoder;
+mod findings;
 mod gather;
 mod head;
 mod hidden_text;
 mod int16;
-mod int16_head;
 mod multiplicities;
 mod norm;
-mod rope;
 mod segment;
 
 use super::CudaBackend;
 use super::launch::{Buffer, Column};
-use super::multiply::Matrices;
+use super::multiply::{Matrices, Routing};
 use crate::device::{Arg, Device, DeviceError, abort_step};
 use column_store::{ColumnStore, block_names};
+use findings::Findings;
 use gather::HiddenBias;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encoder, Int16Model};
@@ -56,6 +56,11 @@ impl<D: Device> Cells<D> {
 
     fn arg(&self) -> Arg {
         self.data.arg()
+    }
+
+    /// Returns the address of a cell.
+    fn arg_at(&self, cell: usize) -> Arg {
+        self.data.arg_at(4 * cell)
     }
 
     fn len_arg(&self) -> Arg {
@@ -116,14 +121,13 @@ struct ForwardPass<'a, D: Device> {
     backend: &'a CudaBackend<D>,
     layout: ModelLayout,
     circuit: &'a Circuit,
-    /// log2 of the number of rows in a block of the arrays that are being written.
-    token_log: usize,
     weights: &'a Column<D>,
     /// Matrices not used yet, with their offsets in the weights. Matrices are registered in the
     /// order in which they are used.
     matrices: Vec<(MatrixShape, usize)>,
     hidden_biases: Vec<HiddenBias<D>>,
     store: ColumnStore<'a, D>,
+    findings: Findings<D>,
     /// Whether the pass ended because its values contradict the claimed tokens.
     is_refuted: bool,
 }
@@ -268,7 +272,7 @@ impl<D: Device> ForwardPass<'_, D> {
     }
 
     fn token_log(&self) -> usize {
-        self.token_log
+        self.circuit.token_log
     }
 
     fn token_arg(&self) -> Arg {
@@ -278,22 +282,35 @@ impl<D: Device> ForwardPass<'_, D> {
     /// Multiplies the next `count` matrices by the same input `x`, a matrix of 16-bit values with
     /// `columns` columns, and adds any hidden biases.
     fn multiply_next(&mut self, count: usize, x: &Buffer<D>, columns: usize) -> Option<Cells<D>> {
-        let next_matrices: Vec<_> = self
-            .matrices
-            .drain(..count.min(self.matrices.len()))
-            .collect();
-        let inputs = next_matrices.first()?.0.inputs;
-        if next_matrices.len() != count
-            || next_matrices.iter().any(|(m, _)| m.inputs != inputs)
-            || 2 * inputs * columns > x.len()
+        let next = self.take_matrices(count)?;
+        self.multiply(&next, None, x, columns)
+    }
+
+    /// Marks the next `count` matrices as used, and returns them with their offsets.
+    fn take_matrices(&mut self, count: usize) -> Option<Vec<(MatrixShape, usize)>> {
+        (count <= self.matrices.len()).then(|| self.matrices.drain(..count).collect())
+    }
+
+    /// Like [`Self::multiply_next`], for any matrices.
+    fn multiply(
+        &self,
+        entries: &[(MatrixShape, usize)],
+        routing: Option<Routing<'_>>,
+        x: &Buffer<D>,
+        columns: usize,
+    ) -> Option<Cells<D>> {
+        let stored_inputs = entries.first()?.0.inputs;
+        let inputs = routing.map_or(stored_inputs, |routing| routing.inputs);
+        if entries.iter().any(|(m, _)| m.inputs != stored_inputs) || 2 * inputs * columns > x.len()
         {
             return None;
         }
-        let len = next_matrices.iter().map(|(m, _)| m.outputs * columns).sum();
+        let len = entries.iter().map(|(m, _)| m.outputs * columns).sum();
         let matrices = Matrices {
             weights: self.weights,
-            entries: &next_matrices,
+            entries,
             tile_logs: self.layout.tile_logs,
+            routing,
         };
         let digits = self.layout.weight_digits;
         let digit_stride = self.weights.len / digits;
@@ -304,7 +321,7 @@ impl<D: Device> ForwardPass<'_, D> {
             len,
         };
         let mut first = 0;
-        for (shape, offset) in next_matrices {
+        for &(shape, offset) in entries {
             let len = shape.outputs * columns;
             self.add_hidden_biases(offset, &acc.slice(first, len), columns)?;
             first += len;

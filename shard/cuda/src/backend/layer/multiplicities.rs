@@ -77,12 +77,13 @@ fn encode_row_rule(index: &RowIndex) -> Vec<i64> {
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// Counts every lookup into its table's multiplicity column, which must start at zero. Returns
-    /// `None` if a tuple is missing from its table.
+    /// Counts every lookup into its table's multiplicity column, which must start at zero. Sets the
+    /// flag `missing` if a table lacks a tuple, and returns `None` if tuples are too long.
     pub(super) fn count_multiplicities(
         &self,
         circuit: &Circuit,
         columns: &[Column<D>],
+        missing: Arg,
     ) -> Option<()> {
         let tuple_len = circuit.tuple_len();
         if tuple_len > MAX_TUPLE {
@@ -110,14 +111,13 @@ impl<D: Device> CudaBackend<D> {
         let program = builder.finish();
         let tables = self.constant(cast_slice(&tables));
         let rules = self.constant(cast_slice(&rules));
-        let missing = self.zeros(1);
         let mut args = program.args().to_vec();
         args.extend([
             tables.arg(),
             rules.arg(),
             Arg::U32(STEPS_PER_THREAD as u32),
             Arg::U64(program.len as u64),
-            missing.arg(),
+            missing,
         ]);
         let rows_per_step = ROWS_PER_THREAD * THREADS_PER_BLOCK as usize;
         self.launch_grid(
@@ -127,6 +127,6 @@ impl<D: Device> CudaBackend<D> {
             NEAR_COUNTER_BYTES + 4 * tuple_len * rows_per_step,
             &args,
         );
-        (missing.read_words(0, 1)[0] == 0).then_some(())
+        Some(())
     }
 }

@@ -5,13 +5,15 @@ use super::super::CudaBackend;
 use super::super::key_stream::Streams;
 use super::super::launch::Column;
 use super::column_store::ColumnStore;
+use super::findings::Findings;
 use super::int16::Int16Pass;
 use super::{Cells, ForwardPass, ModelLayout};
 use crate::device::Device;
 use bytemuck::cast_vec;
+use obelysk_model::infer::int16::accelerator::RangeMonitor;
 use obelysk_model::weights::{EmbedAxis, decoder_embed_shapes, int16_segment_shapes};
 use obelysk_protocol::circuit::segment::MatrixShape;
-use obelysk_protocol::circuit::{Circuit, TokenBlocks};
+use obelysk_protocol::circuit::{Circuit, Pass, TokenBlocks};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Stream;
 use obelysk_protocol::verifier::opening::FRESH_ROWS;
@@ -72,10 +74,10 @@ impl<'a> SegmentShape<'a> {
             WitnessInput::Int8Layer(input) => of_circuit(input.decoder.into(), input.circuit),
             WitnessInput::Int8Head(input) => of_circuit(input.decoder.into(), input.circuit),
             WitnessInput::Int16Embedding(input) => int16(input, 0),
-            WitnessInput::Int16Layer(input)
-                if !input.model.layers.get(input.layer)?.has_features() =>
+            WitnessInput::Int16LayerPass(input, pass)
+                if input.layer == pass.layer && pass.layer < input.model.layers.len() =>
             {
-                int16(input, input.layer + 1)
+                int16(input, pass.layer + 1)
             }
             WitnessInput::Int16Head(input) => int16(input, input.model.layers.len() + 1),
             _ => return None,
@@ -99,6 +101,14 @@ impl<D: Device> CudaBackend<D> {
         weights: Option<&Column<D>>,
         random_rows: Option<RandomRows<'_>>,
     ) -> Result<LayerValues<Self>, NoWitness> {
+        if let WitnessInput::Int16Layer(input) = input {
+            let pass = Pass::whole(input.layer, input.input.tokens());
+            return self.compute_segment(
+                WitnessInput::Int16LayerPass(input, &pass),
+                weights,
+                random_rows,
+            );
+        }
         let no_weights;
         let weights = match weights {
             Some(weights) => weights,
@@ -114,8 +124,14 @@ impl<D: Device> CudaBackend<D> {
         let mut pass = SegmentShape::of(input)
             .and_then(|shape| ForwardPass::new(self, shape, weights, spare_rows))
             .ok_or(NoWitness::Unsupported)?;
+        let monitor = match input {
+            WitnessInput::Int16LayerPass(input, _) => {
+                Some(RangeMonitor::new(input.model, input.layer))
+            }
+            _ => None,
+        };
         match pass.run(input) {
-            Some(output) => pass.finish(output, random_rows),
+            Some(output) => pass.finish(output, random_rows, monitor),
             None if pass.is_refuted => Err(NoWitness::Impossible),
             None => Err(NoWitness::Unsupported),
         }
@@ -147,7 +163,7 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             store: ColumnStore::new(backend, circuit, layout.row_log, spare_rows),
             layout,
             circuit,
-            token_log: circuit.token_log,
+            findings: Findings::new(backend),
             weights,
             matrices,
             hidden_biases: Vec::new(),
@@ -169,15 +185,13 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             WitnessInput::Int8Layer(input) => self.layer(&input).map(Output::State),
             WitnessInput::Int8Head(input) => self.head(&input).map(|()| Output::End),
             WitnessInput::Int16Embedding(input) if self.has_blocks_of(&input) => {
-                Int16Pass { pass: self, input }
-                    .embedding()
-                    .map(Output::State)
+                Int16Pass::new(self, input).embedding().map(Output::State)
             }
-            WitnessInput::Int16Layer(input)
-                if self.has_blocks_of(&input) && has_whole_stream(&input) =>
+            WitnessInput::Int16LayerPass(input, pass)
+                if self.has_blocks_of(&input) && is_input_of(&input, pass) =>
             {
                 self.load_hidden_biases(input.model, input.layer + 1, input.positions.len())?;
-                Int16Pass { pass: self, input }.layer().map(Output::State)
+                Int16Pass::new(self, input).layer(pass).map(Output::State)
             }
             WitnessInput::Int16Head(input) if has_whole_stream(&input) => {
                 self.int16_head(input).map(|()| Output::End)
@@ -189,7 +203,7 @@ impl<'a, D: Device> ForwardPass<'a, D> {
     /// Checks that the circuit and the positions are those of the input's blocks of rows.
     fn has_blocks_of(&self, input: &Int16Input<'_>) -> bool {
         let blocks = TokenBlocks::blocks(input.input.tokens());
-        self.token_log == blocks.log && input.positions.len() == blocks.rows()
+        self.token_log() == blocks.log && input.positions.len() == blocks.rows()
     }
 
     /// Adds the random rows, counts the lookup multiplicities and returns all columns.
@@ -197,6 +211,7 @@ impl<'a, D: Device> ForwardPass<'a, D> {
         mut self,
         output: Output<D>,
         random_rows: Option<RandomRows<'_>>,
+        monitor: Option<RangeMonitor<'_>>,
     ) -> Result<LayerValues<CudaBackend<D>>, NoWitness> {
         let backend = self.backend;
         let row_log = self.layout.row_log;
@@ -209,8 +224,9 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             write_fresh_rows(backend, random, &rows, row_log).ok_or(NoWitness::Unsupported)?;
         }
         backend
-            .count_multiplicities(self.circuit, &columns)
-            .ok_or(NoWitness::Impossible)?;
+            .count_multiplicities(self.circuit, &columns, self.findings.missing_tuple_flag())
+            .ok_or(NoWitness::Unsupported)?;
+        self.findings.report(monitor)?;
         let beside = self.circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
         let witness = backend.distribute(
             WitnessBuffers {
@@ -250,6 +266,14 @@ impl<'a, D: Device> ForwardPass<'a, D> {
 fn has_whole_stream(input: &Int16Input<'_>) -> bool {
     let rows = TokenBlocks::blocks(input.input.tokens()).rows();
     input.positions.len() == rows && input.x.len() == input.model.width as usize * rows
+}
+
+/// Checks that the pass covers blocks of the input's rows, and that the input has its hidden state.
+fn is_input_of(input: &Int16Input<'_>, pass: &Pass) -> bool {
+    pass.tokens == TokenBlocks::blocks(input.input.tokens())
+        && !pass.blocks.is_empty()
+        && pass.blocks.end <= pass.tokens.count
+        && input.x.len() == pass.input_len(input.model)
 }
 
 /// Fills the last of `rows` with the random rows that are not columns of the circuit. Returns

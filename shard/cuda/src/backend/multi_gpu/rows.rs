@@ -251,7 +251,7 @@ impl<D: Device> GpuGroup<D> {
                     },
                     0,
                 )],
-                tile_logs: matrices.tile_logs,
+                ..*matrices
             };
             part.gpu
                 .multiply_one_digit(&part_matrix, &part.gpu.to_local(&x), columns)

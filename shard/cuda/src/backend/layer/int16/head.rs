@@ -2,11 +2,10 @@
 //! the proof states), computes their logits with biases and sampling noise, and writes each logit's
 //! gap to that of the claimed token. The host handles only data of single rows.
 
-use super::super::launch::Buffer;
-use super::column_store::{block_names, column_names};
-use super::gather::NO_INDEX;
-use super::int16::Int16Pass;
-use super::{Cells, ForwardPass};
+use super::super::column_store::{block_names, column_names};
+use super::super::gather::NO_INDEX;
+use super::{Cells, ForwardPass, Int16Pass, NULL};
+use crate::backend::launch::Buffer;
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice};
 use obelysk_protocol::circuit::TokenBlocks;
@@ -95,26 +94,45 @@ fn listed_tokens(claim: &lists::HeadRow) -> impl Iterator<Item = [u32; 2]> {
     })
 }
 
+/// The head's accumulators.
+struct Accumulators<D: Device> {
+    values: Cells<D>,
+    /// The values before the soft cap, if the model has one.
+    uncapped: Option<Cells<D>>,
+}
+
 impl<D: Device> Int16Pass<'_, '_, D> {
     /// Returns the norm of the incoming residual stream, and writes the columns of both.
     fn final_norm(&mut self) -> Option<Cells<D>> {
         let x = self.pass.input_state(self.input.x);
         self.write_column(&x, "input.x", "")?;
-        let normed = self.normalise(&x, &self.input.model.head.norm, None);
+        let normed = self.normalise(&x, &self.input.model.head.norm);
         self.write_column(&normed, "input.u", "")?;
         Some(normed)
     }
 
-    /// Writes the checked rows, both as columns and as the sums that prove their selection.
-    fn write_selected(&mut self, selected: &Cells<D>) -> Option<()> {
+    /// Computes the accumulators of the checked rows. Those are written both as columns and as the
+    /// sums that prove their selection.
+    fn project_selected(&mut self, selected: &Cells<D>) -> Option<Accumulators<D>> {
         self.write_column(selected, "selected", "")?;
-        self.write_column(selected, "selected", ".sum")
+        self.write_column(selected, "selected", ".sum")?;
+        let acc = self.multiply_next(1, selected, 1, 0)?;
+        Some(match self.cap_table() {
+            Some(cap) => Accumulators {
+                values: self.soft_cap(&cap, &self.existing_blocks("gap", ".sum"), &acc)?,
+                uncapped: Some(acc),
+            },
+            None => Accumulators {
+                values: acc,
+                uncapped: None,
+            },
+        })
     }
 }
 
 impl<D: Device> ForwardPass<'_, D> {
     /// Runs the head.
-    pub(super) fn int16_head(&mut self, input: Int16Input<'_>) -> Option<()> {
+    pub(in super::super) fn int16_head(&mut self, input: Int16Input<'_>) -> Option<()> {
         let model = input.model;
         let claims = lists::head_rows(input.input).ok()?;
         let checked: Vec<CheckedRow> = claims.iter().map(|claim| claim.checked).collect();
@@ -134,9 +152,7 @@ impl<D: Device> ForwardPass<'_, D> {
 
         // The incoming stream is split into the blocks of all rows, and everything else into those
         // of the checked rows.
-        self.token_log = TokenBlocks::blocks(input.input.tokens()).log;
-        let normed = Int16Pass { pass: self, input }.final_norm()?;
-        self.token_log = blocks.log;
+        let normed = Int16Pass::new(self, input).final_norm()?;
 
         // The targets may be hidden, so they stay out of the cache of constants.
         let row_table = self.backend.upload(cast_slice(&rows));
@@ -151,18 +167,9 @@ impl<D: Device> ForwardPass<'_, D> {
         ];
         self.backend
             .launch_over("select_rows", selected.len as u64, &args);
-        let mut positions: Vec<u32> = checked.iter().map(|row| row.position).collect();
-        positions.resize(rows.len(), 0);
-        Int16Pass {
-            pass: self,
-            input: Int16Input {
-                positions: &positions,
-                ..input
-            },
-        }
-        .write_selected(&selected)?;
-        let inputs = self.limb_inputs(&selected, rows.len(), 1, 0);
-        let acc = self.multiply_next(1, &inputs, rows.len())?;
+        let acc = Int16Pass::new(self, input)
+            .with_blocks(blocks)
+            .project_selected(&selected)?;
         self.write_logit_gaps(model, &acc, &claims, &rows, &row_table)
     }
 
@@ -170,11 +177,12 @@ impl<D: Device> ForwardPass<'_, D> {
     fn write_logit_gaps(
         &mut self,
         model: &Int16Model,
-        acc: &Cells<D>,
+        accumulators: &Accumulators<D>,
         claims: &[lists::HeadRow],
         rows: &[HeadRow],
         row_table: &Buffer<D>,
     ) -> Option<()> {
+        let acc = &accumulators.values;
         let tokens = model.head_outputs();
         let bias = &model.head.bias;
         if acc.len != tokens * rows.len()
@@ -205,8 +213,7 @@ impl<D: Device> ForwardPass<'_, D> {
             .iter()
             .any(HeadRow::is_sampled)
             .then(|| self.upload_integers(&gumbel_tables().concat()));
-        let or_null =
-            |buffer: &Option<Buffer<D>>| buffer.as_ref().map_or(Arg::Address(0), Buffer::arg);
+        let or_null = |buffer: &Option<Buffer<D>>| buffer.as_ref().map_or(NULL, Buffer::arg);
         let logits = [
             acc.arg(),
             or_null(&bias),
@@ -241,7 +248,8 @@ impl<D: Device> ForwardPass<'_, D> {
             Arg::U32(entries.len() as u32),
             or_null(&mass_sums),
         ];
-        let args = [&logits[..], &gap_targets.args(), &sizes, &lists].concat();
+        let uncapped = [accumulators.uncapped.as_ref().map_or(NULL, Cells::arg)];
+        let args = [&uncapped[..], &logits, &gap_targets.args(), &sizes, &lists].concat();
         self.backend.launch_over("logit_gaps", n, &args);
         if let Some(sums) = mass_sums {
             self.write_mass_sums(claims, &sums.read_words(0, 2 * rows.len()))?;

@@ -1,0 +1,118 @@
+// Kernels for the witness of a mixture of experts (`docs/layer-features.md`). Arrays and columns are
+// laid out as in `int16.cu`.
+
+// A logit is the router's accumulator without ROUTER_DROP_BITS bits, and its low limb has
+// ROUTER_LOW_BITS. Its score is ROUTER_SCALE times as large, less ROUTER_EXCLUDED if the expert
+// takes no part in the softmax.
+#define ROUTER_DROP_BITS 10
+#define ROUTER_LOW_BITS 5
+#define ROUTER_SCALE 16
+#define ROUTER_EXCLUDED (1 << 27)
+// The number of columns of a token and an expert, apart from one for each slot.
+#define ROUTER_KINDS 9
+
+// The router's accumulators for one token, which are `rows` apart. There are `count` experts,
+// followed by padding. `bias` may be null.
+struct RouterRow {
+    const i32 *acc, *bias;
+    u64 rows;
+    u32 count, renormalise, shift;
+    // The key of the last slot that has been chosen.
+    i32 last_key;
+
+    // Returns the key by which expert e is ranked: its logit, followed by the byte 255 - e.
+    __device__ i32 key(u32 e) const {
+        i32 logit = (i32)((u32)acc[e * rows] + (bias && e < count ? (u32)bias[e] : 0)) >> ROUTER_DROP_BITS;
+        return logit * 256 + 255 - (i32)e;
+    }
+
+    // Returns the shifted score of expert e, once all slots are chosen.
+    __device__ i32 score(u32 e) const {
+        i32 own = key(e);
+        bool is_excluded = e >= count || (renormalise && own < last_key);
+        return ((own >> 8) * ROUTER_SCALE - (is_excluded ? ROUTER_EXCLUDED : 0)) >> shift;
+    }
+};
+
+// Chooses the experts of `n` tokens, one thread for each, and stores their indices and weights slot
+// by slot. Experts are padded to 2^padded_log. With `has_sink`, the softmax includes a score of 0.
+//
+// `cells` has the columns of a token and an expert: those of `put_weight`, the logit's two limbs,
+// key, unused, gap, and a bit for each slot. `tokens` has the columns of a token: those of
+// `put_normaliser`, those of any sink, and each slot's key, weight and gap to the next slot.
+extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i32* exp_at, const i32* exp_before, u32 count, u32 padded_log, u32 slots, u32 renormalise, u32 has_sink, u32 shift, u32 token_log, const u64* cells, const u64* tokens, u64 n, u32* experts, i32* weights) {
+    u32 cell_kinds = ROUTER_KINDS + slots, cell_log = token_log + padded_log;
+    u32 first_slot_kind = has_sink ? 8 : 4, token_kinds = first_slot_kind + 3 * slots - 1;
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        RouterRow row = {acc + i, bias, n, count, renormalise, shift, 1 << 30};
+#pragma unroll 1
+        for (u32 slot = 0; slot < slots; slot++) {
+            i32 best = -(1 << 30);
+            for (u32 e = 0; e < count; e++) {
+                i32 key = row.key(e);
+                if (key < row.last_key && key > best) best = key;
+            }
+            put(tokens, token_kinds, first_slot_kind + 3 * slot, token_log, i, best);
+            if (slot > 0) put(tokens, token_kinds, first_slot_kind + 3 * slot - 1, token_log, i, (row.last_key - best - 1) >> 16);
+            experts[slot * n + i] = 255 - (best & 255);
+            row.last_key = best;
+        }
+        // Search for lambda as `block_softmax` does.
+        i32 lambda = row.score(experts[i]);
+        if (has_sink && lambda < 0) lambda = 0;
+#pragma unroll 1
+        for (i32 jump = 1 << (WEIGHT_LOG - 1); jump > 0; jump /= 2) {
+            i32 trial = lambda + jump - 1, mass = has_sink ? exp_entry(exp_at, trial) : 0;
+            for (u32 e = 0; e < count; e++) mass += exp_entry(exp_at, trial - row.score(e));
+            if (mass > WHOLE_MASS) lambda += jump;
+        }
+        u64 first_cell = (i >> token_log << cell_log) | (i & ((1ull << token_log) - 1));
+        i32 mass = 0, mass_before = 0;
+#pragma unroll 1
+        for (u32 e = 0; e < 1u << padded_log; e++) {
+            u64 cell = first_cell + (e << token_log);
+            i32 key = row.key(e);
+            bool is_unused = e < count && key < row.last_key;
+            put_weight(cells, cell_kinds, 0, cell_log, cell, lambda - row.score(e), exp_at, exp_before, mass, mass_before);
+            for (u32 limb = 0; limb < 2; limb++) put(cells, cell_kinds, 4 + limb, cell_log, cell, part_of(key >> 8, ROUTER_LOW_BITS, limb, 2));
+            put(cells, cell_kinds, 6, cell_log, cell, key);
+            put(cells, cell_kinds, 7, cell_log, cell, is_unused);
+            put(cells, cell_kinds, 8, cell_log, cell, is_unused ? (row.last_key - key - 1) >> 16 : 0);
+        }
+        if (has_sink) put_weight(tokens, token_kinds, 4, token_log, i, lambda, exp_at, exp_before, mass, mass_before);
+        put_normaliser(tokens, token_kinds, token_log, i, lambda, mass, mass_before);
+#pragma unroll 1
+        for (u32 slot = 0; slot < slots; slot++) {
+            u32 e = experts[slot * n + i];
+            i32 weight = exp_entry(exp_at, lambda - row.score(e));
+            weights[slot * n + i] = weight;
+            put(tokens, token_kinds, first_slot_kind + 3 * slot + 1, token_log, i, weight);
+            // Committed columns start as zeros, so the bits of the other experts need no store.
+            put(cells, cell_kinds, ROUTER_KINDS + slot, cell_log, first_cell + (e << token_log), 1);
+        }
+    }
+}
+
+// Computes out[c][t], the sum of x[c][indices[k][t]] over k < terms, for `rows` values of t. `x` has
+// `source_rows` rows, and NO_INDEX reads zero.
+extern "C" __global__ void sum_rows(const u32* x, u64 source_rows, const u32* indices, u32 terms, u64 rows, u64 n, u32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        u32 sum = 0;
+#pragma unroll 1
+        for (u32 k = 0; k < terms; k++) {
+            u32 source = indices[k * rows + i % rows];
+            if (source != NO_INDEX) sum += x[i / rows * source_rows + source];
+        }
+        out[i] = sum;
+    }
+}
+
+// Computes an expert's gated product. The weighted up projection has four fractional bits, which
+// multiply the coarse activation.
+extern "C" __global__ void expert_gate_cells(const u32* active, const u32* coarse, const i32* weighted, u32 shift, u64 n, i32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
+        out[i] = round_off(active[i] * (u32)(weighted[i] >> 4) + coarse[i] * (u32)(weighted[i] & 15), shift);
+}

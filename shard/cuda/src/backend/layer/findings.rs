@@ -1,0 +1,40 @@
+//! Holds the flags that a segment's kernels set when they meet a bad value. They are downloaded
+//! together, so that the host waits only once.
+
+use super::super::CudaBackend;
+use super::super::launch::Buffer;
+use crate::device::{Arg, Device};
+use crate::generation::overflow::{self, KINDS};
+use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
+use obelysk_shard::kernels::layer::NoWitness;
+
+/// A word for each kind of overflow, and one for a tuple that is missing from its lookup table.
+pub(super) struct Findings<D: Device>(Buffer<D>);
+
+impl<D: Device> Findings<D> {
+    pub(super) fn new(backend: &CudaBackend<D>) -> Self {
+        Self(backend.zeros(KINDS.len() + 1))
+    }
+
+    pub(super) fn overflow_flag(&self, kind: Overflow) -> Arg {
+        self.0.arg_at(overflow::offset(kind))
+    }
+
+    pub(super) fn missing_tuple_flag(&self) -> Arg {
+        self.0.arg_at(KINDS.len() * size_of::<u32>())
+    }
+
+    /// Fails if a tuple was missing. Otherwise warns of overflows, if the segment has a `monitor`.
+    pub(super) fn report(self, monitor: Option<RangeMonitor<'_>>) -> Result<(), NoWitness> {
+        let flags = self.0.read_words(0, KINDS.len() + 1);
+        if flags[KINDS.len()] != 0 {
+            return Err(NoWitness::Impossible);
+        }
+        for (kind, flag) in KINDS.into_iter().zip(flags) {
+            if let Some(monitor) = monitor.filter(|_| flag != 0) {
+                monitor.warn(kind);
+            }
+        }
+        Ok(())
+    }
+}

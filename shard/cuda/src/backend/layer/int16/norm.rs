@@ -1,0 +1,203 @@
+//! Computes RMSNorms: of the residual stream, of queries and keys, and of a branch's output.
+
+use super::super::STREAM_LIMBS;
+use super::super::column_store::{ColumnTargets, block_names, part_block_names};
+use super::{Cells, Int16Pass, optional_targets, u32_arg, u64_arg};
+use crate::device::{Arg, Device};
+use obelysk_model::gains;
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, NormSpec, PostNorm, QkNorm};
+use obelysk_protocol::circuit::int16::{SIGMA, reciprocals};
+
+// `features.cu` repeats these constants.
+const _: () = assert!(QkNorm::GAIN_LOG == 14 && PostNorm::LOW_LOG == 12);
+
+/// Target number of threads for a norm's sums over channels, across all rows.
+const SUM_THREADS: usize = 1 << 16;
+
+/// Returns the suffixes of a norm's per-row columns, in the order in which the `scale_rows` kernel
+/// writes them. `g` are the 32 base-4 digits of the row's sum of squares. That sum is divided by
+/// `4^sigma` to index a table of reciprocal square roots, and `o` has one flag per possible
+/// `sigma`. Next come the table's value and the parts into which it and the row's scale are split.
+/// `s` are the sums of products of two limbs, each with its low and high half, and `c` are carries.
+fn norm_row_suffixes() -> Vec<String> {
+    let mut suffixes: Vec<String> = (0..32).map(|k| format!(".row.g{k}")).collect();
+    suffixes.extend(SIGMA.map(|sigma| format!(".row.o{sigma}")));
+    suffixes.extend(
+        ["recip", "r1", "r0", "r1.top", "quotient", "rest"].map(|suffix| format!(".row.{suffix}")),
+    );
+    for pair in ["00", "01", "02", "11", "12", "22"] {
+        suffixes.extend([
+            format!(".s{pair}"),
+            format!(".row.s{pair}l"),
+            format!(".row.s{pair}h"),
+        ]);
+    }
+    suffixes.extend((0..3).map(|k| format!(".row.c{k}")));
+    suffixes
+}
+
+/// The result of a norm.
+struct Normed<D: Device> {
+    values: Cells<D>,
+    /// The factor by which each row was scaled.
+    mantissas: Cells<D>,
+}
+
+impl<D: Device> Int16Pass<'_, '_, D> {
+    /// Computes a norm and writes its columns.
+    pub(in super::super) fn norm(
+        &mut self,
+        name: &str,
+        x: &Cells<D>,
+        spec: &NormSpec,
+    ) -> Option<Cells<D>> {
+        let blocks = block_names(name, self.blocks.count);
+        Some(self.write_norm(&blocks, x, spec.eps)?.values)
+    }
+
+    /// Computes a norm that has no columns in this segment.
+    pub(super) fn normalise(&self, x: &Cells<D>, spec: &NormSpec) -> Cells<D> {
+        self.compute_norm(x, spec.eps, None).values
+    }
+
+    /// Normalises the queries (`side` 0) or the keys (1), and applies their gains.
+    pub(super) fn qk_norm(&mut self, spec: QkNorm, side: usize, y: &Cells<D>) -> Option<Cells<D>> {
+        let model = self.input.model;
+        let name = ["q", "k"][side];
+        let gains = self.gains(gains::QK[side], 0)?;
+        self.write_limbs(
+            y,
+            &self.existing_blocks(name, ".low"),
+            &[".low", ".high"],
+            8,
+        )?;
+        // Each head is a row of the norm, and heads form `groups` blocks of `2^low_log`.
+        let (heads, low_log) = if spec.per_head {
+            ([model.heads, model.kv_heads][side], model.order().low_log())
+        } else {
+            (1, 0)
+        };
+        let groups = heads as usize >> low_log;
+        let order = [
+            self.rows_arg(),
+            self.token_arg(),
+            u32_arg(low_log),
+            u32_arg(model.qk_part_log()),
+            u32_arg(groups),
+        ];
+        let x = self.compute_cells("qk_norm_inputs", y.len, &[&[y.arg()][..], &order].concat());
+        let blocks = part_block_names(&format!("{name}_norm"), self.blocks.count, groups);
+        let rows = TokenBlocks {
+            log: self.blocks.log + low_log,
+            count: blocks.len(),
+        };
+        let normed = self
+            .with_blocks(rows)
+            .write_norm(&blocks, &x, spec.eps[side])?;
+        let args = [&[normed.values.arg(), gains.arg()][..], &order].concat();
+        let scaled = self.compute_cells("qk_norm_outputs", y.len, &args);
+        self.write_column(&scaled, name, ".scaled")?;
+        Some(scaled)
+    }
+
+    /// Normalises a branch's output, and returns its products with the two limbs of the gains.
+    pub(super) fn post_norm(
+        &mut self,
+        name: &str,
+        spec: PostNorm,
+        gains: FeatureMatrix,
+        x: &Cells<D>,
+    ) -> Option<Cells<D>> {
+        let normed = self.write_norm(&block_names(name, self.blocks.count), x, spec.eps)?;
+        let low_gains = self.gains(gains, 0)?;
+        let high_gains = self.gains(gains, 1)?;
+        let fractions = if spec.keeps_fraction {
+            let blocks = self.existing_nested_blocks(name, ".fraction");
+            Some(self.take_targets(&blocks, &[".fraction"], x.len)?)
+        } else {
+            None
+        };
+        let [addresses, log] = optional_targets(fractions.as_ref());
+        let acc = self.pass.allocate_cells(2 * x.len);
+        let args = [
+            x.arg(),
+            normed.mantissas.arg(),
+            low_gains.arg(),
+            high_gains.arg(),
+            self.rows_arg(),
+            self.token_arg(),
+            addresses,
+            log,
+            x.len_arg(),
+            acc.arg(),
+        ];
+        self.pass
+            .backend
+            .launch_over("post_norm_products", x.len as u64, &args);
+        Some(acc)
+    }
+
+    /// Returns one limb of a norm's gains for one block of rows, and writes its columns.
+    fn gains(&mut self, kind: FeatureMatrix, limb: u32) -> Option<Cells<D>> {
+        let channels = self.input.model.blocks_of(kind.projection()?);
+        let gains = self
+            .pass
+            .gather_gains(self.matrix_index(kind)?, channels, limb)?;
+        for suffix in [format!(".{limb}"), format!(".{limb}.sum")] {
+            self.over(&(0..1))
+                .write_column(&gains, kind.name(), &suffix)?;
+        }
+        Some(gains)
+    }
+
+    /// Computes a norm and writes its columns. `blocks` has a name for each block of rows.
+    fn write_norm(&mut self, blocks: &[String], x: &Cells<D>, eps: u64) -> Option<Normed<D>> {
+        let targets = self.take_targets(blocks, &norm_row_suffixes(), self.rows())?;
+        let normed = self.compute_norm(x, eps, Some(&targets));
+        self.write_limbs(
+            &normed.values,
+            &self.existing_blocks_of(blocks, ".u"),
+            &[".u"],
+            0,
+        )?;
+        Some(normed)
+    }
+
+    /// Computes a norm. Writes its per-row columns only if `targets` is given.
+    fn compute_norm(
+        &self,
+        x: &Cells<D>,
+        eps: u64,
+        targets: Option<&ColumnTargets<D>>,
+    ) -> Normed<D> {
+        let backend = self.pass.backend;
+        let rows = self.rows();
+        // Six 64-bit sums per row.
+        let sums = backend.zeros(12 * rows);
+        let threads_per_row = (SUM_THREADS / rows).clamp(1, x.len / rows);
+        let [count, one, channels, threads_arg] =
+            [self.blocks.count, 1, x.len / rows, threads_per_row].map(u64_arg);
+        let args = [
+            x.arg(),
+            u32_arg(STREAM_LIMBS),
+            self.token_arg(),
+            count,
+            one,
+            channels,
+            threads_arg,
+            sums.arg(),
+        ];
+        backend.launch_over("norm_sums", (rows * threads_per_row) as u64, &args);
+        let [addresses, log] = optional_targets(targets);
+        let table = self.pass.upload_integers(&reciprocals().1);
+        let mantissas = self.compute_cells(
+            "scale_rows",
+            rows,
+            &[sums.arg(), Arg::U64(eps), table.arg(), addresses, log],
+        );
+        let args = [x.arg(), mantissas.arg(), self.rows_arg()];
+        let values = self.compute_cells("normed_cells", x.len, &args);
+        Normed { values, mantissas }
+    }
+}

@@ -1,0 +1,89 @@
+//! Adds the output of attention or of the feed-forward block to the residual stream.
+
+use super::{Cells, Int16Pass, u32_arg};
+use crate::device::{Arg, Device};
+use obelysk_model::gains;
+use obelysk_model::infer::int16::accelerator::Overflow;
+use obelysk_protocol::circuit::descriptor::ResidualProjection;
+
+/// Column suffixes for the residual stream after a branch is added: its three limbs, followed by
+/// the columns that prove the addition's rounding and wrap-around.
+const RESIDUAL_COLUMNS: [&str; 5] = [".x0", ".x1", ".x2", ".wrap", ".top"];
+/// Column suffixes for a projection's two accumulators. Those of a post-norm have no columns.
+const ACCUMULATOR_COLUMNS: [&str; 2] = [".low", ".high"];
+
+/// A block whose output is added to the residual stream.
+#[derive(Clone, Copy)]
+pub(super) enum Branch {
+    Attention,
+    FeedForward,
+}
+
+impl<D: Device> Int16Pass<'_, '_, D> {
+    /// Adds a branch's accumulators to the residual stream `x`, through its post-norm if it has one.
+    pub(super) fn add_branch(
+        &mut self,
+        branch: Branch,
+        x: &Cells<D>,
+        acc: &Cells<D>,
+    ) -> Option<Cells<D>> {
+        let (name, projection) = match branch {
+            Branch::Attention => ("attn", &self.spec().o),
+            Branch::FeedForward => ("ffn", &self.spec().down),
+        };
+        let Some(norms) = self.spec().features().post_norms else {
+            return self.add(name, Overflow::Stream, projection, x, acc);
+        };
+        let norm = norms[branch as usize];
+        let gains = gains::POST[branch as usize];
+        let zeros = self.pass.zero_cells(x.len);
+        let output = self.add(
+            &format!("{name}_branch"),
+            Overflow::Branch,
+            projection,
+            &zeros,
+            acc,
+        )?;
+        let products = self.post_norm(&format!("{name}_post_norm"), norm, gains, &output)?;
+        self.add(name, Overflow::Stream, &norm.addition(), x, &products)
+    }
+
+    /// Adds accumulators to `x`, and flags `overflow` if a token's value wraps around.
+    fn add(
+        &mut self,
+        name: &str,
+        overflow: Overflow,
+        spec: &ResidualProjection,
+        x: &Cells<D>,
+        acc: &Cells<D>,
+    ) -> Option<Cells<D>> {
+        let blocks = self.existing_nested_blocks(name, RESIDUAL_COLUMNS[0]);
+        let first_block = blocks.first()?;
+        let exists = |suffix: &&str| self.pass.store.contains(&format!("{first_block}{suffix}"));
+        let mut suffixes = RESIDUAL_COLUMNS.to_vec();
+        if ACCUMULATOR_COLUMNS.iter().all(exists) {
+            suffixes.extend(ACCUMULATOR_COLUMNS);
+        }
+        let targets = self.take_targets(&blocks, &suffixes, x.len)?;
+        let (_bias_buffer, bias) = self.upload_biases(&spec.bias);
+        let [addresses, log] = targets.args();
+        let [low, shift, stream] =
+            [spec.low, spec.shift, self.input.model.stream_log].map(|bits| Arg::U32(bits.into()));
+        let args = [
+            acc.arg(),
+            x.arg(),
+            bias,
+            self.rows_arg(),
+            self.token_arg(),
+            low,
+            shift,
+            stream,
+            u32_arg(suffixes.len()),
+            addresses,
+            log,
+            self.padding_arg(),
+            self.pass.findings.overflow_flag(overflow),
+        ];
+        Some(self.compute_cells("added_cells", x.len, &args))
+    }
+}
