@@ -276,7 +276,7 @@ impl LayerContext<'_> {
 
     /// Returns the possible encodings of attention's output, if the values have `value_unit`.
     fn mix_encodings(&self, value_unit: f64) -> Vec<InputEncoding> {
-        if !self.keeps_mix_fraction {
+        if !self.is_extended {
             return vec![InputEncoding {
                 unit: value_unit,
                 earlier_unit: 0.0,

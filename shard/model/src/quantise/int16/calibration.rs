@@ -10,6 +10,10 @@ use crate::graph::decoder::DecoderLayer;
 use crate::graph::decoder_float::{self, Stage, branch_inputs};
 use crate::import::DecoderConfig;
 
+/// Factor by which error feedback does worse on other text than in calibration, which has only about
+/// twice as many tokens as a block has inputs. Extended precision allows for it.
+const UNSEEN_TEXT_PENALTY: f64 = 2.0;
+
 /// The statistics of a layer's inner values. The default has no error feedback.
 #[derive(Default)]
 pub(super) struct Observations {
@@ -74,6 +78,11 @@ impl Observations {
                 Some(inputs) => inputs.into_feedback(),
                 None => vec![BlockFeedback::new(&inner, &token_weights[1])],
             };
+        }
+        if float.is_extended {
+            for feedback in out.down_feedback.iter_mut().chain([&mut out.o_feedback]) {
+                feedback.residual_energy *= UNSEEN_TEXT_PENALTY;
+            }
         }
         out
     }

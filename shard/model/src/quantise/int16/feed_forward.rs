@@ -39,6 +39,9 @@ const MIN_REFINED_CLAMP_GAIN: f64 = 1.5;
 /// Number of table units per octave that refined rounding tries. They let the down projection's
 /// scale approach its bound.
 const UNITS_PER_OCTAVE: u8 = 4;
+/// Number of units of the up projection per octave that extended precision tries. They serve the
+/// same purpose at less cost, because balanced rows use all their bits.
+const UP_UNITS_PER_OCTAVE: u8 = 8;
 /// Accumulator limit of experts with biases, which are rounded to `2^15` and stored as weights.
 const BIASED_EXPERT_TOP: i64 = (MAX_INT16_WEIGHT as i64) << 15;
 
@@ -101,8 +104,9 @@ struct FloatBlock<'a> {
 }
 
 impl LayerContext<'_> {
-    /// Chooses the scales of the gate and up projections, and builds both candidates.
-    fn prepare_feed_forward(&self) -> FloatBlock<'_> {
+    /// Chooses the scales of the gate and up projections, and builds both candidates. The up
+    /// projection is `up_coarsening` times coarser than it could be.
+    fn prepare_feed_forward(&self, up_coarsening: f64) -> FloatBlock<'_> {
         let float_layer = self.float_layer;
         let norm = (
             &self.float_layer.ffn_norm[..],
@@ -130,7 +134,7 @@ impl LayerContext<'_> {
             let bias = biases.map(|biases| biases.up);
             self.prepare_up(
                 NormedProjection::new(self.config, &float_layer.up, bias, norm),
-                limit,
+                (limit as f64 / up_coarsening) as i64,
             )
         });
         // The activation table is public and reveals this scale.
@@ -192,10 +196,59 @@ impl LayerContext<'_> {
     /// Returns the residual stream formats for which the down projection can be quantised.
     pub fn feed_forward_formats(&self) -> StreamFormatSet {
         let [full, clamped] = self
-            .prepare_feed_forward()
+            .prepare_feed_forward(1.0)
             .candidates
             .map(|candidate| candidate.stats.supported_formats(&candidate.encodings));
         StreamFormatSet(full.0 | clamped.0)
+    }
+
+    /// Returns the index of the better candidate, with its parameters.
+    fn choose_candidate(
+        &self,
+        block: &FloatBlock<'_>,
+        stream: StreamFormat,
+    ) -> Option<(usize, BranchParams)> {
+        let min_gain = if self.is_refined {
+            MIN_REFINED_CLAMP_GAIN
+        } else {
+            MIN_CLAMP_GAIN
+        };
+        match block
+            .candidates
+            .each_ref()
+            .map(|candidate| candidate.stats.choose(stream, &candidate.encodings))
+        {
+            [Some(full), Some(clamped)] if full.error > min_gain * clamped.error => {
+                Some((1, clamped))
+            }
+            [Some(full), _] => Some((0, full)),
+            [None, clamped] => Some((1, clamped?)),
+        }
+    }
+
+    /// Returns the block with a coarser up projection, if that lets the down projection's weights
+    /// gain more than it loses. The search reuses the bounds of `block`, which barely change.
+    fn with_coarser_up(
+        &self,
+        block: &FloatBlock<'_>,
+        stream: StreamFormat,
+    ) -> Option<FloatBlock<'_>> {
+        let up_unit = block.up.as_ref()?.unit;
+        let gate_unit = f64::from(HALF_TABLE) / block.gate_scale;
+        let (index, finest) = self.choose_candidate(block, stream)?;
+        let candidate = &block.candidates[index];
+        let with_error = |step: u8| {
+            let factor = libm::exp2(f64::from(step) / f64::from(UP_UNITS_PER_OCTAVE));
+            let encode = |&table| self.encoding(table, gate_unit, Some(factor * up_unit));
+            let encodings: Vec<InputEncoding> = candidate.tables.iter().map(encode).collect();
+            Some((factor, candidate.stats.choose(stream, &encodings)?.error))
+        };
+        let (factor, _) = (1..UP_UNITS_PER_OCTAVE)
+            .filter_map(with_error)
+            .filter(|&(_, error)| error < finest.error)
+            .min_by(|a, b| a.1.total_cmp(&b.1))?;
+        let coarser = self.prepare_feed_forward(factor);
+        (self.choose_candidate(&coarser, stream)?.1.error < finest.error).then_some(coarser)
     }
 
     /// Quantises the block for the given residual stream format, with the better of the two
@@ -204,31 +257,20 @@ impl LayerContext<'_> {
         &self,
         stream: StreamFormat,
     ) -> Result<FeedForward, QuantiseError> {
+        let mut block = self.prepare_feed_forward(1.0);
+        if self.is_extended {
+            block = self.with_coarser_up(&block, stream).unwrap_or(block);
+        }
+        let (index, params) = self
+            .choose_candidate(&block, stream)
+            .ok_or_else(|| self.scale_error("down"))?;
         let FloatBlock {
             gate,
             gate_scale,
             up,
             candidates,
-        } = self.prepare_feed_forward();
-        let min_gain = if self.is_refined {
-            MIN_REFINED_CLAMP_GAIN
-        } else {
-            MIN_CLAMP_GAIN
-        };
-        let best: Option<(BranchParams, Candidate<'_>)> = match candidates.map(|candidate| {
-            Some((
-                candidate.stats.choose(stream, &candidate.encodings)?,
-                candidate,
-            ))
-        }) {
-            [Some(full), Some(clamped)] => Some(if full.0.error > min_gain * clamped.0.error {
-                clamped
-            } else {
-                full
-            }),
-            [full, clamped] => full.or(clamped),
-        };
-        let (params, candidate) = best.ok_or_else(|| self.scale_error("down"))?;
+        } = block;
+        let candidate = &candidates[index];
         let table = candidate.tables[params.encoding_index];
         let up = up.as_ref();
         let round = |name: &str, matrix: &FoldedMatrix<'_>, scale: f64| {
@@ -288,7 +330,7 @@ impl LayerContext<'_> {
         let tables = self.table_formats(&curve, unit);
         let encodings = tables
             .iter()
-            .map(|&table| self.encoding(table, up))
+            .map(|&table| self.encoding(table, unit, up.map(|up| up.unit)))
             .collect();
         let branches: Vec<Branch<'_>> = bounds
             .chunks_exact(self.config.ffn)
@@ -335,8 +377,8 @@ impl LayerContext<'_> {
     }
 
     /// Returns the encoding of the down projection's inputs that a table gives.
-    fn encoding(&self, table: TableFormat, up: Option<&UpProjection<'_>>) -> InputEncoding {
-        let Some((up, shift)) = up.zip(table.product_shift) else {
+    fn encoding(&self, table: TableFormat, gate_unit: f64, up_unit: Option<f64>) -> InputEncoding {
+        let Some((up_unit, shift)) = up_unit.zip(table.product_shift) else {
             return InputEncoding {
                 unit: table.unit,
                 earlier_unit: 0.0,
@@ -348,10 +390,14 @@ impl LayerContext<'_> {
         // `sqrt(width)` times below its bound, and by the expert's weight.
         let slots = self.config.experts().map_or(1, |experts| experts.active);
         let typical_up =
-            f64::from(HALF_TABLE) * up.unit / (self.config.width as f64).sqrt() / slots as f64;
+            f64::from(HALF_TABLE) * up_unit / (self.config.width as f64).sqrt() / slots as f64;
         InputEncoding {
-            unit: table.unit * up.unit * 2f64.powi(shift.into()),
-            earlier_unit: if self.is_refined {
+            unit: table.unit * up_unit * 2f64.powi(shift.into()),
+            earlier_unit: if self.is_extended {
+                // The up projection is rounded twice, in its weights and its output, and multiplied
+                // by an activation of about half the gate.
+                (table.unit.powi(2) + gate_unit.powi(2) / 2.0).sqrt() * typical_up
+            } else if self.is_refined {
                 table.unit * typical_up
             } else {
                 0.0

@@ -265,7 +265,7 @@ pub(crate) fn quantise_layer(
         observed: &Observations::new(float, layer_index, &float_layer, input, calibration),
         bounds_by_block: float.bounds_by_block(config),
         is_refined: float.is_refined(),
-        keeps_mix_fraction: float.is_extended,
+        is_extended: float.is_extended,
     }
     .quantise(stream)
 }
@@ -308,8 +308,8 @@ struct LayerContext<'a> {
     bounds_by_block: bool,
     /// See [`is_refined`].
     is_refined: bool,
-    /// Whether attention's output keeps fractional bits.
-    keeps_mix_fraction: bool,
+    /// See [`FloatModel::is_extended`].
+    is_extended: bool,
     observed: &'a Observations,
 }
 

@@ -140,7 +140,7 @@ pub(crate) fn scan_layer(
         observed: &observed,
         bounds_by_block: float.bounds_by_block(config),
         is_refined: float.is_refined(),
-        keeps_mix_fraction: float.is_extended,
+        is_extended: float.is_extended,
     };
     scan.supported_formats = match context.post_norms() {
         Some(norms) => norms.map(|norm| norm.supported_formats()),
