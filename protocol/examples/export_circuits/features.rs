@@ -195,9 +195,11 @@ fn slice_models() -> Vec<Int16Model> {
 /// Returns slices of attention whose mix has each number of fractional bits, in each split.
 fn mix_models() -> impl Iterator<Item = Int16Model> {
     let model = |fraction, low_bits| {
-        let mut model = tiny_model(GATED, 1);
-        model.layers[0].o.low = low_bits;
-        with_features(model, |features| {
+        let shifts = Shifts {
+            attention_limb_bits: low_bits,
+            ..GATED.with_largest_stream()
+        };
+        with_features(tiny_model(shifts, 1), |features| {
             features.slice = Some(Slice::Attention);
             features.mix_fraction = fraction;
         })

@@ -62,7 +62,7 @@ const HEAD: usize = 2;
 const VOCABULARY: u32 = 3;
 /// The admitted parameter ranges; [`check_ranges`] compares them with the verifier's.
 pub const STREAM_BITS: RangeInclusive<u8> = 24..=28;
-const LIMB_BITS: RangeInclusive<u8> = 5..=12;
+pub const LIMB_BITS: RangeInclusive<u8> = 5..=12;
 const PRODUCT_SHIFTS: RangeInclusive<u8> = 1..=14;
 pub const SCORE_SHIFTS: RangeInclusive<u8> = 1..=12;
 const ATTENTION_LIMB_BITS: u8 = 8;

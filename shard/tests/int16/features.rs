@@ -149,12 +149,15 @@ const GOLDEN: &str = "../tests/golden";
 
 #[test]
 fn golden_proof_with_all_features_verifies() {
-    let read = |name: &str| fs::read(format!("{GOLDEN}/features-1/proofs/{name}")).unwrap();
-    let registered = Registered::read(&read("registered.obr")).unwrap();
-    assert!(registered.write() == read("registered.obr"));
-    let features = registered.descriptor.int16().unwrap().layers[0].features();
-    assert_eq!(features.experts, Some(Experts::new(3, 2, true, 11)));
-    verify_reduced::<Blake2s>(&registered, &read("features-2.obk")).unwrap();
+    for (folder, mix_fraction) in [("features-1", 0), ("features-2", 2)] {
+        let read = |name: &str| fs::read(format!("{GOLDEN}/{folder}/proofs/{name}")).unwrap();
+        let registered = Registered::read(&read("registered.obr")).unwrap();
+        assert!(registered.write() == read("registered.obr"));
+        let features = registered.descriptor.int16().unwrap().layers[0].features();
+        assert_eq!(features.experts, Some(Experts::new(3, 2, true, 11)));
+        assert_eq!(features.mix_fraction, mix_fraction);
+        verify_reduced::<Blake2s>(&registered, &read("features-2.obk")).unwrap();
+    }
 }
 
 #[test]

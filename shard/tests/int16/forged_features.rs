@@ -184,6 +184,27 @@ fn other_parameters_than_the_registered_ones_are_rejected() {
 }
 
 #[test]
+fn a_mix_that_is_rounded_or_split_otherwise_is_rejected() {
+    // The remainder has 13 bits, the low limb 10 and the high limb 8.
+    let layer = FeatureLayer::new(&Int16Toy::default(), only(|f| f.mix_fraction = 2), 3);
+    let run = layer.run(|_| ());
+    // The last change adds 2^31 to the scaled mix, which is only 1 mod p.
+    for (table, low, high) in [
+        ("in r13", 1, 0),
+        ("in r13", 0, -1),
+        ("in r10", 1024, -1),
+        ("in r8", 0, 256),
+    ] {
+        let mut columns = layer.columns(&run);
+        columns[column_index(&layer.circuit, "mix.0.0")][1] += signed(low);
+        columns[column_index(&layer.circuit, "mix.0.1")][1] += signed(high);
+        let mut violated = layer.rejected(&run, columns);
+        violated.retain(|name| name.starts_with("in "));
+        assert_eq!(violated, [table]);
+    }
+}
+
+#[test]
 fn scale_of_another_head_is_rejected() {
     let layer = with_all_features();
     let mut run = layer.run(|_| ());

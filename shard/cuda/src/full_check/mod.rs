@@ -122,6 +122,7 @@ pub fn check_device<D: Device>(
     runner.run("poseidon", kernels::poseidon);
     runner.run("generation", kernels::generation);
     runner.run("int16 proof", proofs::int16);
+    runner.run("layer features", proofs::layer_features);
     runner.run("hidden proof", proofs::hidden);
     runner.run("int8 proof", proofs::int8);
     runner.run("encoder proof", proofs::encoder_in_tiles);

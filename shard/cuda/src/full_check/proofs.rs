@@ -34,6 +34,8 @@ const ROW_LOG: u8 = 10;
 const HIDDEN_ROW_LOG: u8 = 14;
 /// A memory limit in bytes under which a toy's lookups are computed in tiles.
 const LOW_MEMORY_BYTES: usize = 1 << 22;
+/// An entry near the end of an activation table.
+const CLIPPED_ENTRY: usize = 65_000;
 const PROMPT: [u32; 3] = [5, 1, 20];
 const COMPLETION_TOKENS: u32 = 2;
 
@@ -49,6 +51,23 @@ fn int16_toy() -> Int16Toy {
 /// Checks an int16 decoder with public weights and sampled tokens.
 pub(super) fn int16<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let model = with_row_log(toy::int16(&int16_toy()), ROW_LOG);
+    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
+}
+
+/// Checks a layer that has most features, and two slices of experts that share a norm.
+pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let shape = Int16Toy {
+        layers: 3,
+        ..int16_toy()
+    };
+    let [_, clamped, scaled, _] = toy::slices(&shape);
+    let features = [toy::all_features(&shape), clamped, scaled];
+    let mut model = with_row_log(toy::int16_with_features(&shape, &features), ROW_LOG);
+    if let Descriptor::Language(model) = &mut model.descriptor {
+        // The device searches for clipped values, but this limit is too high for it to warn.
+        let layer = &mut model.layers[0];
+        toy::clip_activation(layer, layer.activation[CLIPPED_ENTRY]);
+    }
     compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
 }
 

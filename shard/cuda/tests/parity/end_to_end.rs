@@ -232,7 +232,6 @@ fn format_3_layers_run_on_the_device_and_match_the_cpu() {
     );
 }
 
-/// Only the CPU computes the witness of such a layer, which must not count as the device's fault.
 #[test]
 fn proof_of_a_layer_with_features_matches_the_cpu() {
     let Some(host) = host() else { return };
@@ -247,7 +246,7 @@ fn proof_of_a_layer_with_features_matches_the_cpu() {
     let backend = CudaBackend::new(host.with_thread_order(3));
     job.assert_matches_cpu(&backend, Mode::Aggregated);
     let launched = backend.device().launched();
-    assert!(launched.contains("claim_vectors") && !launched.contains("block_softmax"));
+    assert!(launched.contains("claim_vectors") && launched.contains("route_tokens"));
 }
 
 #[test]

@@ -35,14 +35,14 @@ use obelysk_shard::witness::{self, decoder, encoder};
 const LARGE_VOCAB: u32 = 128_256;
 
 /// An input of an int16 decoder, and the statement that may hide some of its tokens.
-struct Int16Job<'a> {
+pub struct Int16Job<'a> {
     model: &'a IntegerModel,
     input: PublicInput,
     statement: PublicInput,
 }
 
 impl<'a> Int16Job<'a> {
-    fn new(model: &'a IntegerModel, input: PublicInput, hidden: Option<HiddenParts>) -> Self {
+    pub fn new(model: &'a IntegerModel, input: PublicInput, hidden: Option<HiddenParts>) -> Self {
         let mut statement = input.clone();
         if let Some(parts) = hidden {
             let _ = TextOpening::take(&mut statement, parts, Key::new([3; 32]));
@@ -90,7 +90,7 @@ impl<'a> Int16Job<'a> {
     }
 
     /// Compares these segments with the CPU, and returns the head's input.
-    fn assert_matches_cpu<D: Device>(
+    pub fn assert_matches_cpu<D: Device>(
         &self,
         backend: &CudaBackend<D>,
         segments: &[usize],
@@ -131,7 +131,7 @@ impl<'a> Int16Job<'a> {
     }
 }
 
-fn resident_weights<K: CommitKernels>(
+pub fn resident_weights<K: CommitKernels>(
     backend: &K,
     model: &IntegerModel,
     segment: usize,
@@ -139,7 +139,7 @@ fn resident_weights<K: CommitKernels>(
     backend.int8(weight_stack(&model.descriptor, &model.weights.segments[segment].matrices).bytes)
 }
 
-fn assert_witness<D: Device>(
+pub fn assert_witness<D: Device>(
     actual: Result<LayerValues<CudaBackend<D>>, NoWitness>,
     expected: Vec<Vec<M31>>,
     state: Option<&[i32]>,

@@ -138,6 +138,8 @@ fn parity_tests_launch_every_kernel() {
         proof::forwards,
         crate::segments::hidden_weights,
         crate::segments::runs,
+        crate::features::slices,
+        crate::features::blocks_of_rows,
         ceilings::rates,
         layers::int8_layers,
         layers::encoders,

@@ -50,6 +50,14 @@ pub fn int16_with_features(toy: &Int16Toy, features: &[LayerFeatures]) -> Intege
     model
 }
 
+/// Limits a layer's activation to `max`, as the quantiser may.
+pub fn clip_activation(layer: &mut Int16Layer, max: i32) {
+    let entries = layer.activation_table().len();
+    for entry in &mut layer.activation[..entries] {
+        *entry = max.min(*entry);
+    }
+}
+
 /// Returns the features of one layer in [`SLICES`] slices: attention with sinks, experts with
 /// biases and a clamp, experts that scale their input, and a dense block. `toy` must be gated.
 #[must_use]

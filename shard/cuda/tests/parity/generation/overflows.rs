@@ -3,11 +3,15 @@
 use super::features::unchecked;
 use super::{llama, whole_model};
 use crate::devices;
+use crate::features::layer_on_device;
+use obelysk_cuda::CudaBackend;
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::infer::int16::stage::{Chunk, Stage};
 use obelysk_model::toy;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer, LayerFeatures};
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_shard::job::forward_state;
 use std::fmt::Debug;
 use std::sync::Mutex;
 use tracing::field::Field;
@@ -40,21 +44,36 @@ impl Subscriber for Collector {
     fn exit(&self, _: &Id) {}
 }
 
-/// Changes layer 1 of a toy, and asserts that a stage and a batch each give the expected warning.
+/// Changes layer 1 of a toy, and asserts that a stage, a batch and a witness each give the expected
+/// warning.
 fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected: Option<&str>) {
     let Some(host) = devices::host() else { return };
+    let backend = CudaBackend::new(host.with_thread_order(0));
     let gpus = [unchecked(host)];
-    for is_stage in [false, true] {
+    for path in ["batch", "stage", "witness"] {
         let mut model = toy::int16_with_features(&llama(), std::slice::from_ref(features));
         let Descriptor::Language(descriptor) = &mut model.descriptor else {
             unreachable!("the toy is an int16 decoder");
         };
         // A warning is given once for each name.
-        let name = format!("overflows-{is_stage}-{}", features.experts.is_some());
+        let name = format!("overflows-{path}-{}", features.experts.is_some());
         descriptor.name.clone_from(&name);
         change(&mut descriptor.layers[1]);
         let offload = Some(Offload::required(whole_model(&gpus, &model)));
-        if is_stage {
+        if path == "witness" {
+            let input = PublicInput {
+                ids: vec![3, 1, 4, 0],
+                sequences: vec![Sequence::greedy(3, 1)],
+                output: Vec::new(),
+            };
+            let mut x = forward_state(&model, &input, 0, &[]).unwrap().unwrap();
+            // The fourth row is padding, whose wrap-around gives no warning.
+            x.iter_mut()
+                .skip(3)
+                .step_by(4)
+                .for_each(|x| *x = (1 << 23) - 1);
+            layer_on_device(&backend, &model, &input, 2, &x).unwrap();
+        } else if path == "stage" {
             let descriptor = toy::int16_of(&model);
             let mut stage = Stage::with_offload(descriptor, 0..3, offload).unwrap();
             let chunks = [Chunk::new(0, 0, &[3, 1, 4])];
@@ -82,11 +101,7 @@ fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected:
 fn each_overflow_gives_one_warning_that_names_its_layer() {
     tracing::subscriber::set_global_default(Collector).unwrap();
     let wrap = |layer: &mut Int16Layer| layer.o.bias = vec![1 << 26; 16];
-    let clip = |layer: &mut Int16Layer| {
-        for value in &mut layer.activation[..1 << 16] {
-            *value = 2000.min(*value);
-        }
-    };
+    let clip = |layer: &mut Int16Layer| toy::clip_activation(layer, 2000);
     for (features, wrapped) in [
         (LayerFeatures::default(), "residual stream wrapped"),
         (toy::all_features(&llama()), "branch's output wrapped"),

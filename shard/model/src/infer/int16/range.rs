@@ -188,11 +188,7 @@ mod tests {
                 |layer| layer.o.bias = vec![1 << 26; 16],
                 Some(wrapped),
             );
-            let clamp = |layer: &mut Int16Layer| {
-                layer.activation[..1 << 16]
-                    .iter_mut()
-                    .for_each(|v| *v = 2000.min(*v));
-            };
+            let clamp = |layer: &mut Int16Layer| toy::clip_activation(layer, 2000);
             assert_warns(&features, clamp, Some("clipped"));
         }
     }

@@ -287,7 +287,10 @@ impl LayerContext<'_> {
         let encoding = |fraction: u8| InputEncoding {
             unit: value_unit / 2f64.powi(fraction.into()),
             earlier_unit: AVERAGED_VALUE_ERROR * value_unit,
-            low_limb_bits: (5, 12),
+            low_limb_bits: (
+                LOW_LIMB_BITS,
+                LOW_LIMB_BITS + LayerFeatures::MAX_MIX_FRACTION,
+            ),
             extra_bits: fraction,
         };
         (1..=LayerFeatures::MAX_MIX_FRACTION)
