@@ -15,7 +15,7 @@ use obelysk_shard::job::forward_state;
 use obelysk_shard::kernels::layer::{
     Int16Input, LayerKernels, LayerValues, NoWitness, WitnessInput,
 };
-use obelysk_shard::witness::add_multiplicities;
+use obelysk_shard::witness::count;
 use obelysk_shard::witness::int16::{Trace, columns_with_features};
 
 /// Computes the witness of the segment of a layer on the device.
@@ -67,8 +67,15 @@ fn assert_layers_match<D: Device>(
             input: &x,
             trace: &trace,
         };
-        let columns = columns_with_features(descriptor, &circuit, input, trace, &features).unwrap();
-        let expected = add_multiplicities(&circuit, columns).unwrap();
+        let mut expected =
+            columns_with_features(descriptor, &circuit, input, trace, &features).unwrap();
+        for (table, counts) in circuit
+            .tables
+            .iter()
+            .zip(count(&circuit, &expected).unwrap())
+        {
+            expected[table.multiplicity as usize] = counts;
+        }
         let actual = layer_on_device(backend, model, input, segment, &x);
         assert_witness(actual, expected, Some(&next), model, &circuit);
         x = next;

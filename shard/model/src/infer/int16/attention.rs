@@ -82,14 +82,28 @@ pub(super) fn normaliser(logits: &[i32], exp: &[i32]) -> i32 {
         }
     };
     // Logits have 10 fractional bits, hence the factor 1024.
-    let mut lambda = max + ((sum(max) as f64 / ONE as f64).ln() * 1024.0) as i64;
-    while sum(lambda) > ONE {
-        lambda += 1;
+    let guess = max + ((sum(max) as f64 / ONE as f64).ln() * 1024.0) as i64;
+    first_true(guess, |lambda| sum(lambda) <= ONE) as i32
+}
+
+/// Returns the value at which a monotone predicate becomes true. The steps away from `guess` double,
+/// because the rounded weights of thousands of keys can put it hundreds of units off.
+fn first_true(guess: i64, predicate: impl Fn(i64) -> bool) -> i64 {
+    let at_guess = predicate(guess);
+    let mut step = if at_guess { -1 } else { 1 };
+    let mut near = guess;
+    while predicate(near + step) == at_guess {
+        near += step;
+        step *= 2;
     }
-    while sum(lambda - 1) <= ONE {
-        lambda -= 1;
+    // The predicate changes between `near` and `near + step`.
+    while step.abs() > 1 {
+        step /= 2;
+        if predicate(near + step) == at_guess {
+            near += step;
+        }
     }
-    lambda as i32
+    near.max(near + step)
 }
 
 /// Computes attention from queries, keys and values. Query `i` attends to the half-open range of
@@ -189,6 +203,8 @@ pub(super) fn attention(
 
 /// Offset subtracted from attention weights, which are in `[0, 2^15]`, so that they fit in i16.
 const WEIGHT_OFFSET: i32 = 1 << 14;
+/// Number of queries whose scores for one key fill a cache line.
+const QUERIES_PER_LINE: usize = 16;
 
 /// Writes each query's softmax normaliser to `lambda` and returns the attention weights of a block
 /// of queries over `keys`. Masked weights are zero, and [`WEIGHT_OFFSET`] is subtracted from every
@@ -205,18 +221,28 @@ fn softmax(
     let exp = exponentials();
     let mut weights = vec![-WEIGHT_OFFSET as i16; visible.len() * keys.len()];
     let mut logits = Vec::with_capacity(keys.len());
+    // A key's scores are far from the next key's, so those of a few queries are first copied together.
+    let group = QUERIES_PER_LINE.min(visible.len());
+    let mut lines = Vec::with_capacity(group * keys.len());
     for (i, ((lambda, &(first, end)), weights)) in lambda
         .iter_mut()
         .zip(visible)
         .zip(weights.chunks_exact_mut(keys.len()))
         .enumerate()
     {
-        let visible = first as usize..end as usize;
+        if i % group == 0 {
+            lines.clear();
+            for j in keys.clone() {
+                lines.extend_from_slice(&scores[j * stride + i..][..group]);
+            }
+        }
+        let visible = first as usize - keys.start..end as usize - keys.start;
+        let own = i % group;
         logits.clear();
-        logits.extend(visible.clone().map(|j| scale.logit(scores[j * stride + i])));
+        logits.extend(visible.clone().map(|j| scale.logit(lines[j * group + own])));
         logits.extend(scale.sink(head));
         *lambda = normaliser(&logits, exp);
-        for (weight, &logit) in weights[visible.start - keys.start..]
+        for (weight, &logit) in weights[visible.start..]
             .iter_mut()
             .zip(&logits[..visible.len()])
         {
@@ -225,4 +251,16 @@ fn softmax(
         }
     }
     weights
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_finds_the_threshold_from_any_guess() {
+        for guess in -300..300 {
+            assert_eq!(first_true(guess, |value| value >= 7), 7);
+        }
+    }
 }
