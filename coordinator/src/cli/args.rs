@@ -304,7 +304,8 @@ pub enum ModelCommand {
         #[arg(long, value_enum)]
         basis: Option<super::register::Basis>,
         /// Precision of a 16-bit decoder's intermediate values. It is part of the model id
-        /// [default: extended with layer features from 1,024 channels].
+        /// [default: extended with layer features from 1,024 channels, otherwise from 4,096, where
+        /// possible].
         #[arg(long, value_enum)]
         precision: Option<super::register::Precision>,
         /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs

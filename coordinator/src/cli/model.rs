@@ -60,7 +60,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 precision,
                 slice_weights,
                 format,
-                features: register::FeaturePolicy::WhereNeeded,
+
                 ..QuantiseRequest::default()
             };
             quantise(out, home, &source, request, &dest)

@@ -516,6 +516,19 @@ fn extended_precision_is_kept_by_a_name_and_recomputed_from_a_bare_registration(
     let first = id("m", &[extended]);
     assert_eq!(id("m", &[]), first);
     assert_ne!(id("standard", &[]), first);
+    let for_contract = sandbox.run(&[
+        "model",
+        "register",
+        "home/models/m",
+        "--name=c",
+        "--suite=poseidon252",
+    ]);
+    assert!(
+        for_contract
+            .expect(2)
+            .stderr
+            .contains("--precision standard")
+    );
     sandbox.write("bare.obr", &sandbox.read("home/models/m/registered.obr"));
     sandbox
         .run(&["model", "check", "bare.obr", "--source", "float"])

@@ -1,5 +1,5 @@
-// Kernels for the witness of a mixture of experts (`docs/layer-features.md`). Arrays and columns are
-// laid out as in `int16.cu`.
+// Kernels for the witness of a mixture of experts (`docs/layer-features.md`). Arrays and columns
+// are laid out as in `int16.cu`.
 
 // A logit is the router's accumulator without ROUTER_DROP_BITS bits, and its low limb has
 // ROUTER_LOW_BITS. Its score is ROUTER_SCALE times as large, less ROUTER_EXCLUDED if the expert
@@ -94,8 +94,8 @@ extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i
     }
 }
 
-// Computes out[c][t], the sum of x[c][indices[k][t]] over k < terms, for `rows` values of t. `x` has
-// `source_rows` rows, and NO_INDEX reads zero.
+// Computes out[c][t], the sum of x[c][indices[k][t]] over k < terms, for `rows` values of t. `x`
+// has `source_rows` rows, and NO_INDEX reads zero.
 extern "C" __global__ void sum_rows(const u32* x, u64 source_rows, const u32* indices, u32 terms, u64 rows, u64 n, u32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {

@@ -34,7 +34,8 @@ extern "C" __global__ void qk_norm_outputs(const u32* normed, const u32* gains, 
 }
 
 // Multiplies the norm of `x` by the two limbs of its gains, which gives the accumulators that
-// `added_cells` reads. If `at` is not null, the norm keeps 12 fractional bits, which are its column.
+// `added_cells` reads. If `at` is not null, the norm keeps 12 fractional bits, which are its
+// column.
 extern "C" __global__ void post_norm_products(const i32* x, const u32* mantissas, const u32* low_gains, const u32* high_gains, u64 rows, u32 token_log, const u64* at, u32 log, u64 n, u32* acc) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {

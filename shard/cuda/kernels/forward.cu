@@ -5,8 +5,9 @@
 // `digits` signed base-256 digits. Digits of equal significance form a plane, and planes are
 // `plane` bytes apart.
 //
-// A product reads `inputs` of a matrix's `stored_inputs` inputs. For experts, which are stacked along
-// the inputs, `first_inputs` has the first one for every ROUTED_COLUMNS columns. It is otherwise null.
+// A product reads `inputs` of a matrix's `stored_inputs` inputs. For experts, which are stacked
+// along the inputs, `first_inputs` has the first one for every ROUTED_COLUMNS columns. It is
+// otherwise null.
 #define ROUTED_COLUMNS (PRODUCT_SIDE / 2)
 
 // Splits the activations x[k][t], for input k and column t, into bytes in the layout of `ByteRows`.

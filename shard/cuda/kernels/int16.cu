@@ -71,7 +71,8 @@ extern "C" __global__ void scale_rows(const u64* sums, u64 eps, const i32* recip
     }
 }
 
-// Approximates v mantissa / 2^8. Adding 8192 rounds the shift by 14 bits that gives a norm's output.
+// Approximates v mantissa / 2^8. Adding 8192 rounds the shift by 14 bits that gives a norm's
+// output.
 __device__ __forceinline__ i64 scale_cell(i64 v, i64 mantissa) { return v * (mantissa >> 8) + (v >> 8) * (mantissa & 255) + 8192; }
 
 // Computes a norm's output by scaling each cell with its row's mantissa.

@@ -118,8 +118,8 @@ __device__ __forceinline__ void put_normaliser(const u64* at, u32 kinds, u32 log
 // share a row's keys. `visible` starts at the block's first query, and `first_key` is the number of
 // the block's first key. `shift` is at least 1, so lambda and the indices fit in 32 bits.
 //
-// With a soft cap, the column sum comes from `uncapped`. With attention sinks, `sinks` has a shifted
-// score for each head, and every query has its four columns too. Otherwise they are null.
+// With a soft cap, the column sum comes from `uncapped`. With attention sinks, `sinks` has a
+// shifted score for each head, and every query has its four columns too. Otherwise they are null.
 extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const i32* sinks, const i32* exp_at, const i32* exp_before, const u32* visible, u32 token_log, u32 low_log, u32 shift, u32 first_key, u32 keys, const u64* cells, const u64* sums, u64 n) {
     SHARED(i32, shared);
     u64 i = (u64)blockIdx.x * SOFTMAX_ROWS + threadIdx.x % SOFTMAX_ROWS;

@@ -46,8 +46,8 @@ extern "C" __global__ void target_logits(const i32* acc, const i32* bias, const 
 
 // Writes three columns for each of the `tokens` logits of a row: the low and the high part of the
 // gap best - logit - [token < target], and the accumulator. Columns are split into blocks of
-// 2^token_log rows. Sets `wrong` if a target is not its row's first largest logit, or if noise takes
-// the logits outside the range that the executor accepts.
+// 2^token_log rows. Sets `wrong` if a target is not its row's first largest logit, or if noise
+// takes the logits outside the range that the executor accepts.
 //
 // With log-probabilities, `mass` has the first `mass_len` entries of their table, and is otherwise
 // null. Two more columns then get the limbs of each gap's entry, which are added to `mass_sums`:

@@ -448,6 +448,12 @@ pub enum RegistrationError {
     /// A precision was requested for an encoder, for int8 weights or for an integer model.
     #[error("--precision applies only when a float decoder is quantised to int16: remove it")]
     PrecisionNeedsFloatDecoder,
+    /// Extended precision was requested for format 2 or for the contract.
+    #[error(
+        "neither format 2 nor the contract supports extended precision: register the float model \
+         with --precision standard"
+    )]
+    UnsupportedPrecision,
     /// Slices were requested for an encoder, for int8 weights or for an integer model.
     #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]
     SlicesNeedFloatDecoder,

@@ -126,8 +126,8 @@ pub enum WitnessInput<'a> {
     Int16Layer(Int16Input<'a>),
     /// An int16 decoder's head. The layer index is not read.
     Int16Head(Int16Input<'a>),
-    /// One pass of an int16 decoder's layer, which may have features. The input has the whole hidden
-    /// state that enters the pass.
+    /// One pass of an int16 decoder's layer, which may have features. The input has the whole
+    /// hidden state that enters the pass.
     Int16LayerPass(Int16Input<'a>, &'a Pass),
 }
 

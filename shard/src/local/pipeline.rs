@@ -280,10 +280,12 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 roots.push(committed.root());
             }
             assigned.cached = Some(CachedSegment::Ready(committed));
-            if self.layout.passes() > 1
-                && let [.., earlier, newest] = &mut self.segments[..=index]
-            {
-                newest.input_state.share_with(&earlier.input_state);
+            if self.layout.passes() > 1 {
+                // Every pass has the whole text's state, which would displace witnesses and trees.
+                assigned.backend_with_input = None;
+                if let [.., earlier, newest] = &mut self.segments[..=index] {
+                    newest.input_state.share_with(&earlier.input_state);
+                }
             }
             self.evict_to_budget(index);
             progress.segment_done();

@@ -123,7 +123,7 @@ impl<'a> Pipeline<'a> {
         let policy = FeaturePolicy::for_suite(options.suite);
         policy.check(plan.first_feature(), format)?;
         let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
-        let plan = Precision::apply(options.precision, plan, policy, format)?;
+        let plan = Precision::apply(options.precision, plan, policy)?;
         if security != Security::default() {
             security.check_config(&Config::Decoder(plan.config().clone()), suite)?;
         }

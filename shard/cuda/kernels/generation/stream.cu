@@ -46,7 +46,8 @@ __device__ __forceinline__ i64 norm_mantissa(u64 squares, u64 eps, const u32* re
     return sigma > EXACT_SIGMA ? reciprocal >> (sigma - EXACT_SIGMA) : reciprocal << (EXACT_SIGMA - sigma);
 }
 
-// Approximates v mantissa / 2^8. Without its low 14 bits, which 8192 rounds, this is the norm's output.
+// Approximates v mantissa / 2^8. Without its low 14 bits, which 8192 rounds, this is the norm's
+// output.
 __device__ __forceinline__ i64 scale_element(i64 v, i64 mantissa) { return v * (mantissa >> 8) + (v >> 8) * (mantissa & 255) + 8192; }
 
 // Writes the RMSNorm of the block's row `x` to the column with the block's number.

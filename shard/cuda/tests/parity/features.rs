@@ -169,8 +169,8 @@ pub fn capped_head<D: Device>(backend: &CudaBackend<D>) {
     Int16Job::new(&model, input, None).assert_matches_cpu(backend, &[2]);
 }
 
-/// Checks three blocks of rows, with tiles that tensor cores can multiply. Every expert of the first
-/// layer then needs several thread blocks.
+/// Checks three blocks of rows, with tiles that tensor cores can multiply. Every expert of the
+/// first layer then needs several thread blocks.
 pub fn blocks_of_rows<D: Device>(backend: &CudaBackend<D>) {
     let shape = Int16Toy {
         kv_heads: 2,
@@ -183,7 +183,8 @@ pub fn blocks_of_rows<D: Device>(backend: &CudaBackend<D>) {
     assert_layers_match(backend, &model, &[(100, 1), (40, 2)]);
 }
 
-/// Attention dominates the cost, so only one sequence crosses a block's end: that between the passes.
+/// Attention dominates the cost, so only one sequence crosses a block's end: that between the
+/// passes.
 #[test]
 fn passes_match_the_cpu() {
     let Some(host) = host() else { return };

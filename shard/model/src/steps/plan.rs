@@ -284,8 +284,8 @@ impl Plan {
         Ok(self.with_new_digest())
     }
 
-    /// Gives the residual stream a scale per layer, and attention's output fractional bits. Both are
-    /// layer features, so the plan needs format 3 or hidden weights.
+    /// Gives the residual stream a scale per layer, and attention's output fractional bits. Both
+    /// are layer features, so the plan needs format 3 or hidden weights.
     #[must_use]
     pub fn with_extended_precision(mut self) -> Self {
         self.is_extended = true;

@@ -8,6 +8,7 @@ use crate::import::{ByteSource, import};
 use crate::quantise::{QuantiseOptions, quantise_int16};
 use crate::tiny::{self, Family, Options};
 use crate::{preset, validate};
+use obelysk_protocol::circuit::descriptor::Sections;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -232,6 +233,42 @@ fn the_rotated_basis_keeps_the_function_and_is_reproducible() {
         blake3::hash(&low_bytes).to_hex()
     });
     assert_eq!(&digests[0][..16], "62bd384bc2f8a376");
+}
+
+#[test]
+fn extended_precision_passes_the_check_and_follows_every_kind_of_model() {
+    let dense = [Family::Llama, Family::Gemma2, Family::Gpt2].map(write_checkpoint);
+    let mixtures = [tiny::Variant::Llama4Maverick, tiny::Variant::GptOss].map(|variant| {
+        let folder = write_checkpoint(Family::Llama);
+        variant.write(folder.path(), 1, &variant.options()).unwrap();
+        folder
+    });
+    for folder in dense.into_iter().chain(mixtures) {
+        let standard = Plan::read(folder.path(), &QuantiseOptions::default())
+            .unwrap()
+            .with_sections(&Sections::default().with_one_witness())
+            .unwrap();
+        let digest = standard.clone().with_extended_precision().digest();
+        let plan = standard.find_by_digest(&digest).unwrap();
+        let (_, outputs) = run_plan(folder.path(), plan.clone());
+        let assembled = plan
+            .assemble(&outputs.descriptions, &outputs.statistics)
+            .unwrap();
+        // A near tie in a router may go to another expert.
+        let limit = plan.config().experts().map_or(3e-5, |_| 0.01);
+        assert!(
+            assembled.fidelity.divergence < limit,
+            "{:?}",
+            assembled.fidelity
+        );
+        for layer in &assembled.descriptor.int16().unwrap().layers {
+            assert_eq!(layer.features().mix_fraction > 0, layer.has_attention());
+        }
+        let weights = crate::weights::Weights {
+            segments: outputs.weights,
+        };
+        crate::check::check(&assembled.descriptor, &weights).unwrap();
+    }
 }
 
 #[test]

@@ -264,6 +264,11 @@ fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool
     if options.basis.is_some() {
         return Err(RegistrationError::BasisNeedsFloatDecoder.into());
     }
+    if options.suite == Suite::Poseidon252
+        && Precision::of(model.descriptor()) == Precision::Extended
+    {
+        return Err(RegistrationError::UnsupportedPrecision.into());
+    }
     if int16.is_some_and(Int16Model::has_layer_features) {
         FeaturePolicy::for_suite(options.suite)
             .check(Some("layer features"), options.format.unwrap_or_default())?;

@@ -86,8 +86,8 @@ pub(super) fn normaliser(logits: &[i32], exp: &[i32]) -> i32 {
     first_true(guess, |lambda| sum(lambda) <= ONE) as i32
 }
 
-/// Returns the value at which a monotone predicate becomes true. The steps away from `guess` double,
-/// because the rounded weights of thousands of keys can put it hundreds of units off.
+/// Returns the value at which a monotone predicate becomes true. The steps away from `guess`
+/// double, because the rounded weights of thousands of keys can put it hundreds of units off.
 fn first_true(guess: i64, predicate: impl Fn(i64) -> bool) -> i64 {
     let at_guess = predicate(guess);
     let mut step = if at_guess { -1 } else { 1 };
@@ -221,7 +221,8 @@ fn softmax(
     let exp = exponentials();
     let mut weights = vec![-WEIGHT_OFFSET as i16; visible.len() * keys.len()];
     let mut logits = Vec::with_capacity(keys.len());
-    // A key's scores are far from the next key's, so those of a few queries are first copied together.
+    // A key's scores are far from the next key's, so those of a few queries are first copied
+    // together.
     let group = QUERIES_PER_LINE.min(visible.len());
     let mut lines = Vec::with_capacity(group * keys.len());
     for (i, ((lambda, &(first, end)), weights)) in lambda

@@ -10,8 +10,8 @@ use crate::graph::decoder::DecoderLayer;
 use crate::graph::decoder_float::{self, Stage, branch_inputs};
 use crate::import::DecoderConfig;
 
-/// Factor by which error feedback does worse on other text than in calibration, which has only about
-/// twice as many tokens as a block has inputs. Extended precision allows for it.
+/// Factor by which error feedback does worse on other text than in calibration, which has only
+/// about twice as many tokens as a block has inputs. Extended precision allows for it.
 const UNSEEN_TEXT_PENALTY: f64 = 2.0;
 
 /// The statistics of a layer's inner values. The default has no error feedback.

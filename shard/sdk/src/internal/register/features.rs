@@ -12,9 +12,6 @@ pub enum FeaturePolicy {
     /// They are used.
     #[default]
     Use,
-    /// They are used only if the architecture needs them, because the model may later be registered
-    /// for a contract.
-    WhereNeeded,
     /// Int8 weights are preferred to them, because the name is registered with those.
     KeepInt8,
     /// They are refused, because a contract must verify the proofs.
@@ -46,7 +43,7 @@ impl FeaturePolicy {
     /// Returns whether the model gets int8 weights when the user has chosen no precision.
     pub(super) fn prefers_int8(self, plan: &Plan, format: Format) -> bool {
         plan.first_feature().is_some()
-            && (matches!(self, Self::KeepInt8 | Self::ForContract) || format == Format::V2)
+            && (self != Self::Use || format == Format::V2)
             && plan.config().quantisable().is_ok()
     }
 }

@@ -1,7 +1,8 @@
 //! Decides whether an int16 decoder gets extended precision, which changes its circuits and its id.
 
-use super::{FeaturePolicy, Format};
+use super::FeaturePolicy;
 use crate::Error;
+use crate::error::RegistrationError;
 use obelysk_model::steps::Plan;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 
@@ -38,27 +39,32 @@ impl Precision {
         requested: Option<Self>,
         plan: Plan,
         policy: FeaturePolicy,
-        format: Format,
     ) -> Result<Plan, Error> {
-        let allows_features = policy == FeaturePolicy::Use || plan.first_feature().is_some();
-        let is_default = allows_features && plan.is_extended_by_default();
-        if !requested.map_or(is_default, |precision| precision == Self::Extended) {
-            return Ok(plan);
+        let has_one_witness = plan
+            .layout()
+            .int16()
+            .is_some_and(|model| model.has_one_witness());
+        let is_supported = has_one_witness && policy != FeaturePolicy::ForContract;
+        match requested {
+            Some(Self::Extended) if is_supported => Ok(plan.with_extended_precision()),
+            Some(Self::Extended) => Err(RegistrationError::UnsupportedPrecision.into()),
+            None if is_supported && plan.is_extended_by_default() => {
+                Ok(plan.with_extended_precision())
+            }
+            _ => Ok(plan),
         }
-        let plan = plan.with_extended_precision();
-        policy.check(plan.first_feature(), format)?;
-        Ok(plan)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Format;
     use obelysk_model::quantise::QuantiseOptions;
     use obelysk_model::tiny::{self, Family, Options};
 
     #[test]
-    fn a_wide_model_is_extended_by_default_unless_that_could_rule_out_its_use() {
+    fn a_wide_model_is_extended_by_default_where_that_is_supported() {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
             width: 4096,
@@ -73,10 +79,9 @@ mod tests {
             (&original, FeaturePolicy::Use, Format::V3, false),
             (&rotated, FeaturePolicy::Use, Format::V2, false),
             (&rotated, FeaturePolicy::ForContract, Format::V3, false),
-            (&rotated, FeaturePolicy::WhereNeeded, Format::V3, false),
         ] {
             let plan = plan.clone().with_sections(&format.sections()).unwrap();
-            let plan = Precision::apply(None, plan, policy, format).unwrap();
+            let plan = Precision::apply(None, plan, policy).unwrap();
             assert_eq!(
                 plan.first_feature().is_some(),
                 is_extended,

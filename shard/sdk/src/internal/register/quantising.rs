@@ -252,7 +252,7 @@ impl<'a> Quantiser<'a> {
             plan.with_sections(&request.format.sections())?
         };
         let plan = Basis::apply(request.basis, plan)?;
-        let plan = Precision::apply(request.precision, plan, request.features, request.format)?;
+        let plan = Precision::apply(request.precision, plan, request.features)?;
         let plans = Plans::new(plan, request.test_text, request.trees)?;
         // Release any lock that this process already holds, because locking the folder again would
         // deadlock.

@@ -135,8 +135,8 @@ impl<'a, D: Device> Mixture<'_, '_, 'a, D> {
         Some(self.sum_rows(&acc, grouped.len(), columns, self.spec.active as usize))
     }
 
-    /// Multiplies the next `count` matrices by `x`, whose routes are grouped by expert. `x` is split
-    /// into the down projection's limbs if `limbs` is 2.
+    /// Multiplies the next `count` matrices by `x`, whose routes are grouped by expert. `x` is
+    /// split into the down projection's limbs if `limbs` is 2.
     fn multiply_next(&mut self, count: usize, x: &Cells<D>, limbs: usize) -> Option<Cells<D>> {
         let columns = self.routes.grouped.len();
         let inputs = x.len / columns;

@@ -1,5 +1,5 @@
-//! Runs one pass of a layer: reads the hidden state, applies the layer to the pass's rows, and hands
-//! on the other rows unchanged.
+//! Runs one pass of a layer: reads the hidden state, applies the layer to the pass's rows, and
+//! hands on the other rows unchanged.
 
 use super::residual::Branch;
 use super::{Cells, Int16Pass, u64_arg};

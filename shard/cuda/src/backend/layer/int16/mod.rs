@@ -218,7 +218,8 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
         self.compute_cells("read_cells", acc.len, &[acc.arg(), bias, self.rows_arg()])
     }
 
-    /// Rounds `shift` bits off every cell, after multiplying it by its row's factor if there are any.
+    /// Rounds `shift` bits off every cell, after multiplying it by its row's factor if there are
+    /// any.
     fn coarsen(&self, x: &Cells<D>, factors: Option<&Cells<D>>, shift: usize) -> Cells<D> {
         let factors = factors.map_or(NULL, Cells::arg);
         self.compute_cells(

@@ -20,7 +20,8 @@ pub(super) enum Branch {
 }
 
 impl<D: Device> Int16Pass<'_, '_, D> {
-    /// Adds a branch's accumulators to the residual stream `x`, through its post-norm if it has one.
+    /// Adds a branch's accumulators to the residual stream `x`, through its post-norm if it has
+    /// one.
     pub(super) fn add_branch(
         &mut self,
         branch: Branch,

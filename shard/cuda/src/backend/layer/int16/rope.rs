@@ -1,5 +1,5 @@
-//! Applies the rotary position embedding (RoPE). Its cosines and sines are cached, because the layers
-//! of a job share them, and the GPU would otherwise wait for the host to compute them again.
+//! Applies the rotary position embedding (RoPE). Its cosines and sines are cached, because the
+//! layers of a job share them, and the GPU would otherwise wait for the host to compute them again.
 
 use super::{Cells, Int16Pass, u32_arg, u64_arg};
 use crate::backend::launch::Buffer;
