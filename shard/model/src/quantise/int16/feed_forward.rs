@@ -86,6 +86,8 @@ struct UpProjection<'a> {
     scale: f64,
     /// Real value of one unit of an output.
     unit: f64,
+    /// Ratio of `unit` to the finest possible one.
+    coarsening: f64,
     /// A bound on each output, or on the length of its block, in these units.
     bounds: Vec<f64>,
     clamp: Option<[i16; 2]>,
@@ -134,7 +136,8 @@ impl LayerContext<'_> {
             let bias = biases.map(|biases| biases.up);
             self.prepare_up(
                 NormedProjection::new(self.config, &float_layer.up, bias, norm),
-                (limit as f64 / up_coarsening) as i64,
+                limit,
+                up_coarsening,
             )
         });
         // The activation table is public and reveals this scale.
@@ -162,10 +165,16 @@ impl LayerContext<'_> {
         }
     }
 
-    /// Chooses the finest scale at which the up projection's accumulators are at most `limit`.
-    fn prepare_up<'a>(&self, projection: NormedProjection<'a>, limit: i64) -> UpProjection<'a> {
+    /// Chooses a scale that is `coarsening` times below the finest one at which the up projection's
+    /// accumulators are at most `limit`.
+    fn prepare_up<'a>(
+        &self,
+        projection: NormedProjection<'a>,
+        limit: i64,
+        coarsening: f64,
+    ) -> UpProjection<'a> {
         let matrix = &projection.matrix;
-        let scale = finest_scale(matrix, &projection.bias, limit);
+        let scale = finest_scale(matrix, &projection.bias, limit) / coarsening;
         let unit = f64::from(HALF_TABLE) / scale;
         let mut bounds = if self.bounds_by_block {
             let lengths = block_lengths(&matrix.round("up", scale, matrix.outputs()));
@@ -188,6 +197,7 @@ impl LayerContext<'_> {
             projection,
             scale,
             unit,
+            coarsening,
             bounds,
             clamp,
         }
@@ -233,13 +243,13 @@ impl LayerContext<'_> {
         block: &FloatBlock<'_>,
         stream: StreamFormat,
     ) -> Option<FloatBlock<'_>> {
-        let up_unit = block.up.as_ref()?.unit;
+        let up = block.up.as_ref()?;
         let gate_unit = f64::from(HALF_TABLE) / block.gate_scale;
         let (index, finest) = self.choose_candidate(block, stream)?;
         let candidate = &block.candidates[index];
         let with_error = |step: u8| {
             let factor = libm::exp2(f64::from(step) / f64::from(UP_UNITS_PER_OCTAVE));
-            let encode = |&table| self.encoding(table, gate_unit, Some(factor * up_unit));
+            let encode = |&table| self.encoding(table, gate_unit, Some(up), factor);
             let encodings: Vec<InputEncoding> = candidate.tables.iter().map(encode).collect();
             Some((factor, candidate.stats.choose(stream, &encodings)?.error))
         };
@@ -330,7 +340,7 @@ impl LayerContext<'_> {
         let tables = self.table_formats(&curve, unit);
         let encodings = tables
             .iter()
-            .map(|&table| self.encoding(table, unit, up.map(|up| up.unit)))
+            .map(|&table| self.encoding(table, unit, up, 1.0))
             .collect();
         let branches: Vec<Branch<'_>> = bounds
             .chunks_exact(self.config.ffn)
@@ -376,9 +386,16 @@ impl LayerContext<'_> {
             .collect()
     }
 
-    /// Returns the encoding of the down projection's inputs that a table gives.
-    fn encoding(&self, table: TableFormat, gate_unit: f64, up_unit: Option<f64>) -> InputEncoding {
-        let Some((up_unit, shift)) = up_unit.zip(table.product_shift) else {
+    /// Returns the encoding of the down projection's inputs that a table gives, if the unit of
+    /// `up` is multiplied by `up_factor`.
+    fn encoding(
+        &self,
+        table: TableFormat,
+        gate_unit: f64,
+        up: Option<&UpProjection<'_>>,
+        up_factor: f64,
+    ) -> InputEncoding {
+        let Some((up, shift)) = up.zip(table.product_shift) else {
             return InputEncoding {
                 unit: table.unit,
                 earlier_unit: 0.0,
@@ -389,14 +406,15 @@ impl LayerContext<'_> {
         // An entry's rounding error is multiplied by the up projection, which is typically
         // `sqrt(width)` times below its bound, and by the expert's weight.
         let slots = self.config.experts().map_or(1, |experts| experts.active);
-        let typical_up =
-            f64::from(HALF_TABLE) * up_unit / (self.config.width as f64).sqrt() / slots as f64;
+        let up_bound = f64::from(HALF_TABLE) * up.unit / up.coarsening;
+        let typical_up = up_bound / (self.config.width as f64).sqrt() / slots as f64;
         InputEncoding {
-            unit: table.unit * up_unit * 2f64.powi(shift.into()),
+            unit: table.unit * up.unit * up_factor * 2f64.powi(shift.into()),
             earlier_unit: if self.is_extended {
                 // The up projection is rounded twice, in its weights and its output, and multiplied
                 // by an activation of about half the gate.
-                (table.unit.powi(2) + gate_unit.powi(2) / 2.0).sqrt() * typical_up
+                let up_step = gate_unit * up.coarsening * up_factor;
+                (table.unit.powi(2) + up_step.powi(2) / 2.0).sqrt() * typical_up
             } else if self.is_refined {
                 table.unit * typical_up
             } else {
