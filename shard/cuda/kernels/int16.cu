@@ -21,20 +21,22 @@ extern "C" __global__ void block_columns(const i32* x, u64 rows, u32 token_log, 
 
 // A row's sum of squares is divided by 4^sigma to bring it below INDICES_END; LEAST_INDEX is the
 // first value in the table of reciprocals. SCALE_KINDS is the number of columns that scale_rows
-// writes.
+// writes at most, and those of the sums of limb products start at FIRST_SUM_KIND.
 #define LEAST_INDEX 4080
 #define INDICES_END 16320
 #define RECIPROCALS (1ull << 14)
 #define LAST_SIGMA 25
 #define EXACT_SIGMA 15
 #define SCALE_KINDS 84
+#define FIRST_SUM_KIND 63
 
 // Computes every row's normalisation mantissa, the factor by which the norm scales its cells, from
 // the output of `norm_sums`: the six sums of products of two of the three byte limbs. If `at` is
 // not null, also writes the row's columns: 32 base-4 digits of the sum of squares, a one-hot bit
 // for each sigma, the reciprocal, the mantissa in three parts, the retained and the dropped bits of
-// the reciprocal, each sum with its two halves, and three carries.
-extern "C" __global__ void scale_rows(const u64* sums, u64 eps, const i32* reciprocals, const u64* at, u32 log, u64 rows, u32* mantissas) {
+// the reciprocal, each sum with its two halves, and three carries. If there are fewer `kinds`, the
+// first sums have no columns.
+extern "C" __global__ void scale_rows(const u64* sums, u64 eps, const i32* reciprocals, u32 kinds, const u64* at, u32 log, u64 rows, u32* mantissas) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < rows; i += step) {
         const u64* own = sums + i;
@@ -67,7 +69,7 @@ extern "C" __global__ void scale_rows(const u64* sums, u64 eps, const i32* recip
         }
         for (u32 k = 0; k < 3; k++) values[kind++] = carry = carry_of(own, rows, 3, 1, eps, k, carry - (i64)((s >> (16 * k)) & 65535));
 #pragma unroll 1
-        for (u32 k = 0; k < SCALE_KINDS; k++) put(at, SCALE_KINDS, k, log, i, values[k]);
+        for (u32 k = 0; k < kinds; k++) put(at, kinds, k, log, i, values[k < FIRST_SUM_KIND ? k : k + SCALE_KINDS - kinds]);
     }
 }
 

@@ -169,18 +169,27 @@ pub fn capped_head<D: Device>(backend: &CudaBackend<D>) {
     Int16Job::new(&model, input, None).assert_matches_cpu(backend, &[2]);
 }
 
-/// Checks three blocks of rows, with tiles that tensor cores can multiply. Every expert of the
-/// first layer then needs several thread blocks.
+/// Checks three blocks of rows, and experts that each need several thread blocks of a tiled
+/// product.
 pub fn blocks_of_rows<D: Device>(backend: &CudaBackend<D>) {
     let shape = Int16Toy {
         kv_heads: 2,
         head_dim: 4,
         ffn: 48,
+        vocab: 32,
         ..Int16Toy::default()
     };
-    let mut model = model_with(shape, &varied_features(&shape));
+    let lengths = [(100, 1), (40, 2)];
+    assert_layers_match(
+        backend,
+        &model_with(shape, &varied_features(&shape)),
+        &lengths,
+    );
+    let [_, mut mixture, ..] = toy::slices(&shape);
+    mixture.experts = Some(Experts::new(3, 2, true, 11));
+    let mut model = model_with(shape, &[mixture]);
     descriptor_mut(&mut model).tile_k_log = 4;
-    assert_layers_match(backend, &model, &[(100, 1), (40, 2)]);
+    assert_layers_match(backend, &model, &lengths);
 }
 
 /// Attention dominates the cost, so only one sequence crosses a block's end: that between the

@@ -9,7 +9,7 @@
 
 /// Fraction of the mean variance that is added to the diagonal, because calibration has fewer
 /// tokens than the input has dimensions.
-const DAMPING: f64 = 0.03;
+pub(super) const DAMPING: f64 = 0.03;
 
 /// Number of rows that [`Feedback::round_rows`] rounds together, one per SIMD lane.
 pub(super) const LANES: usize = 8;
@@ -33,9 +33,14 @@ impl Feedback {
     /// Decomposes a row-major covariance matrix. Only the lower triangle, including the diagonal,
     /// is read.
     pub fn new(covariance: &[f64], inputs: usize) -> Self {
+        Self::with_damping(covariance, inputs, DAMPING)
+    }
+
+    /// Like [`Self::new`], with another value in place of [`DAMPING`].
+    pub fn with_damping(covariance: &[f64], inputs: usize, damping: f64) -> Self {
         let mut h = covariance.to_vec();
         let trace: f64 = (0..inputs).map(|k| h[k * inputs + k]).sum();
-        let damping = (trace / inputs.max(1) as f64 * DAMPING).max(1e-12);
+        let damping = (trace / inputs.max(1) as f64 * damping).max(1e-12);
         for k in 0..inputs {
             h[k * inputs + k] += damping;
         }

@@ -26,6 +26,8 @@ pub(super) struct ColumnTargets<D: Device> {
     pub(super) addresses: Buffer<D>,
     /// log2 of the number of cells per block.
     pub(super) block_log: u32,
+    /// Number of columns per block.
+    pub(super) kinds: usize,
 }
 
 impl<D: Device> ColumnTargets<D> {
@@ -121,6 +123,7 @@ impl<'a, D: Device> ColumnStore<'a, D> {
         Some(ColumnTargets {
             addresses: self.backend.upload_u64(&addresses),
             block_log: len.trailing_zeros(),
+            kinds: per_block,
         })
     }
 

@@ -100,7 +100,7 @@ fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected:
 #[test]
 fn each_overflow_gives_one_warning_that_names_its_layer() {
     tracing::subscriber::set_global_default(Collector).unwrap();
-    let wrap = |layer: &mut Int16Layer| layer.o.bias = vec![1 << 26; 16];
+    let wrap = |layer: &mut Int16Layer| layer.o.bias = vec![3 << 23; 16];
     let clip = |layer: &mut Int16Layer| toy::clip_activation(layer, 2000);
     for (features, wrapped) in [
         (LayerFeatures::default(), "residual stream wrapped"),

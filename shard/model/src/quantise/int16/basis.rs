@@ -7,9 +7,13 @@ use super::balance::{balance_attention, balance_feed_forward, scale_inputs};
 use super::rotation::Rotation;
 use crate::graph::decoder::{DecoderGraph, DecoderLayer};
 use crate::import::{DecoderConfig, ImportError};
+use crate::quantise::feedback::DAMPING;
 
 /// Smallest width at which a rotated model without layer features is refined.
 const MIN_REFINED_WIDTH: usize = 2048;
+/// [`DAMPING`] with extended precision. Calibration has only about three tokens for each input of a
+/// block, so weaker damping fits chance correlations, and raises the error on other text.
+const EXTENDED_DAMPING: f64 = 0.5;
 
 /// Returns whether a model gets *refined rounding*: balanced channels in either basis, error
 /// feedback for queries, keys and the head, and a finer activation table. Other models are rounded
@@ -38,6 +42,15 @@ impl FloatModel<'_> {
     /// See [`is_refined`].
     pub(super) fn is_refined(&self) -> bool {
         is_refined(&self.graph.config, self.rotation.is_some())
+    }
+
+    /// Returns the damping of error feedback.
+    pub(super) const fn damping(&self) -> f64 {
+        if self.is_extended {
+            EXTENDED_DAMPING
+        } else {
+            DAMPING
+        }
     }
 
     /// Returns whether the down projection is scaled to the check's tighter bound, by blocks of

@@ -38,7 +38,7 @@ impl BlockFeedback {
 
     /// Computes the feedback from the matrix's inputs on the calibration sequences
     /// (`inputs x tokens` each) and a weight for every token. The token weights sum to one.
-    pub fn new(sequences: &[Vec<f32>], token_weights: &[Vec<f64>]) -> Self {
+    pub fn new(sequences: &[Vec<f32>], token_weights: &[Vec<f64>], damping: f64) -> Self {
         let tokens: Vec<usize> = token_weights.iter().map(Vec::len).collect();
         let input_count = sequences
             .iter()
@@ -67,7 +67,7 @@ impl BlockFeedback {
                 .step_by(block_count)
                 .collect();
             let products = lower_products(&rows, &inputs);
-            let feedback = Feedback::new(&products, inputs.len());
+            let feedback = Feedback::with_damping(&products, inputs.len(), damping);
             Block { inputs, feedback }
         };
         let blocks: Vec<Block> = (0..block_count).into_par_iter().map(build_block).collect();
@@ -182,6 +182,7 @@ fn dot_over_sequences(a: &[Vec<f32>], b: &[Vec<f32>]) -> f64 {
 mod tests {
     use super::super::folded::FoldedMatrix;
     use super::*;
+    use crate::quantise::feedback::DAMPING;
     use crate::toy::Prng;
 
     const TOKENS: usize = 96;
@@ -210,7 +211,7 @@ mod tests {
         let mut rng = Prng::new(5);
         let sequences = correlated_inputs(&mut rng, inputs);
         let weights = vec![vec![0.5 / TOKENS as f64; TOKENS]; 2];
-        let feedback = BlockFeedback::new(&sequences, &weights);
+        let feedback = BlockFeedback::new(&sequences, &weights, DAMPING);
         let matrix: Vec<f32> = (0..8 * inputs)
             .map(|_| rng.range(-30_000, 30_000) as f32 / 1000.0)
             .collect();

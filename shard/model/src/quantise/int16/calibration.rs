@@ -8,11 +8,6 @@ use super::post_norm::BranchOutput;
 use super::scan::{LayerCalibration, ResidualStreams, stream_stats};
 use crate::graph::decoder::DecoderLayer;
 use crate::graph::decoder_float::{self, Stage, branch_inputs};
-use crate::import::DecoderConfig;
-
-/// Factor by which error feedback does worse on other text than in calibration, which has only
-/// about twice as many tokens as a block has inputs. Extended precision allows for it.
-const UNSEEN_TEXT_PENALTY: f64 = 2.0;
 
 /// The statistics of a layer's inner values. The default has no error feedback.
 #[derive(Default)]
@@ -68,21 +63,20 @@ impl Observations {
             .unzip();
         let token_weights = [0, 1].map(|i| out.branch_outputs[i].token_weights(&in_stream[i]));
         if config.has_attention(index) {
-            out.o_feedback = BlockFeedback::new(&mix, &token_weights[0]);
+            out.o_feedback = BlockFeedback::new(&mix, &token_weights[0], float.damping());
             // A QK norm leaves the projections all their bits.
             out.query_key_feedback =
-                (float.is_refined() && !config.qk_norm).then(|| norm_feedback(config, input));
+                (float.is_refined() && !config.qk_norm).then(|| norm_feedback(float, input));
         }
         if config.has_feed_forward(index) {
             out.down_feedback = match expert_inputs {
-                Some(inputs) => inputs.into_feedback(),
-                None => vec![BlockFeedback::new(&inner, &token_weights[1])],
+                Some(inputs) => inputs.into_feedback(float.damping()),
+                None => vec![BlockFeedback::new(
+                    &inner,
+                    &token_weights[1],
+                    float.damping(),
+                )],
             };
-        }
-        if float.is_extended {
-            for feedback in out.down_feedback.iter_mut().chain([&mut out.o_feedback]) {
-                feedback.residual_energy *= UNSEEN_TEXT_PENALTY;
-            }
         }
         out
     }
@@ -90,11 +84,16 @@ impl Observations {
 
 /// Returns the error feedback for a matrix that reads the RMSNorm of `streams`. Weighting a token
 /// by the inverse of its squared length normalises it.
-pub(super) fn norm_feedback(config: &DecoderConfig, streams: &ResidualStreams) -> BlockFeedback {
+pub(super) fn norm_feedback(float: FloatModel<'_>, streams: &ResidualStreams) -> BlockFeedback {
+    let config = &float.graph.config;
     let eps = (config.norm_eps * config.width as f64).max(f32::MIN_POSITIVE.into());
     let weights = |x: &Vec<f32>| {
         let (_, squares) = stream_stats(x, x.len() / config.width, false);
         squares.iter().map(|square| 1.0 / (square + eps)).collect()
     };
-    BlockFeedback::new(streams, &streams.iter().map(weights).collect::<Vec<_>>())
+    BlockFeedback::new(
+        streams,
+        &streams.iter().map(weights).collect::<Vec<_>>(),
+        float.damping(),
+    )
 }

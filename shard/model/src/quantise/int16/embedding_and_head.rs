@@ -175,7 +175,7 @@ pub(crate) fn quantise_head(
     let outputs = descriptor.head_outputs();
     let matrix = if float.is_refined() {
         head.matrix
-            .round_reader("head", scale, outputs, &norm_feedback(&graph.config, input))
+            .round_reader("head", scale, outputs, &norm_feedback(float, input))
     } else {
         head.matrix.round("head", scale, outputs)
     };

@@ -55,13 +55,16 @@ impl ExpertInputs {
     }
 
     /// Returns the error feedback of each expert.
-    pub fn into_feedback(self) -> Vec<BlockFeedback> {
-        self.0.into_par_iter().map(Samples::into_feedback).collect()
+    pub fn into_feedback(self, damping: f64) -> Vec<BlockFeedback> {
+        self.0
+            .into_par_iter()
+            .map(|samples| samples.into_feedback(damping))
+            .collect()
     }
 }
 
 impl Samples {
-    fn into_feedback(self) -> BlockFeedback {
+    fn into_feedback(self, damping: f64) -> BlockFeedback {
         if self.inputs.len() < MIN_FEEDBACK_TOKENS {
             let mut feedback = BlockFeedback::none();
             for (input, weight) in self.inputs.iter().zip(&self.token_weights) {
@@ -72,7 +75,7 @@ impl Samples {
         let by_channel = (0..self.inputs[0].len())
             .flat_map(|channel| self.inputs.iter().map(move |input| input[channel]))
             .collect();
-        BlockFeedback::new(&[by_channel], &[self.token_weights])
+        BlockFeedback::new(&[by_channel], &[self.token_weights], damping)
     }
 }
 

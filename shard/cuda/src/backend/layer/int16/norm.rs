@@ -20,13 +20,14 @@ const SUM_THREADS: usize = 1 << 16;
 /// `4^sigma` to index a table of reciprocal square roots, and `o` has one flag per possible
 /// `sigma`. Next come the table's value and the parts into which it and the row's scale are split.
 /// `s` are the sums of products of two limbs, each with its low and high half, and `c` are carries.
-fn norm_row_suffixes() -> Vec<String> {
+fn norm_row_suffixes(has_low_limb: bool) -> Vec<String> {
     let mut suffixes: Vec<String> = (0..32).map(|k| format!(".row.g{k}")).collect();
     suffixes.extend(SIGMA.map(|sigma| format!(".row.o{sigma}")));
     suffixes.extend(
         ["recip", "r1", "r0", "r1.top", "quotient", "rest"].map(|suffix| format!(".row.{suffix}")),
     );
-    for pair in ["00", "01", "02", "11", "12", "22"] {
+    let pairs = ["00", "01", "02", "11", "12", "22"].into_iter();
+    for pair in pairs.filter(|pair| has_low_limb || !pair.starts_with('0')) {
         suffixes.extend([
             format!(".s{pair}"),
             format!(".row.s{pair}l"),
@@ -153,7 +154,12 @@ impl<D: Device> Int16Pass<'_, '_, D> {
 
     /// Computes a norm and writes its columns. `blocks` has a name for each block of rows.
     fn write_norm(&mut self, blocks: &[String], x: &Cells<D>, eps: u64) -> Option<Normed<D>> {
-        let targets = self.take_targets(blocks, &norm_row_suffixes(), self.rows())?;
+        // The input of a QK norm has no low limb.
+        let has_low_limb = self
+            .pass
+            .store
+            .contains(&format!("{}.s00", blocks.first()?));
+        let targets = self.take_targets(blocks, &norm_row_suffixes(has_low_limb), self.rows())?;
         let normed = self.compute_norm(x, eps, Some(&targets));
         self.write_limbs(
             &normed.values,
@@ -190,11 +196,19 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         ];
         backend.launch_over("norm_sums", (rows * threads_per_row) as u64, &args);
         let [addresses, log] = optional_targets(targets);
+        let kinds = u32_arg(targets.map_or(0, |targets| targets.kinds));
         let table = self.pass.upload_integers(&reciprocals().1);
         let mantissas = self.compute_cells(
             "scale_rows",
             rows,
-            &[sums.arg(), Arg::U64(eps), table.arg(), addresses, log],
+            &[
+                sums.arg(),
+                Arg::U64(eps),
+                table.arg(),
+                kinds,
+                addresses,
+                log,
+            ],
         );
         let args = [x.arg(), mantissas.arg(), self.rows_arg()];
         let values = self.compute_cells("normed_cells", x.len, &args);

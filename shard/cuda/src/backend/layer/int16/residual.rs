@@ -79,7 +79,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             low,
             shift,
             stream,
-            u32_arg(suffixes.len()),
+            u32_arg(targets.kinds),
             addresses,
             log,
             self.padding_arg(),
