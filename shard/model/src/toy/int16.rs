@@ -146,12 +146,12 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
         plain.slice = features.slice;
         plain.logit_cap = features.logit_cap;
         layer.set_features(&plain);
+        layer.o.low += features.mix_fraction;
     }
     let mut weights = random_weights(&mut rng, toy, &descriptor);
     let has_experts = features.iter().any(|features| features.experts.is_some());
     for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {
         layer.set_features(features);
-        layer.o.low += features.mix_fraction;
         if has_experts {
             layer.gate_bias.clear();
             layer.down.bias.clear();
@@ -241,16 +241,21 @@ pub(super) fn max_weight(toy: &Int16Toy, name: &str) -> i32 {
 
 /// Returns random int16 weights. Entries that pad the vocabulary or the positions are zero.
 fn random_weights(rng: &mut Prng, toy: &Int16Toy, descriptor: &Int16Model) -> Weights {
-    let mut matrix = |(name, inputs, outputs): (String, usize, usize)| {
+    let mut matrix = |segment: usize, (name, inputs, outputs): (String, usize, usize)| {
         let unpadded = match &name[..] {
             "embed" => (descriptor.vocab as usize, outputs),
             "positions" => (descriptor.positions as usize, outputs),
             "head" => (inputs, descriptor.vocab as usize),
             _ => (inputs, outputs),
         };
-        // Capped logits have half the range.
-        let limit =
-            max_weight(toy, &name) >> u8::from(name == "head" && descriptor.logit_cap().is_some());
+        let spare_bits = match &name[..] {
+            // Capped logits have half the range.
+            "head" => descriptor.logit_cap().is_some().into(),
+            // A wider low limb needs smaller weights.
+            "o" => descriptor.layers[segment - 1].o.low - 8,
+            _ => 0,
+        };
+        let limit = max_weight(toy, &name) >> spare_bits;
         let weight = |i: usize| {
             if i % inputs < unpadded.0 && i / inputs < unpadded.1 {
                 rng.range(-limit, limit) as i16
@@ -268,7 +273,7 @@ fn random_weights(rng: &mut Prng, toy: &Int16Toy, descriptor: &Int16Model) -> We
     let mut segment = |index: usize| SegmentWeights {
         matrices: int16_segment_shapes(descriptor, index)
             .into_iter()
-            .map(&mut matrix)
+            .map(|shape| matrix(index, shape))
             .collect(),
     };
     Weights {
