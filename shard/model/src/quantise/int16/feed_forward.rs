@@ -8,6 +8,8 @@
 //! widths of the low limb. A stream format is the residual stream's bit width and number of
 //! fractional bits.
 
+mod search;
+
 use super::super::QuantiseError;
 use super::LayerContext;
 use super::activation::{ActivationCurve, HALF_TABLE};
@@ -15,7 +17,7 @@ use super::block_feedback::BlockFeedback;
 use super::folded::{FoldedMatrix, finest_scale, output_bounds, round_biases};
 use super::normed_projection::{NormedProjection, centre};
 use super::stream::{
-    Branch, BranchParams, BranchStats, InputBounds, InputEncoding, StreamFormat, StreamFormatSet,
+    Branch, BranchStats, InputBounds, InputEncoding, StreamFormat, StreamFormatSet,
 };
 use crate::check::int16::blocks::block_lengths;
 use crate::weights::{MAX_INT16_WEIGHT, Matrix};
@@ -32,16 +34,9 @@ const PRODUCT_SHIFTS: std::ops::RangeInclusive<u8> = 1..=14;
 const MIN_PRODUCT_LOW_BITS: u8 = 15;
 /// Minimum ratio of a clamped table's limit to the largest activation observed in calibration.
 const CLAMP_HEADROOM: f64 = 4.0;
-/// Factor by which a clamped table must lower the expected squared error to be chosen.
-const MIN_CLAMP_GAIN: f64 = 4.0;
-/// [`MIN_CLAMP_GAIN`] with refined rounding.
-const MIN_REFINED_CLAMP_GAIN: f64 = 1.5;
 /// Number of table units per octave that refined rounding tries. They let the down projection's
 /// scale approach its bound.
 const UNITS_PER_OCTAVE: u8 = 4;
-/// Number of units of the up projection per octave that extended precision tries. They serve the
-/// same purpose at less cost, because balanced rows use all their bits.
-const UP_UNITS_PER_OCTAVE: u8 = 8;
 /// Accumulator limit of experts with biases, which are rounded to `2^15` and stored as weights.
 const BIASED_EXPERT_TOP: i64 = (MAX_INT16_WEIGHT as i64) << 15;
 
@@ -210,55 +205,6 @@ impl LayerContext<'_> {
             .candidates
             .map(|candidate| candidate.stats.supported_formats(&candidate.encodings));
         StreamFormatSet(full.0 | clamped.0)
-    }
-
-    /// Returns the index of the better candidate, with its parameters.
-    fn choose_candidate(
-        &self,
-        block: &FloatBlock<'_>,
-        stream: StreamFormat,
-    ) -> Option<(usize, BranchParams)> {
-        let min_gain = if self.is_refined {
-            MIN_REFINED_CLAMP_GAIN
-        } else {
-            MIN_CLAMP_GAIN
-        };
-        match block
-            .candidates
-            .each_ref()
-            .map(|candidate| candidate.stats.choose(stream, &candidate.encodings))
-        {
-            [Some(full), Some(clamped)] if full.error > min_gain * clamped.error => {
-                Some((1, clamped))
-            }
-            [Some(full), _] => Some((0, full)),
-            [None, clamped] => Some((1, clamped?)),
-        }
-    }
-
-    /// Returns the block with a coarser up projection, if that lets the down projection's weights
-    /// gain more than it loses. The search reuses the bounds of `block`, which barely change.
-    fn with_coarser_up(
-        &self,
-        block: &FloatBlock<'_>,
-        stream: StreamFormat,
-    ) -> Option<FloatBlock<'_>> {
-        let up = block.up.as_ref()?;
-        let gate_unit = f64::from(HALF_TABLE) / block.gate_scale;
-        let (index, finest) = self.choose_candidate(block, stream)?;
-        let candidate = &block.candidates[index];
-        let with_error = |step: u8| {
-            let factor = libm::exp2(f64::from(step) / f64::from(UP_UNITS_PER_OCTAVE));
-            let encode = |&table| self.encoding(table, gate_unit, Some(up), factor);
-            let encodings: Vec<InputEncoding> = candidate.tables.iter().map(encode).collect();
-            Some((factor, candidate.stats.choose(stream, &encodings)?.error))
-        };
-        let (factor, _) = (1..UP_UNITS_PER_OCTAVE)
-            .filter_map(with_error)
-            .filter(|&(_, error)| error < finest.error)
-            .min_by(|a, b| a.1.total_cmp(&b.1))?;
-        let coarser = self.prepare_feed_forward(factor);
-        (self.choose_candidate(&coarser, stream)?.1.error < finest.error).then_some(coarser)
     }
 
     /// Quantises the block for the given residual stream format, with the better of the two
