@@ -4,11 +4,11 @@
 use crate::CudaBackend;
 use crate::host::Host;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{self, PublicInput, exp_tables, segment_count};
+use obelysk_protocol::circuit::{self, PublicInput, exp_tables};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::proof::Proof;
-use obelysk_shard::hidden::hidden_len;
+use obelysk_shard::hidden::state_len;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::code_shape;
@@ -184,7 +184,7 @@ pub fn prove_counted_with_calls(
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
 ) -> Result<CountedProof, JobError> {
-    let segments = segment_count(&model.registered.descriptor);
+    let segments = model.registered.segments(input).count();
     let calls = Mutex::new(vec![DriverCalls::default(); segments]);
     let take_calls = || backend.devices().map(Host::take_driver_calls);
     take_calls().for_each(drop);
@@ -234,7 +234,8 @@ fn prove_and_count(
             .zip(backend.take_requested_bytes())
             .map(counts)
     };
-    let no_counts = |_| vec![Counts::default(); segment_count(descriptor)];
+    let segment_count = model.registered.segments(input).count();
+    let no_counts = |_| vec![Counts::default(); segment_count];
     let per_device = Mutex::new(take_counts().map(no_counts).collect::<Vec<_>>());
     let progress = |_, done: usize, _| {
         let mut per_device = per_device.lock().unwrap_or_else(PoisonError::into_inner);
@@ -263,7 +264,7 @@ fn prove_and_count(
     };
     Ok((
         proof,
-        (0..segment_count(descriptor))
+        (0..segment_count)
             .map(segment_total)
             .collect::<Result<_, _>>()?,
         gpus,
@@ -286,12 +287,11 @@ fn compare_with_minimum(
         .iter()
         .map(|m| m.inputs * m.outputs * descriptor.weight_digits())
         .sum();
-    let hidden_state_count =
-        usize::from(segment > 0) + usize::from(segment + 1 < segment_count(descriptor));
+    let state_values =
+        state_len(descriptor, input, segment) + state_len(descriptor, input, segment + 1);
     Ok(SegmentCounts {
         counts,
-        fewest_bytes: weight_bytes
-            + hidden_state_count * size_of::<i32>() * hidden_len(descriptor, input),
+        fewest_bytes: weight_bytes + size_of::<i32>() * state_values,
         committed_twice_bytes: counts.committed_bytes.saturating_sub(codeword_bytes),
         encoded_twice_bytes: counts.encoded_bytes.saturating_sub(codeword_bytes),
     })

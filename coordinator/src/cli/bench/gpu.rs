@@ -14,7 +14,7 @@ use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{BenchmarkSize, CudaBackend, Device, attempt};
 use obelysk_node::local_prover::{self, MeteredProver};
 use obelysk_node::{DeviceChoice, ModelFolder, ModelFolderError};
-use obelysk_protocol::circuit::{PublicInput, build, exp_tables, segment_count};
+use obelysk_protocol::circuit::{PublicInput, build, exp_tables};
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::job::JobError;
 use obelysk_shard::local::Phases;
@@ -251,7 +251,8 @@ fn phase_work(
     let descriptor = &model.registered.descriptor;
     let exponential_tables = exp_tables();
     let mut sums = BTreeMap::new();
-    for segment in 0..segment_count(descriptor) {
+    let segments = model.registered.segments(input);
+    for segment in 0..segments.count() {
         let circuit = build(descriptor, &exponential_tables, input, segment)?;
         for (phase, segment_work) in work(
             &circuit,
@@ -261,6 +262,7 @@ fn phase_work(
             let sum: &mut Work = sums.entry(phase).or_default();
             *sum = sum.plus(&segment_work);
         }
+        let segment = segments.registered(segment);
         let stored_bytes =
             std::fs::metadata(oracle_path(&folder.path, segment)).map_or(0, |file| file.len());
         if stored_bytes < committed_bytes(descriptor, Codewords::Kept, segment) {

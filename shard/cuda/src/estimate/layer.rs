@@ -48,8 +48,8 @@ pub struct LayerEstimate {
     pub overlapped_seconds: f64,
 }
 
-/// Proves `input` in mode 1. Calls `on_layer(true)` before each step of the first layer, which is
-/// the second segment, and `on_layer(false)` after it.
+/// Proves `input` in mode 1. Calls `on_layer(true)` before each step of the first layer, whose
+/// passes follow the embedding, and `on_layer(false)` after it.
 ///
 /// # Errors
 /// [`JobError`] if the input cannot be proved. A device failure aborts the step instead; see
@@ -60,8 +60,9 @@ pub fn prove_around_layer<D: Device>(
     input: &PublicInput,
     on_layer: &(dyn Fn(bool) + Sync),
 ) -> Result<(), JobError> {
+    let passes = model.registered.segments(input).passes();
     let progress = |_, done: usize, _| {
-        if done == 1 || done == 2 {
+        if done == 1 || done == 1 + passes {
             on_layer(done == 1);
         }
     };

@@ -1,13 +1,14 @@
 //! Checks that a count-only device, on which `driver_calls` checks the budgets of large layers,
 //! counts the same operations as the full emulator.
 
-use crate::circuits::{default_decoder, default_input};
+use crate::circuits::{default_decoder, default_input, with_long_rows};
 use crate::devices::host;
 use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
 use obelysk_cuda::counts::{Counts, SegmentCounts, prove_counted};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device as _};
 use obelysk_model::random_model::{RandomModel, Shape};
+use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, WeightSource, preset};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
@@ -119,6 +120,29 @@ fn count_only_device_matches_the_full_emulator() {
                 < computed.counts.copied_bytes() / 50
         );
         assert_eq!(computed.committed_twice_bytes, 0);
+    }
+}
+
+#[test]
+fn each_pass_of_a_long_text_is_counted_and_uploads_no_scores() {
+    let shape = Int16Toy {
+        layers: 1,
+        positions: 5000,
+        ..Int16Toy::default()
+    };
+    let input = PublicInput {
+        ids: vec![0; 4098],
+        sequences: vec![Sequence::greedy(4097, 1)],
+        output: Vec::new(),
+    };
+    let model = with_long_rows(toy::int16(&shape));
+    let (_, segments) = prove_and_count(Host::counting(), model, &input, TOY_SECURITY);
+    assert_eq!(segments.len(), 4);
+    for SegmentCounts { counts, .. } in &segments[1..3] {
+        assert!(
+            20 * counts.copied_bytes() < counts.committed_bytes,
+            "{counts:?}"
+        );
     }
 }
 
