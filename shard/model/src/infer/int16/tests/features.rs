@@ -23,7 +23,7 @@ fn models() -> Vec<IntegerModel> {
         ..Int16Toy::default()
     });
     let model = |toy: &Int16Toy| {
-        let all = toy::all_features(toy);
+        let mut all = toy::all_features(toy);
         let mut others = LayerFeatures::default();
         others.qk_norm = Some(QkNorm::new(false, [1 << 20; 2]));
         others.experts = all.experts.map(|_| Experts::new(9, 4, false, 12));
@@ -31,6 +31,9 @@ fn models() -> Vec<IntegerModel> {
         dense.post_norms.as_mut().unwrap()[1].keeps_fraction = true;
         dense.qk_norm = None;
         dense.experts = None;
+        // A toy with this feature has smaller weights in `o`, so its biases would decide all
+        // routes.
+        all.mix_fraction = 0;
         // Dense blocks of the widest toy would exceed their bounds.
         let layers = if toy.hidden_weights { 2 } else { 4 };
         toy::int16_with_features(
