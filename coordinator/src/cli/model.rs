@@ -60,7 +60,6 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 precision,
                 slice_weights,
                 format,
-
                 ..QuantiseRequest::default()
             };
             quantise(out, home, &source, request, &dest)

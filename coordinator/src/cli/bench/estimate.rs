@@ -98,7 +98,7 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
             vocab: args.vocab,
             ..*shape
         },
-        args.weights,
+        args,
     );
     std::fs::create_dir_all(home.root())?;
     let scratch = || {

@@ -117,12 +117,14 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Builds the random model to benchmark.
-pub(super) fn random_model(shape: &Shape, weights: Weights) -> RandomModel {
-    match weights {
+/// Builds the random model to benchmark, with a context that holds the longest text.
+pub(super) fn random_model(shape: &Shape, args: &LayerArgs) -> RandomModel {
+    let longest = args.tokens.iter().max().map_or(0, |&tokens| tokens as u32);
+    let model = match args.weights {
         Weights::Int8 => RandomModel::new(shape, SEED),
         _ => RandomModel::int16(shape, SEED),
-    }
+    };
+    model.with_context(longest + 1)
 }
 
 fn measure_model(
@@ -142,8 +144,7 @@ fn measure_model(
         "generating {} layers of random weights",
         shape.layers
     ));
-    let longest = args.tokens.iter().max().map_or(0, |&tokens| tokens as u32);
-    let source = random_model(shape, args.weights).with_context(longest + 1);
+    let source = random_model(shape, args);
     store::save(&source, dir.path())?;
     spinner.finish_and_clear();
     let mut security = SecurityParams::standard(source.descriptor().blowup_log());

@@ -101,7 +101,7 @@ pub fn count_layers(
                 vocab: args.vocab,
                 ..*shape
             },
-            args.weights,
+            args,
         );
         let dir = tempfile::Builder::new()
             .prefix(".bench-")

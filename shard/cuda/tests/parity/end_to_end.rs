@@ -250,6 +250,22 @@ fn proof_of_a_layer_with_features_matches_the_cpu() {
 }
 
 #[test]
+fn proof_of_a_long_text_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let config = Int16Toy {
+        layers: 1,
+        group: 1,
+        width: 8,
+        ffn: 8,
+        positions: 600,
+        ..Int16Toy::default()
+    };
+    let mut job = Job::decoder(toy::int16(&config));
+    job.input = input_with_lengths(&job.model, &[(511, 2); 9]);
+    job.assert_matches_cpu(&CudaBackend::new(host), Mode::Aggregated);
+}
+
+#[test]
 fn proof_of_slices_matches_the_cpu() {
     let Some(host) = host() else { return };
     let config = Int16Toy {
