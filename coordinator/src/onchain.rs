@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
@@ -26,7 +26,7 @@ use obelysk_coordinator_server::{Delivery, Destination};
 pub struct Submitter {
     args: SubmitArgs,
     /// Registrations of the models whose proofs can be submitted, by model id.
-    models: BTreeMap<[u8; 32], Arc<Registered>>,
+    models: Mutex<BTreeMap<[u8; 32], Arc<Registered>>>,
     /// Home folder, under which the submission journals are stored. They record each submission's
     /// transactions, so that it can resume.
     home: PathBuf,
@@ -34,6 +34,7 @@ pub struct Submitter {
 
 impl Submitter {
     /// Creates a submitter for those `models` that are registered with the on-chain hash suite.
+    /// The coordinator adds published models when it has a proof of them.
     /// Submission journals are stored under `home`, like those of `obelysk submit`. The account is
     /// read once here, so that problems with it are reported at startup.
     ///
@@ -51,9 +52,14 @@ impl Submitter {
             .filter(|model| model.suite() == Poseidon252::ID);
         Ok(Self {
             args,
-            models: models.map(|model| (model.id(), Arc::new(model))).collect(),
+            models: Mutex::new(models.map(|model| (model.id(), Arc::new(model))).collect()),
             home: home.to_owned(),
         })
+    }
+
+    fn model(&self, id: &[u8; 32]) -> Option<Arc<Registered>> {
+        let models = self.models.lock().unwrap_or_else(PoisonError::into_inner);
+        models.get(id).cloned()
     }
 
     /// Registers the model with the contract if necessary, and sends the proof's transactions.
@@ -90,7 +96,22 @@ impl Destination for Submitter {
     }
 
     fn takes(&self, model: &[u8; 32]) -> bool {
-        self.models.contains_key(model)
+        self.model(model).is_some()
+    }
+
+    fn add_model(&self, model: &[u8; 32], registration: &[u8]) -> Result<(), String> {
+        let registered = Registered::read(registration)
+            .ok()
+            .filter(|registered| registered.id() == *model)
+            .ok_or("the model's published registration is damaged; push the model again")?;
+        if registered.suite() != Poseidon252::ID {
+            return Err(
+                "the contract needs a model registered with --suite poseidon252".to_owned(),
+            );
+        }
+        let mut models = self.models.lock().unwrap_or_else(PoisonError::into_inner);
+        models.insert(*model, Arc::new(registered));
+        Ok(())
     }
 
     fn send(
@@ -99,13 +120,13 @@ impl Destination for Submitter {
         proof: Arc<Vec<u8>>,
     ) -> Pin<Box<dyn Future<Output = Delivery> + Send + '_>> {
         Box::pin(async move {
-            let Some(model) = self.models.get(&model) else {
+            let Some(model) = self.model(&model) else {
                 return Delivery::Later(
                     "the model is not registered for on-chain submission at this coordinator"
                         .to_owned(),
                 );
             };
-            match self.submit(model, proof).await {
+            match self.submit(&model, proof).await {
                 Ok(report) => {
                     let paid = report.json["paid"]
                         .as_str()

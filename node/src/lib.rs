@@ -35,12 +35,12 @@ pub use obelysk_net::engine::{
 };
 pub use obelysk_net::error::NodeError;
 pub use obelysk_net::identity::{IdentityStore, Token};
-#[doc(hidden)]
-pub use obelysk_net::service;
 pub use obelysk_net::{
     CoordinatorAddress, address, engine, error, identity, models, scrape, trace, traffic,
     transport, usage,
 };
+#[doc(hidden)]
+pub use obelysk_net::{service, watch};
 #[doc(inline)]
 pub use obelysk_sdk::internal::encoder::Encoder;
 #[doc(inline)]

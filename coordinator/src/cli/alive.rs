@@ -8,6 +8,7 @@ use super::exit::{Code, Failure};
 use super::home::Home;
 use super::output::Out;
 use super::raft_membership::fetch_membership;
+use obelysk_coordinator_server::STANDALONE_REFUSAL;
 use obelysk_protocol::wire::{Message, NodesAfter};
 
 /// Runs `coordinator alive`.
@@ -28,19 +29,26 @@ pub fn run(
                 other => return Err(unexpected_response(&other)),
             }
         }
-        let membership = fetch_membership(&admin_client).await?;
+        let (is_voter, knows_leader) = match fetch_membership(&admin_client).await {
+            Ok(membership) => {
+                let is_voter = membership.members.iter().any(|member| member.id == membership.own && member.votes);
+                (is_voter, membership.leader != 0)
+            }
+            // A standalone coordinator has no Raft membership, and leads as long as its log works.
+            Err(failure) if is_leader && failure.error.to_string().contains(STANDALONE_REFUSAL) => (true, true),
+            Err(failure) => return Err(failure),
+        };
         admin_client.close();
-        let is_voter = membership.members.iter().any(|member| member.id == membership.own && member.votes);
-        // In Raft terms: leader, no leader known (id 0), voting follower, or learner.
-        let state = match (is_leader, membership.leader != 0, is_voter) {
+        // In Raft terms: leader, no leader known, voting follower, or learner.
+        let state = match (is_leader, knows_leader, is_voter) {
             (true, ..) => "leads",
             (_, false, _) => "knows no leader",
             (_, _, true) => "votes",
             (_, _, false) => "learns",
         };
-        out.json(&serde_json::json!({ "address": address, "leads": is_leader, "votes": is_voter, "leader_known": membership.leader != 0 }));
+        out.json(&serde_json::json!({ "address": address, "leads": is_leader, "votes": is_voter, "leader_known": knows_leader }));
         out.line(state);
-        if require_ready && !(is_leader || membership.leader != 0 && is_voter) {
+        if require_ready && !(is_leader || knows_leader && is_voter) {
             let error = anyhow::anyhow!("the coordinator at {address} answers, but is not ready: it {state}");
             return Err(Failure { code: Code::Cluster, error });
         }

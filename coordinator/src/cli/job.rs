@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Number of finished jobs that are listed without `--all`.
 const MAX_FINISHED_LISTED: usize = 20;
 /// Names of the events that track a proof's submission to a contract.
-const ON_CHAIN_EVENTS: [&str; 4] = ["submitting", "delayed", "verified", "unverified"];
+const ON_CHAIN_EVENTS: [&str; 5] = ["submitting", "delayed", "verified", "unverified", "skipped"];
 /// Polling interval of `job logs --follow`.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -17,6 +17,7 @@ use obelysk_cuda::groups::{form_group, partition};
 use obelysk_node::error::NodeError;
 use obelysk_node::model_cache::ModelStorage;
 use obelysk_node::suites::ModelEngine;
+use obelysk_node::watch::WatchExt as _;
 use obelysk_node::worker::shutdown_signal;
 use obelysk_node::{
     CacheLimits, Encoder, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig,
@@ -80,7 +81,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         IdentityStore::folder(&folder)?
     };
     // A node that is allowed to download models can start without any.
-    let models = if config.fetch_models_bytes > 0
+    let mut models = if config.fetch_models_bytes > 0
         && args.model.is_empty()
         && home.names().is_empty()
         && !args.tied
@@ -89,6 +90,14 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     } else {
         home.open_all(&args.model)?
     };
+    // Offering a bare registration would keep the node from downloading that model's weights.
+    if args.model.is_empty() {
+        models.retain(super::remote::has_weights);
+    }
+    for model in &models {
+        let remedy = "remove --model, so that the node downloads them from the cluster";
+        super::remote::require_local_weights(model, remedy)?;
+    }
     // Check hidden-weight models now, so that no proof is counted against their limit for a node
     // that cannot produce it.
     for model in models
@@ -255,10 +264,10 @@ async fn serve_all(
         let mut stop_receiver = stop_receiver.clone();
         let stop = async move {
             stop_receiver
-                .wait_for(Option::is_some)
+                .wait_until(Option::is_some)
                 .await
                 .ok()
-                .and_then(|leave| *leave)
+                .flatten()
                 .unwrap_or(Leave::Drain)
         };
         let name = config.name.clone();

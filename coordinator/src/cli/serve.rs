@@ -21,6 +21,7 @@ use obelysk_coordinator::{
     Destination as _, Handle, Replica, ReplicaError, SuiteChecker,
 };
 use obelysk_node::identity::{unix_now, write_private};
+use obelysk_node::watch::WatchExt as _;
 use obelysk_node::{ModelFolder, calibration};
 use obelysk_protocol::wire::{Message, PeerAdd};
 use std::path::{Path, PathBuf};
@@ -32,6 +33,8 @@ const ADMIN_RENEWAL_WINDOW_S: u64 = 30 * 86_400;
 /// Time that a new coordinator waits for a leader to be known before it reports that it has no
 /// admin credentials file.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
+/// Time allowed for shutting down after the log has failed.
+const FAILED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves until SIGINT or SIGTERM.
 pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
@@ -409,7 +412,9 @@ async fn serve(
         () = obelysk_node::worker::stop_signal() => None,
         reason = handle.failed() => Some(reason),
     };
-    if let Some(replica) = replica.as_ref().filter(|_| failure_reason.is_none()) {
+    if let Some(reason) = &failure_reason {
+        exit_if_shutdown_hangs(reason.clone());
+    } else if let Some(replica) = &replica {
         replica.hand_over().await;
     }
     handle.shutdown().await;
@@ -417,6 +422,16 @@ async fn serve(
         relay.stop().await;
     }
     failure_reason.map_or(Ok(()), |reason| Err(anyhow!(reason)).code(Code::Cluster))
+}
+
+/// Ends the process after a timeout. A hung log thread can hold locks that the shutdown needs, and
+/// a supervisor restarts only a process that has exited.
+fn exit_if_shutdown_hangs(reason: String) {
+    std::thread::spawn(move || {
+        std::thread::sleep(FAILED_SHUTDOWN_TIMEOUT);
+        tracing::error!(reason, "exiting without a clean shutdown");
+        std::process::exit(Code::Cluster as i32);
+    });
 }
 
 /// Keeps the admin credentials file in the state folder up to date with the addresses of all
@@ -431,7 +446,7 @@ async fn maintain_admin_file(
     let admissions = handle.admissions().clone();
     let own_addresses = admin_addresses(handle);
     let knows_leader = |role: &Role| !matches!(role, Role::Follower { leader: None });
-    let _ = tokio::time::timeout(LEADER_WAIT, role.wait_for(knows_leader)).await;
+    let _ = tokio::time::timeout(LEADER_WAIT, role.wait_until(knows_leader)).await;
     if !renew_admin_file(&role, &admissions, &own_addresses, &file).await? {
         out.note(
             "this folder has no administrator's file; copy it from another coordinator to run \
@@ -450,7 +465,7 @@ async fn maintain_admin_file(
                 return;
             }
             let member_addresses: Vec<String> = members
-                .borrow()
+                .get()
                 .all()
                 .map(|member| member.service.clone())
                 .collect();
@@ -474,7 +489,7 @@ async fn renew_admin_file(
     file: &Path,
 ) -> Result<bool, Failure> {
     let current = read_credential(file)?;
-    if !matches!(*role.borrow(), Role::Leader { .. }) {
+    if !matches!(role.get(), Role::Leader { .. }) {
         return Ok(current.is_some());
     }
     let unexpired_id = current

@@ -17,6 +17,7 @@ use obelysk_node::engine::{
     WorkRequest,
 };
 use obelysk_node::error::{NodeError, TransportError};
+use obelysk_node::watch::WatchExt as _;
 use obelysk_node::{
     ExitReason, Leave, Node, NodeBackend, NodeConfig, NodeSuite, ProverEngine, calibration,
 };
@@ -325,7 +326,7 @@ async fn a_preempted_node_hands_back_work_that_cannot_finish_in_time() {
     let spec = spec(3, 901);
     let mut job = handle.submit(spec.clone(), MODEL).await.expect("submitted");
     // A commit may begin while an earlier forward step is still being checked.
-    tokio::time::timeout(TIMEOUT, has_started.wait_for(|has_started| *has_started))
+    tokio::time::timeout(TIMEOUT, has_started.wait_until(|has_started| *has_started))
         .await
         .expect("in time")
         .expect("the engine is still alive");

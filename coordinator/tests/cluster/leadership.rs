@@ -11,6 +11,7 @@ use obelysk_coordinator::consensus::{Consensus, Machine as _, Proposal, ProposeE
 use obelysk_coordinator::ledger::SharedLedger;
 use obelysk_coordinator::{Coordinator, CoordinatorState, submit_remote};
 use obelysk_node::engine::WorkRequest;
+use obelysk_node::watch::WatchExt as _;
 use obelysk_node::{IdentityStore, Node, NodeConfig};
 use tokio::sync::watch;
 
@@ -28,7 +29,7 @@ impl Consensus for MockConsensus {
         let role = self.role.subscribe();
         let committed = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(3)).await;
-            if *role.borrow() != (Role::Leader { term }) {
+            if role.get() != (Role::Leader { term }) {
                 return Err(ProposeError::NotLeader { leader: None });
             }
             let mut ledger = ledger.lock().expect("the lock is not poisoned");

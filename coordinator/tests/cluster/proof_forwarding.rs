@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::loopback::{TIMEOUT, config, new_membership, prove, wait_for_nodes};
 use crate::toy::{MODEL, expected_proof, spec, toy};
+use obelysk_coordinator::identity::{Document, Storage as _};
 use obelysk_coordinator::server::{DONE, Entry};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, CoordinatorState, Delivery, Destination, Handle,
@@ -96,17 +97,21 @@ impl Destination for MockDestination {
     }
 }
 
-/// Starts a coordinator on `folder` that forwards proofs to `destination`, together with one node.
-async fn start(folder: &Path, destination: &Arc<MockDestination>) -> Handle {
+async fn open_state(folder: &Path) -> CoordinatorState {
     let started = Instant::now();
-    let state = loop {
+    loop {
         match CoordinatorState::open(&folder.join("state")) {
             Ok(state) => break state,
             // The previous coordinator's last tasks may still hold the folder.
             Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    }
+}
+
+/// Starts a coordinator on `folder` that forwards proofs to `destination`, together with one node.
+async fn start(folder: &Path, destination: &Arc<MockDestination>) -> Handle {
+    let state = open_state(folder).await;
     let admissions = Arc::new(Admissions::open(Arc::new(state.storage())).expect("opens"));
     let config = CoordinatorConfig {
         job_logs: folder.join("jobs"),
@@ -212,11 +217,12 @@ async fn proofs_of_other_models_and_earlier_jobs_are_not_forwarded() {
     let other_model = MockDestination::new("letterbox", [9; 32], 9, 0);
     let handle = start(folder.path(), &other_model).await;
     prove(&handle, spec(2, 510)).await.0.expect("proved");
-    tokio::time::sleep(Duration::from_millis(2500)).await;
+    wait_for_event(folder.path(), "skipped").await;
     handle.shutdown().await;
+    // Job end times have a resolution of one second.
+    tokio::time::sleep(Duration::from_millis(1100)).await;
     let new_destination = MockDestination::new("another", MODEL, 9, 0);
     let handle = start(folder.path(), &new_destination).await;
-    tokio::time::sleep(Duration::from_millis(2500)).await;
     let new_spec = spec(2, 511);
     prove(&handle, new_spec.clone()).await.0.expect("proved");
     new_destination.wait_for_proofs(1).await;
@@ -273,4 +279,41 @@ async fn a_proof_pending_for_a_previous_destination_is_reported_as_not_sent() {
         "{job_events:?}"
     );
     assert!(new_destination.received_proofs().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_does_not_pay_for_proofs_that_version_0_1_skipped() {
+    let folder = tempfile::tempdir().expect("folder");
+    let destination = MockDestination::new("letterbox", [9; 32], 9, 0);
+    let handle = start(folder.path(), &destination).await;
+    prove(&handle, spec(2, 530)).await.0.expect("proved");
+    handle.shutdown().await;
+    let storage = open_state(folder.path()).await.storage();
+    storage
+        .write(Document::Deliveries, b"to 0 letterbox\n")
+        .expect("written");
+    drop(storage);
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    std::fs::remove_dir_all(folder.path().join("jobs")).expect("removed");
+    std::fs::create_dir(folder.path().join("jobs")).expect("created");
+
+    let handle = start(folder.path(), &destination).await;
+    let events = wait_for_event(folder.path(), "skipped").await;
+    assert!(
+        events
+            .iter()
+            .any(|(_, text)| text.contains("an earlier version")),
+        "{events:?}"
+    );
+    handle.shutdown().await;
+    // Even when the destination accepts the model, only new proofs are sent.
+    let destination = MockDestination::new("letterbox", MODEL, 9, 0);
+    let handle = start(folder.path(), &destination).await;
+    prove(&handle, spec(2, 531)).await.0.expect("proved");
+    destination.wait_for_proofs(1).await;
+    handle.shutdown().await;
+    assert_eq!(
+        destination.received_proofs(),
+        [expected_proof(&spec(2, 531), 64)]
+    );
 }

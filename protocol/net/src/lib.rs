@@ -25,5 +25,7 @@ pub mod trace;
 pub mod traffic;
 pub mod transport;
 pub mod usage;
+#[doc(hidden)]
+pub mod watch;
 
 pub use address::CoordinatorAddress;

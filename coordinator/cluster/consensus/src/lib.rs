@@ -8,10 +8,14 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
+// A lock taken in the head of a `match` or `for` is held through its body, and could block the log.
+#![deny(clippy::significant_drop_in_scrutinee)]
 
 mod compat;
 mod memory;
 mod solo;
+#[doc(hidden)]
+pub mod watchdog;
 
 use std::fmt::Debug;
 use std::future::Future;

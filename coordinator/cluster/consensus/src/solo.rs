@@ -9,11 +9,13 @@ mod file;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use obelysk_net::identity::{FolderLock, IdentityError, read_private, write_private};
 use tokio::sync::{oneshot, watch};
 
 use super::memory::validate_proposal;
+use super::watchdog::{Watchdog, publish_role, wait_for_reply};
 use super::{Consensus, Machine, Proposal, ProposeError, Role};
 use file::{Log, RecoveredLog};
 
@@ -25,6 +27,9 @@ const GROUP_COMMIT_BYTES: usize = 4 << 20;
 /// A log larger than this is compacted into a snapshot. Replaying this much at start-up takes well
 /// under a second.
 const SNAPSHOT_AFTER_BYTES: u64 = 16 << 20;
+/// The log stops if one commit takes this long. No other coordinator could take over, so a disk
+/// that is only slow must not reach it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of the file `term`.
 const MAX_TERM_FILE_BYTES: u64 = 32;
 
@@ -67,6 +72,7 @@ pub struct Solo {
     proposals: Option<SyncSender<PendingProposal>>,
     role: watch::Receiver<Role>,
     writer: Option<JoinHandle<()>>,
+    watchdog: Watchdog,
 }
 
 impl Drop for Solo {
@@ -74,7 +80,9 @@ impl Drop for Solo {
     /// continues as one of several relies on this.
     fn drop(&mut self) {
         self.proposals = None;
-        let _ = self.writer.take().map(JoinHandle::join);
+        if let Some(writer) = self.writer.take() {
+            self.watchdog.join(writer);
+        }
     }
 }
 
@@ -87,6 +95,7 @@ struct Writer {
     log: Log,
     machine: Box<dyn Machine>,
     role: watch::Sender<Role>,
+    watchdog: Watchdog,
     snapshot_after_bytes: u64,
     /// Keeps the folder locked for as long as this thread may write to it.
     _lock: FolderLock,
@@ -132,25 +141,29 @@ impl Solo {
         );
         let (sender, inbox) = sync_channel(MAX_PENDING_PROPOSALS);
         let (role, role_receiver) = watch::channel(Role::Leader { term });
+        let thread_error = |error: std::io::Error| SoloError::Disk {
+            path: folder.display().to_string(),
+            cause: error.to_string(),
+        };
+        let watchdog = Watchdog::start(role.clone(), STALL_TIMEOUT).map_err(thread_error)?;
         let writer = Writer {
             log,
             machine,
             role,
+            watchdog: watchdog.clone(),
             snapshot_after_bytes: snapshot_after,
             _lock: lock,
         };
         let thread = std::thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || writer.run(&inbox));
-        let thread = thread.map_err(|e| SoloError::Disk {
-            path: folder.display().to_string(),
-            cause: e.to_string(),
-        })?;
+            .spawn(move || writer.run(&inbox))
+            .map_err(thread_error)?;
         Ok(Self {
             term,
             proposals: Some(sender),
             role: role_receiver,
             writer: Some(thread),
+            watchdog,
         })
     }
 }
@@ -194,16 +207,8 @@ impl Consensus for Solo {
             .proposals
             .as_ref()
             .map(|sender| sender.send(PendingProposal { entries, reply }));
-        let role = self.role.clone();
-        Box::pin(async move {
-            let stop_reason = || match &*role.borrow() {
-                Role::Stopped { reason } => reason.clone(),
-                _ => "the log writer stopped".to_owned(),
-            };
-            response
-                .await
-                .unwrap_or_else(|_| Err(ProposeError::Failed(stop_reason())))
-        })
+        let reply = wait_for_reply(response, self.role.clone());
+        Box::pin(async move { reply.await.map_err(ProposeError::Failed)? })
     }
 
     fn role(&self) -> watch::Receiver<Role> {
@@ -213,6 +218,7 @@ impl Consensus for Solo {
 
 impl Writer {
     fn run(mut self, inbox: &Receiver<PendingProposal>) {
+        let watchdog = self.watchdog.clone();
         let mut carried_over = None;
         while let Some(first) = carried_over.take().or_else(|| inbox.recv().ok()) {
             let mut batch = Vec::new();
@@ -230,16 +236,21 @@ impl Writer {
                 replies.push(reply);
                 next_proposal = inbox.try_recv().ok();
             }
-            let outcome = self.commit(&batch);
+            let Some(outcome) = watchdog.step(|| self.commit(&batch)) else {
+                return;
+            };
             let result = outcome
                 .as_ref()
                 .copied()
                 .map_err(|e| ProposeError::Failed(e.to_string()));
             if let Err(error) = &outcome {
                 tracing::error!(%error, "the log failed");
-                self.role.send_replace(Role::Stopped {
-                    reason: error.to_string(),
-                });
+                publish_role(
+                    &self.role,
+                    Role::Stopped {
+                        reason: error.to_string(),
+                    },
+                );
             }
             for sender in replies {
                 let _ = sender.send(result.clone());

@@ -8,6 +8,7 @@ use std::thread::Thread;
 
 use obelysk_coordinator_consensus::{Consensus, ProposeError, Role};
 use obelysk_coordinator_core::ledger::{Entry, SecretBytes, SharedLedger};
+use obelysk_net::watch::WatchExt as _;
 use zeroize::Zeroizing;
 
 use super::{Document, Storage, StorageError};
@@ -54,7 +55,7 @@ impl Storage for LedgerStorage {
     }
 
     fn write(&self, document: Document, bytes: &[u8]) -> Result<(), StorageError> {
-        match self.consensus.role().borrow().clone() {
+        match self.consensus.role().get() {
             Role::Leader { term } => self.write_in(term, document, bytes),
             Role::Follower { leader } => Err(ProposeError::NotLeader { leader }.into()),
             Role::Stopped { reason } => Err(ProposeError::Failed(reason).into()),
@@ -62,7 +63,7 @@ impl Storage for LedgerStorage {
     }
 
     fn term(&self) -> u64 {
-        match *self.consensus.role().borrow() {
+        match self.consensus.role().get() {
             Role::Leader { term } => term,
             _ => 0,
         }

@@ -6,6 +6,8 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
+// A lock taken in the head of a `match` or `for` is held through its body, and could block the log.
+#![deny(clippy::significant_drop_in_scrutinee)]
 
 mod admissions;
 mod authority;

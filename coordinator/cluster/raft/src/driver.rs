@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use obelysk_coordinator_consensus::watchdog::{Watchdog, publish_role};
 use obelysk_coordinator_consensus::{ProposeError, Role};
 use obelysk_net::transport::CLOSE_PROTOCOL;
 use obelysk_net::transport::quinn::Connection;
@@ -61,6 +62,8 @@ pub(super) enum Event {
 /// An error that stops the member.
 #[derive(Debug, thiserror::Error)]
 enum DriverError {
+    #[error("the coordinator stopped")]
+    Stopped,
     #[error(transparent)]
     Halt(#[from] HaltReason),
     #[error(transparent)]
@@ -126,34 +129,44 @@ impl Driver {
     }
 
     /// Runs until the member is stopped or fails. Returns the reason.
-    pub(super) fn run(&mut self, events: &Receiver<Event>) -> String {
+    pub(super) fn run(&mut self, events: &Receiver<Event>, watchdog: &Watchdog) -> String {
         self.update_peers();
         let mut next_tick = Instant::now() + self.tick;
         loop {
-            match events.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
-                Ok(event) => {
-                    self.handle_event(event);
-                    events
-                        .try_iter()
-                        .take(MAX_BATCH_EVENTS)
-                        .for_each(|event| self.handle_event(event));
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return "the coordinator stopped".to_owned(),
-            }
-            if self.stop.load(Ordering::Relaxed) {
-                return "the coordinator stopped".to_owned();
-            }
-            let now = Instant::now();
-            next_tick = next_tick.max(now.checked_sub(self.tick * MAX_LATE_TICKS).unwrap_or(now));
-            while next_tick <= now {
-                self.core.tick();
-                next_tick += self.tick;
-            }
-            if let Err(error) = self.process_ready() {
+            let result = watchdog.step(|| self.step(events, &mut next_tick));
+            if let Err(error) = result.unwrap_or(Err(DriverError::Stopped)) {
                 return error.to_string();
             }
         }
+    }
+
+    /// Waits for events until the next tick, and handles them. An error stops this member.
+    fn step(
+        &mut self,
+        events: &Receiver<Event>,
+        next_tick: &mut Instant,
+    ) -> Result<(), DriverError> {
+        match events.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
+            Ok(event) => {
+                self.handle_event(event);
+                events
+                    .try_iter()
+                    .take(MAX_BATCH_EVENTS)
+                    .for_each(|event| self.handle_event(event));
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return Err(DriverError::Stopped),
+        }
+        if self.stop.load(Ordering::Relaxed) {
+            return Err(DriverError::Stopped);
+        }
+        let now = Instant::now();
+        *next_tick = (*next_tick).max(now.checked_sub(self.tick * MAX_LATE_TICKS).unwrap_or(now));
+        while *next_tick <= now {
+            self.core.tick();
+            *next_tick += self.tick;
+        }
+        self.process_ready()
     }
 
     fn handle_event(&mut self, event: Event) {
@@ -285,12 +298,7 @@ impl Driver {
             self.send_replies();
         }
         self.send_replies();
-        let role = self.core.role();
-        self.role.send_if_modified(|before| {
-            let changed = *before != role;
-            before.clone_from(&role);
-            changed
-        });
+        publish_role(&self.role, self.core.role());
         Ok(())
     }
 

@@ -7,6 +7,8 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
+// A lock taken in the head of a `match` or `for` is held through its body, and could block the log.
+#![deny(clippy::significant_drop_in_scrutinee)]
 
 mod compat;
 pub mod core;
@@ -29,9 +31,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use obelysk_coordinator_consensus::watchdog::{Watchdog, publish_role, wait_for_reply};
 use obelysk_coordinator_consensus::{Consensus, Machine, Proposal, ProposeError, Role};
 use obelysk_net::error::TransportError;
 use obelysk_net::transport::listen_peers;
+use obelysk_net::watch::WatchExt as _;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::sync::{oneshot, watch};
 
@@ -50,6 +54,9 @@ pub use crate::compat::root::*;
 /// Capacity of a member's event queue. When it is full, messages are dropped and proposals fail
 /// with an unknown outcome.
 const MAX_EVENTS: usize = 1024;
+/// A member stops if one step of its thread takes this many ticks, 30 seconds by default. The others
+/// elect a new leader much sooner, because the same thread sends the heartbeats.
+const STALL_TICKS: u32 = 300;
 /// Time allowed for a learner to catch up. After that it stays a learner, and the request can be
 /// repeated.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -163,6 +170,7 @@ pub struct RaftConsensus {
     dialler: Dialler,
     stop: Arc<AtomicBool>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    watchdog: Watchdog,
 }
 
 impl RaftConsensus {
@@ -227,6 +235,9 @@ impl RaftConsensus {
         let (membership_sender, membership) = watch::channel(Membership::default());
         let (role_sender, role) = watch::channel(Role::Follower { leader: None });
         let stop = Arc::new(AtomicBool::new(false));
+        let watchdog = Watchdog::start(role_sender.clone(), options.tick * STALL_TICKS)
+            .map_err(|_| StartError::System("thread"))?;
+        let driver_watchdog = watchdog.clone();
         let mut driver = Driver::new(
             core,
             store,
@@ -238,14 +249,17 @@ impl RaftConsensus {
             membership_sender,
         );
         let run = move || {
-            let reason = catch_unwind(AssertUnwindSafe(|| driver.run(&inbox)));
+            let reason = catch_unwind(AssertUnwindSafe(|| driver.run(&inbox, &driver_watchdog)));
             let reason = reason.unwrap_or_else(|_| {
                 "the consensus thread panicked; see the log, and restart the coordinator".to_owned()
             });
             tracing::info!(reason, "this coordinator has stopped taking part in Raft");
-            let _ = driver.role.send(Role::Stopped {
-                reason: reason.clone(),
-            });
+            publish_role(
+                &driver.role,
+                Role::Stopped {
+                    reason: reason.clone(),
+                },
+            );
             driver.fail(&reason);
         };
         let thread = std::thread::Builder::new()
@@ -260,6 +274,7 @@ impl RaftConsensus {
             dialler,
             stop,
             thread,
+            watchdog,
         }))
     }
 
@@ -290,7 +305,7 @@ impl RaftConsensus {
         self.events
             .try_send(event(reply))
             .map_err(|_| ChangeError::Busy)?;
-        response
+        wait_for_reply(response, self.role())
             .await
             .unwrap_or(Err(ChangeError::NotLeader { leader: None }))
     }
@@ -384,7 +399,7 @@ impl RaftConsensus {
     pub async fn view(&self) -> Option<MembershipView> {
         let (reply, response) = oneshot::channel();
         self.events.try_send(Event::View(reply)).ok()?;
-        response.await.ok()
+        wait_for_reply(response, self.role()).await.ok()
     }
 
     /// Stops the member and waits until another process can open the log. Blocks for at most the
@@ -397,7 +412,9 @@ impl RaftConsensus {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        let _ = thread.map(JoinHandle::join);
+        if let Some(thread) = thread {
+            self.watchdog.join(thread);
+        }
     }
 }
 
@@ -407,11 +424,10 @@ impl Consensus for RaftConsensus {
         // The event is queued before the future is polled, so proposals keep the order of the
         // calls.
         let sent = self.events.try_send(Event::Propose(term, entries, reply));
+        let reply = wait_for_reply(response, self.role());
         Box::pin(async move {
             match sent {
-                Ok(()) => response.await.unwrap_or_else(|_| {
-                    Err(ProposeError::Failed("the coordinator stopped".to_owned()))
-                }),
+                Ok(()) => reply.await.map_err(ProposeError::Failed)?,
                 Err(std::sync::mpsc::TrySendError::Full(_)) => Err(ProposeError::Unknown),
                 Err(std::sync::mpsc::TrySendError::Disconnected(_)) => {
                     Err(ProposeError::Failed("the coordinator stopped".to_owned()))
@@ -439,7 +455,7 @@ impl std::fmt::Debug for RaftConsensus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RaftConsensus")
             .field("me", &self.me.id())
-            .field("role", &*self.role.borrow())
+            .field("role", &self.role.get())
             .finish_non_exhaustive()
     }
 }

@@ -23,6 +23,7 @@ use obelysk_net::transport::{
     CLOSE_PROTOCOL, ClientIdentity, Fingerprint, ServerTls, connect_peer, connection_error,
     public_key, read_message, receive_blob, send_chunks, write_message,
 };
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{
     BlobRef, MAX_CONTROL_BYTES, Message as Frame, PeerBulk, PeerEntry, PeerHello, PeerMessage,
 };
@@ -443,7 +444,7 @@ async fn send_queued(
         };
         let frame = match message {
             None => {
-                let members = greeting.borrow_and_update().clone();
+                let members = greeting.get_and_update();
                 let cluster = shared.identity.cluster.0;
                 let from = shared.id();
                 let to = member.id();

@@ -12,6 +12,7 @@ use obelysk_coordinator_core::{Input, JobId, NodeId};
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::{NodeKeyId, unix_now};
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{
     AdminDone, BlobRef, ItemEntry, ItemPhase, JobEntry, JobItems, JobLog, JobState, Jobs, LogEntry,
     MAX_PAGE, MAX_TEXT_BYTES, Message, NodeState, Status, WorkerEntry, Workers,
@@ -162,7 +163,7 @@ pub(super) fn spawn_sampler(
 }
 
 fn is_leader(shared: &Shared) -> bool {
-    matches!(*shared.role.borrow(), Role::Leader { .. })
+    matches!(shared.role.get(), Role::Leader { .. })
 }
 
 fn build_sample(
@@ -334,7 +335,8 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
         .map(|(job, record)| (*job, entry_from_record(*job, record)))
         .collect();
     // Jobs that ended under another leader are known only from the ledger.
-    for (id, ended) in shared.ledger.lock().ended_jobs() {
+    let ledger = shared.ledger.lock();
+    for (id, ended) in ledger.ended_jobs() {
         if records
             .get(&id)
             .is_none_or(|record| record.end_time.is_none())
@@ -342,6 +344,7 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
             jobs_by_id.insert(id, entry_from_ledger(id, ended));
         }
     }
+    drop(ledger);
     for job in &snapshot.view.jobs {
         let time_left_ms = shared.observer.time_left_ms(job, nodes);
         let entry = JobEntry {

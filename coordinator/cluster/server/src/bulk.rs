@@ -326,11 +326,12 @@ async fn store_result(
     let is_leased = || store.is_leased(epoch);
     // Reserve space before the file is read into memory. A transient result reserves its own.
     let reservation = loop {
-        match if is_transient {
+        let reserved = if is_transient {
             Ok(None)
         } else {
             store.reserve_memory(blob).await
-        } {
+        };
+        match reserved {
             Ok(reservation) if is_leased() => break reservation,
             // The lease ended in the meantime, perhaps to free space.
             Ok(_) => return Err(to_refusal(StoreError::Over)),

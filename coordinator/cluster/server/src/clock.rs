@@ -10,6 +10,7 @@ use obelysk_net::CoordinatorAddress;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{probe, unix_now};
 use obelysk_net::transport::Fingerprint;
+use obelysk_net::watch::WatchExt as _;
 use tokio::task::JoinSet;
 
 /// Interval between clock comparisons. Until the leader notices a wrong clock, reconnecting nodes
@@ -41,7 +42,7 @@ impl Reading {
 /// returns an error message.
 pub(super) async fn wait_for_skew(raft: &RaftConsensus, pin: Fingerprint) -> String {
     loop {
-        let voters = raft.membership().borrow().voters.clone();
+        let voters = raft.membership().get().voters;
         let addresses = voters
             .iter()
             .filter(|voter| voter.key != raft.me().key)

@@ -11,6 +11,7 @@ use obelysk_coordinator_consensus::Role;
 use obelysk_coordinator_core::{MAX_TERM, Policy};
 use obelysk_coordinator_identity::{AdmissionError, Admissions};
 use obelysk_net::engine::{Checker, Engine};
+use obelysk_net::watch::WatchExt as _;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::models::PublishedModels;
@@ -72,7 +73,7 @@ pub(super) async fn run(
 ) {
     let mut role = context.state.consensus.role();
     loop {
-        let current_role = role.borrow_and_update().clone();
+        let current_role = role.get_and_update();
         let closed_reason = match current_role.clone() {
             Role::Leader { term } if term <= MAX_TERM => {
                 tracing::info!(term, "leading");
@@ -109,12 +110,12 @@ pub(super) async fn run(
         gate.send_replace(SchedulerGate::Closed(closed_reason));
         // The role changed during the term, and that change has already been consumed, so do not
         // wait for another.
-        if *role.borrow() != current_role {
+        if role.get() != current_role {
             continue;
         }
         tokio::select! {
             changed = role.changed() => if changed.is_err() { break },
-            _ = stop.wait_for(|stop| *stop) => break,
+            _ = stop.wait_until(|stop| *stop) => break,
         }
     }
     gate.send_replace(SchedulerGate::Closed("the coordinator stops".to_owned()));
@@ -136,8 +137,8 @@ async fn lead_term(
         () = context.load_registrations() => {}
         // Continue without the registration: only jobs of that model will fail.
         () = tokio::time::sleep(STORE_TIMEOUT) => tracing::warn!("leading without the registration of an open job's model"),
-        _ = role.wait_for(|role| *role != leader_role) => return ExitReason::LostLeadership("another coordinator leads".to_owned()),
-        _ = stop.wait_for(|stop| *stop) => return ExitReason::Stopped,
+        _ = role.wait_until(|role| *role != leader_role) => return ExitReason::LostLeadership("another coordinator leads".to_owned()),
+        _ = stop.wait_until(|stop| *stop) => return ExitReason::Stopped,
     }
     let (commands, inbox) = mpsc::channel(MAX_COMMANDS);
     let restore_context = context.clone();
@@ -188,7 +189,7 @@ async fn resign(
     if let Some(raft) = &context.state.members {
         tokio::select! {
             () = hand_over(raft, term) => {}
-            _ = stop.wait_for(|stop| *stop) => return ExitReason::Stopped,
+            _ = stop.wait_until(|stop| *stop) => return ExitReason::Stopped,
         }
     }
     ExitReason::LostLeadership(reason)
@@ -229,11 +230,11 @@ async fn take_over_blob_store(
     let has_taken_over = tokio::select! {
         has_taken_over = attempts => has_taken_over,
         () = tokio::time::sleep(STORE_TIMEOUT), if context.state.members.is_some() => false,
-        _ = role.wait_for(|role| *role != leader_role) => return Some(ExitReason::LostLeadership("another coordinator leads".to_owned())),
-        _ = stop.wait_for(|stop| *stop) => return Some(ExitReason::Stopped),
+        _ = role.wait_until(|role| *role != leader_role) => return Some(ExitReason::LostLeadership("another coordinator leads".to_owned())),
+        _ = stop.wait_until(|stop| *stop) => return Some(ExitReason::Stopped),
     };
     // A takeover that completes after leadership was lost does not count.
-    if *role.borrow() != leader_role {
+    if role.get() != leader_role {
         return Some(ExitReason::LostLeadership(
             "another coordinator leads".to_owned(),
         ));

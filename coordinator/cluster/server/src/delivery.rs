@@ -17,6 +17,7 @@ use obelysk_coordinator_identity::LedgerStorage;
 use obelysk_coordinator_identity::{Document, Storage as _};
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{Id, unix_now};
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{BlobRef, MAX_TEXT_BYTES};
 use tokio::sync::watch;
 
@@ -30,6 +31,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Maximum backoff, so that delivery resumes within this time after an operator funds the account
 /// or repairs the RPC node.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// The job log event for a proof that is not offered to the destination.
+const SKIPPED: &str = "skipped";
 
 /// The outcome of sending a proof.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +52,15 @@ pub trait Destination: Send + Sync + 'static {
 
     /// Returns whether this destination accepts proofs of this model.
     fn takes(&self, model: &[u8; 32]) -> bool;
+
+    /// Offers the registration of a published model that the destination does not accept yet. After
+    /// a success, [`Destination::takes`] accepts the model. May block.
+    ///
+    /// # Errors
+    /// The reason why the model's proofs are not sent, for the logs of its jobs.
+    fn add_model(&self, _model: &[u8; 32], _registration: &[u8]) -> Result<(), String> {
+        Err(format!("{} does not accept this model", self.name()))
+    }
 
     /// Sends a proof. This must be idempotent and safe to cancel: the future may be dropped at any
     /// point, and this or another coordinator may send the same proof again, even after a success.
@@ -70,6 +82,9 @@ pub(super) struct Deliveries {
     /// Models that the destination is known to accept. Any leader retains their proofs, even while
     /// it is not sending.
     models: BTreeSet<[u8; 32]>,
+    /// The time since which proofs of all published models are sent. `None` in a record of version
+    /// 0.1, which sent only those of the coordinator's local models.
+    published_since_unix_s: Option<u64>,
     /// For each finished delivery, whether it succeeded and the destination's message.
     outcomes: BTreeMap<JobId, (bool, String)>,
 }
@@ -84,30 +99,28 @@ impl Deliveries {
 
     /// Returns whether a job's proof is still to be sent.
     pub(super) fn is_pending(&self, job: JobId, ended: &EndedJob) -> bool {
-        let due = matches!(ended.end, JobOutcome::Proved { .. })
-            && ended.ended_unix_s >= self.since_unix_s;
-        due && self.models.contains(&ended.model) && !self.outcomes.contains_key(&job)
+        self.models.contains(&ended.model) && self.is_unsent(job, ended)
     }
 
-    /// Adds the models of ended jobs that the destination accepts. Returns whether any was new.
-    fn add_accepted_models(
-        &mut self,
-        destination: &dyn Destination,
-        ledger: &SharedLedger,
-    ) -> bool {
-        let previous_count = self.models.len();
-        self.models.extend(
-            ledger
-                .lock()
-                .ended_jobs()
-                .map(|(_, ended)| ended.model)
-                .filter(|model| destination.takes(model)),
-        );
-        self.models.len() > previous_count
+    /// Returns whether a job was proved since this destination is in use, and has no delivery.
+    fn is_unsent(&self, job: JobId, ended: &EndedJob) -> bool {
+        matches!(ended.end, JobOutcome::Proved { .. })
+            && ended.ended_unix_s >= self.since_unix_s
+            && !self.outcomes.contains_key(&job)
     }
 
-    /// Parses the record's lines: `to <since> <destination>`, `takes <model id> model`, and
-    /// `done <job id> <message>` or `never <job id> <message>`.
+    /// Returns copies of the unsent jobs, so that the ledger is not locked while they are handled.
+    fn unsent_jobs(&self, ledger: &SharedLedger) -> Vec<(JobId, EndedJob)> {
+        ledger
+            .lock()
+            .ended_jobs()
+            .filter(|(job, ended)| self.is_unsent(*job, ended))
+            .map(|(job, ended)| (job, ended.clone()))
+            .collect()
+    }
+
+    /// Parses the record's lines: `to <since> <destination>`, `published <since> models`,
+    /// `takes <model id> model`, and `done <job id> <message>` or `never <job id> <message>`.
     fn decode(bytes: &[u8]) -> Self {
         let mut deliveries = Self::default();
         for line in std::str::from_utf8(bytes).unwrap_or_default().lines() {
@@ -121,6 +134,7 @@ impl Deliveries {
                 ("to", Ok(since), _) => {
                     (deliveries.since_unix_s, deliveries.destination) = (since, text.to_owned())
                 }
+                ("published", Ok(since), _) => deliveries.published_since_unix_s = Some(since),
                 ("takes", _, Ok(model)) => drop(deliveries.models.insert(model.0)),
                 ("done" | "never", _, Ok(job)) => drop(
                     deliveries
@@ -136,6 +150,9 @@ impl Deliveries {
     fn encode(&self) -> Vec<u8> {
         let line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
         let mut out = format!("to {} {}\n", self.since_unix_s, line(&self.destination));
+        if let Some(since) = self.published_since_unix_s {
+            out += &format!("published {since} models\n");
+        }
         for model in &self.models {
             out += &format!("takes {} model\n", Id(*model));
         }
@@ -184,19 +201,19 @@ pub(super) async fn run(
         destination,
         since_unix_s: unix_now(),
         retries: BTreeMap::new(),
-        skipped_models: BTreeSet::new(),
+        skipped_jobs: BTreeSet::new(),
     };
     loop {
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            _ = stop.wait_for(|stop| *stop) => return,
+            _ = stop.wait_until(|stop| *stop) => return,
         }
         let Some(shared) = shared.upgrade() else {
             return;
         };
         let Some(term) = shared
             .leader_term()
-            .filter(|_| matches!(*shared.gate.borrow(), SchedulerGate::Open(_)))
+            .filter(|_| matches!(shared.gate.get(), SchedulerGate::Open(_)))
         else {
             continue;
         };
@@ -204,8 +221,8 @@ pub(super) async fn run(
         tokio::select! {
             () = forwarder.send_next(&shared, term) => {}
             // Leadership was lost; the next leader sends the rest.
-            _ = role.wait_for(|role| *role != Role::Leader { term }) => {}
-            _ = stop.wait_for(|stop| *stop) => return,
+            _ = role.wait_until(|role| *role != Role::Leader { term }) => {}
+            _ = stop.wait_until(|stop| *stop) => return,
         }
     }
 }
@@ -216,8 +233,8 @@ struct Forwarder {
     since_unix_s: u64,
     /// Deliveries that failed and will be tried again.
     retries: BTreeMap<JobId, Retry>,
-    /// Models that the destination does not accept and that have already been logged as such.
-    skipped_models: BTreeSet<[u8; 32]>,
+    /// Jobs whose logs already say why their proofs are not sent.
+    skipped_jobs: BTreeSet<JobId>,
 }
 
 impl Forwarder {
@@ -228,12 +245,16 @@ impl Forwarder {
             self.abandon_pending(shared, &mut deliveries);
             deliveries.destination = self.destination.name();
             deliveries.since_unix_s = self.since_unix_s;
+            deliveries.published_since_unix_s = Some(self.since_unix_s);
             deliveries.models.clear();
             return commit_deliveries(shared, term, &deliveries).await;
         }
-        if deliveries.add_accepted_models(&*self.destination, &shared.ledger) {
-            commit_deliveries(shared, term, &deliveries).await;
+        if deliveries.published_since_unix_s.is_none() {
+            self.abandon_backlog(shared, &mut deliveries);
+            deliveries.published_since_unix_s = Some(self.since_unix_s);
+            return commit_deliveries(shared, term, &deliveries).await;
         }
+        self.add_models(shared, term, &mut deliveries).await;
         let Some(PendingProof { job, ended, proof }) =
             self.next_pending_proof(&shared.ledger, &deliveries)
         else {
@@ -283,18 +304,79 @@ impl Forwarder {
         commit_deliveries(shared, term, &deliveries).await;
     }
 
+    /// Records the models of unsent proofs that the destination accepts, after offering it those
+    /// that are published. The log of every other job says why its proof is skipped.
+    async fn add_models(&mut self, shared: &Shared, term: u64, deliveries: &mut Deliveries) {
+        let previous_count = deliveries.models.len();
+        let mut skipped_jobs = BTreeSet::new();
+        for (job, ended) in deliveries.unsent_jobs(&shared.ledger) {
+            if self.destination.takes(&ended.model) {
+                deliveries.models.insert(ended.model);
+                continue;
+            }
+            if self.skipped_jobs.contains(&job) {
+                skipped_jobs.insert(job);
+                continue;
+            }
+            // If the blob store fails, the next poll tries again.
+            let Ok(registration) = shared.models.registration(ended.model).await else {
+                continue;
+            };
+            match self.offer_model(ended.model, registration).await {
+                Ok(()) => drop(deliveries.models.insert(ended.model)),
+                Err(reason) => {
+                    shared.observer.on_delivery_event(
+                        job,
+                        &ended,
+                        SKIPPED,
+                        &clip(reason, MAX_TEXT_BYTES),
+                    );
+                    skipped_jobs.insert(job);
+                }
+            }
+        }
+        self.skipped_jobs = skipped_jobs;
+        if deliveries.models.len() > previous_count {
+            commit_deliveries(shared, term, deliveries).await;
+        }
+    }
+
+    /// Offers a model to the destination. The error says why its proofs cannot be sent.
+    async fn offer_model(
+        &self,
+        model: [u8; 32],
+        registration: Option<Arc<Vec<u8>>>,
+    ) -> Result<(), String> {
+        let registration = registration
+            .ok_or("the model is neither published nor registered here with --suite poseidon252")?;
+        let destination = self.destination.clone();
+        tokio::task::spawn_blocking(move || destination.add_model(&model, &registration))
+            .await
+            .map_err(|error| error.to_string())?
+    }
+
+    /// Marks the proofs that version 0.1 skipped as never to be sent, because an upgrade must not
+    /// spend money on them.
+    fn abandon_backlog(&self, shared: &Shared, deliveries: &mut Deliveries) {
+        let text = "an earlier version did not submit this model's proofs: use `obelysk submit`";
+        for (job, ended) in deliveries.unsent_jobs(&shared.ledger) {
+            let was_accepted =
+                deliveries.models.contains(&ended.model) || self.destination.takes(&ended.model);
+            if ended.ended_unix_s < self.since_unix_s && !was_accepted {
+                shared
+                    .observer
+                    .on_delivery_event(job, &ended, SKIPPED, text);
+                deliveries.outcomes.insert(job, (false, text.to_owned()));
+            }
+        }
+    }
+
     /// Marks the proofs that were waiting for a previous destination as never to be sent.
     fn abandon_pending(&self, shared: &Shared, deliveries: &mut Deliveries) {
-        let is_abandoned = |(job, ended): &(JobId, &EndedJob)| {
+        let mut abandoned = deliveries.unsent_jobs(&shared.ledger);
+        abandoned.retain(|(job, ended)| {
             deliveries.is_pending(*job, ended) && ended.ended_unix_s < self.since_unix_s
-        };
-        let abandoned: Vec<_> = shared
-            .ledger
-            .lock()
-            .ended_jobs()
-            .filter(is_abandoned)
-            .map(|(job, ended)| (job, ended.clone()))
-            .collect();
+        });
         let text = clip(
             format!(
                 "it waited for {}, which was replaced: use `obelysk submit`",
@@ -313,21 +395,20 @@ impl Forwarder {
     /// Sends a proof. This can take hours, so the models of jobs that end in the meantime are
     /// recorded while it runs.
     async fn send(
-        &self,
+        &mut self,
         shared: &Shared,
         term: u64,
         deliveries: &mut Deliveries,
         model: [u8; 32],
         proof: Arc<Vec<u8>>,
     ) -> Delivery {
-        let mut sending = self.destination.send(model, proof);
+        let destination = self.destination.clone();
+        let mut sending = destination.send(model, proof);
         loop {
             if let Ok(delivery) = tokio::time::timeout(POLL_INTERVAL, &mut sending).await {
                 return delivery;
             }
-            if deliveries.add_accepted_models(&*self.destination, &shared.ledger) {
-                commit_deliveries(shared, term, deliveries).await;
-            }
+            self.add_models(shared, term, deliveries).await;
         }
     }
 
@@ -337,43 +418,23 @@ impl Forwarder {
         ledger: &SharedLedger,
         deliveries: &Deliveries,
     ) -> Option<PendingProof> {
-        let ledger = ledger.lock();
-        let mut oldest: Option<PendingProof> = None;
-        for (job, ended) in ledger.ended_jobs() {
-            let JobOutcome::Proved { proof, .. } = &ended.end else {
-                continue;
-            };
-            if ended.ended_unix_s < deliveries.since_unix_s
-                || deliveries.outcomes.contains_key(&job)
-            {
-                continue;
-            }
-            if !self.destination.takes(&ended.model) {
-                if self.skipped_models.insert(ended.model) {
-                    let text = "proofs of this model are not submitted: it is registered for \
-                                another hash suite, or not here";
-                    tracing::info!(model = %Id(ended.model), text);
-                }
-                continue;
-            }
-            let backing_off = self
-                .retries
-                .get(&job)
-                .is_some_and(|retry| retry.due_at > Instant::now());
-            if !backing_off
-                && oldest
-                    .as_ref()
-                    .is_none_or(|next| ended.number < next.ended.number)
-            {
-                oldest = Some(PendingProof {
-                    job,
-                    ended: ended.clone(),
-                    proof: *proof,
-                });
-            }
-        }
-        self.retries.retain(|job, _| ledger.ended(*job).is_some());
-        oldest
+        let unsent = deliveries.unsent_jobs(ledger);
+        self.retries
+            .retain(|job, _| unsent.iter().any(|(unsent_job, _)| unsent_job == job));
+        let now = Instant::now();
+        let (job, ended) = unsent
+            .into_iter()
+            .filter(|(_, ended)| self.destination.takes(&ended.model))
+            .filter(|(job, _)| {
+                self.retries
+                    .get(job)
+                    .is_none_or(|retry| retry.due_at <= now)
+            })
+            .min_by_key(|(_, ended)| ended.number)?;
+        let JobOutcome::Proved { proof, .. } = ended.end else {
+            return None;
+        };
+        Some(PendingProof { job, ended, proof })
     }
 
     fn schedule_retry(&mut self, shared: &Shared, job: JobId, ended: &EndedJob, reason: String) {
@@ -436,6 +497,7 @@ mod tests {
         let deliveries = Deliveries {
             destination: "contract 0x5 on devnet".to_owned(),
             since_unix_s: 77,
+            published_since_unix_s: Some(78),
             models: [[0xab; 32]].into(),
             outcomes: ended.into(),
         };
@@ -451,6 +513,7 @@ mod tests {
             Deliveries::decode(old_format_text.as_bytes()),
             Deliveries {
                 models: BTreeSet::new(),
+                published_since_unix_s: None,
                 ..deliveries.clone()
             }
         );

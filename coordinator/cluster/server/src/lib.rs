@@ -7,6 +7,8 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
+// A lock taken in the head of a `match` or `for` is held through its body, and could block the log.
+#![deny(clippy::significant_drop_in_scrutinee)]
 
 mod admin;
 mod admin_queries;
@@ -57,6 +59,7 @@ use obelysk_net::engine::{Checker, Engine};
 use obelysk_net::identity::{Id as ModelId, NodeKeyId, Token};
 use obelysk_net::scrape;
 use obelysk_net::transport::{Accepted, CLOSE_DONE, Listener, PartialBlobs, ServerTls, Transport};
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::BlobRef;
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
@@ -70,6 +73,8 @@ use observer::Observer;
 pub use observer::{DONE, Entry, FAILED, Id, JobSummary, Replay, replay};
 use progress::Watcher;
 pub use progress::{JobResult, Phase, Progress};
+#[doc(hidden)]
+pub use raft_membership::STANDALONE_REFUSAL;
 use scheduler::Command;
 pub use state::CoordinatorState;
 use store::Store;
@@ -382,21 +387,21 @@ impl Shared {
     /// for a start or a leader change in progress.
     async fn scheduler_queue(&self) -> Result<mpsc::Sender<Command>, SchedulerUnavailable> {
         let mut gate = self.gate.clone();
-        let open = gate.wait_for(|gate| matches!(gate, SchedulerGate::Open(_)));
-        if let Ok(Ok(open)) = tokio::time::timeout(LEADER_READY_TIMEOUT, open).await
-            && let SchedulerGate::Open(commands) = &*open
+        let open = gate.wait_until(|gate| matches!(gate, SchedulerGate::Open(_)));
+        if let Ok(Ok(SchedulerGate::Open(commands))) =
+            tokio::time::timeout(LEADER_READY_TIMEOUT, open).await
         {
-            return Ok(commands.clone());
+            return Ok(commands);
         }
-        Err(match &*self.gate.borrow() {
+        Err(match self.gate.get() {
             SchedulerGate::Open(_) => SchedulerUnavailable::Busy,
-            SchedulerGate::Closed(reason) => SchedulerUnavailable::NotLeading(reason.clone()),
+            SchedulerGate::Closed(reason) => SchedulerUnavailable::NotLeading(reason),
         })
     }
 
     /// Returns the current term if this coordinator believes that it is the leader.
     fn leader_term(&self) -> Option<u64> {
-        if let Role::Leader { term } = *self.role.borrow() {
+        if let Role::Leader { term } = self.role.get() {
             Some(term)
         } else {
             None
@@ -405,7 +410,7 @@ impl Shared {
 
     /// Returns the number of commands queued for the scheduler, or 0 if it is not running here.
     fn waiting_commands(&self) -> usize {
-        match &*self.gate.borrow() {
+        match self.gate.get() {
             SchedulerGate::Open(commands) => commands.max_capacity() - commands.capacity(),
             SchedulerGate::Closed(_) => 0,
         }
@@ -616,9 +621,8 @@ impl Handle {
     pub async fn failed(&self) -> String {
         let mut role = self.role.clone();
         let stopped = role
-            .wait_for(|role| matches!(role, Role::Stopped { .. }))
-            .await
-            .map(|role| role.clone());
+            .wait_until(|role| matches!(role, Role::Stopped { .. }))
+            .await;
         if let Ok(Role::Stopped { reason }) = stopped {
             reason
         } else {
@@ -629,7 +633,7 @@ impl Handle {
     /// Returns the number of currently connected nodes.
     #[must_use]
     pub fn connected_nodes(&self) -> usize {
-        *self.connected_nodes.borrow()
+        self.connected_nodes.get()
     }
 
     /// Waits until `wanted` nodes are connected.
@@ -642,7 +646,7 @@ impl Handle {
         timeout: Duration,
     ) -> Result<(), CoordinatorError> {
         let mut nodes = self.connected_nodes.clone();
-        let enough = nodes.wait_for(|joined| *joined >= wanted);
+        let enough = nodes.wait_until(|joined| *joined >= wanted);
         match tokio::time::timeout(timeout, enough).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(CoordinatorError::Stopped),

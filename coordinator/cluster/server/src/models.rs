@@ -433,9 +433,35 @@ impl PublishedModels {
         checker: &Arc<dyn Checker>,
         model: [u8; 32],
     ) -> Result<(), BlobError> {
-        let manifest_ref = read_manifest_refs(&self.ledger).get(&model).copied();
-        let Some(manifest_ref) = manifest_ref.filter(|_| checker.lacks(&model)) else {
+        if !checker.lacks(&model) {
             return Ok(());
+        }
+        let Some(bytes) = self.registration(model).await? else {
+            return Ok(());
+        };
+        let checker = checker.clone();
+        if tokio::task::spawn_blocking(move || checker.learn(&model, &bytes))
+            .await
+            .unwrap_or(false)
+        {
+            tracing::info!(model = %Id(model), "accepting jobs for this published model");
+        } else {
+            tracing::error!(model = %Id(model), "the registration published for this model belongs to another model; push it again");
+        }
+        Ok(())
+    }
+
+    /// Returns a model's registration file, or `None` if the model is not published or the file is
+    /// lost.
+    ///
+    /// # Errors
+    /// The registration cannot be read now; a retry may succeed.
+    pub(super) async fn registration(
+        &self,
+        model: [u8; 32],
+    ) -> Result<Option<Arc<Vec<u8>>>, BlobError> {
+        let Some(manifest_ref) = read_manifest_refs(&self.ledger).get(&model).copied() else {
+            return Ok(None);
         };
         let registration = async {
             let manifest = self.manifest(manifest_ref).await?;
@@ -446,18 +472,7 @@ impl PublishedModels {
             Ok(self.blobs.get(file.blob).await?)
         };
         match registration.await {
-            Ok(bytes) => {
-                let checker = checker.clone();
-                if tokio::task::spawn_blocking(move || checker.learn(&model, &bytes))
-                    .await
-                    .unwrap_or(false)
-                {
-                    tracing::info!(model = %Id(model), "accepting jobs for this published model");
-                } else {
-                    tracing::error!(model = %Id(model), "the registration published for this model belongs to another model; push it again");
-                }
-                Ok(())
-            }
+            Ok(bytes) => Ok(Some(bytes)),
             Err(PublishError::Blobs(error))
                 if !matches!(error, BlobError::Missing { .. } | BlobError::Damaged { .. }) =>
             {
@@ -465,7 +480,7 @@ impl PublishedModels {
             }
             Err(error) => {
                 tracing::error!(model = %Id(model), %error, "a published model's registration is lost; push it again");
-                Ok(())
+                Ok(None)
             }
         }
     }

@@ -12,6 +12,7 @@ use obelysk_coordinator_raft::member::{ChangeError, Member};
 use obelysk_coordinator_raft::{Membership, RaftConsensus};
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::unix_now;
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{
     AdminDone, Coordinators, MAX_ADDRESSES, MAX_TEXT_BYTES, Message, PeerAdd, PeerAdded, PeerEntry,
     PeerState, Peers, Refused,
@@ -20,6 +21,10 @@ use tokio::sync::watch;
 
 use super::{LEADER_READY_TIMEOUT, Shared, clip, referenced_blobs};
 use crate::replica::{local_blob_status, remote_blob_status};
+
+/// A standalone coordinator's response to membership requests, by which health checks recognise it.
+pub const STANDALONE_REFUSAL: &str =
+    "other coordinator: this one runs alone; start it with --peer-listen to replicate it";
 
 /// Interval between checks for learners that have caught up and can be promoted to voters.
 const PROMOTE_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,7 +57,7 @@ impl Shared {
         let addresses = self
             .raft
             .as_ref()
-            .map(|raft| member_addresses(&raft.membership().borrow()))
+            .map(|raft| member_addresses(&raft.membership().get()))
             .unwrap_or_default();
         if addresses.is_empty() {
             self.addresses.clone()
@@ -64,9 +69,9 @@ impl Shared {
     /// Returns the list of coordinators and the leader, as far as this coordinator knows it.
     pub(super) fn coordinators(&self) -> Coordinators {
         let all = self.service_addresses();
-        let (leads, leader) = match &*self.role.borrow() {
+        let (leads, leader) = match self.role.get() {
             Role::Leader { .. } => (true, self.own_address()),
-            Role::Follower { leader } => (false, leader.clone().unwrap_or_default()),
+            Role::Follower { leader } => (false, leader.unwrap_or_default()),
             Role::Stopped { .. } => (false, String::new()),
         };
         // The leader may have just been removed from the membership.
@@ -91,7 +96,7 @@ impl Shared {
         self.raft.as_ref()?;
         let mut role = self.role.clone();
         let election_decided = |role: &Role| !matches!(role, Role::Follower { leader: None });
-        let _ = tokio::time::timeout(LEADER_READY_TIMEOUT, role.wait_for(election_decided)).await;
+        let _ = tokio::time::timeout(LEADER_READY_TIMEOUT, role.wait_until(election_decided)).await;
         let coordinators = self.coordinators();
         // Until its scheduler has been restored, a new leader's view of nodes and jobs is out of
         // date.
@@ -137,11 +142,10 @@ pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: Message,
 ) -> Result<Message, AdmissionError> {
-    let raft = shared.raft.clone().ok_or_else(|| {
-        let text =
-            "other coordinator: this one runs alone; start it with --peer-listen to replicate it";
-        AdmissionError::NoSuch(text.to_owned())
-    })?;
+    let raft = shared
+        .raft
+        .clone()
+        .ok_or_else(|| AdmissionError::NoSuch(STANDALONE_REFUSAL.to_owned()))?;
     match request {
         Message::PeersGet(_) => list_members(&raft).await,
         Message::KeptGet(target) => blob_status(shared, &raft, target.id).await,
@@ -175,12 +179,12 @@ pub(super) async fn promote_learners(shared: std::sync::Weak<Shared>) {
         else {
             return;
         };
-        let is_leader = matches!(*shared.role.borrow(), Role::Leader { .. });
+        let is_leader = matches!(shared.role.get(), Role::Leader { .. });
         let ledger = shared.ledger.clone();
         let blobs = shared.blobs.clone();
         drop(shared);
         let learners = if is_leader {
-            raft.membership().borrow().learners.clone()
+            raft.membership().get().learners
         } else {
             Vec::new()
         };
@@ -256,7 +260,7 @@ async fn blob_status(
 ) -> Result<Message, AdmissionError> {
     let member = raft
         .membership()
-        .borrow()
+        .get()
         .all()
         .find(|member| member.id() == id)
         .cloned();
@@ -348,7 +352,7 @@ fn add_coordinator(
     }
     if raft
         .membership()
-        .borrow()
+        .get()
         .voters
         .iter()
         .any(|voter| voter.key == member.key)
@@ -361,7 +365,7 @@ fn add_coordinator(
     let certificate = authority.certify_coordinator(&request.csr, unix_now())?;
     let members = raft
         .membership()
-        .borrow()
+        .get()
         .all()
         .filter(|existing| existing.key != member.key)
         .map(peer_entry)

@@ -19,6 +19,7 @@ use obelysk_coordinator_core::ledger::{EndedJob, OpenJob, Roster, SharedLedger};
 use obelysk_coordinator_core::{Effect, Input, JobEvent, JobId, NodeId, State};
 use obelysk_net::engine::{Checker, Engine};
 use obelysk_net::identity::{NodeKeyId, unix_now};
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{BlobRef, Goodbye, MAX_TEXT_BYTES, Message, NodeState, Refused};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
@@ -275,8 +276,8 @@ impl Scheduler {
                     Ok(()) => self.run_ready_effects(),
                     Err(error) => break ExitReason::LostLeadership(error.to_string()),
                 },
-                _ = role.wait_for(|role| *role != own_role) => break ExitReason::LostLeadership("this coordinator does not lead any more".to_owned()),
-                _ = stop.wait_for(|stop| *stop) => break ExitReason::Stopped,
+                _ = role.wait_until(|role| *role != own_role) => break ExitReason::LostLeadership("this coordinator does not lead any more".to_owned()),
+                _ = stop.wait_until(|stop| *stop) => break ExitReason::Stopped,
                 reason = &mut unfit => break ExitReason::Unfit(reason),
                 _ = tick.tick(), if has_capacity => {
                     if let Some(reason) = self.check_storage() {

@@ -14,6 +14,7 @@ use obelysk_coordinator_core::ledger::SharedLedger;
 use obelysk_coordinator_core::{JobId, NodeId};
 use obelysk_net::backoff::Backoff;
 use obelysk_net::transport::{BlobSource, MemorySource};
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::BlobRef;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -253,7 +254,7 @@ impl Store {
 
     /// Returns a handle to the same store that is bound to the current term.
     pub(super) fn in_this_term(&self) -> Self {
-        let term = Some(*self.term_counter.borrow());
+        let term = Some(self.term_counter.subscribe().get());
         Self {
             term,
             ..self.clone()
@@ -262,7 +263,7 @@ impl Store {
 
     fn term_ended(&self) -> bool {
         self.term
-            .is_some_and(|term| term != *self.term_counter.borrow())
+            .is_some_and(|term| term != self.term_counter.subscribe().get())
     }
 
     /// Waits for memory for a result before it arrives. Returns `None` without a durable store,

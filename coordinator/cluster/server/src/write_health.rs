@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_raft::RaftConsensus;
+use obelysk_net::watch::WatchExt as _;
 
 /// A failure expires unless it recurs within this time. A result that could not be stored is
 /// offered again every second.
@@ -104,7 +105,7 @@ impl HandoverLimiter {
         let has_other_voters = self
             .raft
             .as_ref()
-            .is_some_and(|raft| raft.membership().borrow().voters.len() > 1);
+            .is_some_and(|raft| raft.membership().get().voters.len() > 1);
         let mut last_handover = self
             .last_handover
             .lock()

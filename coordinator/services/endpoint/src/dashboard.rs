@@ -14,6 +14,7 @@ use axum::extract::{Query, State};
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Response, StatusCode};
 use axum::routing::get;
+use obelysk_net::watch::WatchExt as _;
 use serde::Deserialize;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -94,10 +95,10 @@ async fn poll_snapshot(
     let mut latest = state.latest.clone();
     let _ = tokio::time::timeout(
         LONG_POLL_TIMEOUT,
-        latest.wait_for(|(number, _)| *number > after),
+        latest.wait_until(|(number, _)| *number > after),
     )
     .await;
-    let (number, mut value) = latest.borrow().clone();
+    let (number, mut value) = latest.get();
     value["number"] = number.into();
     Ok(json_response(&value))
 }

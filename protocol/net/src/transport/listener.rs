@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use super::tcp::{self, TcpPeer, TcpPeers, TcpServer};
 use super::{CLOSE_DONE, ServerTls, Transport, link, udp_server_config};
 use crate::error::TransportError;
+use crate::watch::WatchExt as _;
 
 /// Maximum number of connection attempts queued for `accept`. Further attempts wait in their
 /// endpoints.
@@ -39,11 +40,7 @@ pub(super) struct Close {
 
 /// Completes when the listener is closed or dropped.
 pub(super) async fn wait_for_close(mut close: watch::Receiver<Option<Close>>) -> Close {
-    let requested_close = close
-        .wait_for(Option::is_some)
-        .await
-        .ok()
-        .and_then(|close| close.clone());
+    let requested_close = close.wait_until(Option::is_some).await.ok().flatten();
     requested_close.unwrap_or(Close {
         code: CLOSE_DONE,
         reason: Vec::new(),

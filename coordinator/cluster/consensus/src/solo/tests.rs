@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use super::*;
+use obelysk_net::watch::WatchExt as _;
 
 /// A state machine that records every entry.
 #[derive(Debug, Clone, Default)]
@@ -78,7 +79,7 @@ fn committed_entries_survive_a_restart_and_the_term_increases() {
         let (solo, machine) = reopen(dir.path(), 300).expect("opens");
         assert_eq!(applied_entries(&machine), entries, "round {round}");
         assert_eq!(
-            *solo.role().borrow(),
+            solo.role().get(),
             Role::Leader {
                 term: u64::from(round)
             }
@@ -252,7 +253,9 @@ fn a_full_disk_stops_the_member_with_a_reason() {
     );
     let (sender, inbox) = sync_channel(4);
     let (role, role_receiver) = watch::channel(Role::Leader { term: 1 });
+    let watchdog = Watchdog::start(role.clone(), STALL_TIMEOUT).expect("starts");
     let writer = Writer {
+        watchdog: watchdog.clone(),
         log: full_log,
         machine: Box::new(machine.clone()),
         role,
@@ -265,6 +268,7 @@ fn a_full_disk_stops_the_member_with_a_reason() {
         proposals: Some(sender),
         role: role_receiver,
         writer: None,
+        watchdog,
     };
     let error_message = propose(&solo, &[b"x"]).expect_err("full").to_string();
     assert!(
@@ -273,7 +277,7 @@ fn a_full_disk_stops_the_member_with_a_reason() {
     );
     thread.join().expect("ends");
     assert!(
-        matches!(&*solo.role().borrow(), Role::Stopped { reason } if reason.contains("No space left"))
+        matches!(solo.role().get(), Role::Stopped { reason } if reason.contains("No space left"))
     );
     assert!(
         propose(&solo, &[b"y"])

@@ -12,6 +12,7 @@ use obelysk_coordinator_raft::core::RaftTuning;
 use obelysk_coordinator_raft::member::Member;
 use obelysk_coordinator_raft::{Bootstrap, PeerIdentity, RaftConsensus, StartOptions};
 use obelysk_net::identity::{NodeKey, unix_now};
+use obelysk_net::watch::WatchExt as _;
 use tempfile::TempDir;
 
 /// Timeout for any wait; far longer than anything on loopback takes.
@@ -26,6 +27,7 @@ pub struct Cluster {
     pub history: Arc<Mutex<SharedHistory>>,
     pub tuning: RaftTuning,
     pub snapshot_padding: usize,
+    pub tick: Duration,
 }
 
 impl Cluster {
@@ -35,6 +37,7 @@ impl Cluster {
             history: Arc::default(),
             tuning,
             snapshot_padding: padding,
+            tick: Duration::from_millis(100),
         }
     }
 
@@ -102,7 +105,7 @@ impl TestHost {
             service: self.address.to_string(),
             begin: self.bootstrap.clone(),
             pace: cluster.tuning,
-            tick: Duration::from_millis(100),
+            tick: cluster.tick,
             questions: None,
         };
         let history = cluster.history.clone();
@@ -144,7 +147,7 @@ impl TestHost {
     }
 
     pub fn leader_term(&self) -> Option<u64> {
-        match *self.member.as_ref()?.role().borrow() {
+        match self.member.as_ref()?.role().get() {
             Role::Leader { term } => Some(term),
             _ => None,
         }

@@ -7,6 +7,7 @@ use obelysk_coordinator_consensus::{Consensus, ProposeError, Role};
 use obelysk_coordinator_raft::Bootstrap;
 use obelysk_coordinator_raft::core::RaftTuning;
 use obelysk_coordinator_raft::member::ChangeError;
+use obelysk_net::watch::WatchExt as _;
 
 async fn start_three_members(cluster: &Cluster) -> Vec<TestHost> {
     let mut hosts = vec![cluster.start_host(Bootstrap::First(0))];
@@ -138,7 +139,7 @@ async fn leadership_transfers_and_removals_need_a_live_majority() {
     );
     wait_until(
         "the old leader learning of the new leader",
-        || matches!(&*hosts[leader_index].raft().role().borrow(), Role::Follower { leader: Some(address) } if *address == hosts[successor].me().service),
+        || matches!(&hosts[leader_index].raft().role().get(), Role::Follower { leader: Some(address) } if *address == hosts[successor].me().service),
     )
     .await;
     let leader_id = hosts[successor].me().id();
@@ -227,7 +228,7 @@ async fn a_member_of_an_older_release_stops_at_an_unknown_entry() {
     hosts[old_member].first_unknown = Some(20);
     hosts[old_member].start(&cluster);
     commit_numbers(&hosts, 10..30).await;
-    let reason = |host: &TestHost| match &*host.raft().role().borrow() {
+    let reason = |host: &TestHost| match host.raft().role().get() {
         Role::Stopped { reason } => Some(reason.clone()),
         _ => None,
     };
@@ -252,5 +253,47 @@ async fn a_member_of_an_older_release_stops_at_an_unknown_entry() {
         hosts.iter().all(|host| host.applied_entries() == 40)
     })
     .await;
+    assert_consistent(&cluster);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_stops_applying_entries_steps_down_and_fails_its_health_check() {
+    let mut cluster = Cluster::new(RaftTuning::default(), 0);
+    cluster.tick = std::time::Duration::from_millis(30);
+    let mut hosts = start_three_members(&cluster).await;
+    let (leader_index, term) = wait_for_leader(&hosts).await;
+    // Applying an entry needs this lock.
+    let progress = hosts[leader_index].progress.clone();
+    let (locked, is_locked) = tokio::sync::oneshot::channel();
+    let (_release, released) = std::sync::mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        let _guard = progress.lock();
+        locked.send(()).expect("the test waits");
+        let _ = released.recv();
+    });
+    is_locked.await.expect("locks");
+
+    let mut hung = hosts.remove(leader_index);
+    let proposal = hung
+        .raft()
+        .propose(term, vec![10u64.to_le_bytes().to_vec()])
+        .await;
+    assert!(
+        matches!(proposal, Err(ProposeError::Failed(_))),
+        "{proposal:?}"
+    );
+    assert_eq!(
+        hung.raft().view().await,
+        None,
+        "`coordinator alive` asks for this view"
+    );
+    let role = hung.raft().role().get();
+    assert!(
+        matches!(&role, Role::Stopped { reason } if reason.contains("took more than")),
+        "{role:?}"
+    );
+    // Stopping it does not wait for its thread.
+    hung.kill();
+    commit_numbers(&hosts, 20..30).await;
     assert_consistent(&cluster);
 }

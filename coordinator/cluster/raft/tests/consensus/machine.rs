@@ -76,13 +76,14 @@ impl Machine for RecordingMachine {
             ));
         }
         self.entries.push((index, number));
-        self.progress.lock().expect("no panic").0 = self.entries.len();
         let first = *history.applied.entry(index).or_insert(number);
         if first != number {
             history.violation = Some(format!(
                 "at index {index} one machine applied {first}, another {number}"
             ));
         }
+        drop(history);
+        self.progress.lock().expect("no panic").0 = self.entries.len();
     }
 
     fn reads(&self, entry: &[u8]) -> Result<(), String> {

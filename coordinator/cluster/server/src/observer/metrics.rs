@@ -234,7 +234,7 @@ impl Default for Metrics {
                 metrics.core_seconds.get_or_create(&kind_label(kind)),
             );
         }
-        for event in ["submitting", "verified", "unverified", "delayed"] {
+        for event in ["submitting", "verified", "unverified", "delayed", "skipped"] {
             let _ = metrics.submissions.get_or_create(&[("event", event)]);
         }
         for outcome in ["done", "failed"] {

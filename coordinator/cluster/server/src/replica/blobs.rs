@@ -24,6 +24,7 @@ use obelysk_net::transport::{
     CLOSE_DONE, PartialBlobs, answer_blob, answer_fetch, fetch_part, read_message, receive_blob,
     store, write_message,
 };
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{BlobRef, BlobStored, Kept, KeptGet, Message, Refused};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -351,7 +352,7 @@ impl Replicas {
 
     /// Returns the other members, each with whether it is a voter.
     fn other_members(&self) -> Vec<(Member, bool)> {
-        let membership = self.membership.borrow();
+        let membership = self.membership.get();
         let voters = membership
             .voters
             .iter()
@@ -369,7 +370,7 @@ impl Replicas {
     /// Returns the number of confirmations from other voters that form a majority together with the
     /// local disk.
     fn confirmations_needed(&self) -> usize {
-        let membership = self.membership.borrow();
+        let membership = self.membership.get();
         let is_voter = membership
             .voters
             .iter()
@@ -454,7 +455,7 @@ async fn catch_up(blobs: Blobs, raft: Weak<RaftConsensus>, ledger: SharedLedger)
         let Some(member) = raft.upgrade() else { return };
         let role = member.role();
         drop(member);
-        if matches!(*role.borrow(), Role::Stopped { .. }) {
+        if matches!(role.get(), Role::Stopped { .. }) {
             return;
         }
         for blob in local_blob_status(&ledger, &blobs).await.1 {

@@ -26,6 +26,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Credential, Id, IdentityError, NodeKey, unix_now};
 use obelysk_net::transport::PartialBlobs;
 use obelysk_net::transport::rustls::pki_types::CertificateDer;
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::PeerAdded;
 
 use crate::CoordinatorState;
@@ -208,7 +209,7 @@ impl Replica {
         existing_credential: Option<Credential>,
     ) -> Result<Self, ReplicaError> {
         let state = CoordinatorState::open_standalone(dir)?;
-        let term = match *state.consensus.role().borrow() {
+        let term = match state.consensus.role().get() {
             Role::Leader { term } => term,
             _ => 0,
         };
@@ -312,7 +313,7 @@ impl Replica {
         let mut warned_at = Instant::now();
         loop {
             // The log is applied before the membership is published, so wait for both.
-            let has_members = self.raft.membership().borrow().all().next().is_some();
+            let has_members = self.raft.membership().get().all().next().is_some();
             if has_members
                 && self
                     .state
@@ -331,8 +332,8 @@ impl Replica {
                      up, know this one (`obelysk coordinator members`) and reach it"
                 );
             }
-            if let Role::Stopped { reason } = &*role.borrow_and_update() {
-                return Err(ReplicaError::Stopped(reason.clone()));
+            if let Role::Stopped { reason } = role.get_and_update() {
+                return Err(ReplicaError::Stopped(reason));
             }
             tokio::time::sleep(TICK).await;
         }
@@ -341,8 +342,7 @@ impl Replica {
     /// Checks that this replica runs at the addresses that it joined with, which the others
     /// continue to use.
     fn check_addresses(&self) -> Result<(), ReplicaError> {
-        let membership = self.raft.membership();
-        let membership = membership.borrow();
+        let membership = self.raft.membership().get();
         let me = self.raft.me();
         match membership
             .all()
@@ -398,8 +398,7 @@ impl Replica {
     /// Transfers leadership to another live voter, if there is one. Call it before a graceful
     /// shutdown.
     pub async fn hand_over(&self) {
-        // Copy the role before awaiting, because it cannot change while it is borrowed.
-        let role = self.raft.role().borrow().clone();
+        let role = self.raft.role().get();
         if let Role::Leader { term } = role {
             hand_over(&self.raft, term).await;
         }
@@ -425,7 +424,7 @@ pub(crate) async fn hand_over(raft: &RaftConsensus, term: u64) {
     };
     if raft.transfer(successor.id).await.is_ok() {
         let mut role = raft.role();
-        let moved = role.wait_for(|role| !matches!(role, Role::Leader { .. }));
+        let moved = role.wait_until(|role| !matches!(role, Role::Leader { .. }));
         let moved = matches!(
             tokio::time::timeout(HANDOVER_TIMEOUT, moved).await,
             Ok(Ok(_))

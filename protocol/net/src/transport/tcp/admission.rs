@@ -4,6 +4,7 @@
 //! At a limit the oldest unauthenticated stream is closed: an honest peer authenticates within a
 //! few round trips. Authenticated streams are never closed here.
 
+use crate::watch::WatchExt as _;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -102,7 +103,7 @@ impl TcpPeers {
         let id_to_evict = if same_origin().count() >= MAX_UNAUTHENTICATED_PER_ADDRESS {
             same_origin().next().map(|(id, _)| *id)
         } else if table.unauthenticated.len() >= MAX_UNAUTHENTICATED
-            || *self.open_count.borrow() >= self.max_streams
+            || self.open_count.subscribe().get() >= self.max_streams
         {
             Some(table.oldest_of_busiest_origin()?)
         } else {
@@ -134,7 +135,7 @@ impl TcpPeers {
         let _ = self
             .open_count
             .subscribe()
-            .wait_for(|open| *open == 0)
+            .wait_until(|open| *open == 0)
             .await;
     }
 }
