@@ -52,7 +52,7 @@ job "obelysk-node" {
 
       config {
         # Both images are built by deploy/Containerfile, the first with `--target gpu`.
-        image = local.gpus > 0 ? "registry.example/obelysk-cards:0.1.0" : "registry.example/obelysk:0.1.0"
+        image = local.gpus > 0 ? "registry.example/obelysk-cards:0.2.0" : "registry.example/obelysk:0.2.0"
         args = [
           "node", "join", "--name", "${NOMAD_ALLOC_NAME}", "--state", "${NOMAD_ALLOC_DIR}/data/node",
           "--device", local.gpus > 0 ? "cuda:all" : "cpu",

@@ -32,6 +32,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-coordinator-checker",
         "obelysk-starknet",
         "obelysk-pool",
+        "obelysk-version",
         "obelysk",
         "obelysk-tests",
         "obelysk-compat",

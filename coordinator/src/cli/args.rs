@@ -24,6 +24,7 @@ use std::path::PathBuf;
 /// Prove and verify LLM inference, on one machine or a cluster.
 #[derive(Debug, Parser)]
 #[command(name = "obelysk", version, about)]
+#[command(long_version = obelysk_version::version_with_commit!())]
 pub struct Cli {
     /// Print results as JSON on stdout.
     #[arg(long, global = true)]

@@ -270,25 +270,35 @@ fn check_compatibility(survey: &Survey, cluster: Option<ClusterId>) -> [Check; 3
         seconds if seconds > MAX_SKEW_S / 2 => Check::warned("clock", detail, remedy),
         _ => Check::passed("clock", detail),
     };
-    let local_release = env!("CARGO_PKG_VERSION");
-    let detail = format!(
-        "{local_release} on this machine, {} on the coordinator",
-        survey.probed.release
-    );
-    let release = match release_numbers(local_release).cmp(&release_numbers(&survey.probed.release))
-    {
-        Ordering::Equal => Check::passed("release", detail),
-        Ordering::Less => Check::warned(
-            "release",
-            detail,
+    let release = check_release(env!("CARGO_PKG_VERSION"), &survey.probed.release);
+    [cluster_check, clock, release]
+}
+
+/// Compares two release numbers. A difference is only a warning, because the wire version decides
+/// whether a node can join, and the coordinator has already answered in this one.
+fn check_release(local: &str, coordinator: &str) -> Check {
+    let detail = format!("{local} on this machine, {coordinator} on the coordinator");
+    let remedy = match release_numbers(local).cmp(&release_numbers(coordinator)) {
+        Ordering::Equal => return Check::passed("release", detail),
+        Ordering::Less => {
             "this works while both use the same protocol version; upgrade this machine to the \
-             coordinator's release when convenient",
-        ),
+             coordinator's release when convenient"
+        }
         Ordering::Greater => {
-            let remedy = "upgrade the coordinators first: newer coordinators support older nodes, \
-                          but not the other way round";
-            Check::failed("release", detail, remedy)
+            "upgrade the coordinators first: an older one lacks this release's new features"
         }
     };
-    [cluster_check, clock, release]
+    Check::warned("release", detail, remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_release_number_is_only_a_warning() {
+        assert!(check_release("0.2.0", "0.2.0").outcome == Outcome::Passed);
+        assert!(check_release("0.1.0", "0.2.0").outcome == Outcome::Warned);
+        assert!(check_release("0.2.0", "0.1.0").outcome == Outcome::Warned);
+    }
 }
