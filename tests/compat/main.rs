@@ -4,6 +4,9 @@
 #[rustfmt::skip]
 #[path = "releases/4107a5c/mod.rs"]
 mod release_4107a5c;
+#[rustfmt::skip]
+#[path = "releases/7ca264fa/mod.rs"]
+mod release_7ca264fa;
 
 use sha2::{Digest as _, Sha256};
 use std::fs;

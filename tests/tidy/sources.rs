@@ -69,6 +69,25 @@ fn only_test_items_are_left_out_of_scans() {
 }
 
 #[test]
+fn released_environment_variables_are_still_named() {
+    let code: String = production_files(&["coordinator", "node", "protocol", "shard"])
+        .iter()
+        .map(|file| production_code(&read(file)))
+        .collect();
+    let released: String = files("tests/compat/releases", "variables.txt")
+        .iter()
+        .map(|file| read(file))
+        .collect();
+    assert!(released.contains("OBELYSK_HOME"));
+    let missing: Vec<_> = released
+        .lines()
+        .map(|name| format!("\"{name}\""))
+        .filter(|literal| !code.contains(literal))
+        .collect();
+    assert_no_violations("released environment variables that are gone", &missing);
+}
+
+#[test]
 fn every_file_starts_with_a_module_comment() {
     let undocumented = files("", ".rs")
         .into_iter()

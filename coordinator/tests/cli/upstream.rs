@@ -61,14 +61,14 @@ pub fn events(body: &str) -> Vec<Value> {
 }
 
 /// A mock engine that runs the toy model with an error in its logits.
-struct InexactEngine {
-    engine: MockEngine,
+pub struct InexactEngine {
+    pub engine: MockEngine,
     /// The amount that it adds to the logit of the second likeliest token, in thousandths.
     error: Arc<AtomicU32>,
 }
 
 impl InexactEngine {
-    fn start(home: &TestHome, dialect: Dialect) -> Self {
+    pub fn start(home: &TestHome, dialect: Dialect) -> Self {
         let folder = home.path("home/models/tiny");
         let weights = StoredModel::open(&folder, 1 << 24).unwrap();
         let tokenizer = TextTokenizer::read(&folder.join("tokenizer.json")).unwrap();
@@ -90,7 +90,7 @@ impl InexactEngine {
         Self { engine, error }
     }
 
-    fn set_error(&self, thousandths: u32) {
+    pub fn set_error(&self, thousandths: u32) {
         self.error.store(thousandths, Ordering::Relaxed);
     }
 }

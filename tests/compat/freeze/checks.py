@@ -4,13 +4,14 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from rustdoc import Api, Crate, Json, Key, tagged
+from rustdoc import Api, Crate, Json, Key, is_hidden, tagged
 from syntax import Generics, Syntax, UnnameableError, angled, names
 
 # Stands for a function's name until the file is written and its functions are numbered.
 NAME = "$name"
 # Ends a line that is only a guess, because rustdoc does not say whether it is true. It is dropped if it does not compile.
 GUESS = " // Send"
+SDK = "obelysk_sdk"
 STATIC = "'static"
 # Begins a comment about something that is not frozen.
 OMITTED = "// Not frozen: "
@@ -38,7 +39,7 @@ def or_omitted(subject: str, lines: Iterator[str]) -> Iterator[str]:
     try:
         yield from lines
     except UnnameableError as error:
-        yield f"{OMITTED}{subject} mentions {error}, which has no public path."
+        yield f"{OMITTED}{subject} mentions {error}, which is internal."
 
 
 def call(syntax: Syntax, path: str, item: Json, outer: Generics) -> Iterator[str]:
@@ -110,7 +111,7 @@ class Fields:
                 body = f"if let {path} {{ {name}: field, .. }} = a0 {{ let _: *const {syntax.pointee(value)} = field; }}"
                 yield function(generics, borrowed, body)
             except UnnameableError as error:
-                yield f"{OMITTED}the type of {path}.{name} mentions {error}, which has no public path."
+                yield f"{OMITTED}the type of {path}.{name} mentions {error}, which is internal."
 
     def literal(self, syntax: Syntax, path: str, generics: Generics) -> str:
         positional = ", ".join(f"a{index}" for index in range(len(self.types)))
@@ -236,13 +237,16 @@ def declared_bounds(syntax: Syntax, owner: Json) -> Generics:
 
 
 def implementations(api: Api, crate: Crate) -> Iterator[str]:
-    """Calls every inherent method, and requires of every type the traits that it implements, `Send` and `Sync` included."""
+    """Calls every offered method, and requires of every offered type its traits, `Send` and `Sync` included."""
     traits: dict[tuple[str, Generics], set[str]] = defaultdict(set)
     for item in crate.json["index"].values():
         block = item["inner"].get("impl")
         if not block or block["blanket_impl"] or block["is_negative"]:
             continue
-        if block["trait"] and not is_frozen_trait(api, crate, block["trait"]):
+        owner_key = crate.key(block["for"]["resolved_path"]["id"]) if "resolved_path" in block["for"] else None
+        # The SDK's implementations for foreign types, such as `From<Proof> for Vec<u8>`, count too.
+        is_offered = owner_key in api.offered or (crate.name == SDK and owner_key not in api.definitions)
+        if block["trait"] and not (is_offered and is_frozen_trait(api, crate, block["trait"])):
             continue
         header = Syntax(api, crate, elided="'own")
         try:
@@ -262,9 +266,14 @@ def implementations(api: Api, crate: Crate) -> Iterator[str]:
             # An implementation for a private type, or with one, is no part of the API.
             continue
         for inherent in members:
-            if inherent["visibility"] == "public":
+            is_selected = is_offered or (owner_key, inherent["name"]) in api.single_methods
+            if is_selected and inherent["visibility"] == "public" and not is_hidden(inherent):
                 name = f"<{owner}>::{inherent['name']}"
-                yield from or_omitted(name, member(syntax, name, inherent, generics))
+                uses = list(or_omitted(name, member(syntax, name, inherent, generics)))
+                yield from uses
+                # A method whose signature cannot be written down must at least keep its name.
+                if any(use.startswith(OMITTED) for use in uses):
+                    yield function(generics, "()", f"let _ = {name};")
     for (owner, generics), bounds in traits.items():
         yield function(generics, f"(a0: Box<{owner}>) -> Box<impl ?Sized + {' + '.join(sorted(bounds))}>", "a0")
 

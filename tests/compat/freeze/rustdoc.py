@@ -22,6 +22,10 @@ def tagged(value: Json) -> tuple[str, Json]:
     return tag, content
 
 
+def is_hidden(item: Json) -> bool:
+    return {"other": "#[doc(hidden)]"} in item["attrs"]
+
+
 class Crate:
     """The JSON of one crate. Item ids are valid only within it."""
 
@@ -53,7 +57,7 @@ class Definition:
 
 
 class Api:
-    """All public paths of the crates, with re-exports between them resolved."""
+    """The public paths of the crates, with re-exports between them resolved."""
 
     def __init__(self, crates: list[Crate]) -> None:
         self.crates = crates
@@ -65,8 +69,26 @@ class Api:
                     self.definitions[key] = Definition(crate, item)
         self.exports = {crate.name: sorted(set(self._walk(crate.name, [("module", crate.name)]))) for crate in crates}
         self.preferred: dict[Key, str] = {}
-        for path, key in sorted((export for exports in self.exports.values() for export in exports), key=_preference):
-            self.preferred.setdefault(key, path)
+        # The items that are frozen whole, and the frozen methods of other types.
+        self.offered: set[Key] = set()
+        self.single_methods: set[tuple[Key, str]] = set()
+
+    def restrict(self, offered: set[str], mentioned: set[str]) -> None:
+        """Exports only the `offered` paths. Signatures may also use the `mentioned` ones."""
+        public = sorted((export for exports in self.exports.values() for export in exports), key=_preference)
+        for paths in (offered, mentioned):
+            for path, key in public:
+                if path in paths:
+                    self.preferred.setdefault(key, path)
+        self.offered = {key for path, key in public if path in offered}
+        self.exports = {name: [export for export in exports if export[0] in offered] for name, exports in self.exports.items()}
+
+    def method_names(self, owner: Key) -> set[str]:
+        """Returns the names of a type's inherent methods and constants."""
+        definition = self.definitions[owner]
+        crate = definition.crate
+        blocks = (crate.item(block)["inner"]["impl"] for block in tagged(definition.item["inner"])[1].get("impls", []))
+        return {crate.item(member)["name"] for block in blocks if not block["trait"] for member in block["items"]}
 
     def _children(self, module: Key) -> Iterator[tuple[str, Key]]:
         definition = self.definitions[module]

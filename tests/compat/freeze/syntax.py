@@ -63,7 +63,7 @@ PRELUDE = {
 
 
 class UnnameableError(Exception):
-    """A type or trait has no public path, so no other crate can write it down."""
+    """A type or trait has no frozen path, so the consumer must not write it down."""
 
 
 def angled(parts: list[str]) -> str:

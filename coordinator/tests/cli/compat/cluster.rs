@@ -3,6 +3,7 @@
 
 use super::assert_superset;
 use super::session::{Request, Session, expect_str, poll_until};
+use crate::checkpoint_server::CheckpointServer;
 use crate::nodes::Running;
 use serde_json::Value;
 use std::fs::File;
@@ -50,6 +51,7 @@ fn start_node(session: &Session, token: &str) -> (Running, String) {
     command
         .args(["--metrics-listen", "127.0.0.1:0"])
         .env("OBELYSK_LOG", "info")
+        .env("NO_PROXY", "127.0.0.1")
         .stdin(Stdio::null());
     let file = |name: &str| File::create(session.sandbox.path(name)).expect("a file");
     let node = Running::new(
@@ -147,6 +149,7 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
         "coordinator alive",
         &format!("--at {}", expect_str(&members["members"][0]["service"])),
     );
+    session.wait_for("top --count 1", |top| top["placement"][0].is_object());
     session.record("top", "--count 2");
     record_top_routes(&mut session);
     record_metrics(&mut session, "coordinator", expect_str(&ready["metrics"]));
@@ -170,4 +173,42 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
     let model = session.json("model show toy --tokens 8");
     session.record("model withdraw", expect_str(&model["model_id"]));
     assert_superset("cluster.txt", &session.surface);
+}
+
+/// Registers the session's checkpoint as `remote` on a cluster with one node. `cluster` has the
+/// flags that name the cluster.
+pub fn register_on_cluster(session: &mut Session, cluster: &str) {
+    let server = CheckpointServer::start(&session.sandbox.path("float"));
+    session.record(
+        "model register",
+        &format!(
+            "{}/folder --name remote --trust-nodes {cluster}",
+            server.url()
+        ),
+    );
+}
+
+#[test]
+fn registration_and_generation_on_a_cluster_are_backward_compatible() {
+    let mut session = Session::empty().and_checkpoint();
+    let (_coordinator, ready) = session.start_server(
+        "coordinator serve --listen 127.0.0.1:0 --metrics-listen 127.0.0.1:0 --relay 127.0.0.1:0",
+    );
+    session.surface.add_json("coordinator serve: $", &ready);
+    session.record("relay link", "");
+    let (_node, node_metrics) = start_node(&session, &crate::nodes::token(&session.sandbox));
+    session.wait_for("status", |status| status["nodes"]["here"] == 1);
+    let cluster = format!("--coordinator {}", expect_str(&ready["address"]));
+    register_on_cluster(&mut session, &cluster);
+    session.record(
+        "generate",
+        &format!("--model remote --prompt Hi --max-tokens 2 {cluster}"),
+    );
+    let top = session.json("top --count 1");
+    session
+        .surface
+        .add_json("top: $.placement", &top["placement"]);
+    record_metrics(&mut session, "coordinator", expect_str(&ready["metrics"]));
+    record_metrics(&mut session, "node", &node_metrics);
+    assert_superset("cluster-models.txt", &session.surface);
 }

@@ -2,7 +2,7 @@
 //! the JSON keys of the API key commands.
 
 use super::assert_superset;
-use super::session::{Request, Session, expect_str, poll_until};
+use super::session::{Request, Session, copy_private, expect_str, poll_until};
 use serde_json::{Value, json};
 
 /// Registers an encoder as `words`, including the tokenizer that `serve` requires.
@@ -13,20 +13,87 @@ fn register_encoder(session: &Session) {
     session
         .sandbox
         .write("source/tokenizer.json", tokenizer.to_string().as_bytes());
-    session.json("model register source --name words");
+    session.json("model register source --name words --trees separate");
+}
+
+/// Registers a copy of `tiny` as `tools`. With the tool `H` and the message `i`, its prompt is
+/// `Hi`. The answer begins with a byte that is not UTF-8, which its tokenizer decodes as a call.
+fn register_tool_model(session: &Session) {
+    let sandbox = &session.sandbox;
+    copy_private(&sandbox.path("home/models/tiny"), &sandbox.path("calling"));
+    let template = "<s>{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}\
+        {% for message in messages %}{{ message.content }}{% for call in message.tool_calls %}\
+        <tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}{% endfor %}";
+    sandbox.write("calling/chat_template.jinja", template.as_bytes());
+    let mut tokenizer: Value =
+        serde_json::from_slice(&sandbox.read("calling/tokenizer.json")).expect("JSON");
+    let call = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
+    let replace =
+        json!({ "type": "Replace", "pattern": { "String": "\u{fffd}" }, "content": call });
+    tokenizer["decoder"] =
+        json!({ "type": "Sequence", "decoders": [tokenizer["decoder"], replace] });
+    sandbox.write("calling/tokenizer.json", tokenizer.to_string().as_bytes());
+    for file in ["manifest.json", "registered.obr"] {
+        std::fs::remove_file(sandbox.path("calling").join(file)).expect("removed");
+    }
+    session.json("model register calling --name tools --trees separate");
+}
+
+/// Returns requests that together get every optional key of a response, each with its route.
+fn generation_requests(seed_key: &Value) -> [(&'static str, Value); 7] {
+    let messages = json!([{ "role": "user", "content": "Hi" }]);
+    let function = json!({ "type": "function", "name": "H", "description": "d", "parameters": { "type": "object" } });
+    [
+        (
+            "/v1/chat/completions",
+            json!({ "model": "tiny", "messages": messages, "max_tokens": 2 }),
+        ),
+        (
+            "/v1/chat/completions",
+            json!({
+                "model": "tiny", "messages": messages, "max_tokens": 2, "temperature": 0.001, "top_k": 2, "top_p": 0.9,
+                "logprobs": true, "top_logprobs": 2, "seed_key": seed_key, "seed_nonce": "0123456789abcdef",
+            }),
+        ),
+        (
+            "/v1/chat/completions",
+            json!({
+                "model": "tools", "messages": [{ "role": "user", "content": "i" }], "max_tokens": 1,
+                "tools": [{ "type": "function", "function": function }],
+            }),
+        ),
+        (
+            "/v1/completions",
+            json!({ "model": "tiny", "prompt": "Hi", "max_tokens": 2, "temperature": 0.8, "seed": 5 }),
+        ),
+        (
+            "/v1/completions",
+            json!({ "model": "tiny", "prompt": "Hi", "max_tokens": 2, "logprobs": 0 }),
+        ),
+        (
+            "/v1/responses",
+            json!({ "model": "tiny", "input": "Hi", "max_output_tokens": 2 }),
+        ),
+        (
+            "/v1/responses",
+            json!({ "model": "tools", "input": "i", "max_output_tokens": 1, "tools": [function] }),
+        ),
+    ]
 }
 
 #[test]
 fn endpoint_routes_are_backward_compatible() {
     let mut session = Session::empty().and_decoder();
     register_encoder(&session);
+    register_tool_model(&session);
+    session.sandbox.write("serve.toml", b"batch_wait_s = 0\n");
     session.record("key create", "spare --ttl 1h --model tiny --per-minute 5");
     session.record("key renew", "spare");
     session.record("key list", "");
     let key = session.record("key create", "own");
     let key = expect_str(&key["key"]);
-    let serve =
-        "serve --model tiny --model words --listen 127.0.0.1:0 --prove asked --batch-wait 1s";
+    let serve = "serve --model tiny --model words --model tools --listen 127.0.0.1:0 --prove asked \
+                 --config serve.toml";
     let (server, ready) = session.start_server(serve);
     session.surface.add_json("serve: $", &ready);
     let origin = expect_str(&ready["address"]).trim_end_matches("/v1");
@@ -54,7 +121,7 @@ fn endpoint_routes_are_backward_compatible() {
         "config.json",
     ] {
         // The content depends on the model, so only the status is checked.
-        Session::empty().request(file, &get(&format!("/v1/models/tiny/{file}")));
+        get(&format!("/v1/models/tiny/{file}")).json();
     }
     session.request(
         "GET /v1/models without a key",
@@ -72,13 +139,8 @@ fn endpoint_routes_are_backward_compatible() {
         },
     );
 
-    let chat = json!({ "model": "tiny", "messages": [{ "role": "user", "content": "Hi" }], "max_tokens": 2 });
-    let completion =
-        json!({ "model": "tiny", "prompt": "Hi", "max_tokens": 2, "temperature": 0.8, "seed": 5 });
-    for (path, mut body) in [
-        ("/v1/chat/completions", chat),
-        ("/v1/completions", completion),
-    ] {
+    let model = get("/v1/models/tiny").json();
+    for (path, mut body) in generation_requests(&model["obelysk"]["seed_key"]) {
         body["return_token_ids"] = json!(true);
         session.request(&format!("POST {path}"), &post(path, body.clone()));
         body["stream"] = json!(true);
@@ -91,6 +153,25 @@ fn endpoint_routes_are_backward_compatible() {
             "/v1/embeddings",
             json!({ "model": "words", "input": "a b" }),
         ),
+    );
+    let encoded =
+        json!({ "model": "words", "input": ["a", "b"], "encoding_format": "base64", "user": "a" });
+    session.request(
+        "POST /v1/embeddings in base64",
+        &post("/v1/embeddings", encoded),
+    );
+    let mut turn = json!({ "model": "tiny", "input": "Hi", "max_output_tokens": 2 });
+    let first_id = post("/v1/responses", turn.clone()).json()["id"].take();
+    session.request(
+        "GET /v1/proofs/RESPONSE_ID",
+        &get(&format!("/v1/proofs/{}", expect_str(&first_id))),
+    );
+    turn["previous_response_id"] = first_id;
+    let second = post("/v1/responses", turn).json();
+    session.surface.add_values(
+        "POST /v1/responses with previous_response_id",
+        &second,
+        &["/usage/input_tokens"],
     );
 
     let proving_request =
@@ -105,12 +186,8 @@ fn endpoint_routes_are_backward_compatible() {
         expect_str(&answer["obelysk"]["proofs"][0]["id"])
     );
     // The intermediate states depend on timing, so they are not recorded.
-    let mut scratch_session = Session::empty();
     poll_until("the proof", || {
-        let state: Value = serde_json::from_str(
-            &scratch_session.request(&proof_path, &get(&format!("{proof_path}?wait=20"))),
-        )
-        .expect("JSON");
+        let state = get(&format!("{proof_path}?wait=20")).json();
         assert_ne!(state["state"], "failed", "{state}");
         (state["state"] == "proved").then_some(())
     });

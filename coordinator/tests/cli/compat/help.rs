@@ -1,6 +1,6 @@
-//! Checks backward compatibility of the commands, flags, positional arguments and enumerated values
-//! that `--help` lists. A renamed one must be listed under its new name, and still be accepted
-//! under its old name.
+//! Checks backward compatibility of the commands, flags, positional arguments, enumerated values
+//! and defaults that `--help` lists. A renamed one must be listed under its new name, and still be
+//! accepted under its old name.
 
 use super::session::Surface;
 use crate::toy::TestHome;
@@ -54,6 +54,16 @@ fn add_requirements(surface: &mut Surface, command: &str, help: &str) {
     }
 }
 
+/// Returns the default that a line of help states, if it is a word or a list of numbers. Longer
+/// descriptions may be reworded, so the sessions record their effect instead.
+fn literal_default(line: &str) -> Option<&str> {
+    let (default, _) = line.split_once("[default: ")?.1.split_once(']')?;
+    let default = default.split(", ").next()?.split("; ").next()?;
+    let is_numbers = default.split(' ').all(|word| word.parse::<f64>().is_ok());
+    let is_word = !default.contains(' ') && !default.contains("OBELYSK_");
+    (is_numbers || is_word).then_some(default)
+}
+
 /// Adds the arguments and options of one command.
 fn add_arguments(surface: &mut Surface, command: &str, help: &str) {
     let mut current_argument = String::new();
@@ -88,6 +98,12 @@ fn add_arguments(surface: &mut Surface, command: &str, help: &str) {
                 "{current_argument} = {}",
                 value.split(':').next().unwrap_or_default()
             ));
+        }
+        // The default contract is each release's own, and falls back to the earlier ones.
+        if let Some(default) = literal_default(entry)
+            && !current_argument.ends_with("--contract")
+        {
+            surface.add(format!("{current_argument} defaults to {default}"));
         }
         let values = entry
             .split_once("[possible values: ")

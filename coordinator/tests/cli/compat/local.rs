@@ -1,31 +1,46 @@
-//! Checks backward compatibility of the JSON keys of the commands that run locally, without a
-//! server.
+//! Checks backward compatibility of the JSON keys and the defaults of the commands that run
+//! locally, without a server.
 
 use super::assert_superset;
 use super::session::{Session, expect_str};
-use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, Rope};
-use std::fs;
+use crate::engine_server::Dialect;
+use crate::upstream::InexactEngine;
 
 fn record_model_commands(session: &mut Session) {
-    let source = session.sandbox.path("float");
-    fs::create_dir(&source).expect("created");
-    let llama = Options::for_family(Family::Llama);
-    let options = Options {
-        vocab: MIN_VOCAB,
-        width: 32,
-        layers: 1,
-        heads: 2,
-        kv_heads: 1,
-        ffn: 32,
-        positions: 128,
-        rope: Rope::Plain,
-        ..llama
-    };
-    tiny::write(Family::Llama, &source, 1, &options).expect("written");
     session.record("model validate", "float --tokens 8 --rate 1");
     session.record("model quantise", "float --out integer");
     session.record("model register", "float --name new");
-    session.record("model show", "new");
+    let model = session.record("model show", "new");
+    let defaults = [
+        "/blowup_log",
+        "/format",
+        "/grinding",
+        "/hidden",
+        "/queries",
+        "/row_log",
+        "/suite",
+        "/trees",
+    ];
+    session
+        .surface
+        .add_values("model register by default", &model, &defaults);
+    let proof = session.record(
+        "prove",
+        "--model new --prompt Hi --max-tokens 1 --out joint.obk",
+    );
+    session.surface.add_values(
+        "prove with joint trees by default",
+        &proof,
+        &["/mode", "/nodes"],
+    );
+    session.record("model check", "new --source float");
+    session.record("model list", "");
+    session.record("model fetch", "float --out fetched");
+    let upstream = InexactEngine::start(&session.sandbox, Dialect::Vllm);
+    session.record(
+        "model calibrate",
+        &format!("tiny --upstream {} --tokens 2", upstream.engine.url()),
+    );
     session.record("model show", "");
     session.record_exit(2, "model show", "missing");
 }
@@ -50,7 +65,21 @@ fn record_proof_commands(session: &mut Session) {
     session.record("verify", "decoder.obk --model tiny");
     session.record_exit(1, "verify", "decoder.obk --model toy");
     session.record("inspect", "decoder.obk --model tiny");
-    session.record("prove", "--model toy --ids 3,1,4 --out encoder.obk");
+    session.record("tokenize", "--model tiny --batch batch.jsonl");
+    let answer = session.record("generate", "--model tiny --prompt Hi");
+    session
+        .surface
+        .add_values("generate by default", &answer, &["/ids"]);
+    session.record(
+        "score",
+        "--model new --prompt Hi --continuation a --continuation b --logprobs 2 --out scored.obk",
+    );
+    session.record("verify", "scored.obk --model new --scored");
+    session.record("inspect", "scored.obk --model new");
+    let proof = session.record("prove", "--model toy --ids 3,1,4 --out encoder.obk");
+    session
+        .surface
+        .add_values("prove with separate trees by default", &proof, &["/mode"]);
     session.record("verify", "encoder.obk --model toy");
     session.record("inspect", "encoder.obk --model toy");
 }
@@ -74,6 +103,14 @@ fn record_run_commands(session: &mut Session) {
         "audit",
         &format!(
             "run --model tiny --evaluate --randomness {} --out audit",
+            "07".repeat(16)
+        ),
+    );
+    session.record(
+        "audit",
+        &format!(
+            "run --model tiny --evaluate --randomness {} --store dir:store \
+             --privacy private --out uploaded",
             "07".repeat(16)
         ),
     );
@@ -109,7 +146,7 @@ fn record_secret_commands(session: &mut Session) {
 
 #[test]
 fn json_keys_of_local_commands_are_backward_compatible() {
-    let mut session = Session::with_encoder().and_decoder();
+    let mut session = Session::with_encoder().and_decoder().and_checkpoint();
     record_model_commands(&mut session);
     record_proof_commands(&mut session);
     record_run_commands(&mut session);

@@ -3,12 +3,17 @@
 
 mod cluster;
 mod endpoint;
+mod environment;
 mod help;
 mod local;
+mod relay;
+mod requests;
 mod session;
+mod settings;
 mod stored;
+mod version;
 
-use session::{Session, Surface};
+use session::Surface;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -68,46 +73,5 @@ fn assert_superset(name: &str, current: &Surface) {
             file.display(),
             missing.join("\n")
         );
-    }
-}
-
-#[test]
-fn settings_of_every_release_are_accepted() {
-    let session = Session::empty().and_decoder();
-    for release in releases_with("settings") {
-        let local = fs::read_to_string(release.join("settings/local.toml")).expect("settings");
-        toml::from_str::<obelysk_coordinator::LocalConfig>(&local)
-            .expect("settings of a local cluster");
-        for name in ["coordinator", "node", "serve"] {
-            let settings = fs::read_to_string(release.join(format!("settings/{name}.toml")))
-                .expect("settings");
-            session
-                .sandbox
-                .write(&format!("{name}.toml"), settings.as_bytes());
-            session.sandbox.write(
-                &format!("unknown-{name}.toml"),
-                format!("no_such_key = 1\n{settings}").as_bytes(),
-            );
-        }
-        let coordinator = "coordinator serve --listen 127.0.0.1:0 --metrics-listen none";
-        let serve = "serve --model tiny --listen 127.0.0.1:0";
-        let _coordinator =
-            session.start_server(&format!("{coordinator} --config coordinator.toml"));
-        let _server = session.start_server(&format!("{serve} --config serve.toml"));
-        let token = crate::nodes::token(&session.sandbox);
-        let _node = crate::nodes::node(&session.sandbox, &token, &["--config", "node.toml"]);
-        session.wait_for("status", |status| status["nodes"]["here"] == 1);
-        // Accepting a key proves that it is recognised only if unknown keys are refused.
-        for (command, name) in [
-            (coordinator, "coordinator"),
-            ("node join", "node"),
-            (serve, "serve"),
-        ] {
-            let refusal = session
-                .run(&format!("{command} --config unknown-{name}.toml"))
-                .expect(2)
-                .stdout;
-            assert!(refusal.contains("no_such_key"), "{command}: {refusal}");
-        }
     }
 }

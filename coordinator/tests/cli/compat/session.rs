@@ -4,6 +4,7 @@
 
 use crate::nodes::Running;
 use crate::toy::{RunOutput, TestHome};
+use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, Rope};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,7 +14,9 @@ use std::time::{Duration, Instant};
 
 /// Longer than any step takes on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Polls slow down during a long wait, because many of them start a process.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Whether these keys are null or a number depends on timing, so only their presence is recorded.
 const PROGRESS_KEYS: [&str; 2] = ["percent", "left_s"];
 /// Password for the wallets and encrypted files of these tests.
@@ -56,14 +59,23 @@ impl Surface {
         self.add(format!("{path} is {kind}"));
     }
 
+    /// Adds the values at these JSON pointers, unless they are missing or null.
+    pub fn add_values(&mut self, subject: &str, result: &Value, pointers: &[&str]) {
+        for pointer in pointers {
+            if let Some(value) = result.pointer(pointer).filter(|value| !value.is_null()) {
+                self.add(format!("{subject}: {pointer} = {value}"));
+            }
+        }
+    }
+
     /// Returns whether a snapshot's line is still true. A key that was null may have any type now.
     pub fn satisfies(&self, line: &str) -> bool {
         match line.strip_suffix(" is null") {
-            Some(path) => self.0.iter().any(|current| {
-                current
-                    .rsplit_once(" is ")
-                    .is_some_and(|(current, _)| current == path)
-            }),
+            Some(path) => {
+                let start = format!("{path} is ");
+                let next = self.0.range(start.clone()..).next();
+                next.is_some_and(|current| current.starts_with(&start))
+            }
             None => self.0.contains(line),
         }
     }
@@ -106,10 +118,21 @@ impl Session {
         self
     }
 
+    /// Adds the checkpoint of a small decoder, in the folder `float`.
+    pub fn and_checkpoint(self) -> Self {
+        let folder = self.sandbox.path("float");
+        fs::create_dir(&folder).expect("created");
+        let options = smallest(Options::for_family(Family::Llama));
+        tiny::write(Family::Llama, &folder, 1, &options).expect("written");
+        self.sandbox.write_short_texts("float");
+        self
+    }
+
     fn command(&self, line: &str) -> std::process::Command {
         let mut command = self.sandbox.command(&["--json"]);
         command
             .args(line.split(' '))
+            .env("NO_PROXY", "127.0.0.1")
             .env("OBELYSK_WALLET_PASSWORD", PASSWORD);
         command
     }
@@ -197,29 +220,19 @@ impl Session {
     /// JSON shape under `route`, and returns the body.
     #[track_caller]
     pub fn request(&mut self, route: &str, request: &Request) -> String {
-        let config = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .proxy(None)
-            .timeout_global(Some(TIMEOUT));
-        let agent = config.build().new_agent();
-        let authorization = format!("Bearer {}", request.key);
-        let response = match &request.body {
-            Some(body) => {
-                let post = agent
-                    .post(&request.url)
-                    .header("authorization", authorization);
-                post.content_type("application/json").send(body.to_string())
-            }
-            None => agent
-                .get(&request.url)
-                .header("authorization", authorization)
-                .call(),
-        };
-        let mut response = response.expect("a response");
-        let body = String::from_utf8_lossy(&response.body_mut().read_to_vec().expect("a body"))
-            .into_owned();
-        assert_eq!(response.status(), request.status, "{route}: {body}");
-        let media_type = response.body().mime_type().unwrap_or("nothing");
+        self.request_with_method(request.usual_method(), route, request)
+    }
+
+    /// Like [`Self::request`], with any method.
+    #[track_caller]
+    pub fn request_with_method(&mut self, method: &str, route: &str, request: &Request) -> String {
+        let response = request.send(method);
+        let body = response.body();
+        let media_type = response
+            .headers()
+            .get("content-type")
+            .and_then(|value| value.to_str().ok()?.split(';').next())
+            .unwrap_or("nothing");
         self.surface.add(format!(
             "{route} answers {} with {media_type}",
             request.status
@@ -232,7 +245,7 @@ impl Session {
             self.surface.add(format!("{route} sets {header}"));
         }
         let values: Vec<&str> = match media_type {
-            "application/json" => vec![&body],
+            "application/json" => vec![body],
             "text/event-stream" => body
                 .lines()
                 .filter_map(|line| line.strip_prefix("data: "))
@@ -241,12 +254,15 @@ impl Session {
             _ => Vec::new(),
         };
         for value in values {
-            self.surface.add_json(
-                &format!("{route}: $"),
-                &serde_json::from_str(value).expect("JSON"),
-            );
+            let value: Value = serde_json::from_str(value).expect("JSON");
+            // Each type of event in a stream of the Responses API has its own keys.
+            let path = match value["type"].as_str() {
+                Some(event) => format!("{route} {event}: $"),
+                None => format!("{route}: $"),
+            };
+            self.surface.add_json(&path, &value);
         }
-        body
+        response.into_body()
     }
 }
 
@@ -269,6 +285,63 @@ impl Request {
             status: 200,
         }
     }
+
+    fn usual_method(&self) -> &'static str {
+        if self.body.is_some() { "POST" } else { "GET" }
+    }
+
+    #[track_caller]
+    fn send(&self, method: &str) -> ureq::http::Response<String> {
+        let config = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .proxy(None)
+            .timeout_global(Some(TIMEOUT));
+        let body = self.body.as_ref().map(Value::to_string).unwrap_or_default();
+        let request = ureq::http::Request::builder()
+            .method(method)
+            .uri(&self.url)
+            .header("authorization", format!("Bearer {}", self.key))
+            .header("content-type", "application/json")
+            .body(&body)
+            .expect("a request");
+        let response = config
+            .build()
+            .new_agent()
+            .run(request)
+            .expect("a response")
+            .map(|mut body| {
+                String::from_utf8_lossy(&body.read_to_vec().expect("a body")).into_owned()
+            });
+        assert_eq!(
+            response.status(),
+            self.status,
+            "{method} {} {body}: {}",
+            self.url,
+            response.body()
+        );
+        response
+    }
+
+    /// Sends the request without recording it, and returns the response's JSON.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        serde_json::from_str(self.send(self.usual_method()).body()).expect("JSON")
+    }
+}
+
+/// Shrinks a decoder to one narrow layer.
+pub fn smallest(options: Options) -> Options {
+    Options {
+        vocab: MIN_VOCAB,
+        width: 32,
+        layers: 1,
+        heads: 2,
+        kv_heads: 1,
+        ffn: 32,
+        positions: 128,
+        rope: Rope::Plain,
+        ..options
+    }
 }
 
 /// Polls until `attempt` returns a value.
@@ -280,7 +353,7 @@ pub fn poll_until<T>(subject: &str, mut attempt: impl FnMut() -> Option<T>) -> T
             return value;
         }
         assert!(started.elapsed() < TIMEOUT, "timed out: {subject}");
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((started.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
 }
 

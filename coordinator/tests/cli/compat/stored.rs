@@ -1,9 +1,10 @@
-//! Checks that the wallet, run folder, answer log, audit report and coordinator folders written by
-//! each release still open without loss. `tests/golden/README.md` lists them.
+//! Checks that the wallet, model, run folder, answer log, audit report and coordinator folders
+//! written by each release still open without loss. `tests/golden/README.md` lists them.
 
-use super::session::{Request, Session, copy_private, expect_str, poll_until};
+use super::session::{Request, Session, copy_private, expect_str, poll_until, smallest};
 use super::{folders_with, repository_path};
 use crate::nodes::{Running, node};
+use obelysk_model::tiny::Variant;
 use serde_json::{Value, json};
 use std::fs;
 use std::net::UdpSocket;
@@ -14,12 +15,23 @@ const EXPECTED_FILE: &str = "expected.json";
 const RUN_COMMAND: &str = "run --model tiny --prompt Hi --max-tokens 2 --out run";
 /// The state folders of a single coordinator and of a coordinator whose log is replicated by Raft.
 const COORDINATOR_FOLDERS: [&str; 2] = ["single", "replicated"];
+/// A model with experts, extended precision, a rotated basis and joint trees.
+const FEATURE_MODEL: &str = "home/models/experts";
+/// The records of `model check`, which include the model `tiny`.
+const CHECK_RECORDS: &str = "home/checked";
 /// A Raft member's addresses are stored in its log, so they must be fixed. These ports are below
 /// the ephemeral range that other tests use.
 const RAFT_LISTEN: &str = "127.0.0.1:17450";
 const RAFT_PEER_LISTEN: &str = "127.0.0.1:17452";
-/// JSON keys whose values depend on the current time or on a folder's path.
-const VOLATILE_KEYS: [&str; 4] = ["state", "file", "report", "left_s"];
+/// JSON keys whose values depend on the current time or on a folder's path, or may be reworded.
+const VOLATILE_KEYS: [&str; 6] = [
+    "state",
+    "file",
+    "report",
+    "left_s",
+    "next_drand_round",
+    "warnings",
+];
 
 /// A copy of a release's files, and the results that the release gave for them.
 struct ReleaseFixture {
@@ -28,23 +40,24 @@ struct ReleaseFixture {
 }
 
 impl ReleaseFixture {
-    /// Returns one fixture per release, each with a fresh copy of the folders named in `parts`.
+    /// Returns one fixture per release that has these `parts`, each with a fresh copy of them.
     fn for_each_release(parts: &[&str]) -> impl Iterator<Item = Self> {
-        folders_with("tests/golden", EXPECTED_FILE)
-            .into_iter()
-            .map(move |release| {
-                let session = Session::with_encoder().and_decoder();
-                parts.iter().for_each(|part| {
-                    copy_private(&release.join(part), &session.sandbox.path(part))
-                });
-                Self {
-                    session,
-                    expected: serde_json::from_slice(
-                        &fs::read(release.join(EXPECTED_FILE)).expect("a file"),
-                    )
-                    .expect("JSON"),
-                }
-            })
+        let mut releases = folders_with("tests/golden", EXPECTED_FILE);
+        releases.retain(|release| parts.iter().all(|part| release.join(part).exists()));
+        assert!(!releases.is_empty(), "no release has {parts:?}");
+        releases.into_iter().map(move |release| {
+            let session = Session::with_encoder().and_decoder();
+            parts
+                .iter()
+                .for_each(|part| copy_private(&release.join(part), &session.sandbox.path(part)));
+            Self {
+                session,
+                expected: serde_json::from_slice(
+                    &fs::read(release.join(EXPECTED_FILE)).expect("a file"),
+                )
+                .expect("JSON"),
+            }
+        })
     }
 
     /// Repeats the commands that read one part, and compares their results with the release's.
@@ -61,7 +74,7 @@ impl ReleaseFixture {
 }
 
 /// Returns whether `actual` equals `expected`, allowing extra keys in its objects.
-fn includes(actual: &Value, expected: &Value) -> bool {
+pub fn includes(actual: &Value, expected: &Value) -> bool {
     match (actual, expected) {
         (Value::Object(actual), Value::Object(expected)) => {
             let has_matching_entry =
@@ -111,9 +124,82 @@ fn prove_on_new_node(session: &Session, folder: &str, address: &str, ids: &str) 
     session.json("verify cluster.obk --model toy");
 }
 
+/// Proves a prompt with these flags, and returns the stable part of the verdict.
+fn prove_prompt(session: &Session, flags: &str) -> Value {
+    let proof = session.json(&format!(
+        "prove --prompt Hi --max-tokens 2 --out prompt.obk {flags}"
+    ));
+    let folder = expect_str(&proof["model_folder"]);
+    let verify = [
+        "verify",
+        "prompt.obk",
+        "--prompt",
+        "Hi",
+        "--json",
+        "--model",
+        folder,
+    ];
+    let verdict = session.sandbox.run(&verify).expect(0).json();
+    json!({ "model_id": verdict["model_id"], "ids": verdict["ids"], "digest": verdict["digest"] })
+}
+
+/// Starts a node without models for the coordinator of the folder `registered`, and calls `work`
+/// with the flags that name this cluster.
+fn on_registering_cluster<T>(
+    session: &mut Session,
+    work: impl FnOnce(&mut Session, &str) -> T,
+) -> T {
+    let (_coordinator, ready) = start_coordinator(session, "registered");
+    let token = session.json("token create --admin registered/admin.toml");
+    let node_session = Session::empty();
+    let _node = node(&node_session.sandbox, expect_str(&token["token"]), &[]);
+    work(
+        session,
+        &format!("--coordinator {}", expect_str(&ready["address"])),
+    )
+}
+
+fn prove_cluster_model(session: &mut Session, cluster: &str) -> Value {
+    prove_prompt(
+        session,
+        &format!("--model remote --client registered/admin.toml {cluster}"),
+    )
+}
+
+#[test]
+fn a_model_with_layer_features_gives_the_same_proof() {
+    for fixture in ReleaseFixture::for_each_release(&[FEATURE_MODEL]) {
+        assert_eq!(
+            prove_prompt(&fixture.session, "--model experts"),
+            fixture.expected["experts"]
+        );
+    }
+}
+
+#[test]
+fn a_model_that_a_cluster_registered_gives_the_same_proof() {
+    for mut fixture in ReleaseFixture::for_each_release(&["registered"]) {
+        let verdict = on_registering_cluster(&mut fixture.session, prove_cluster_model);
+        assert_eq!(verdict, fixture.expected["registered"]);
+    }
+}
+
+#[test]
+fn a_checked_model_stays_checked() {
+    for ReleaseFixture { session, .. } in ReleaseFixture::for_each_release(&[CHECK_RECORDS]) {
+        let proof = repository_path("tests/golden/74861ab/proofs/drawn-1.obk");
+        copy_private(&proof, &session.sandbox.path("p.obk"));
+        let warnings =
+            || session.json("verify p.obk --model tiny --sampled")["warnings"].to_string();
+        assert!(!warnings().contains("model check"));
+        fs::remove_dir_all(session.sandbox.path(CHECK_RECORDS)).expect("removed");
+        assert!(warnings().contains("model check"));
+    }
+}
+
 #[test]
 fn wallets_of_every_release_open_with_the_same_keys() {
-    ReleaseFixture::for_each_release(&["home"])
+    ReleaseFixture::for_each_release(&["home/wallet.obw"])
         .for_each(|fixture| fixture.assert_same_results("wallet"));
 }
 
@@ -267,7 +353,7 @@ fn populate_coordinator(session: &Session, folder: &str) -> Value {
 fn write_stored_files() {
     let target = repository_path("tests/golden/new");
     assert!(!target.exists(), "{} exists already", target.display());
-    let mut session = Session::with_encoder().and_decoder();
+    let mut session = Session::with_encoder().and_decoder().and_checkpoint();
     let mut expected =
         json!({ "folder": session.sandbox.path("").canonicalize().expect("a folder") });
 
@@ -303,7 +389,38 @@ fn write_stored_files() {
     for folder in COORDINATOR_FOLDERS {
         expected[folder] = populate_coordinator(&session, folder);
     }
-    for part in ["home/wallet.obw", "run", "serve"] {
+    on_registering_cluster(&mut session, |session, cluster| {
+        super::cluster::register_on_cluster(
+            session,
+            &format!("{cluster} --admin registered/admin.toml"),
+        );
+    });
+    copy_private(
+        &session.sandbox.path("registered"),
+        &session.sandbox.path("new/registered"),
+    );
+    expected["registered"] = on_registering_cluster(&mut session, prove_cluster_model);
+
+    let source = session.sandbox.path("mixture");
+    fs::create_dir(&source).expect("created");
+    Variant::Qwen3Moe
+        .write(&source, 1, &smallest(Variant::Qwen3Moe.options()))
+        .expect("written");
+    session.sandbox.write_short_texts("mixture");
+    session.json(
+        "model register mixture --name experts --precision extended --basis rotated --row-log 10",
+    );
+    expected["experts"] = prove_prompt(&session, "--model experts");
+
+    session.json("model check tiny --source home/models/tiny");
+    super::relay::write_stored_relay(&mut session);
+    for part in [
+        "home/wallet.obw",
+        "run",
+        "serve",
+        FEATURE_MODEL,
+        CHECK_RECORDS,
+    ] {
         copy_private(
             &session.sandbox.path(part),
             &session.sandbox.path("new").join(part),

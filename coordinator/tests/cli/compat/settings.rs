@@ -1,0 +1,70 @@
+//! Checks that the settings files of each release are accepted, and that their values are still
+//! the defaults.
+
+use super::releases_with;
+use super::session::{Session, copy_private};
+use obelysk_coordinator::{CoordinatorConfig, LocalConfig};
+use obelysk_endpoint::EndpointConfig;
+use obelysk_node::NodeConfig;
+use obelysk_relay::RelayConfig;
+use serde::de::DeserializeOwned;
+use std::fmt::Debug;
+
+fn assert_is_default<T: DeserializeOwned + PartialEq + Debug>(name: &str, default: &T) {
+    let name = format!("settings/{name}.toml");
+    for release in releases_with(&name) {
+        let file = release.join(&name);
+        let text = std::fs::read_to_string(&file).expect("settings");
+        assert_eq!(
+            toml::from_str::<T>(&text).as_ref(),
+            Ok(default),
+            "{}",
+            file.display()
+        );
+        // Accepting a key proves that it is recognised only if unknown keys are refused.
+        toml::from_str::<T>(&format!("no_such_key = 1\n{text}")).expect_err("an unknown key");
+    }
+}
+
+#[test]
+fn settings_of_every_release_are_the_defaults() {
+    assert_is_default("coordinator", &CoordinatorConfig::default());
+    assert_is_default("local", &LocalConfig::default());
+    assert_is_default("node", &NodeConfig::new("node"));
+    assert_is_default("relay", &RelayConfig::default());
+    assert_is_default("serve", &EndpointConfig::default());
+}
+
+/// One release suffices, because the files of all releases decode to the same values.
+#[test]
+fn servers_start_with_released_settings() {
+    let session = Session::empty().and_decoder();
+    let release = &releases_with("settings/relay.toml")[0];
+    copy_private(&release.join("settings"), &session.sandbox.path(""));
+    let servers = [
+        (
+            "coordinator serve --listen 127.0.0.1:0 --metrics-listen none",
+            "coordinator",
+        ),
+        ("serve --model tiny --listen 127.0.0.1:0", "serve"),
+        ("relay serve --listen 127.0.0.1:0", "relay"),
+    ];
+    let _running = servers
+        .map(|(command, name)| session.start_server(&format!("{command} --config {name}.toml")));
+    let token = crate::nodes::token(&session.sandbox);
+    let _node = crate::nodes::node(&session.sandbox, &token, &["--config", "node.toml"]);
+    session.wait_for("status", |status| status["nodes"]["here"] == 1);
+
+    session.sandbox.write("unknown.toml", b"no_such_key = 1\n");
+    for command in servers
+        .map(|(command, _)| command)
+        .into_iter()
+        .chain(["node join"])
+    {
+        let refusal = session
+            .run(&format!("{command} --config unknown.toml"))
+            .expect(2)
+            .stdout;
+        assert!(refusal.contains("no_such_key"), "{command}: {refusal}");
+    }
+}
