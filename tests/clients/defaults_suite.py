@@ -107,7 +107,7 @@ class OpenAI(unittest.TestCase):
         refused: list[tuple[str, dict[str, Any]]] = [
             ("tools", {"tools": CHAT_TOOLS}),
             ("tool_choice", {"tools": CHAT_TOOLS, "tool_choice": "required"}),
-            ("temperature", {"temperature": 5}),
+            ("max_tokens", {"max_tokens": -2}),
         ]
         for name, more in refused:
             with self.subTest(name), self.assertRaises(openai.BadRequestError) as caught:

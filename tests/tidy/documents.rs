@@ -411,18 +411,18 @@ fn comments_cite_sections_that_exist() {
 }
 
 #[test]
-fn changelog_has_unreleased_entries() {
+fn changelog_has_entries_for_this_version() {
     let changelog = read("CHANGELOG.md");
     let section = changelog
-        .split("## Unreleased")
+        .split(concat!("## ", env!("CARGO_PKG_VERSION")))
         .nth(1)
-        .expect("an Unreleased section");
+        .expect("a section for this version");
     assert!(
         section
             .split("\n## ")
             .next()
             .is_some_and(|s| s.contains("\n- ")),
-        "Unreleased is empty"
+        "this version's section is empty"
     );
 }
 

@@ -535,6 +535,14 @@ pub fn drain_or_evict(
 /// Runs `model push`.
 pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
     super::prove::check_provable_on_nodes(model)?;
+    let descriptor = &model.registered.descriptor;
+    if descriptor.generates() && descriptor.int16().is_none() {
+        out.note(
+            "nodes prove with int8 weights but do not generate with them, so each client needs \
+             this model's folder, unless it is the built-in `pocket`; for generation on the nodes, \
+             register it with --weights int16",
+        );
+    }
     // Only registrations with hidden weights have an epoch.
     if model.registered.epoch.is_some() {
         out.note(

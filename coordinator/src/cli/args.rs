@@ -602,7 +602,7 @@ pub struct GenerateArgs {
     #[command(flatten)]
     pub device: super::generation_device::GenerationDeviceArgs,
     /// Generate on a running cluster, at the address that its coordinator printed on startup. This
-    /// machine then needs no weights.
+    /// machine then needs no weights, unless they are int8.
     #[arg(long, value_name = "ADDRESS", conflicts_with = "device")]
     pub coordinator: Option<String>,
     /// Credential file for the cluster [default: as for `prove`].

@@ -137,7 +137,17 @@ fn reports_progress(command: &Command) -> bool {
 
 fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
     transport::select(cli.transport)?;
-    run_command(out, &Home::find(cli.home)?, cli.command)
+    let home = Home::find(cli.home)?;
+    let is_new = !home.root().exists();
+    let outcome = run_command(out, &home, cli.command);
+    // A home folder that never gets a model, such as a wallet's, keeps its defaults too.
+    if is_new
+        && home.root().is_dir()
+        && let Err(error) = home.defaults().record(home.root())
+    {
+        out.note(&error.to_string());
+    }
+    outcome
 }
 
 /// Runs one command.

@@ -51,7 +51,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             if name.is_some() {
                 out.note("--name changes nothing: a model gets its name when it is registered");
             }
-            let format = format.unwrap_or_default();
+            let defaults = home.defaults();
             let request = QuantiseRequest {
                 weights,
                 accept_low_fidelity,
@@ -59,7 +59,9 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 basis,
                 precision,
                 slice_weights,
-                format,
+                format: format.unwrap_or(defaults.recipe.format),
+                trees: defaults.recipe.trees,
+                defaults,
                 ..QuantiseRequest::default()
             };
             quantise(out, home, &source, request, &dest)
@@ -94,7 +96,8 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 })
                 .ok_or_else(|| Failure::input("give the model a name with --name"))?;
             if let Some(address) = &cluster.coordinator {
-                let format = format.unwrap_or_default();
+                let defaults = home.defaults();
+                let recipe = defaults.recipe;
                 let options = Options {
                     source: &source,
                     name: &name,
@@ -102,12 +105,13 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     suite,
                     weights,
                     hidden,
-                    accept_low_fidelity,
-                    test_text,
-                    basis,
-                    precision,
+                    accept_low_fidelity: accept_low_fidelity || !defaults.refuses_low_fidelity,
+                    test_text: test_text.or(recipe.test_text),
+                    basis: basis.or(recipe.basis),
+                    precision: precision.or(recipe.precision),
                     slice_weights,
-                    format,
+                    format: format.unwrap_or(recipe.format),
+                    recipe,
                     security,
                     trees,
                 };

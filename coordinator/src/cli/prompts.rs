@@ -205,7 +205,7 @@ pub fn read_prompts(
             out,
             descriptor,
             &encoder,
-            batch::read(file.path, file.max_requests)?,
+            batch::read(out, file.path, file.max_requests)?,
             source,
         ),
         (None, Some(prompt), _) => single_prompt(

@@ -11,7 +11,7 @@ use obelysk_model::preset::{self, Preset};
 use obelysk_node::ModelFolder;
 pub use obelysk_sdk::internal::local_source::LocalSource;
 pub use obelysk_sdk::internal::register::{
-    Basis, BasisGuess, FeaturePolicy, Format, Plans, Precision, QuantiseRequest, Quantiser,
+    Basis, BasisGuess, FeaturePolicy, Format, Plans, Precision, QuantiseRequest, Quantiser, Recipe,
     RecomputedRegistration, RegisterOptions, SAMPLE_NOT_CONCLUSIVE, Security, TestText,
     TestTextGuess, Trees, folder_bytes, old_registration_path, open_encoder, recompute,
     register as register_with, renew,

@@ -5,11 +5,20 @@ use super::exit::Failure;
 use super::model_files::ModelFiles;
 use super::output::Out;
 use super::prompts::PromptEncoder;
+use obelysk_endpoint::messages::TextParts;
 use obelysk_node::ModelFolder;
 use std::path::Path;
 
+/// The token ids of a request's prompt.
+pub struct RequestPrompt {
+    /// The ids with newlines between the text parts of a message.
+    pub ids: Vec<u32>,
+    /// The ids with nothing between them, if those differ.
+    pub concatenated_ids: Option<Vec<u32>>,
+}
+
 /// Returns the token ids of the request's prompt, from the model's own tokenizer and template.
-pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<Vec<u32>, Failure> {
+pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<RequestPrompt, Failure> {
     let files = ModelFiles::of(model);
     let tokenizer = files.tokenizer().map_err(Failure::input)?;
     let encoder = PromptEncoder::new(&files, tokenizer.clone());
@@ -18,6 +27,15 @@ pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<Vec<u32>, Fai
         .template_warning()
         .into_iter()
         .for_each(|warning| out.note(warning));
-    obelysk_endpoint::rebuild_prompt(read_text(file)?.as_bytes(), &tokenizer, template)
-        .map_err(|error| Failure::input(format!("{}: {error}", file.display())))
+    let body = read_text(file)?;
+    let rebuild =
+        |parts| obelysk_endpoint::rebuild_prompt_with(body.as_bytes(), &tokenizer, template, parts);
+    let ids = rebuild(TextParts::Lines)
+        .map_err(|error| Failure::input(format!("{}: {error}", file.display())))?;
+    Ok(RequestPrompt {
+        concatenated_ids: rebuild(TextParts::Concatenated)
+            .ok()
+            .filter(|other| *other != ids),
+        ids,
+    })
 }

@@ -63,7 +63,7 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
     }
     let batch = args.batch.as_deref().map_or_else(
         || Ok(Batch::default()),
-        |path| batch::read(path, batch::MAX_REQUESTS),
+        |path| batch::read(out, path, batch::MAX_REQUESTS),
     )?;
     for (line, request) in batch.requests {
         let ids = request

@@ -18,8 +18,9 @@ use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::verdict::registration_warning;
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
-use obelysk_sdk::Model;
+use obelysk_sdk::internal::reproduce;
 pub use obelysk_sdk::internal::verification::{embedding, model_of_proof};
+use obelysk_sdk::{Model, Prompt};
 use std::time::Instant;
 
 /// Size limit for a proof file, far above any proof that this version can produce. A larger file is
@@ -29,22 +30,28 @@ pub const MAX_PROOF_BYTES: u64 = 1 << 30;
 /// Runs `verify`.
 pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
-    // A preset or `hf:` name is registered here, from its published weights. A registration is
-    // never taken from a coordinator or from the proof.
-    let folder = register::open(out, home, &args.model)?;
+    let mut notes = Vec::new();
+    let folder = open_model(out, home, args, &proof_bytes, &mut notes)?;
     let request_file = args.prompt_from.as_ref();
-    let request_ids = request_file
+    let request = request_file
         .map(|file| request_prompt::read(out, &folder, file))
         .transpose()?;
     let named_model = Model::from_folder(home, folder);
     let mut verifier = expectations::build_verifier(&named_model, args)?;
-    if let Some(ids) = request_ids {
-        verifier = verifier.prompt(obelysk_sdk::Prompt::Ids(ids));
+    if let Some(request) = request {
+        verifier = verifier.prompt(Prompt::Ids(request.ids));
+        if let Some(ids) = request.concatenated_ids {
+            let other = expectations::build_verifier(&named_model, args)?.prompt(Prompt::Ids(ids));
+            if other.verify(&proof_bytes).is_ok() {
+                verifier = other;
+                notes.push(obelysk_endpoint::messages::CONCATENATED_WARNING.to_owned());
+            }
+        }
     }
     let verification = verifier.prepare(&proof_bytes)?;
     let model = verification.model();
     let decoder = verification.text_decoder();
-    let notes = verification.notes();
+    notes.extend_from_slice(verification.notes());
     notes.iter().for_each(|note| out.note(note));
     let started = Instant::now();
     let outcome = verification.run().map_err(explain_rejection);
@@ -98,6 +105,31 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
             })
         }
     }
+}
+
+/// Opens the model against which the proof is verified, and adds a note if the proof selected it.
+///
+/// A preset or `hf:` name is registered here, from its published weights. A registration is never
+/// taken from a coordinator or from the proof.
+fn open_model(
+    out: &Out,
+    home: &Home,
+    args: &VerifyArgs,
+    proof: &[u8],
+    notes: &mut Vec<String>,
+) -> Result<ModelFolder, Failure> {
+    let name = &args.model;
+    let Some(found) = reproduce::for_proof(out, home, name, proof, args.model_id)? else {
+        return register::open(out, home, name);
+    };
+    if let Some(release) = found.release.filter(|_| args.model_id.is_none()) {
+        notes.push(format!(
+            "the proof is for `{name}` as release {release} registers it, whose answers may differ \
+             from those of this home folder's default, and the prover chose between them: give \
+             --model-id to require one"
+        ));
+    }
+    Ok(found.model)
 }
 
 /// Returns the first line for an accepted proof, which says if a completion is not the model's own.

@@ -61,6 +61,7 @@ mod token_options;
 mod toy;
 mod transport;
 mod trees;
+mod upgrades;
 mod upstream;
 mod verdicts;
 mod warnings;

@@ -1,6 +1,7 @@
 //! Defines the errors of this crate. Messages suggest a remedy, and name options as the command
 //! line spells them: `--max-tokens` is [`Request::max_tokens`](crate::Request::max_tokens) here.
 
+use crate::internal::defaults;
 use crate::internal::home::MAX_NAME_LEN;
 use crate::internal::host::format_bytes;
 use crate::internal::prompts::MAX_MESSAGES;
@@ -71,6 +72,9 @@ pub enum Error {
     /// Neither the caller nor the environment names a home folder.
     #[error("cannot determine the home folder; set OBELYSK_HOME or pass --home DIR")]
     NoHome,
+    /// This value of `OBELYSK_DEFAULTS`, or this file of the home folder, names no known release.
+    #[error("{} names no release whose defaults are known; set {} to {}", .0, defaults::VARIABLE, defaults::release_names())]
+    UnknownDefaults(String),
     /// This model folder is enough for verifying, but not for generating or proving.
     #[error("{} has the model's registration but not its weights: run this where it was registered, or generate on a cluster with --coordinator", .0.display())]
     NoWeights(PathBuf),

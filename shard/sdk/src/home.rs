@@ -2,14 +2,16 @@
 
 use crate::internal::home::HomeFolder;
 use crate::internal::model_folder::ModelFolder;
+use crate::internal::reproduce::{self, Target};
 use crate::internal::resolve;
 use crate::progress::Callback;
-use crate::{Cluster, Error, Event, Model, RegisterOptions};
+use crate::{Cluster, Error, Event, Model, ModelId, RegisterOptions, Rejection};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The folder that stores registered models and downloads. The command line uses the same layout,
-/// so either can use the other's models.
+/// so either can use the other's models. Registration uses the defaults of the release that
+/// `$OBELYSK_DEFAULTS` names, or else those that the folder began with.
 #[derive(Clone, Debug)]
 pub struct Home {
     folder: HomeFolder,
@@ -20,7 +22,7 @@ impl Home {
     /// Uses the command line's home folder: `$OBELYSK_HOME`, or else the platform's data folder.
     ///
     /// # Errors
-    /// [`Error::NoHome`] if the environment names neither.
+    /// [`Error::NoHome`] if the environment names neither, or [`Error::UnknownDefaults`].
     pub fn find() -> Result<Self, Error> {
         Ok(Self {
             folder: HomeFolder::find(None)?,
@@ -31,7 +33,7 @@ impl Home {
     /// Uses this folder. It is created when something is first stored.
     ///
     /// # Errors
-    /// Fails if the path cannot be made absolute.
+    /// Fails if the path cannot be made absolute, or with [`Error::UnknownDefaults`].
     pub fn at(path: impl Into<PathBuf>) -> Result<Self, Error> {
         Ok(Self {
             folder: HomeFolder::find(Some(path.into()))?,
@@ -78,6 +80,29 @@ impl Home {
             return Err(Error::AmbiguousModel(model.to_owned()));
         }
         Ok(self.model(resolve::open(&self.callback, &self.folder, model)?))
+    }
+
+    /// Like [`Self::open`], but requires this id. If a preset or `hf:` name has another id here, it
+    /// is registered in the cache as other releases register it, so that their proofs verify.
+    ///
+    /// # Errors
+    /// [`Rejection::ModelId`] if no release gives the model this id, or an error of [`Self::open`].
+    pub fn open_with_id(&self, model: &str, id: ModelId) -> Result<Model, Error> {
+        let target = Target { id, is_joint: None };
+        let options = RegisterOptions::default();
+        let opened = match reproduce::find(&self.callback, &self.folder, model, target, options)? {
+            Some(reproduced) => self.model(reproduced.model),
+            None => self.open(model)?,
+        };
+        if !target.matches(&opened.folder) {
+            let found = opened.folder.id;
+            return Err(Rejection::ModelId {
+                found,
+                expected: id,
+            }
+            .into());
+        }
+        Ok(opened)
     }
 
     /// Quantises a model, commits to its weights and stores it under `name`. The source is a folder

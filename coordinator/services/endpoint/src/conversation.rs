@@ -3,7 +3,7 @@
 
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::messages::{self, MessageError, Roles};
+use crate::messages::{self, MessageError, Roles, TextParts};
 use crate::request::Prompt;
 use crate::tools::{self, CallRules};
 use obelysk_model::chat::{ChatTemplate, Conversation, PromptEnd};
@@ -31,14 +31,17 @@ pub struct ChatPrompt {
 ///
 /// # Errors
 /// One of them is invalid; the error names it.
-pub fn take(fields: &mut Fields) -> Result<ChatPrompt, ApiError> {
-    let sent: Vec<Map<String, Value>> = fields.require("messages", "a list of messages")?;
+pub fn take(fields: &mut Fields, text_parts: TextParts) -> Result<ChatPrompt, ApiError> {
+    let mut sent: Vec<Map<String, Value>> = fields.require("messages", "a list of messages")?;
     let offer = tools::take_offer(fields)?;
     let mut conversation = Conversation::default();
     conversation.tools = offer.tools;
     conversation.variables = take_variables(fields)?;
     conversation.end = take_end(fields)?;
     let mut original = json!(sent);
+    if text_parts == TextParts::Concatenated {
+        sent.iter_mut().for_each(messages::concatenate_parts);
+    }
     let has_options = conversation != Conversation::default();
     if has_options {
         original = json!({

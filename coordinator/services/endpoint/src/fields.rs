@@ -26,7 +26,11 @@ pub struct TokenOptions {
 }
 
 /// The fields of one request that have not been consumed yet.
-pub struct Fields(Map<String, Value>);
+pub struct Fields {
+    values: Map<String, Value>,
+    /// The names of the fields that [`Self::read_leniently`] removed.
+    ignored: Vec<String>,
+}
 
 impl Fields {
     /// Parses a request body.
@@ -34,6 +38,37 @@ impl Fields {
     /// # Errors
     /// The body is not a JSON object, or a known parameter has the wrong type or is out of range.
     pub fn read(body: &[u8]) -> Result<Self, ApiError> {
+        Self::parse(body)?.checked()
+    }
+
+    /// Like [`Self::read`], but first removes the invalid and unsupported parameters that an answer
+    /// can do without. [`Self::finish`] reports them. With `strict_sampling`, sampling parameters
+    /// are not among them.
+    ///
+    /// # Errors
+    /// As [`Self::read`], for the remaining parameters.
+    pub fn read_leniently(body: &[u8], strict_sampling: bool) -> Result<Self, ApiError> {
+        let mut fields = Self::parse(body)?;
+        let tools = fields.get("tools").and_then(Value::as_array);
+        let has_tools = tools.is_some_and(|tools| !tools.is_empty());
+        fields.values.retain(|name, value| {
+            let is_ignored = match name.as_str() {
+                // A client that offers tools depends on its choice among them.
+                "tool_choice" if has_tools => false,
+                // With 0, llama.cpp only fills its cache, but every answer here has a token.
+                "n_predict" if value.as_f64() == Some(0.0) => true,
+                _ => Parameter::named(name)
+                    .is_some_and(|parameter| parameter.is_skipped(value, strict_sampling)),
+            };
+            if is_ignored {
+                fields.ignored.push(name.clone());
+            }
+            !is_ignored
+        });
+        fields.checked()
+    }
+
+    fn parse(body: &[u8]) -> Result<Self, ApiError> {
         let invalid = |error: String| {
             ApiError::invalid_field(
                 "invalid_json",
@@ -42,7 +77,13 @@ impl Fields {
             )
         };
         match serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))? {
-            Value::Object(fields) => Self::new(fields),
+            Value::Object(mut values) => {
+                values.retain(|_, value| !value.is_null());
+                Ok(Self {
+                    values,
+                    ignored: Vec::new(),
+                })
+            }
             other => Err(invalid(format!(
                 "it begins with {}",
                 other.to_string().chars().take(20).collect::<String>()
@@ -50,29 +91,28 @@ impl Fields {
         }
     }
 
-    fn new(mut fields: Map<String, Value>) -> Result<Self, ApiError> {
-        fields.retain(|_, value| !value.is_null());
-        for (name, value) in &mut fields {
+    fn checked(mut self) -> Result<Self, ApiError> {
+        for (name, value) in &mut self.values {
             if let Some(parameter) = Parameter::named(name) {
                 parameter.check(value)?;
             }
         }
-        Ok(Self(fields))
+        Ok(self)
     }
 
     /// Returns a field without consuming it.
     pub fn get(&self, name: &str) -> Option<&Value> {
-        self.0.get(name)
+        self.values.get(name)
     }
 
     /// Adds or replaces a field, to translate the request to another API.
     pub fn set(&mut self, name: &str, value: Value) {
-        self.0.insert(name.to_owned(), value);
+        self.values.insert(name.to_owned(), value);
     }
 
     /// Returns the remaining fields as a request body.
     pub fn into_body(self) -> Vec<u8> {
-        Value::Object(self.0).to_string().into_bytes()
+        Value::Object(self.values).to_string().into_bytes()
     }
 
     /// Removes and parses an optional field. `null` counts as absent.
@@ -84,7 +124,7 @@ impl Fields {
         name: &str,
         expected_type: &str,
     ) -> Result<Option<T>, ApiError> {
-        let value = self.0.remove(name);
+        let value = self.values.remove(name);
         let invalid = |_| {
             ApiError::invalid_field(
                 "invalid_type",
@@ -123,11 +163,11 @@ impl Fields {
     /// `logprobs` has the wrong type for this route, or `top_logprobs` comes without it.
     pub fn token_options(&self, kind: Kind) -> Result<TokenOptions, ApiError> {
         let count = |name: &str| {
-            let count = self.0.get(name)?.as_u64()?;
+            let count = self.values.get(name)?.as_u64()?;
             Some(u32::try_from(count).unwrap_or(u32::MAX))
         };
         let alternatives = count("top_logprobs").unwrap_or(0);
-        let logprobs = match self.0.get("logprobs") {
+        let logprobs = match self.values.get("logprobs") {
             Some(Value::Bool(true)) => Some(alternatives),
             None | Some(Value::Bool(false)) if alternatives == 0 => None,
             None | Some(Value::Bool(false)) => {
@@ -152,12 +192,12 @@ impl Fields {
                 )
             }
         };
-        let top_p = self.0.get("top_p").and_then(Value::as_f64);
+        let top_p = self.values.get("top_p").and_then(Value::as_f64);
         Ok(TokenOptions {
             top_k: count("top_k").filter(|&top_k| top_k > 0),
             top_p: top_p.filter(|&top_p| top_p < 1.0),
             logprobs,
-            echo: self.0.get("echo") == Some(&Value::Bool(true)),
+            echo: self.values.get("echo") == Some(&Value::Bool(true)),
         })
     }
 
@@ -165,7 +205,7 @@ impl Fields {
     /// `fraction_bits` fraction bits. Otherwise consumes nothing and returns `None`, for greedy
     /// decoding.
     pub fn take_sampling(&mut self, fraction_bits: u8) -> Option<Sampling> {
-        let number = |name: &str| self.0.get(name).and_then(Value::as_f64);
+        let number = |name: &str| self.values.get(name).and_then(Value::as_f64);
         // Either value leaves only the likeliest token.
         if number("top_k") == Some(1.0) || number("top_p") == Some(0.0) {
             return None;
@@ -180,14 +220,14 @@ impl Fields {
         if !sampling.fits(fraction_bits) {
             return None;
         }
-        self.0.remove("temperature");
-        self.0.remove("seed");
+        self.values.remove("temperature");
+        self.values.remove("seed");
         Some(sampling)
     }
 
     /// Returns the field `seed`, unless it asks for a random seed or has been consumed.
     pub fn seed(&self) -> Option<u64> {
-        self.0
+        self.values
             .get("seed")
             .filter(|seed| **seed != UNSET)
             .and_then(|seed| seed.as_u64().or(seed.as_i64().map(i64::cast_unsigned)))
@@ -240,8 +280,8 @@ impl Fields {
     /// A field is unsupported and cannot safely be ignored. With `strict`, this includes sampling
     /// parameters.
     pub fn finish(self, strict: bool) -> Result<Vec<String>, ApiError> {
-        let mut ignored = Vec::new();
-        for (name, value) in self.0 {
+        let mut ignored = self.ignored;
+        for (name, value) in self.values {
             let fallback = match Parameter::named(&name) {
                 Some(parameter) if parameter.is_neutral(&value) => Fallback::Drop,
                 Some(parameter) => parameter.fallback,
@@ -258,6 +298,7 @@ impl Fields {
                 Fallback::Report | Fallback::ReportUnlessStrict => ignored.push(name),
             }
         }
+        ignored.sort();
         Ok(ignored)
     }
 }

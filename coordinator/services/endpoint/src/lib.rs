@@ -52,7 +52,7 @@ pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
 pub use engine::{EncodeError, encode};
 pub use id::{ProofId, random};
 pub use model::{Model, ServedModel};
-pub use rebuild::{RebuildError, rebuild_prompt};
+pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
 pub use tree::Tree;

@@ -14,6 +14,21 @@ pub enum Roles {
     Any,
 }
 
+/// The warning for a proved prompt that matches its request only as [`TextParts::Concatenated`].
+pub const CONCATENATED_WARNING: &str = "the server chose to join a message's text parts without \
+                                        newlines, as release 4107a5c does";
+
+/// The way in which the text parts of a message become one text.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TextParts {
+    /// A newline separates them.
+    #[default]
+    Lines,
+    /// Nothing separates them, as in release 4107a5c.
+    Concatenated,
+}
+
 /// An invalid field in a conversation.
 #[derive(Debug, thiserror::Error)]
 #[error("`{field}` {problem}")]
@@ -100,25 +115,39 @@ pub(crate) fn read_message(
     Ok(Message::new(role, &read_content(index, message)?))
 }
 
+/// Returns the text of each part, if all parts are texts.
+fn texts_of(parts: &[Value]) -> Option<Vec<&str>> {
+    parts
+        .iter()
+        .map(|part| part["text"].as_str().filter(|_| part["type"] == "text"))
+        .collect()
+}
+
+/// Replaces a message's text parts by their concatenation.
+pub(crate) fn concatenate_parts(message: &mut Map<String, Value>) {
+    if let Some(content) = message.get_mut("content")
+        && let Some(text) = content
+            .as_array()
+            .and_then(|parts| Some(texts_of(parts)?.concat()))
+    {
+        *content = text.into();
+    }
+}
+
 pub(crate) fn read_content(
     index: usize,
     message: &Map<String, Value>,
 ) -> Result<String, MessageError> {
     match message.get("content") {
         Some(Value::String(text)) => Ok(text.clone()),
-        Some(Value::Array(parts)) => {
-            let texts = parts
-                .iter()
-                .map(|part| part["text"].as_str().filter(|_| part["type"] == "text"));
-            match texts.collect::<Option<Vec<_>>>() {
-                Some(texts) => Ok(texts.join("\n")),
-                None => invalid(
-                    index,
-                    "content",
-                    "has a part that is not text: this model reads text only",
-                ),
-            }
-        }
+        Some(Value::Array(parts)) => match texts_of(parts) {
+            Some(texts) => Ok(texts.join("\n")),
+            None => invalid(
+                index,
+                "content",
+                "has a part that is not text: this model reads text only",
+            ),
+        },
         _ => invalid(
             index,
             "content",

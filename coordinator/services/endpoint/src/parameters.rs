@@ -40,7 +40,7 @@ pub enum Fallback {
     /// It only tunes sampling. It is listed in `ignored`, or refused under `--sampling strict`.
     ReportUnlessStrict,
     /// The client would get something other than it asked for. The request is refused with this
-    /// hint.
+    /// hint if the parameter is essential, or under `--strict-parameters`.
     Refuse(&'static str),
 }
 
@@ -52,6 +52,9 @@ pub struct Parameter {
     neutral_values: &'static [&'static str],
     /// The handling of any other value, unless the server supports it.
     pub fallback: Fallback,
+    /// Whether an invalid or refused value fails the request even without `--strict-parameters`.
+    /// Only parameters for which every release did so may be essential.
+    is_essential: bool,
 }
 
 const fn harmless(name: &'static str, schema: Schema) -> Parameter {
@@ -71,6 +74,18 @@ const fn reported(
         schema,
         neutral_values,
         fallback: Fallback::Report,
+        is_essential: false,
+    }
+}
+
+const fn essential(
+    name: &'static str,
+    schema: Schema,
+    neutral_values: &'static [&'static str],
+) -> Parameter {
+    Parameter {
+        is_essential: true,
+        ..reported(name, schema, neutral_values)
     }
 }
 
@@ -86,6 +101,18 @@ const fn sampler(
 }
 
 const fn refused(
+    name: &'static str,
+    schema: Schema,
+    neutral_values: &'static [&'static str],
+    hint: &'static str,
+) -> Parameter {
+    Parameter {
+        is_essential: true,
+        ..unsupported(name, schema, neutral_values, hint)
+    }
+}
+
+const fn unsupported(
     name: &'static str,
     schema: Schema,
     neutral_values: &'static [&'static str],
@@ -130,9 +157,9 @@ const PARAMETERS: &[Parameter] = &[
     // OpenAI's parameters.
     refused("audio", Object, &[], TEXT_ONLY),
     refused("best_of", Integer(0.0, 20.0), &["1"], NO_RANKING),
-    reported("dimensions", Integer(1.0, f64::INFINITY), &[]),
+    essential("dimensions", Integer(1.0, f64::INFINITY), &[]),
     refused("echo", Boolean, &["false"], NO_ECHO),
-    reported("encoding_format", Word(&["float", "base64"]), &[]),
+    essential("encoding_format", Word(&["float", "base64"]), &[]),
     refused("frequency_penalty", PENALTY, &["0"], NO_PENALTIES),
     refused(
         "function_call",
@@ -143,11 +170,11 @@ const PARAMETERS: &[Parameter] = &[
     refused("functions", List, &["[]"], NO_FUNCTIONS),
     refused("logit_bias", Any, &["{}", "[]"], NO_BIAS),
     refused("logprobs", Any, &["false"], NO_LOGPROBS),
-    reported("max_completion_tokens", COUNT_OR_UNSET, &[]),
-    reported("max_tokens", COUNT_OR_UNSET, &[]),
+    essential("max_completion_tokens", COUNT_OR_UNSET, &[]),
+    essential("max_tokens", COUNT_OR_UNSET, &[]),
     harmless("metadata", Object),
     refused("modalities", List, &["[\"text\"]"], TEXT_ONLY),
-    refused("moderation", Object, &[], NOT_AVAILABLE),
+    unsupported("moderation", Object, &[], NOT_AVAILABLE),
     refused("n", CHOICES, &["1"], ONE_ANSWER),
     harmless("parallel_tool_calls", Boolean),
     harmless("prediction", Object),
@@ -165,10 +192,10 @@ const PARAMETERS: &[Parameter] = &[
     sampler("seed", ANY_INTEGER, &["-1"]),
     harmless("service_tier", Text),
     harmless("store", Boolean),
-    reported("stream", Boolean, &["false"]),
+    essential("stream", Boolean, &["false"]),
     refused("suffix", Text, &["\"\""], NO_SUFFIX),
     sampler("temperature", Number(0.0, 2.0), &["0"]),
-    refused("tool_choice", Any, &["\"none\"", "\"auto\""], NO_TOOLS),
+    unsupported("tool_choice", Any, &["\"none\"", "\"auto\""], NO_TOOLS),
     refused("tools", List, &["[]"], NO_TOOLS),
     refused("top_logprobs", ALTERNATIVES, &["0"], NO_LOGPROBS),
     sampler("top_p", PROBABILITY, &["1"]),
@@ -179,7 +206,7 @@ const PARAMETERS: &[Parameter] = &[
     ),
     refused("web_search_options", Object, &[], NOT_AVAILABLE),
     // Parameters of the Responses API only.
-    refused("background", Boolean, &["false"], NOT_AVAILABLE),
+    unsupported("background", Boolean, &["false"], NOT_AVAILABLE),
     reported("max_output_tokens", Integer(1.0, f64::INFINITY), &[]),
     // It limits only the tools that OpenAI runs itself.
     harmless("max_tool_calls", COUNT),
@@ -187,37 +214,40 @@ const PARAMETERS: &[Parameter] = &[
     reported("text", Object, &[]),
     reported("truncation", Word(&["auto", "disabled"]), &["\"disabled\""]),
     // Parameters of llama.cpp and vLLM.
-    refused("allowed_token_ids", List, &[], NO_BIAS),
-    refused("bad_words", List, &["[]"], NO_BIAS),
+    reported("add_generation_prompt", Boolean, &[]),
+    unsupported("allowed_token_ids", List, &[], NO_BIAS),
+    unsupported("bad_words", List, &["[]"], NO_BIAS),
     harmless("cache_prompt", Boolean),
-    refused("chat_template", Text, &[], NO_TEMPLATE),
+    unsupported("chat_template", Text, &[], NO_TEMPLATE),
+    reported("chat_template_kwargs", Object, &[]),
+    reported("continue_final_message", Boolean, &[]),
     sampler("dry_multiplier", NOT_NEGATIVE, &["0"]),
     sampler("dynatemp_range", ANY_NUMBER, &["0"]),
-    refused("grammar", Text, &["\"\""], NO_STRUCTURE),
-    refused("guided_choice", Any, &[], NO_STRUCTURE),
-    refused("guided_grammar", Any, &[], NO_STRUCTURE),
-    refused("guided_json", Any, &[], NO_STRUCTURE),
-    refused("guided_regex", Any, &[], NO_STRUCTURE),
+    unsupported("grammar", Text, &["\"\""], NO_STRUCTURE),
+    unsupported("guided_choice", Any, &[], NO_STRUCTURE),
+    unsupported("guided_grammar", Any, &[], NO_STRUCTURE),
+    unsupported("guided_json", Any, &[], NO_STRUCTURE),
+    unsupported("guided_regex", Any, &[], NO_STRUCTURE),
     harmless("id_slot", ANY_INTEGER),
-    refused("ignore_eos", Boolean, &["false"], NO_OTHER_END),
-    refused("json_schema", Any, &[], NO_STRUCTURE),
-    refused("lora", List, &["[]"], NO_ADAPTERS),
+    unsupported("ignore_eos", Boolean, &["false"], NO_OTHER_END),
+    unsupported("json_schema", Any, &[], NO_STRUCTURE),
+    unsupported("lora", List, &["[]"], NO_ADAPTERS),
     sampler("min_p", PROBABILITY, &["0"]),
-    refused("min_tokens", COUNT, &["0"], NO_OTHER_END),
+    unsupported("min_tokens", COUNT, &["0"], NO_OTHER_END),
     sampler("mirostat", Integer(0.0, 2.0), &["0"]),
     reported("n_predict", COUNT_OR_UNSET, &[]),
-    refused("n_probs", COUNT, &["0"], "use `logprobs`"),
-    refused("prompt_logprobs", Any, &[], "use `logprobs` and `echo`"),
+    unsupported("n_probs", COUNT, &["0"], "use `logprobs`"),
+    unsupported("prompt_logprobs", Any, &[], "use `logprobs` and `echo`"),
     sampler("repeat_penalty", NOT_NEGATIVE, &["1"]),
     sampler("repetition_penalty", NOT_NEGATIVE, &["1"]),
-    refused("stop_token_ids", List, &["[]"], NO_OTHER_END),
-    refused("structured_outputs", Any, &[], NO_STRUCTURE),
+    unsupported("stop_token_ids", List, &["[]"], NO_OTHER_END),
+    unsupported("structured_outputs", Any, &[], NO_STRUCTURE),
     // Greedy decoding obeys a `top_k` of 1, and the other two values turn it off.
     sampler("top_k", COUNT_OR_UNSET, &["-1", "0", "1"]),
     sampler("top_n_sigma", ANY_NUMBER, &["-1", "0"]),
-    refused("truncate_prompt_tokens", ANY_INTEGER, &[], NO_TRUNCATION),
+    unsupported("truncate_prompt_tokens", ANY_INTEGER, &[], NO_TRUNCATION),
     sampler("typical_p", PROBABILITY, &["1"]),
-    refused("use_beam_search", Boolean, &["false"], NOT_AVAILABLE),
+    unsupported("use_beam_search", Boolean, &["false"], NOT_AVAILABLE),
     sampler("xtc_probability", PROBABILITY, &["0"]),
 ];
 
@@ -249,6 +279,16 @@ impl Parameter {
         };
         let text = format!("`{}` must be {}", self.name, self.schema.describe());
         Err(ApiError::invalid_field(code, self.name, text))
+    }
+
+    /// Whether a lenient server answers without the parameter, because it cannot use this value.
+    pub fn is_skipped(&self, value: &mut Value, strict_sampling: bool) -> bool {
+        match self.fallback {
+            _ if self.is_essential => false,
+            Fallback::ReportUnlessStrict if strict_sampling => false,
+            Fallback::Refuse(_) => !self.is_neutral(value),
+            _ => self.check(value).is_err(),
+        }
     }
 
     /// Whether the parameter has no effect with this value.

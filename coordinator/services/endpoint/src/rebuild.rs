@@ -2,6 +2,7 @@
 
 use crate::error::ApiError;
 use crate::fields::Fields;
+use crate::messages::TextParts;
 use crate::request::{self, Prompt};
 use crate::{conversation, responses};
 use obelysk_model::chat::ChatTemplate;
@@ -29,7 +30,20 @@ pub fn rebuild_prompt(
     tokenizer: &TextTokenizer,
     template: Option<&ChatTemplate>,
 ) -> Result<Vec<u32>, RebuildError> {
-    let mut fields = Fields::read(body)?;
+    rebuild_prompt_with(body, tokenizer, template, TextParts::default())
+}
+
+/// Like [`rebuild_prompt`], for a server that joins text parts in this way.
+///
+/// # Errors
+/// As [`rebuild_prompt`].
+pub fn rebuild_prompt_with(
+    body: &[u8],
+    tokenizer: &TextTokenizer,
+    template: Option<&ChatTemplate>,
+    text_parts: TextParts,
+) -> Result<Vec<u32>, RebuildError> {
+    let mut fields = Fields::read_leniently(body, false)?;
     if fields.get("input").is_some() {
         responses::to_chat_request(&mut fields, &|_| None)?;
     }
@@ -38,7 +52,7 @@ pub fn rebuild_prompt(
             .map_err(|_| RebuildError("it has several prompts: keep one".to_owned()))?;
         prompt
     } else {
-        conversation::take(&mut fields)?.prompt
+        conversation::take(&mut fields, text_parts)?.prompt
     };
     let failed = |error: &dyn std::error::Error| RebuildError(error.to_string());
     let template =

@@ -5,6 +5,7 @@ use crate::conversation;
 use crate::error::ApiError;
 use crate::fields::{Fields, TokenOptions};
 use crate::log::{Decoding, Kind};
+use crate::messages::TextParts;
 use crate::parameters::{MAX_CHOICES, UNSET};
 use crate::seed::{Derivation, SeedSource};
 use crate::tools::CallRules;
@@ -22,6 +23,17 @@ const DEFAULT_COMPLETION_TOKENS: usize = 16;
 const MAX_PROMPTS: usize = 2048;
 /// Maximum number of answers in one response.
 pub const MAX_ANSWERS: usize = MAX_PROMPTS * MAX_CHOICES;
+
+/// The server's settings that affect how a request is read.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RequestRules {
+    /// Whether sampling parameters that are not obeyed fail the request.
+    pub strict_sampling: bool,
+    /// Whether every invalid or unsupported parameter fails the request.
+    pub strict_parameters: bool,
+    /// The way in which a message's text parts are joined.
+    pub text_parts: TextParts,
+}
 
 /// One input to a model.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,13 +147,18 @@ impl Request {
 ///
 /// # Errors
 /// As [`read_for`].
+#[cfg(test)]
 pub fn read(
     kind: Kind,
     body: &[u8],
     strict: bool,
     logit_fraction: impl Fn(&str) -> Option<u8>,
 ) -> Result<Request, ApiError> {
-    read_for(kind, body, strict, |model| Abilities {
+    let rules = RequestRules {
+        strict_sampling: strict,
+        ..RequestRules::default()
+    };
+    read_for(kind, body, rules, |model| Abilities {
         logit_fraction: logit_fraction(model),
         ..Abilities::default()
     })
@@ -154,10 +171,14 @@ pub fn read(
 pub fn read_for(
     kind: Kind,
     body: &[u8],
-    strict: bool,
+    rules: RequestRules,
     abilities: impl Fn(&str) -> Abilities,
 ) -> Result<Request, ApiError> {
-    let mut fields = Fields::read(body)?;
+    let mut fields = if rules.strict_parameters {
+        Fields::read(body)?
+    } else {
+        Fields::read_leniently(body, rules.strict_sampling)?
+    };
     let model: String =
         fields.require("model", "the name of a model: GET /v1/models lists them")?;
     let token_options = fields.token_options(kind)?;
@@ -183,7 +204,7 @@ pub fn read_for(
     let mut ignored = Vec::new();
     let prompts = match kind {
         Kind::Chat => {
-            let chat = conversation::take(&mut fields)?;
+            let chat = conversation::take(&mut fields, rules.text_parts)?;
             call_rules = chat.call_rules;
             ignored = chat.ignored;
             vec![(chat.prompt, chat.original)]
@@ -238,7 +259,7 @@ pub fn read_for(
         seed_source,
         derivations: Vec::new(),
         choices_per_prompt,
-        ignored: [fields.finish(strict)?, ignored].concat(),
+        ignored: [fields.finish(rules.strict_sampling)?, ignored].concat(),
     })
 }
 

@@ -4,12 +4,14 @@
 use crate::admission::Authenticator;
 use crate::answers::AnswerRecorder;
 use crate::cluster::ClusterGeneration;
-use crate::config::{EndpointConfig, EndpointError};
+use crate::config::{EndpointConfig, EndpointError, Sampling};
 use crate::erase;
 use crate::keys::KeyFile;
 use crate::log::Log;
+use crate::messages::TextParts;
 use crate::model::{Model, ServedModel};
 use crate::proofs::{Batching, Proofs, Prover, work};
+use crate::request::RequestRules;
 use crate::responses::ResponseStore;
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
@@ -59,6 +61,10 @@ pub struct EndpointOptions {
     pub hidden_sampling: HiddenSampling,
     /// The accelerators of the models that do not generate on the CPU, by model name.
     pub accelerators: BTreeMap<String, Offload<'static>>,
+    /// Whether invalid and unsupported parameters are refused, instead of listed as ignored.
+    pub strict_parameters: bool,
+    /// The way in which a message's text parts are joined.
+    pub text_parts: TextParts,
     /// The key of a log that is encrypted at rest.
     pub data_key: Option<crate::log::DataKey>,
     /// The engines that generate in place of Obelysk's own, by model name.
@@ -130,6 +136,8 @@ impl Endpoint {
             cluster,
             hidden_sampling,
             accelerators,
+            strict_parameters,
+            text_parts,
             data_key,
             upstreams,
         } = options;
@@ -194,6 +202,11 @@ impl Endpoint {
             authenticator: keys,
             seed_signer,
             hidden_sampling,
+            request_rules: RequestRules {
+                strict_sampling: config.sampling == Sampling::Strict,
+                strict_parameters,
+                text_parts,
+            },
             responses: ResponseStore::default(),
             started_unix_s: unix_now(),
             config,

@@ -11,7 +11,7 @@ use crate::fields::Fields;
 use crate::id::{ProofId, random};
 use crate::log::Kind;
 use crate::model::Model;
-use crate::request::{self, Request};
+use crate::request::{self, Request, RequestRules};
 use crate::response::{FinishedAnswer, ResponseBuilder};
 use crate::responses::{self, ResponseStore, ResponseWriter};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
@@ -63,6 +63,8 @@ pub struct Service {
     pub seed_signer: Arc<SeedSigner>,
     /// The sampling policy for models with hidden weights.
     pub hidden_sampling: HiddenSampling,
+    /// The settings that affect how a request is read.
+    pub request_rules: RequestRules,
     /// Recent responses of the Responses API.
     pub responses: ResponseStore,
     /// The server's start time.
@@ -271,12 +273,10 @@ impl Service {
                 |model| Abilities::of(model, self.logit_fraction(model)),
             )
         };
-        let mut request = request::read_for(
-            kind,
-            body,
-            self.config.sampling == Sampling::Strict,
-            abilities,
-        )?;
+        let mut rules = self.request_rules;
+        // No release answered a request of the Responses API that it could not obey.
+        rules.strict_parameters |= writer.is_some();
+        let mut request = request::read_for(kind, body, rules, abilities)?;
         let model = self.model(&request.model, caller)?.clone();
         match (kind == Kind::Embedding, model.completer.is_some()) {
             (true, true) => {

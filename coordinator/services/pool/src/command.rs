@@ -58,9 +58,16 @@ pub fn run<'a>(
     on_start: &'a (dyn Fn(&Report) + Sync),
 ) -> Reporting<'a> {
     Box::pin(async move {
-        dispatch(command, RetryPolicy::default(), home, terminal, on_start)
-            .await?
-            .acknowledge()
+        dispatch(
+            command,
+            false,
+            RetryPolicy::default(),
+            home,
+            terminal,
+            on_start,
+        )
+        .await?
+        .acknowledge()
     })
 }
 
@@ -78,6 +85,7 @@ pub fn execute<'a>(
 ) -> Executing<'a> {
     dispatch(
         invocation.command(),
+        invocation.is_exact(),
         RetryPolicy {
             id: invocation.id(),
             confirm,
@@ -90,6 +98,7 @@ pub fn execute<'a>(
 
 fn dispatch<'a>(
     command: &'a ShieldedCommand,
+    exact: bool,
     retry: RetryPolicy<'a>,
     home: &'a Path,
     terminal: Terminal,
@@ -101,9 +110,13 @@ fn dispatch<'a>(
     let work: Executing<'a> = match (command.node_args().map(contract::check_network), command) {
         (Some(Err(refusal)), _) => Box::pin(std::future::ready(Err(refusal))),
         (_, ShieldedCommand::Deposit(args)) => Box::pin(payments::deposit(args, retry, home)),
-        (_, ShieldedCommand::Transfer(args)) => Box::pin(payments::transfer(args, retry, home)),
-        (_, ShieldedCommand::Withdraw(args)) => Box::pin(payments::withdraw(args, retry, home)),
-        (_, ShieldedCommand::Batch(args)) => Box::pin(payments::batch(args, retry, home)),
+        (_, ShieldedCommand::Transfer(args)) => {
+            Box::pin(payments::transfer(args, exact, retry, home))
+        }
+        (_, ShieldedCommand::Withdraw(args)) => {
+            Box::pin(payments::withdraw(args, exact, retry, home))
+        }
+        (_, ShieldedCommand::Batch(args)) => Box::pin(payments::batch(args, exact, retry, home)),
         (_, ShieldedCommand::Wallet(command)) => {
             without_payment(Box::pin(async move { wallet::run(command, home) }))
         }

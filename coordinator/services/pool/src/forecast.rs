@@ -227,7 +227,7 @@ impl<'a> Forecaster<'a> {
             if exact > amount {
                 warnings.push(format!(
                     "`all` leaves {} in the wallet, because the exact digits could identify you; \
-                     give an amount of {} to pay that too",
+                     give an amount of {} to pay that too, or --exact",
                     token.format_short(exact - amount),
                     token.format_decimal(exact)
                 ));

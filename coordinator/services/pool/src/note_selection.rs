@@ -46,6 +46,8 @@ pub struct SelectionTarget {
     pub is_tree_full: bool,
     /// Whether to round "as much as possible" down, because the amount will be public.
     pub should_round: bool,
+    /// Whether received dust is spent like any other note.
+    pub spends_dust: bool,
 }
 
 /// The next spend of a payment: the payment itself or a merge.
@@ -61,7 +63,7 @@ pub struct PlannedSpend {
 /// is given, considers only spends that make the payment directly and use that note as their first
 /// input.
 ///
-/// Received dust is spent only if the payment cannot be made without it.
+/// Received dust is spent only if the target says so, or the payment cannot be made without it.
 pub fn next_spend(
     notes: &[Candidate],
     target: SelectionTarget,
@@ -69,7 +71,8 @@ pub fn next_spend(
 ) -> Option<PlannedSpend> {
     let values: Vec<u128> = notes.iter().map(|note| note.value).collect();
     let max_dust = target.fee.max(values.iter().max()? / DUST_RATIO);
-    let is_dust = |index: usize| notes[index].is_received && values[index] <= max_dust;
+    let is_dust =
+        |index: usize| !target.spends_dust && notes[index].is_received && values[index] <= max_dust;
     let without_dust = (0..notes.len()).filter(|index| !is_dust(*index)).collect();
     next_spend_among(&values, without_dust, target, required_input)
         .or_else(|| next_spend_among(&values, (0..notes.len()).collect(), target, required_input))
@@ -208,15 +211,12 @@ pub fn simulate(notes: &mut Vec<Candidate>, target: SelectionTarget) -> Option<(
 
 /// Returns the largest amount that one payment can have, including dust and without rounding.
 pub fn max_payable(notes: &[Candidate], target: SelectionTarget) -> u128 {
-    let mut notes = notes
-        .iter()
-        .map(|note| Candidate::own_note(note.value))
-        .collect();
     simulate(
-        &mut notes,
+        &mut notes.to_vec(),
         SelectionTarget {
             amount: None,
             should_round: false,
+            spends_dust: true,
             ..target
         },
     )
@@ -246,6 +246,7 @@ mod tests {
             fee: 2,
             is_tree_full: tree_full,
             should_round: false,
+            spends_dust: false,
         }
     }
 
@@ -327,6 +328,7 @@ mod tests {
                 fee,
                 is_tree_full: false,
                 should_round: false,
+                spends_dust: false,
             };
             assert_eq!(simulate(&mut notes, transfer), Some((10 * STRK, 1)));
             assert_eq!(
@@ -363,12 +365,24 @@ mod tests {
     }
 
     #[test]
+    fn an_exact_payment_of_all_empties_the_wallet() {
+        let exact = SelectionTarget {
+            spends_dust: true,
+            ..target(None, false)
+        };
+        let mut notes = vec![Candidate::own_note(STRK + 9), received(31_337)];
+        assert_eq!(simulate(&mut notes, exact), Some((STRK + 31_344, 1)));
+        assert_eq!(notes, []);
+    }
+
+    #[test]
     fn withdrawing_all_hides_digits_chosen_by_a_payer_or_relayer() {
         let all = SelectionTarget {
             amount: None,
             fee: 3 * STRK,
             is_tree_full: false,
             should_round: true,
+            spends_dust: false,
         };
         for (mut notes, remaining) in [
             (

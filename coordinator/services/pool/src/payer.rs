@@ -65,6 +65,8 @@ pub struct Payer {
     /// Whether to pay again even though attempts from earlier runs could still be executed
     /// (`--remake`).
     pub remake: bool,
+    /// Whether `all` means the exact balance, including received dust (`--exact`).
+    pub exact: bool,
     /// Account that may reclaim deposits; defaults to the account that pays them.
     pub refund: Option<Felt>,
     /// Fees paid so far, in base units, by token.
@@ -114,7 +116,8 @@ impl Payer {
             amount: order.amount,
             fee: fee.unwrap_or(0),
             is_tree_full: tree_full,
-            should_round: order.action == Action::Withdraw,
+            should_round: order.action == Action::Withdraw && !self.exact,
+            spends_dust: self.exact && order.amount.is_none(),
         })
     }
 

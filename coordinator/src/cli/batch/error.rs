@@ -9,7 +9,7 @@ pub enum FileError {
     /// The file exceeds this limit.
     #[error("the file has more than {0} requests; split it")]
     TooManyRequests(usize),
-    /// A file named like a table has no header.
+    /// A file named like a table has several columns, but none for the prompts.
     #[error(
         "the table has no column `prompt`; add that header, or name the file .txt if each line is \
          a prompt"

@@ -10,6 +10,7 @@ mod table;
 
 use super::exit::Failure;
 use super::home::read_bounded;
+use super::output::Out;
 use error::{FileError, LineError};
 use obelysk_endpoint::messages::{self, Roles};
 use obelysk_model::chat::Message;
@@ -32,7 +33,7 @@ const LIMIT_KEYS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
 const CONTINUATION_KEYS: [&str; 2] = ["completion_ids", "continuations"];
 /// Another name of `ids`, which pairs with `completion_ids`.
 const PROMPT_IDS_KEY: &str = "prompt_ids";
-/// Extensions of files that must be tables, unless they are JSON.
+/// Extensions of files that are expected to be tables, unless they are JSON.
 const TABLE_EXTENSIONS: [&str; 3] = ["csv", "tsv", "tab"];
 
 /// The prompt of a request.
@@ -83,6 +84,8 @@ pub struct Batch {
     pub requests: Vec<(usize, Result<Request, LineError>)>,
     /// Unknown keys that were ignored.
     pub ignored: Vec<IgnoredKey>,
+    /// Whether the file is named like a table, but has no header.
+    lacks_header: bool,
 }
 
 /// A request converted to JSON from any file format, or the error for an invalid line.
@@ -94,16 +97,23 @@ struct Row {
 /// Reads a file of requests.
 ///
 /// # Errors
-/// Fails if the file cannot be read, is not text, is a table without a `prompt` column, or has no
-/// requests or more than `max_requests`.
-pub fn read(path: &Path, max_requests: usize) -> Result<Batch, Failure> {
+/// Fails if the file cannot be read, is not text, has several columns but none named `prompt`, or
+/// has no requests or more than `max_requests`.
+pub fn read(out: &Out, path: &Path, max_requests: usize) -> Result<Batch, Failure> {
     let is_named_table = path.extension().is_some_and(|found| {
         TABLE_EXTENSIONS
             .iter()
             .any(|name| found.eq_ignore_ascii_case(name))
     });
-    parse(&read_text(path)?, is_named_table, max_requests)
-        .map_err(|reason| Failure::input(format!("{}: {reason}", path.display())))
+    let batch = parse(&read_text(path)?, is_named_table, max_requests)
+        .map_err(|reason| Failure::input(format!("{}: {reason}", path.display())))?;
+    if batch.lacks_header {
+        out.note(&format!(
+            "{} has no header `prompt`, so every row is read as a prompt, including the first",
+            path.display()
+        ));
+    }
+    Ok(batch)
 }
 
 /// Reads a UTF-8 or UTF-16 text file and converts its line endings to LF.
@@ -160,7 +170,16 @@ fn decode(bytes: &[u8]) -> Option<String> {
 
 /// Parses a whole batch. `is_named_table` says whether the file's extension is that of a table.
 fn parse(text: &str, is_named_table: bool, max_requests: usize) -> Result<Batch, FileError> {
-    let rows = parse_rows(text, is_named_table, max_requests + 1)?;
+    let limit = max_requests + 1;
+    let first_line = numbered_lines(text).next();
+    let header = Header::find(text, is_named_table)
+        .filter(|_| !first_line.is_some_and(|(_, line)| starts_like_json(line)));
+    let lacks_header = is_named_table && header.is_none() && !is_json(text, limit);
+    let rows = match header {
+        Some(header) => header.parse_rows(text, limit)?,
+        None if lacks_header => table::parse_single_column(text, limit)?,
+        None => parse_rows(text, limit),
+    };
     if rows.is_empty() {
         return Err(FileError::Empty);
     }
@@ -180,6 +199,7 @@ fn parse(text: &str, is_named_table: bool, max_requests: usize) -> Result<Batch,
         .collect();
     Ok(Batch {
         requests,
+        lacks_header,
         ignored: ignored
             .into_iter()
             .map(|(key, lines)| IgnoredKey { key, lines })
@@ -187,18 +207,8 @@ fn parse(text: &str, is_named_table: bool, max_requests: usize) -> Result<Batch,
     })
 }
 
-/// Detects the format and splits the text into at most `limit` rows.
-fn parse_rows(text: &str, is_named_table: bool, limit: usize) -> Result<Vec<Row>, FileError> {
-    let Some(first_line) = text.lines().find(|line| !line.trim().is_empty()) else {
-        return Ok(Vec::new());
-    };
-    let is_json = starts_like_json(first_line);
-    if let Some(header) = Header::find(text, is_named_table).filter(|_| !is_json) {
-        return header.parse_rows(text, limit);
-    }
-    if is_named_table && !is_json {
-        return Err(FileError::NoPromptColumn);
-    }
+/// Splits JSON or plain text into at most `limit` rows.
+fn parse_rows(text: &str, limit: usize) -> Vec<Row> {
     let values = match serde_json::from_str(text) {
         // An array of numbers is one request, of token ids.
         Ok(Value::Array(list)) if !list.iter().all(Value::is_number) || list.is_empty() => list,
@@ -206,47 +216,49 @@ fn parse_rows(text: &str, is_named_table: bool, limit: usize) -> Result<Vec<Row>
             pandas::parse_rows(text, &object, limit).unwrap_or_else(|| vec![Value::Object(object)])
         }
         Ok(value @ (Value::Array(_) | Value::String(_))) => vec![value],
-        _ => return Ok(parse_lines(text, is_json, limit)),
+        _ => return parse_lines(text, limit),
     };
-    Ok((1..)
+    (1..)
         .zip(values)
         .take(limit)
         .map(|(line, value)| Row {
             line,
             value: Ok(value),
         })
-        .collect())
+        .collect()
 }
 
-/// Parses one row per line. Lines are plain text unless any line is a JSON object, all are JSON
-/// strings, or the first starts like JSON. This keeps a malformed JSON line from being used as a
-/// prompt.
-fn parse_lines(text: &str, first_line_is_json: bool, limit: usize) -> Vec<Row> {
-    let lines = (1..)
-        .zip(text.lines())
-        .filter(|(_, line)| !line.trim().is_empty())
-        .take(limit);
-    let parsed: Vec<_> = lines
-        .map(|(number, line)| (number, line, serde_json::from_str::<Value>(line)))
-        .collect();
-    let is_json = first_line_is_json
-        || parsed
-            .iter()
-            .any(|(_, _, value)| matches!(value, Ok(Value::Object(_))))
-        || parsed
-            .iter()
-            .all(|(_, _, value)| matches!(value, Ok(Value::String(_))));
+/// Parses one row per line, of JSON or plain text.
+fn parse_lines(text: &str, limit: usize) -> Vec<Row> {
+    let is_json = is_json(text, limit);
     let not_json = |error: serde_json::Error| LineError::NotJson(error.to_string());
-    let rows = parsed.into_iter();
-    rows.map(|(line, text, value)| Row {
+    let rows = numbered_lines(text).take(limit);
+    rows.map(|(line, text)| Row {
         line,
         value: if is_json {
-            value.map_err(not_json)
+            serde_json::from_str(text).map_err(not_json)
         } else {
             Ok(text.into())
         },
     })
     .collect()
+}
+
+/// Returns the lines that are not blank, with their numbers.
+fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..)
+        .zip(text.lines())
+        .filter(|(_, line)| !line.trim().is_empty())
+}
+
+/// Returns whether any of the first `limit` lines is a JSON object, all are JSON strings, or the
+/// first starts like JSON. This keeps a malformed JSON line from being used as a prompt.
+fn is_json(text: &str, limit: usize) -> bool {
+    let lines = || numbered_lines(text).take(limit).map(|(_, line)| line);
+    let values = || lines().map(|line| serde_json::from_str::<Value>(line).unwrap_or_default());
+    lines().next().is_some_and(starts_like_json)
+        || values().any(|value| value.is_object())
+        || values().all(|value| value.is_string())
 }
 
 /// Returns whether a line starts like a JSON object or array. `[Verse 1]` does not.

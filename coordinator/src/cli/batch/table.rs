@@ -1,7 +1,7 @@
-//! Parses batches in CSV and TSV tables with a `prompt` column, as written by spreadsheets and
-//! pandas.
+//! Parses batches in CSV and TSV tables with a `prompt` column or a single one, as written by
+//! spreadsheets and pandas.
 
-use super::{FileError, LIMIT_KEYS, LineError, Row, is_input_key};
+use super::{FileError, LIMIT_KEYS, LineError, Row, is_input_key, parse_lines};
 use csv::{ReaderBuilder, StringRecord};
 use serde_json::{Map, Value};
 
@@ -15,7 +15,7 @@ const PROMPT_COLUMN: &str = "prompt";
 
 /// A table's header row.
 pub struct Header {
-    /// Line number, counted from 1.
+    /// Line number, counted from 1; 0 if the table has no header.
     line: usize,
     /// Byte offset at which the data rows begin.
     data_offset: usize,
@@ -93,7 +93,8 @@ impl Header {
             let is_blank = cells.iter().all(|cell| cell.trim().is_empty())
                 && (cells.len() > 1 || raw.trim().is_empty());
             // Concatenated tables repeat their header.
-            if !is_blank && cells != self.cells {
+            let is_header = self.line > 0 && cells == self.cells;
+            if !is_blank && !is_header {
                 rows.push(Row {
                     line,
                     value: self.parse_row(&cells, raw.strip_suffix('\n').unwrap_or(raw)),
@@ -146,6 +147,45 @@ impl Header {
         }
         Ok(Value::Object(request))
     }
+}
+
+/// Parses at most `limit` rows of a table without a header as prompts. If its quotation marks are
+/// not those of a table, it is plain text.
+///
+/// # Errors
+/// Fails if the table has several columns, because any of them could hold the prompts.
+pub fn parse_single_column(text: &str, limit: usize) -> Result<Vec<Row>, FileError> {
+    if DELIMITERS
+        .into_iter()
+        .any(|delimiter| has_columns(text, delimiter, limit))
+    {
+        return Err(FileError::NoPromptColumn);
+    }
+    let implied = Header {
+        line: 0,
+        data_offset: 0,
+        delimiter: NO_DELIMITER,
+        cells: StringRecord::from(vec![PROMPT_COLUMN]),
+    };
+    let rows = implied.parse_rows(text, limit)?;
+    if rows.iter().all(|row| row.value.is_ok()) {
+        Ok(rows)
+    } else {
+        Ok(parse_lines(text, limit))
+    }
+}
+
+/// Returns whether there are several rows, and `delimiter` divides each of them. A delimiter that
+/// a space follows is punctuation.
+fn has_columns(text: &str, delimiter: u8, limit: usize) -> bool {
+    let rows = || {
+        csv_reader(text, delimiter)
+            .into_records()
+            .take(limit)
+            .flatten()
+    };
+    rows().nth(1).is_some()
+        && rows().all(|cells| cells.iter().skip(1).any(|cell| !cell.starts_with(' ')))
 }
 
 fn csv_reader(text: &str, delimiter: u8) -> csv::Reader<&[u8]> {

@@ -15,16 +15,16 @@ use obelysk_cuda::counts::{
 };
 use obelysk_cuda::groups::form_groups;
 use obelysk_cuda::host::Host;
-use obelysk_cuda::{CudaBackend, attempt};
-use obelysk_model::WeightSource as _;
+use obelysk_cuda::{CudaBackend, DeviceError, attempt};
 use obelysk_model::random_model::Shape;
 use obelysk_model::source::WEIGHT_BYTES;
-use obelysk_node::{NodeSuite, local_prover};
+use obelysk_model::{StoredModel, WeightSource as _};
+use obelysk_node::{ModelFolder, NodeSuite, local_prover};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::aggregate::check_input;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::job::LoadedModel;
-use obelysk_shard::registration::register_with_codewords;
+use obelysk_shard::registration::{Codewords, register_with_codewords};
 use serde::Serialize;
 
 /// The value of `--device` that selects the shim.
@@ -44,11 +44,20 @@ struct Row {
     driver_calls: Vec<usize>,
 }
 
-/// Runs the GPU kernels on the CPU, and checks that the proof equals the CPU backend's.
+/// Runs the GPU kernels on the CPU, and checks that the proof equals the CPU backend's. Without
+/// NVRTC, only counts.
 pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     let folder = crate::cli::register::open(out, home, &args.model)?;
     let model: Model = folder.load()?;
-    let host = Host::new(&home.cache().join("shim"), 0)?;
+    let host = match Host::new(&home.cache().join("shim"), 0) {
+        Err(error @ (DeviceError::NoCompiler | DeviceError::OldCompiler { .. })) => {
+            out.note(&format!(
+                "operations are counted, but no kernel runs and no proof is compared: {error}"
+            ));
+            return count_model(out, home, args, &folder, &model);
+        }
+        host => host?,
+    };
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
         let input = bench_input(&model, tokens)?;
@@ -78,7 +87,54 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
         );
         rows.push(row);
     }
-    out.json(&serde_json::json!({ "device": DEVICE_NAME, "rows": rows }));
+    out.json(&serde_json::json!({ "device": DEVICE_NAME, "rows": rows, "compared": true }));
+    Ok(())
+}
+
+/// Counts operations for a registered model, without running any kernel.
+fn count_model(
+    out: &Out,
+    home: &Home,
+    args: &BenchArgs,
+    folder: &ModelFolder,
+    model: &Model,
+) -> Result<(), Failure> {
+    std::fs::create_dir_all(home.root())?;
+    let dir = tempfile::Builder::new()
+        .prefix(".bench-")
+        .tempdir_in(home.root())?;
+    // A counting device returns zeros, so it needs commitments that were made the same way. It
+    // cannot open a joint tree, whose leaves the CPU checks.
+    let mut security = model.registered.security;
+    if security.is_joint() {
+        out.note("without NVRTC, the counts are for separate trees, not this model's joint ones");
+        security = SecurityParams::standard(model.registered.descriptor.blowup_log());
+    }
+    let registered = register_with_codewords::<NodeSuite, _>(
+        &CudaBackend::new(Host::counting()),
+        &*model.model,
+        security,
+        model.registered.manifest,
+        dir.path(),
+        Codewords::default(),
+        &|_| (),
+    )
+    .code(Code::Input)?;
+    let mut rows = Vec::new();
+    for &tokens in &args.tokens {
+        let mut input = bench_input(model, tokens)?;
+        // No kernel runs, so the LM head always predicts token 0.
+        input.ids[tokens..].fill(0);
+        let counted = LoadedModel::with_tile_limit(
+            registered.clone(),
+            StoredModel::open(&folder.path, WEIGHT_BYTES / 2)?,
+            dir.path().to_owned(),
+            BUDGET_BYTES / TILE_BUDGET_DIVISOR,
+        );
+        let devices = vec![Host::counting().with_budget(BUDGET_BYTES)];
+        rows.push(count_operations(out, devices, &counted, &input)?.1);
+    }
+    out.json(&serde_json::json!({ "device": DEVICE_NAME, "rows": rows, "compared": false }));
     Ok(())
 }
 

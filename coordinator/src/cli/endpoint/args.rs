@@ -57,6 +57,10 @@ pub struct EndpointArgs {
     /// How to handle requests that ask for sampling [default: sampled].
     #[arg(long, value_enum)]
     pub sampling: Option<SamplingArg>,
+    /// Refuse a request with an invalid or unsupported parameter, such as `grammar`, instead of
+    /// answering it and listing the parameter as ignored.
+    #[arg(long)]
+    pub strict_parameters: bool,
     /// Sampling policy for models with hidden weights.
     #[arg(long, value_enum, value_name = "POLICY", default_value_t)]
     pub hidden_sampling: HiddenSamplingArg,

@@ -86,7 +86,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Network",
                 "listen port tls-cert tls-key behind-proxy origin",
             ),
-            ("Generation", "sampling hidden-sampling max-tokens"),
+            (
+                "Generation",
+                "sampling strict-parameters hidden-sampling max-tokens",
+            ),
             (
                 "Upstream engine",
                 "upstream upstream-engine upstream-model upstream-key-file",
@@ -169,7 +172,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["deposit", "transfer", "withdraw", "batch", "scan"],
         &[
-            ("Spending", "relayer direct confirmations abandon"),
+            ("Spending", "relayer direct confirmations abandon exact"),
             ("Wallet", "wallet wallet-password-file"),
         ],
     ),

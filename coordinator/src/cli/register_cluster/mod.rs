@@ -19,7 +19,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
-use super::register::{Basis, Format, Precision, Security, TestText, Trees, is_model_file};
+use super::register::{Basis, Format, Precision, Recipe, Security, TestText, Trees, is_model_file};
 pub use args::ClusterArgs;
 use driver::Driver;
 use obelysk_node::CoordinatorAddress;
@@ -52,6 +52,7 @@ pub struct Options<'a> {
     pub precision: Option<Precision>,
     pub slice_weights: Option<u64>,
     pub format: Format,
+    pub recipe: Recipe,
     pub security: Security,
     pub trees: Option<Trees>,
 }

@@ -30,7 +30,6 @@ use obelysk_node::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TRE
 use obelysk_node::registration::{Checkpoint, RANGES, Step, TaskSpec};
 use obelysk_node::service::tasks::Blob;
 use obelysk_protocol::transcript::Digest;
-use obelysk_sdk::internal::register::default_trees;
 use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
 use std::path::Path;
 use std::sync::Arc;
@@ -101,7 +100,7 @@ impl<'a> Pipeline<'a> {
         } = *options;
         let trees = options
             .trees
-            .unwrap_or_else(|| default_trees(options.suite, false));
+            .unwrap_or_else(|| options.recipe.trees_for(options.suite, false));
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
                 StepError::Import(ImportError::Architecture(name)) => Failure::input(format!(
@@ -116,10 +115,7 @@ impl<'a> Pipeline<'a> {
                 }
                 other => other.into(),
             })?;
-        let plan = match options.slice_weights {
-            Some(max_weights) => plan.with_slice_weights(max_weights)?,
-            None => plan,
-        };
+        let plan = options.recipe.slice(plan, options.slice_weights, format)?;
         let policy = FeaturePolicy::for_suite(options.suite);
         policy.check(plan.first_feature(), format)?;
         let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;

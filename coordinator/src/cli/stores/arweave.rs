@@ -33,6 +33,8 @@ const IRYS_FREE_BYTES: u64 = 100 << 10;
 /// Irys's SDK sends items of this size or more in chunks, and these are its chunks.
 const IRYS_CHUNKING_BYTES: u64 = 50_000_000;
 const IRYS_CHUNK_BYTES: u64 = 25_000_000;
+/// Turbo has each route with and without this prefix, and a proxy may pass only one of the two.
+const TURBO_VERSION_PREFIX: &str = "v1/";
 /// A service may need a moment to index an item, so it is asked this often, with these pauses.
 const CONFIRM_ATTEMPTS: u32 = 5;
 const CONFIRM_PAUSE: Duration = Duration::from_millis(700);
@@ -146,19 +148,20 @@ impl ArweaveStore {
     /// Uploads one file, and returns its address once the service has confirmed it.
     pub fn upload_file(&self, file: &LocalFile) -> Result<String, StoreError> {
         let item = DataItem::sign(&self.wallet, file).map_err(|error| file.read_error(&error))?;
-        let response = if self.service == Service::Irys && item.bytes >= IRYS_CHUNKING_BYTES {
+        let mut prefix = "";
+        let mut response = if self.service == Service::Irys && item.bytes >= IRYS_CHUNKING_BYTES {
             self.send_in_chunks(&item, file)?
         } else {
-            let request = self
-                .client
-                .post(&self.route("tx/solana"))
-                .content_type(BINARY);
-            read_json(send_stream(
-                request,
-                item.stream(file.reader()?),
-                item.bytes,
-            )?)?
+            self.send_whole(prefix, &item, file)?
         };
+        // Both routes get the same signed item, so it is stored and paid for at most once.
+        if self.service == Service::Turbo && is_route_closed(&response) {
+            let versioned = self.send_whole(TURBO_VERSION_PREFIX, &item, file)?;
+            if response.status == 404 || !is_route_closed(&versioned) {
+                prefix = TURBO_VERSION_PREFIX;
+                response = versioned;
+            }
+        }
         self.require_success(&response, file)?;
         // Irys writes ids in base58, except on its older nodes.
         let base64_id = BASE64URL_NOPAD.encode(item.id.as_ref());
@@ -179,7 +182,7 @@ impl ArweaveStore {
         for attempt in 0..CONFIRM_ATTEMPTS {
             std::thread::sleep(CONFIRM_PAUSE * attempt.min(1));
             for id in &ids {
-                if self.has_item(id)? {
+                if self.has_item(prefix, id)? {
                     return Ok(self.address(id));
                 }
             }
@@ -215,6 +218,22 @@ impl ArweaveStore {
             )),
             _ => self.client.status_error(response.status),
         }
+    }
+
+    /// Sends an item in one request, to the upload route below `prefix`.
+    fn send_whole(
+        &self,
+        prefix: &str,
+        item: &DataItem,
+        file: &LocalFile,
+    ) -> Result<JsonResponse, StoreError> {
+        let route = self.route(&format!("{prefix}tx/solana"));
+        let request = self.client.post(&route).content_type(BINARY);
+        read_json(send_stream(
+            request,
+            item.stream(file.reader()?),
+            item.bytes,
+        )?)
     }
 
     /// Sends a large item as Irys's SDK does: opens an upload, sends chunks by offset, and closes
@@ -266,9 +285,9 @@ impl ArweaveStore {
     }
 
     /// Asks the service whether it has an item.
-    fn has_item(&self, id: &str) -> Result<bool, StoreError> {
+    fn has_item(&self, prefix: &str, id: &str) -> Result<bool, StoreError> {
         let route = match self.service {
-            Service::Turbo => format!("tx/{id}/status"),
+            Service::Turbo => format!("{prefix}tx/{id}/status"),
             Service::Irys => format!("tx/{id}"),
         };
         let response = self.client.get_json(&self.route(&route))?;
@@ -338,6 +357,11 @@ impl Service {
             Self::Irys => "irys",
         }
     }
+}
+
+/// Returns whether a response may be that of a proxy that does not pass the route.
+fn is_route_closed(response: &JsonResponse) -> bool {
+    matches!(response.status.as_u16(), 401 | 403..=405 | 501)
 }
 
 fn throwaway_wallet() -> Result<Ed25519KeyPair, Failure> {

@@ -1,6 +1,7 @@
 //! Manages the home folder, which stores registered models in `models/NAME/` and downloads in
 //! `cache/`.
 
+use super::defaults::Defaults;
 use super::model_folder::{ModelFolder, REGISTERED_FILE};
 use crate::error::{Error, RegistrationError};
 use obelysk_files::{Access, FileLock};
@@ -19,10 +20,18 @@ pub(crate) const MAX_NAME_LEN: usize = 64;
 /// Subfolder that records which registrations had their weights checked. It contains one empty file
 /// per model id.
 const CHECKED_FOLDER: &str = "checked";
+/// Subfolder of the cache with one file per model that was registered on first use. The file names
+/// the release whose recipe was used.
+const FIRST_USE_FOLDER: &str = "first-use";
+/// Subfolder with the registered models.
+const MODELS_FOLDER: &str = "models";
 
 /// The home folder, in which Obelysk stores its data.
 #[derive(Clone, Debug)]
-pub struct HomeFolder(PathBuf);
+pub struct HomeFolder {
+    root: PathBuf,
+    defaults: Defaults,
+}
 
 impl HomeFolder {
     /// Resolves the home folder without creating it.
@@ -58,17 +67,52 @@ impl HomeFolder {
             .or_else(|| env_path("OBELYSK_DIR"))
             .or(data_folder);
         let found = found.ok_or(Error::NoHome)?;
-        Ok(Self(std::path::absolute(&found)?))
+        let root = std::path::absolute(&found)?;
+        let defaults = Defaults::select(&root, root.join(MODELS_FOLDER).exists())?;
+        Ok(Self { root, defaults })
+    }
+
+    /// Returns the defaults that apply in this folder.
+    pub fn defaults(&self) -> Defaults {
+        self.defaults
+    }
+
+    /// Returns the folder in the cache whose models are registered with the recipe of `other`. The
+    /// fidelity gate stays this folder's, because a prover may have chosen the recipe.
+    pub(super) fn recipe_cache(&self, other: &Defaults) -> Self {
+        Self {
+            root: self.cache().join("recipes").join(other.release),
+            defaults: Defaults {
+                refuses_low_fidelity: self.defaults.refuses_low_fidelity,
+                ..*other
+            },
+        }
+    }
+
+    /// Records that a model was registered on first use, so that the user chose no option of it.
+    pub(super) fn record_first_use(&self, model: &ModelFolder) -> Result<(), Error> {
+        let folder = self.cache().join(FIRST_USE_FOLDER);
+        std::fs::create_dir_all(&folder)?;
+        write_atomic(
+            &folder.join(first_use_file(model)),
+            self.defaults.release.as_bytes(),
+        )
+    }
+
+    /// Returns the release with whose recipe a model was registered on first use, if it was.
+    pub(super) fn first_use_release(&self, model: &ModelFolder) -> Option<String> {
+        let folder = self.cache().join(FIRST_USE_FOLDER);
+        std::fs::read_to_string(folder.join(first_use_file(model))).ok()
     }
 
     /// Returns the path of the home folder.
     pub fn root(&self) -> &Path {
-        &self.0
+        &self.root
     }
 
     /// Returns the folder for downloads and copies of model sources.
     pub fn cache(&self) -> PathBuf {
-        self.0.join("cache")
+        self.root.join("cache")
     }
 
     /// Returns the folder of the model that is used to calibrate the speed of nodes.
@@ -87,7 +131,7 @@ impl HomeFolder {
     /// The record cannot be stored in the model's own folder, because that folder may come from the
     /// prover.
     pub fn are_weights_checked(&self, model: &ModelFolder) -> bool {
-        self.0
+        self.root
             .join(CHECKED_FOLDER)
             .join(hex::encode(model.id))
             .is_file()
@@ -96,7 +140,7 @@ impl HomeFolder {
     /// Records that the registration gives at most one answer per input. The record says nothing
     /// about which published model it is.
     pub fn record_checked(&self, model: &ModelFolder) -> Result<(), Error> {
-        let folder = self.0.join(CHECKED_FOLDER);
+        let folder = self.root.join(CHECKED_FOLDER);
         std::fs::create_dir_all(&folder)?;
         // Proofs made before sampling was supported use a different id for the same weights and
         // circuits.
@@ -108,7 +152,7 @@ impl HomeFolder {
 
     /// Returns the folder that contains the registered models.
     pub fn models(&self) -> PathBuf {
-        self.0.join("models")
+        self.root.join(MODELS_FOLDER)
     }
 
     /// Validates `name` and returns the folder for the model of that name, whether or not the
@@ -219,6 +263,10 @@ impl HomeFolder {
         build: impl FnOnce(&Path) -> Result<(), Error>,
     ) -> Result<ModelFolder, Error> {
         let target = self.model(name)?;
+        if !self.models().exists() {
+            std::fs::create_dir_all(&self.root)?;
+            self.defaults.record(&self.root)?;
+        }
         std::fs::create_dir_all(self.models())?;
         self.remove_stale_staging();
         // The folder may receive hidden weights, so only the owner may read it.
@@ -254,6 +302,10 @@ impl HomeFolder {
         obelysk_files::rename(&new_model, &target)?;
         Ok(ModelFolder::open_any(&target)?)
     }
+}
+
+fn first_use_file(model: &ModelFolder) -> String {
+    format!("{}-{}", name_of(model), hex::encode(model.id))
 }
 
 /// Returns a model's local name, which is the name of its folder. The name in the descriptor is

@@ -4,6 +4,7 @@
 pub mod admission;
 pub mod cluster;
 mod compat;
+pub mod defaults;
 pub mod detokenizer;
 pub mod device;
 pub mod encoder;
@@ -26,6 +27,7 @@ pub mod prompts;
 pub mod prove;
 pub mod register;
 pub mod remote;
+pub mod reproduce;
 pub mod resolve;
 pub mod score;
 pub mod texts;

@@ -9,6 +9,7 @@ mod options;
 mod precision;
 mod progress;
 mod quantising;
+mod recipe;
 mod recompute;
 mod security;
 mod slices;
@@ -23,10 +24,11 @@ pub use options::{RegisterOptions, Suite, Weights};
 pub use precision::Precision;
 pub use progress::folder_bytes;
 pub use quantising::{Purpose, QuantiseRequest, Quantiser};
+pub use recipe::Recipe;
 pub use recompute::{RecomputedRegistration, recompute};
 pub use security::Security;
 pub use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess};
-pub use trees::{Trees, default_trees, set_joint_row_log};
+pub use trees::{Trees, set_joint_row_log};
 
 use super::encoder::Encoder;
 use super::home::{HomeFolder, write_atomic};
@@ -145,7 +147,8 @@ pub fn register_with_encoder(
         security,
         ..
     } = *options;
-    let trees = trees::choose(options, source, &home.model(name)?)?;
+    let defaults = home.defaults();
+    let trees = trees::choose(options, defaults.recipe, source, &home.model(name)?)?;
     let for_contract = suite == Suite::Poseidon252;
     if hidden && (for_contract || weights == Some(Weights::Int8)) {
         return Err(RegistrationError::HiddenOptions.into());
@@ -180,11 +183,14 @@ pub fn register_with_encoder(
         // Hidden weights are committed with a secret, after all segments have been quantised.
         commit_options: commit_options.while_quantising().filter(|_| !hidden),
         trees,
-        test_text: options.test_text,
+        test_text: options
+            .test_text
+            .or_else(|| Some(TestTextGuess::new(existing.as_ref()?, source).likely)),
+        defaults,
         purpose: Purpose::Register,
         format: format
             .or_else(|| public_int16_format(existing_descriptor?))
-            .unwrap_or_default(),
+            .unwrap_or(defaults.recipe.format),
         basis: options.basis.or_else(|| Basis::of(existing.as_ref()?)),
         precision: options.precision.or(existing_descriptor.map(Precision::of)),
         slice_weights: options
@@ -230,6 +236,7 @@ pub fn register_with_encoder(
         );
     }
     if format.is_none()
+        && defaults.recipe.format != Format::V2
         && model
             .registered
             .descriptor

@@ -37,7 +37,7 @@ pub fn open_with(
     host: &dyn Host,
     home: &HomeFolder,
     model: &str,
-    mut options: RegisterOptions,
+    options: RegisterOptions,
 ) -> Result<ModelFolder, Error> {
     let names = home.names();
     let is_registered = |name: &str| names.iter().any(|known| known == name);
@@ -54,16 +54,26 @@ pub fn open_with(
     if is_registered(&name) {
         return home.open(&name);
     }
-    if model == POCKET {
-        options = options.weights(Weights::Int8);
-    } else {
+    if model != POCKET {
         let label = parse_source(model)?.label();
         let origin = label.strip_prefix("hf:").unwrap_or(&label);
         host.note(&format!(
             "{name} is not registered yet: downloading and registering {origin} (first use only)"
         ));
     }
-    fetch_and_register(host, home, model, &name, &options)
+    let options = first_use_options(model, options);
+    let registered = fetch_and_register(host, home, model, &name, &options)?;
+    home.record_first_use(&registered)?;
+    Ok(registered)
+}
+
+/// Adds the options with which every release registers a published model on first use.
+pub(super) fn first_use_options(model: &str, options: RegisterOptions) -> RegisterOptions {
+    if model == POCKET {
+        options.weights(Weights::Int8)
+    } else {
+        options
+    }
 }
 
 /// Registers a folder, a model file, a built-in name or any other source under `name`, downloading

@@ -7,6 +7,7 @@ use super::seeds::{AllowSeeds, SeedStatus, logged_derivation};
 use super::texts::{AuditedModel, CompletionMatch, DecodedText, Ending, PromptMatch};
 use super::{CheckedReport, Finding, Gap, GapSummary, Report, ReportEntry};
 use crate::log::{Body, Kind, Line};
+use crate::messages::CONCATENATED_WARNING;
 use crate::seed::SeedKey;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,6 +64,8 @@ pub struct AssessedAnswer {
     /// The text of its tokens, only if they are proved.
     pub(super) decoded: Option<DecodedText>,
     pub(super) prompt_match: PromptMatch,
+    /// Whether its prompt concatenates the text parts of the logged messages.
+    is_concatenated: bool,
     pub(super) completion_match: CompletionMatch,
     /// `None` for an embedding, and without a tokenizer.
     ending: Option<Ending>,
@@ -224,6 +227,10 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
     });
     let caveats = [
         (
+            count_passing(answers, |answer| answer.is_concatenated),
+            CONCATENATED_WARNING,
+        ),
+        (
             count_prompts(PromptMatch::Differs),
             "the request in the log differs from the prompt that its token ids encode",
         ),
@@ -276,6 +283,7 @@ fn assess_answer(
         gaps: None,
         decoded: None,
         prompt_match: PromptMatch::Plain,
+        is_concatenated: false,
         completion_match: CompletionMatch::Same,
         ending: None,
         seed_key: None,
@@ -299,6 +307,9 @@ fn assess_answer(
             });
         }
         answer.prompt_match = model.match_prompt(&line, &body, &decoded);
+        answer.is_concatenated = model
+            .concatenated_prompt(&body.asked, &line, &body)
+            .is_some();
         answer.ending = (line.kind != Kind::Embedding).then_some(decoded.ending);
         // Tokens after the end would dilute the mean gap.
         let is_served = entry.decoding().is_some_and(|d| d.upstream.is_some());

@@ -8,7 +8,8 @@ use super::texts::AuditedModel;
 use crate::abilities::Abilities;
 use crate::fields::Fields;
 use crate::log::{Body, Kind, Line};
-use crate::request::{self, Prompt, Request};
+use crate::messages::CONCATENATED_WARNING;
+use crate::request::{self, Prompt, Request, RequestRules};
 use crate::responses;
 use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
 use crate::service::MODEL_ID_PREFIX;
@@ -220,15 +221,28 @@ impl ClientRequests {
         {
             return Comparison::Different;
         }
-        match entry.model.encode(prompt) {
-            Some(ids)
-                if entry.body.ids.get(..entry.line.prompt_tokens as usize) == Some(&ids[..]) =>
-            {
-                Comparison::Same
-            }
-            _ if !entry.model.has_files_for(prompt) => Comparison::Unknown,
-            _ => Comparison::Different,
+        let CheckedEntry {
+            model, line, body, ..
+        } = *entry;
+        if model.gives_tokens(prompt, line, body) || self.is_concatenated(requested, entry) {
+            Comparison::Same
+        } else if model.has_files_for(prompt) {
+            Comparison::Different
+        } else {
+            Comparison::Unknown
         }
+    }
+
+    /// Whether an entry has the requested prompt only if its text parts are concatenated.
+    fn is_concatenated(&self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> bool {
+        // Only a chat has text parts, and it has one prompt.
+        let request = &self.requests[requested.request_index].request;
+        request.prompts.first().is_some_and(|(_, original)| {
+            entry
+                .model
+                .concatenated_prompt(original, entry.line, entry.body)
+                .is_some()
+        })
     }
 
     fn keys_sent_with<'a>(&'a self, wanted: &'a Nonce) -> impl Iterator<Item = &'a SeedKey> {
@@ -248,6 +262,8 @@ pub(super) struct Matcher<'a> {
     used_answers: BTreeSet<RequestedAnswer>,
     /// Number of confirmed entries that lack the top-k or top-p of their request.
     ignored_truncations: usize,
+    /// Number of confirmed entries whose prompt concatenates the text parts of their request.
+    concatenated_prompts: usize,
 }
 
 impl<'a> Matcher<'a> {
@@ -256,6 +272,7 @@ impl<'a> Matcher<'a> {
             clients,
             used_answers: BTreeSet::new(),
             ignored_truncations: 0,
+            concatenated_prompts: 0,
         }
     }
 
@@ -310,6 +327,7 @@ impl<'a> Matcher<'a> {
     fn confirm(&mut self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> SeedStatus {
         let request = &self.clients.requests[requested.request_index].request;
         self.ignored_truncations += usize::from(request.decoding.truncation != entry.truncation);
+        self.concatenated_prompts += usize::from(self.clients.is_concatenated(requested, entry));
         SeedStatus::Confirmed
     }
 
@@ -335,6 +353,12 @@ impl<'a> Matcher<'a> {
             warnings.push(format!(
                 "{} of the answers were sampled without the top_k or top_p of their requests",
                 self.ignored_truncations
+            ));
+        }
+        if self.concatenated_prompts > 0 {
+            warnings.push(format!(
+                "for {} of the clients' requests, {CONCATENATED_WARNING}",
+                self.concatenated_prompts
             ));
         }
         let missing = if selected == size {
@@ -386,17 +410,19 @@ fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
     } else {
         Kind::Chat
     };
-    let request = Fields::read(body.to_string().as_bytes()).and_then(|mut fields| {
-        if body["messages"].is_null() && kind == Kind::Chat {
-            responses::to_chat_request(&mut fields, &|_| None)?;
-        }
-        request::read_for(kind, &fields.into_body(), false, |_| Abilities {
-            logit_fraction: Some(PERMISSIVE_FRACTION_BITS),
-            can_truncate: true,
-            can_score: true,
-            upstream: None,
-        })
-    });
+    let request =
+        Fields::read_leniently(body.to_string().as_bytes(), false).and_then(|mut fields| {
+            if body["messages"].is_null() && kind == Kind::Chat {
+                responses::to_chat_request(&mut fields, &|_| None)?;
+            }
+            let rules = RequestRules::default();
+            request::read_for(kind, &fields.into_body(), rules, |_| Abilities {
+                logit_fraction: Some(PERMISSIVE_FRACTION_BITS),
+                can_truncate: true,
+                can_score: true,
+                upstream: None,
+            })
+        });
     Ok(
         Some(request.map_err(|error| InvalidRequest::Refused(error.message))?)
             .filter(|request| request.seed_source != SeedSource::Server),

@@ -1,15 +1,17 @@
 //! Compares the logged texts of an audited answer with its token ids. A proof covers only the ids,
 //! so the texts count only as far as they match them.
 
+use crate::abilities::Abilities;
 use crate::answers::{CANCELLED, FAILED};
 use crate::conversation;
 use crate::engine::Finish;
 use crate::log::{Body, Kind, Line};
-use crate::request::{self, Prompt};
+use crate::messages::TextParts;
+use crate::request::{self, Prompt, RequestRules};
 use crate::text::Detokeniser;
 use obelysk_model::chat::{ChatTemplate, Message};
 use obelysk_model::import::TextTokenizer;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// A model's name, and the files that give its token ids a meaning. The model id must cover those
 /// files.
@@ -116,20 +118,31 @@ pub(super) enum CompletionMatch {
 
 /// Parses the logged prompt or messages (`body.asked`) in the same way as the server.
 pub(super) fn logged_request(line: &Line, body: &Body) -> Option<Prompt> {
-    let (kind, field) = if line.kind == Kind::Chat {
+    parse_prompt(line.kind, &body.asked, TextParts::Lines)
+}
+
+/// Parses a prompt or messages in the form in which the log has them.
+fn parse_prompt(kind: Kind, original: &Value, text_parts: TextParts) -> Option<Prompt> {
+    let (kind, field) = if kind == Kind::Chat {
         (Kind::Chat, "messages")
     } else {
         (Kind::Completion, "prompt")
     };
     // A chat with tools or template options is logged as an object of those parameters.
-    let mut request = if kind == Kind::Chat && body.asked.is_object() {
-        body.asked.clone()
+    let mut request = if kind == Kind::Chat && original.is_object() {
+        original.clone()
     } else {
-        json!({ field: body.asked })
+        json!({ field: original })
     };
     request["model"] = json!("");
     let request = request.to_string();
-    let mut prompts = request::read(kind, request.as_bytes(), false, |_| None)
+    // The log has only parameters that the server obeyed.
+    let rules = RequestRules {
+        strict_parameters: true,
+        text_parts,
+        ..RequestRules::default()
+    };
+    let mut prompts = request::read_for(kind, request.as_bytes(), rules, |_| Abilities::default())
         .ok()?
         .prompts;
     prompts
@@ -152,6 +165,28 @@ impl AuditedModel {
                 self.tokenizer.as_ref()?.encode_plain(&text).ok()
             }
         }
+    }
+
+    /// Whether a prompt gives the prompt tokens of a log entry.
+    pub(super) fn gives_tokens(&self, request_prompt: &Prompt, line: &Line, body: &Body) -> bool {
+        self.encode(request_prompt)
+            .is_some_and(|ids| body.ids.get(..line.prompt_tokens as usize) == Some(&ids[..]))
+    }
+
+    /// Returns the messages `original` with their text parts concatenated, if only that gives the
+    /// prompt tokens of a log entry.
+    pub(super) fn concatenated_prompt(
+        &self,
+        original: &Value,
+        line: &Line,
+        body: &Body,
+    ) -> Option<Prompt> {
+        let usual = parse_prompt(Kind::Chat, original, TextParts::Lines)?;
+        parse_prompt(Kind::Chat, original, TextParts::Concatenated).filter(|concatenated| {
+            *concatenated != usual
+                && self.gives_tokens(concatenated, line, body)
+                && !self.gives_tokens(&usual, line, body)
+        })
     }
 
     /// Whether the files needed to tokenise this prompt are available, so that a failure of
@@ -182,13 +217,13 @@ impl AuditedModel {
             .ok()
             .map(Prompt::Messages);
         let mut result = PromptMatch::Differs;
-        for request_prompt in logged_request(line, body).into_iter().chain(raw_messages) {
+        let served = self
+            .concatenated_prompt(&body.asked, line, body)
+            .or_else(|| logged_request(line, body));
+        for request_prompt in served.into_iter().chain(raw_messages) {
             if !self.has_files_for(&request_prompt) {
                 result = PromptMatch::NotCompared;
-            } else if self
-                .encode(&request_prompt)
-                .is_some_and(|ids| body.ids.get(..line.prompt_tokens as usize) == Some(&ids[..]))
-            {
+            } else if self.gives_tokens(&request_prompt, line, body) {
                 return match request_prompt {
                     // A template may drop a message or a part of one, which the proof then does not
                     // cover.

@@ -167,7 +167,7 @@ pub struct AmountArgs {
     #[arg(long)]
     pub asset: String,
     /// Amount in tokens, like 1.5. When spending from a wallet, `all` is also accepted; `withdraw`
-    /// rounds it down to three significant digits.
+    /// rounds it down to three significant digits, unless you pass `--exact`.
     #[arg(long, value_name = "TOKENS")]
     pub amount: String,
 }

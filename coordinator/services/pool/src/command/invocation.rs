@@ -3,17 +3,22 @@
 
 use super::{Report, RetryArgs, ShieldedCommand};
 use crate::{PoolError, Wallet};
-use clap::{ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
 
 /// Commands that make a single payment and accept `--id`. A batch is identified by its file name
 /// instead.
 const SINGLE_PAYMENTS: [&str; 3] = ["deposit", "transfer", "withdraw"];
+/// Commands that can pay `all` and accept `--exact`.
+const SPENDS: [&str; 3] = ["transfer", "withdraw", "batch"];
+const EXACT_FLAG: &str = "exact";
 
-/// A [`ShieldedCommand`] with the options of [`RetryArgs`]. As a clap subcommand, it parses both.
+/// A [`ShieldedCommand`] with the options of [`RetryArgs`] and `--exact`. As a clap subcommand, it
+/// parses all of them.
 #[derive(Clone, Debug)]
 pub struct Invocation {
     command: ShieldedCommand,
     retry: RetryArgs,
+    is_exact: bool,
 }
 
 impl Invocation {
@@ -22,7 +27,21 @@ impl Invocation {
         Self {
             command,
             retry: RetryArgs { id },
+            is_exact: false,
         }
+    }
+
+    /// Makes an amount of `all` mean the exact balance, as `--exact` does.
+    #[must_use]
+    pub fn exact(self) -> Self {
+        Self {
+            is_exact: true,
+            ..self
+        }
+    }
+
+    pub(super) fn is_exact(&self) -> bool {
+        self.is_exact
     }
 
     /// Returns the command.
@@ -47,6 +66,9 @@ impl FromArgMatches for Invocation {
         Ok(Self {
             command: ShieldedCommand::from_arg_matches(matches)?,
             retry: retry.unwrap_or_default(),
+            is_exact: matches.subcommand().is_some_and(|(name, matches)| {
+                SPENDS.contains(&name) && matches.get_flag(EXACT_FLAG)
+            }),
         })
     }
 
@@ -61,7 +83,14 @@ impl Subcommand for Invocation {
         // Only the arguments are copied, because `augment_args` would also replace the command's
         // description.
         let retry = RetryArgs::augment_args(Command::new("retry"));
-        ShieldedCommand::augment_subcommands(root).mut_subcommands(|command| {
+        let exact = Arg::new(EXACT_FLAG).long(EXACT_FLAG).action(ArgAction::SetTrue).help(
+            "Make an amount of `all` empty the wallet: do not round it, and spend received dust \
+             too. The exact digits of a withdrawal can identify you",
+        );
+        ShieldedCommand::augment_subcommands(root).mut_subcommands(|mut command| {
+            if SPENDS.contains(&command.get_name()) {
+                command = command.arg(&exact);
+            }
             if SINGLE_PAYMENTS.contains(&command.get_name()) {
                 command.args(retry.get_arguments())
             } else {

@@ -89,6 +89,7 @@ pub async fn deposit(
 
 pub async fn transfer(
     args: &TransferArgs,
+    exact: bool,
     retry: RetryPolicy<'_>,
     home: &Path,
 ) -> Result<Outcome, PoolError> {
@@ -100,6 +101,7 @@ pub async fn transfer(
             &args.to,
             args.to_viewing_key.as_deref(),
         ),
+        exact,
         retry,
         home,
     )
@@ -108,12 +110,14 @@ pub async fn transfer(
 
 pub async fn withdraw(
     args: &WithdrawArgs,
+    exact: bool,
     retry: RetryPolicy<'_>,
     home: &Path,
 ) -> Result<Outcome, PoolError> {
     spend(
         &args.spend,
         &line_from_args("withdraw", &args.sum, &args.to, None),
+        exact,
         retry,
         home,
     )
@@ -123,10 +127,11 @@ pub async fn withdraw(
 async fn spend(
     args: &SpendArgs,
     line: &Line,
+    exact: bool,
     retry: RetryPolicy<'_>,
     home: &Path,
 ) -> Result<Outcome, PoolError> {
-    let payer = open_payer_for_spends(args, std::slice::from_ref(line), home).await?;
+    let payer = open_payer_for_spends(args, std::slice::from_ref(line), exact, home).await?;
     let order = parse_order(&payer, line)?;
     pay_single(payer, order, retry).await
 }
@@ -179,6 +184,7 @@ async fn open_payer(
         confirmations,
         abandon: false,
         remake: false,
+        exact: false,
         refund: None,
         fees_paid,
     };
@@ -188,6 +194,7 @@ async fn open_payer(
 async fn open_payer_for_spends(
     args: &SpendArgs,
     lines: &[Line],
+    exact: bool,
     home: &Path,
 ) -> Result<Payer, PoolError> {
     let deposit_count = lines
@@ -210,6 +217,7 @@ async fn open_payer_for_spends(
         args.direct || deposit_count > 0,
     )
     .await?;
+    payer.exact = exact;
     payer.abandon = args.abandon;
     payer.confirmations = args.confirmations.unwrap_or(payer.confirmations);
     payer.remake = args.remake;
@@ -319,11 +327,12 @@ fn payment_outcome(payer: Payer, report: Report) -> Outcome {
 
 pub async fn batch(
     args: &BatchArgs,
+    exact: bool,
     retry: RetryPolicy<'_>,
     home: &Path,
 ) -> Result<Outcome, PoolError> {
     let lines = batch::read(&args.file)?;
-    let mut payer = open_payer_for_spends(&args.spend, &lines, home).await?;
+    let mut payer = open_payer_for_spends(&args.spend, &lines, exact, home).await?;
     let name = args
         .file
         .file_name()

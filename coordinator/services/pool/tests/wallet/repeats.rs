@@ -157,6 +157,16 @@ pub async fn a_payer_cannot_trace_a_tagged_amount_to_a_withdrawal(world: &Wallet
             .text
             .contains("resembles a payment of 0.000000000000031337 STRK")
     );
+    let exact_line =
+        format!("withdraw --amount all --exact --to {account} {direct_options} --dry-run");
+    let planned = world
+        .execute(&wanda, &exact_line, None)
+        .await
+        .expect("plans");
+    assert_eq!(
+        planned.report().json["amount"]["tokens"],
+        "22.504200000000031337"
+    );
     take_messages();
     let withdrawal = world
         .run_as(

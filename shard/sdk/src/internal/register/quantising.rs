@@ -10,6 +10,7 @@ use super::streaming::{self, StreamingDriver};
 use super::{Basis, CommitOptions, FeaturePolicy, Format, Plans, Precision, TestText, Trees};
 use crate::Error;
 use crate::error::RegistrationError;
+use crate::internal::defaults::Defaults;
 use crate::internal::encoder::Encoder;
 use crate::internal::host::{Host, format_bytes};
 use crate::internal::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
@@ -74,6 +75,8 @@ pub struct QuantiseRequest {
     pub slice_weights: Option<u64>,
     /// How layer features are treated.
     pub features: FeaturePolicy,
+    /// The defaults of the fidelity gate, and of the options that are `None`.
+    pub defaults: Defaults,
 }
 
 /// The result of quantising.
@@ -171,6 +174,13 @@ impl<'a> Quantiser<'a> {
             && !is_rotated
             && !is_extended
             && request.slice_weights.is_none();
+        let read_plan = || {
+            let plan = Plan::read(self.source, &options)?;
+            request
+                .defaults
+                .recipe
+                .slice(plan, request.slice_weights, request.format)
+        };
         let quantised = match imported.config {
             Config::Encoder(_) if request.hidden => {
                 return Err(RegistrationError::HiddenEncoder.into());
@@ -179,7 +189,7 @@ impl<'a> Quantiser<'a> {
             Config::Decoder(_) if request.weights == Some(Weights::Int8) => {
                 self.quantise_int8_decoder(&imported, &options)?
             }
-            Config::Decoder(_) => match Plan::read(self.source, &options) {
+            Config::Decoder(_) => match read_plan() {
                 Err(error) if may_use_int8 && streaming::is_unsupported(&error) => {
                     self.quantise_int8_decoder(&imported, &options)?
                 }
@@ -239,10 +249,7 @@ impl<'a> Quantiser<'a> {
         request: QuantiseRequest,
         dest: &Path,
     ) -> Result<QuantiseOutput, Error> {
-        let plan = match request.slice_weights {
-            Some(max_weights) => plan.with_slice_weights(max_weights)?,
-            None => plan,
-        };
+        let recipe = request.defaults.recipe;
         let plan = if request.hidden {
             plan
         } else {
@@ -251,9 +258,13 @@ impl<'a> Quantiser<'a> {
                 .check(plan.first_feature(), request.format)?;
             plan.with_sections(&request.format.sections())?
         };
-        let plan = Basis::apply(request.basis, plan)?;
-        let plan = Precision::apply(request.precision, plan, request.features)?;
-        let plans = Plans::new(plan, request.test_text, request.trees)?;
+        let plan = Basis::apply(request.basis.or(recipe.basis), plan)?;
+        let plan = Precision::apply(
+            request.precision.or(recipe.precision),
+            plan,
+            request.features,
+        )?;
+        let plans = Plans::new(plan, request.test_text.or(recipe.test_text), request.trees)?;
         // Release any lock that this process already holds, because locking the folder again would
         // deadlock.
         self.progress = None;
@@ -389,6 +400,10 @@ fn apply_fidelity_gate(
         }
         Err(low_fidelity) if request.accept_low_fidelity => host.note(&format!(
             "accepted by --accept-low-fidelity: {low_fidelity}"
+        )),
+        Err(low_fidelity) if !request.defaults.refuses_low_fidelity => host.note(&format!(
+            "accepted by the defaults of release {}: {low_fidelity}",
+            request.defaults.release
         )),
         Err(low_fidelity) => return Err(RegistrationError::LowFidelity(low_fidelity).into()),
         Ok(()) => {}

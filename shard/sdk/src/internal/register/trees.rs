@@ -1,11 +1,11 @@
 //! Defines how a registration arranges its commitments into Merkle trees, and chooses the default.
 
-use super::{RegisterOptions, Suite};
+use super::{Recipe, RegisterOptions};
 use crate::error::{Error, RegistrationError};
+use crate::internal::defaults::LATEST;
 use crate::internal::model_folder::ModelFolder;
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::transcript::{Blake2s, HashSuite as _};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::choose_row_log;
 use obelysk_shard::registration::{Codewords, RegisterError};
@@ -44,20 +44,7 @@ impl Trees {
 /// The trees of a new registration with the default suite and public weights.
 impl Default for Trees {
     fn default() -> Self {
-        default_trees(Suite::Blake2s, false)
-    }
-}
-
-/// Returns the trees of a new registration for which the user chose none.
-///
-/// Nodes cannot prove hidden weights with joint trees, and contracts of earlier releases refuse
-/// such proofs.
-#[must_use]
-pub fn default_trees(suite: Suite, hidden: bool) -> Trees {
-    if suite.id() == Blake2s::ID && !hidden {
-        Trees::Joint
-    } else {
-        Trees::Separate
+        LATEST.recipe.trees
     }
 }
 
@@ -69,6 +56,7 @@ pub fn default_trees(suite: Suite, hidden: bool) -> Trees {
 /// verifiers may refuse them.
 pub(super) fn choose(
     options: &RegisterOptions,
+    recipe: Recipe,
     source: &Path,
     target: &Path,
 ) -> Result<Trees, Error> {
@@ -79,7 +67,10 @@ pub(super) fn choose(
         (is_same_suite || trees == Trees::Separate).then_some(trees)
     };
     let existing = registered_in(target).filter(|_| !options.replace);
-    options.chosen_trees(existing.or_else(|| registered_in(source)))
+    let fallback = existing
+        .or_else(|| registered_in(source))
+        .unwrap_or(recipe.trees_for(options.suite, options.hidden));
+    options.chosen_trees(Some(fallback))
 }
 
 impl RegisterOptions {
@@ -92,7 +83,7 @@ impl RegisterOptions {
             .trees
             .or(stores_codewords.then_some(Trees::Separate))
             .or(existing)
-            .unwrap_or_else(|| default_trees(self.suite, self.hidden));
+            .unwrap_or_else(|| LATEST.recipe.trees_for(self.suite, self.hidden));
         if trees == Trees::Joint && stores_codewords {
             return Err(RegistrationError::JointCodewords.into());
         }

@@ -1,0 +1,63 @@
+//! Pins the results that programs of each release rely on: model ids, verdicts, and the answers to
+//! requests and batches. `tests/compat` pins names and types. Never edit an expected result.
+
+mod batches;
+mod external;
+mod int8_cluster;
+mod recipes;
+mod requests;
+
+use crate::registering::write_checkpoint;
+use crate::toy::{RunOutput, TestHome};
+use obelysk_model::tiny::{Family, Options};
+use serde_json::Value;
+use std::process::Command;
+
+/// Values of `OBELYSK_DEFAULTS`. An empty one selects the home folder's defaults.
+const OLD: &str = "4107a5c";
+const NEW: &str = "7ca264fa";
+const UNSET: &str = "";
+
+/// The results of the releases. `tests/golden/README.md` says where they come from.
+fn released() -> Value {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/upgrades.json");
+    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+}
+
+/// Builds a command that prints JSON and has no spaces in its arguments.
+fn command(home: &TestHome, defaults: &str, line: &str) -> Command {
+    let mut command = home.command(&line.split_whitespace().collect::<Vec<_>>());
+    command.arg("--json").env("OBELYSK_DEFAULTS", defaults);
+    command
+}
+
+fn run(home: &TestHome, defaults: &str, line: &str) -> RunOutput {
+    command(home, defaults, line).output().expect("runs").into()
+}
+
+/// Returns whether one of the `warnings` of a command's result contains `text`.
+fn warns(output: &RunOutput, text: &str) -> bool {
+    let result = output.json();
+    let warnings = result["warnings"].as_array().expect("warnings");
+    warnings
+        .iter()
+        .any(|warning| warning.as_str().unwrap().contains(text))
+}
+
+/// Creates a home folder with a decoder `tiny`, registered with these options.
+fn decoder_home(options: &str) -> TestHome {
+    let home = TestHome::empty();
+    let shape = Options {
+        layers: 1,
+        positions: 128,
+        ..Options::for_family(Family::Llama)
+    };
+    write_checkpoint(&home, Family::Llama, &shape);
+    run(
+        &home,
+        NEW,
+        &format!("model register float --name tiny {options}"),
+    )
+    .expect(0);
+    home
+}

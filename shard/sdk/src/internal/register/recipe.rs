@@ -1,0 +1,61 @@
+//! Defines a recipe: the defaults with which one release registers models, and which therefore
+//! determine its model ids. Options and an existing registration of the name take precedence.
+
+use super::{Basis, Format, Precision, Suite, TestText, Trees};
+use obelysk_model::steps::{Plan, StepError};
+
+/// The registration defaults of one release. `None` leaves the choice to the model's size and
+/// architecture.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Recipe {
+    /// The format of an int16 decoder. With format 2, a model that needs layer features gets int8
+    /// weights.
+    pub format: Format,
+    /// The trees of public weights in the default suite.
+    pub trees: Trees,
+    /// The basis of an int16 decoder's residual stream.
+    pub basis: Option<Basis>,
+    /// The precision of an int16 decoder's intermediate values.
+    pub precision: Option<Precision>,
+    /// The part of the test text on which an int16 decoder is measured.
+    pub test_text: Option<TestText>,
+    /// Whether layers above 2^30 weights are cut into slices.
+    pub slices_large_layers: bool,
+}
+
+impl Recipe {
+    /// Returns the trees of a new registration for which the user chose none.
+    ///
+    /// Nodes cannot prove hidden weights with joint trees, and contracts of earlier releases refuse
+    /// such proofs.
+    #[must_use]
+    pub fn trees_for(self, suite: Suite, hidden: bool) -> Trees {
+        if suite == Suite::Blake2s && !hidden {
+            self.trees
+        } else {
+            Trees::Separate
+        }
+    }
+
+    /// Cuts a plan's layers as requested, or else as this recipe does for a model of its own
+    /// `format`.
+    ///
+    /// # Errors
+    /// The architecture or its size does not allow these slices.
+    pub fn slice(
+        self,
+        plan: Plan,
+        requested: Option<u64>,
+        format: Format,
+    ) -> Result<Plan, StepError> {
+        let keeps_layers_whole = !self.slices_large_layers && format == self.format;
+        match requested {
+            Some(max_weights) => plan.with_slice_weights(max_weights),
+            None if keeps_layers_whole && plan.config().is_sliced() => {
+                plan.with_slice_weights(u64::MAX)
+            }
+            None => Ok(plan),
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Finds the registration that some release gives a published model, by registering the published
+//! weights with that release's recipe.
+//!
+//! The wanted id may come from a proof or a coordinator. It only selects among registrations that
+//! are computed here, and never changes what a name stands for in the home folder.
+
+use super::defaults::{Defaults, RELEASES};
+use super::home::HomeFolder;
+use super::host::Host;
+use super::local_source::LocalSource;
+use super::model_folder::ModelFolder;
+use super::register::{Recipe, RegisterOptions, Trees, open_encoder, register_with_encoder};
+use super::{NodeSuite, resolve};
+use crate::Error;
+use crate::error::RegistrationError;
+use obelysk_protocol::transcript::{Digest, HashSuite as _};
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::proof::Header;
+use std::path::Path;
+
+/// The registration that is looked for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Target {
+    pub id: Digest,
+    /// Whether it has joint trees, if that is known. This rules out recipes without running them.
+    pub is_joint: Option<bool>,
+}
+
+impl Target {
+    fn may_come_from(self, recipe: Recipe) -> bool {
+        self.is_joint
+            .is_none_or(|is_joint| is_joint == (recipe.trees == Trees::Joint))
+    }
+
+    /// Returns whether this is the model's registration, or its form that predates sampling.
+    pub fn matches(self, model: &ModelFolder) -> bool {
+        model.id == self.id
+            || model
+                .registered
+                .former()
+                .is_some_and(|former| former.id() == self.id)
+    }
+}
+
+/// A registration of a published model that has the wanted id.
+#[non_exhaustive]
+pub struct Reproduced {
+    /// The registration, with its weights.
+    pub model: ModelFolder,
+    /// The release whose recipe gave it, unless it is the one that the name stands for here.
+    pub release: Option<&'static str>,
+}
+
+/// Returns the registration of the preset or `hf:` name `model` to which a proof refers, if a
+/// recipe gives it. A name that the user registered stands for that registration alone, unless the
+/// caller has pinned the proof's id.
+///
+/// # Errors
+/// The model cannot be downloaded or registered.
+///
+/// # Soundness
+/// Recipes give slightly different integer models. Without `pinned_id` the prover chooses among
+/// them, so the caller must warn if [`Reproduced::release`] is set.
+pub fn for_proof(
+    host: &dyn Host,
+    home: &HomeFolder,
+    model: &str,
+    proof: &[u8],
+    pinned_id: Option<Digest>,
+) -> Result<Option<Reproduced>, Error> {
+    let header = Header::read(&mut Reader::new(proof)).ok().filter(|header| {
+        header.suite == NodeSuite::ID && pinned_id.is_none_or(|id| id == header.model_id)
+    });
+    let Some((header, name)) = header.zip(published_name(model)) else {
+        return Ok(None);
+    };
+    let target = Target {
+        id: header.model_id,
+        is_joint: Some(header.is_joint()),
+    };
+    if pinned_id.is_none()
+        && let Some(registered) = open_registered(home, &name)?
+        && !target.matches(&registered)
+        && home.first_use_release(&registered).is_none()
+    {
+        host.note(&format!(
+            "`{name}` is registered here with another id than the proof's; if you expect another \
+             release's registration of it, pass that id as --model-id"
+        ));
+        return Ok(None);
+    }
+    find(host, home, model, target, RegisterOptions::default())
+}
+
+/// Returns the registration of the preset or `hf:` name `model` that matches `target`, if a recipe
+/// gives it. `options` should only select a device.
+pub(crate) fn find(
+    host: &dyn Host,
+    home: &HomeFolder,
+    model: &str,
+    target: Target,
+    options: RegisterOptions,
+) -> Result<Option<Reproduced>, Error> {
+    let Some(name) = published_name(model) else {
+        return Ok(None);
+    };
+    let mut named = open_registered(home, &name)?;
+    if named.is_none() && target.may_come_from(home.defaults().recipe) {
+        named = Some(resolve::open_with(host, home, model, options)?);
+    }
+    if let Some(model) = named.take_if(|named| target.matches(named)) {
+        return Ok(Some(Reproduced {
+            model,
+            release: None,
+        }));
+    }
+    let tried = named.and_then(|named| home.first_use_release(&named));
+    let candidates = RELEASES.iter().rev().filter(|defaults| {
+        target.may_come_from(defaults.recipe) && tried.as_deref() != Some(defaults.release)
+    });
+    for defaults in candidates {
+        let release = defaults.release;
+        match register_cached(host, home, model, &name, defaults, options) {
+            Ok(model) if target.matches(&model) => {
+                return Ok(Some(Reproduced {
+                    model,
+                    release: Some(release),
+                }));
+            }
+            Ok(_) => {}
+            Err(
+                error @ (Error::Quantise(_)
+                | Error::Registration(
+                    RegistrationError::LowFidelity(_) | RegistrationError::FeatureInFormat2(_),
+                )),
+            ) => host.note(&format!(
+                "the recipe of release {release} is not used: {error}"
+            )),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the name under which `model` is registered, if it is a preset or an `hf:` name and not
+/// also a local path.
+fn published_name(model: &str) -> Option<String> {
+    resolve::default_name(model).filter(|_| !Path::new(model).exists())
+}
+
+fn open_registered(home: &HomeFolder, name: &str) -> Result<Option<ModelFolder>, Error> {
+    let is_registered = home.names().iter().any(|known| known == name);
+    is_registered.then(|| home.open(name)).transpose()
+}
+
+/// Registers a published model in the cache with the recipe of `defaults`, unless it is there.
+fn register_cached(
+    host: &dyn Host,
+    home: &HomeFolder,
+    model: &str,
+    name: &str,
+    defaults: &Defaults,
+    options: RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    let cache = home.recipe_cache(defaults);
+    if let Some(cached) = open_registered(&cache, name)? {
+        return Ok(cached);
+    }
+    host.note(&format!(
+        "registering {name} with the recipe of release {} (first use only)",
+        defaults.release
+    ));
+    let options = resolve::first_use_options(model, options);
+    let encoder = open_encoder(host, home, &options)?;
+    let source = LocalSource::open(host, home, model)?;
+    let registered =
+        register_with_encoder(host, &encoder, &cache, source.folder(), name, &options)?;
+    home.record_checked(&registered)?;
+    Ok(registered)
+}
