@@ -535,6 +535,16 @@ pub fn drain_or_evict(
 /// Runs `model push`.
 pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
     super::prove::check_provable_on_nodes(model)?;
+    super::remote::require_local_weights(
+        model,
+        "push it from a machine that has them; a model that the cluster registered needs no push",
+    )?;
+    if model.registered.descriptor.generates() && !super::remote::runs_on_stages(model) {
+        out.note(
+            "clients need this model's weights: nodes prove it, but generate only with int16 \
+             decoders whose weights are public",
+        );
+    }
     let descriptor = &model.registered.descriptor;
     if descriptor.generates() && descriptor.int16().is_none() {
         out.note(

@@ -541,7 +541,7 @@ pub struct ProveArgs {
     /// the home folder, if it belongs to that cluster].
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     pub client: Option<PathBuf>,
-    /// Where to generate completions when using `--coordinator`.
+    /// Where to generate and score completions when using `--coordinator`.
     #[arg(
         long,
         value_enum,

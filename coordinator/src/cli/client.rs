@@ -6,6 +6,7 @@ use super::cluster::runtime;
 use super::exit::Failure;
 use super::home::Home;
 use super::output::Out;
+use super::remote::{ClusterClient, GenerateOn};
 use obelysk_node::identity::{Id, unix_now, write_private};
 use obelysk_protocol::wire::{ClientEntry, ClientRevoke, Message};
 pub use obelysk_sdk::internal::cluster::{Client, find_credential};
@@ -112,4 +113,30 @@ async fn list(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> 
         ));
     }
     Ok(())
+}
+
+/// The options of a command that can leave its work to a cluster.
+#[derive(Debug, clap::Args)]
+pub struct ClusterClientArgs {
+    /// Use the cluster whose coordinator printed this address. Its nodes run the model if this
+    /// machine lacks the weights, and the model can be one that the cluster publishes.
+    #[arg(long, value_name = "ADDRESS")]
+    pub coordinator: Option<String>,
+    /// Credential file for that cluster [default: `client.toml` or `coordinator/admin.toml` in the
+    /// home folder, if it belongs to that cluster].
+    #[arg(long, value_name = "FILE", requires = "coordinator")]
+    pub client: Option<std::path::PathBuf>,
+}
+
+impl ClusterClientArgs {
+    /// Returns a handle for the cluster, or `None` without `--coordinator`.
+    pub fn open(&self, home: &Home) -> Result<Option<ClusterClient>, Failure> {
+        let address = self.coordinator.as_deref();
+        Ok(ClusterClient::new(
+            home,
+            address,
+            self.client.as_deref(),
+            GenerateOn::Auto,
+        )?)
+    }
 }

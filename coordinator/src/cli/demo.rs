@@ -53,7 +53,7 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
             let (model, float_folder) = prepare_minilm(out, home, source.as_deref())?;
             return run_encoder(out, home, args, &model, float_folder);
         }
-        (name, None) => register::open(out, home, name)?,
+        (name, None) => register::open(out, home, name).and_then(register::with_weights)?,
         (name, Some(source)) => {
             // Check the name before the download.
             home.model(name)?;

@@ -75,7 +75,7 @@ pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
     let devices = args.device.open(out, home)?;
     // Lock the log folder before doing any work, because a running server may be using it.
     let _log_lock = args.log.as_deref().map(FolderLock::take).transpose()?;
-    let remote = ClusterClient::new(
+    let mut remote = ClusterClient::new(
         home,
         args.coordinator.as_deref(),
         args.client.as_deref(),
@@ -83,6 +83,13 @@ pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
     )?;
     let first_use = args.device.register_options()?;
     let model = remote::open_model(out, home, remote.as_ref(), &args.model, first_use)?;
+    if remote.is_some() && !remote::runs_on_stages(&model) && remote::has_weights(&model) {
+        out.note(
+            "generating on this machine: a cluster proves this model, but generates only with \
+             int16 decoders whose weights are public",
+        );
+        remote = None;
+    }
     let source = PromptSource::try_from(args)?;
     let generated = complete_all(
         out,

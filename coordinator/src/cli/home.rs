@@ -1,7 +1,10 @@
 //! Gives commands access to the home folder and to files, with errors that carry an exit code.
 
 use super::exit::Failure;
+use super::output::Out;
+use super::remote::{self, ClusterClient};
 use obelysk_node::ModelFolder;
+use obelysk_sdk::Error;
 use obelysk_sdk::internal::home::{self, HomeFolder};
 pub use obelysk_sdk::internal::home::{UNFINISHED_PREFIX, name_of};
 use std::path::{Path, PathBuf};
@@ -27,7 +30,35 @@ impl Home {
     /// Opens a model that is already registered. [`super::register::open`] also registers presets
     /// and `hf:` names on first use.
     pub fn open(&self, model: &str) -> Result<ModelFolder, Failure> {
-        Ok(self.0.open(model)?)
+        self.0.open(model).map_err(|error| self.explain(error))
+    }
+
+    /// Like [`Self::open`], but also finds the models that the cluster `remote` publishes.
+    pub fn open_or_fetch(
+        &self,
+        out: &Out,
+        remote: Option<&ClusterClient>,
+        model: &str,
+    ) -> Result<ModelFolder, Failure> {
+        remote::open_published(out, self, remote, model)?.map_or_else(|| self.open(model), Ok)
+    }
+
+    /// Adds the remedy to an error about a name that only a cluster has given to a model. Such a
+    /// name is never resolved without `--coordinator`, or a prover could choose a verifier's model.
+    pub fn explain(&self, error: Error) -> Failure {
+        let (Error::UnknownModel { name, .. } | Error::NotRegistered(name)) = &error else {
+            return error.into();
+        };
+        let folders = remote::fetched_folders(self, name);
+        if folders.is_empty() {
+            return error.into();
+        }
+        let folders: Vec<_> = folders.iter().map(|path| path.to_string_lossy()).collect();
+        Failure::input(format!(
+            "no model `{name}` is registered here, but a cluster published one: if you trust the \
+             model id in its path, give the folder {}",
+            folders.join(" or ")
+        ))
     }
 
     /// Opens the models that a cluster will use: the named ones, or all registered models if

@@ -25,16 +25,18 @@ use obelysk_sdk::internal::generate::Tokens;
 use obelysk_sdk::internal::generation_devices::GenerationDevices;
 use obelysk_sdk::internal::prove::{self, DevicePlan, PendingJob};
 pub use obelysk_sdk::internal::prove::{ProofWithCost, encode_text as tokens};
+use std::path::Path;
+
+/// The refusal of `--device` together with a cluster.
+pub const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, not on a cluster: \
+                                     remove it, and give it to `node join`";
 
 /// Runs `prove`.
 pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     let in_process = args.nodes == 0 && args.coordinator.is_none();
     let requested_mode = mode(args.mode, !in_process)?;
     if args.device.device.is_some() && !in_process {
-        return Err(Failure::input(
-            "--device is for a proof in this process, not on a cluster: remove it, and give it to \
-             `node join`",
-        ));
+        return Err(Failure::input(DEVICE_ON_CLUSTER));
     }
     // Open the GPUs first, so that a missing one is reported before anything is computed or
     // written, and does not use up a proof of hidden weights.
@@ -64,6 +66,10 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     prove::check_hiding(&model, hide, is_sampled)?;
     if !in_process {
         prove::check_nodes_can_prove(&model.registered, mode)?;
+    }
+    // An encoder runs only inside its proof. For a decoder, `remote::select` gives the remedy.
+    if remote.is_none() && !model.registered.descriptor.generates() {
+        remote::require_weights(out, &model, usize::MAX)?;
     }
     let Completions {
         batch: generated,
@@ -120,7 +126,10 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     let split = min_gpus_per_segment(&model, job.spec(), &gpus, args.split)?;
     let spec = job.into_permitted_spec(&model)?;
     let proved = match &args.coordinator {
-        Some(address) => at_coordinator(out, home, &model, &spec, address, args)?,
+        Some(address) => {
+            let credential = args.client.as_deref();
+            at_coordinator(out, home, &model, &spec, address, credential, args.priority)?
+        }
         None if in_process => {
             let devices = DevicePlan {
                 gpus: link_gpus(out, gpus, split),
@@ -178,12 +187,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     if let Some(left) = left {
         out.field("proofs left", left);
     }
-    // A model that came from the coordinator has no name on this machine.
-    let name = if model.path.starts_with(home.cache()) {
-        model.path.display().to_string()
-    } else {
-        args.model.clone()
-    };
+    let name = name_for_verify(home, &model, &args.model);
     out.field(
         "check it",
         format_args!(
@@ -193,6 +197,16 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     );
     verify::print_warnings(out, &warnings);
     Ok(())
+}
+
+/// Returns the `--model` with which `verify` finds the model that the user called `name`. A model
+/// that came from a coordinator has no name on this machine.
+pub fn name_for_verify(home: &Home, model: &ModelFolder, name: &str) -> String {
+    if model.path.starts_with(home.cache()) {
+        model.path.display().to_string()
+    } else {
+        name.to_owned()
+    }
 }
 
 /// Counts a proof with hidden weights, and adds its permit to the job. Other models need no permit.
@@ -339,24 +353,19 @@ pub fn on_nodes(
     Ok(proved)
 }
 
-fn at_coordinator(
+/// Proves on a running cluster, and verifies the result.
+pub fn at_coordinator(
     out: &Out,
     home: &Home,
     model: &ModelFolder,
     spec: &JobSpec,
     address: &str,
-    args: &ProveArgs,
+    credential: Option<&Path>,
+    priority: u8,
 ) -> Result<ProofWithCost, Failure> {
     let address = address.parse()?;
-    let identity = client::find_credential(home, &address, args.client.as_deref())?;
+    let identity = client::find_credential(home, &address, credential)?;
     let segments = model.registered.segments(&spec.input()).count();
-    let result = cluster::submit(
-        out,
-        &address,
-        identity.as_ref(),
-        spec,
-        segments,
-        args.priority,
-    )?;
+    let result = cluster::submit(out, &address, identity.as_ref(), spec, segments, priority)?;
     Ok(prove::accept_from_cluster(model, spec, result)?)
 }

@@ -91,7 +91,15 @@ pub fn open_with(
             "`{model}` must be registered first: run `obelysk model register {model} --name NAME`"
         )));
     }
-    Ok(resolve::open_with(out, home, model, options)?)
+    resolve::open_with(out, home, model, options).map_err(|error| home.explain(error))
+}
+
+/// Refuses a model without weights, for a command that only runs it on this machine.
+pub fn with_weights(model: ModelFolder) -> Result<ModelFolder, Failure> {
+    let remedy = "this command does not use a running cluster, so run it on a machine that has \
+                  them, or register the model here";
+    super::remote::require_local_weights(&model, remedy)?;
+    Ok(model)
 }
 
 /// Registers the float or integer model in `source` under `name`, with the default options.

@@ -3,6 +3,7 @@
 
 use super::args::{ChatArgs, DeviceArgs};
 use super::batch::{self, Continuation};
+use super::client::ClusterClientArgs;
 use super::exit::Failure;
 use super::generate::{self, ProofScope, sequence_lengths};
 use super::home::{Home, write_atomic};
@@ -12,15 +13,18 @@ use super::prompts::{BatchFile, PromptLine, PromptSource};
 use super::scores::ScoredSequences;
 use super::served::{self, Completions};
 use super::texts::TextDecoder;
-use super::{device, prove, register};
+use super::{device, prove, register, remote, verify};
 use clap::{ArgGroup, Args};
+use obelysk_coordinator_core::DEFAULT_PRIORITY;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_model::infer::int16::score::MAX_TOP_LOGPROBS;
 use obelysk_node::ModelFolder;
-use obelysk_sdk::GivenCompletion;
 use obelysk_sdk::internal::device::min_gpus_per_segment;
 use obelysk_sdk::internal::generate::Tokens;
-use obelysk_sdk::internal::prove::{DevicePlan, PendingJob, ProofWithCost, prove_in_process};
+use obelysk_sdk::internal::prove::{
+    DevicePlan, PendingJob, ProofWithCost, check_nodes_can_prove, prove_in_process,
+};
+use obelysk_sdk::{GivenCompletion, Mode};
 use std::path::PathBuf;
 
 /// Arguments of `score`.
@@ -62,12 +66,27 @@ pub struct ScoreArgs {
     /// The device that proves.
     #[command(flatten)]
     pub device: DeviceArgs,
+    /// The cluster that proves instead.
+    #[command(flatten)]
+    pub cluster: ClusterClientArgs,
 }
 
 /// Runs `score`.
 pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
+    let remote = args.cluster.open(home)?;
+    let mode = prove::mode(args.mode, remote.is_some())?;
+    if remote.is_some() && args.device.device.is_some() {
+        return Err(Failure::input(prove::DEVICE_ON_CLUSTER));
+    }
     let gpus = device::open(home, &device::parse_choice(&args.device)?)?;
-    let model = register::open(out, home, &args.model)?;
+    let model = match remote::open_published(out, home, remote.as_ref(), &args.model)? {
+        Some(model) => model,
+        None => register::open(out, home, &args.model)?,
+    };
+    let mode = mode.unwrap_or(model.registered.default_mode());
+    if remote.is_some() && args.out.is_some() {
+        check_nodes_can_prove(&model.registered, mode)?;
+    }
     served::check_measurable(&model, true, args.device.gpu_only)?;
     let file_text = args
         .text_file
@@ -111,10 +130,10 @@ pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
         .into_iter()
         .map(|line| Ok(scored_text(line)?.logprobs(Some(args.logprobs))));
     let given: Vec<_> = given.collect::<Result<_, Failure>>()?;
-    let completions = served::measure(out, &model, lines, &given)?;
+    let completions = served::measure(out, &model, lines, &given, remote.as_ref())?;
     let mut proved = None;
     if let Some(path) = &args.out {
-        let proof = prove_scores(out, &model, &completions, args.mode, gpus)?;
+        let proof = prove_scores(out, home, &model, &completions, mode, &args.cluster, gpus)?;
         write_atomic(path, &proof.proof)?;
         proved = Some(proof);
     }
@@ -125,10 +144,15 @@ pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
         scores,
     };
     let decoder = TextDecoder::load(&ModelFiles::of(&model));
+    let warnings = match remote {
+        Some(_) => verify::model_warnings(home, &model),
+        None => Vec::new(),
+    };
     out.json(&serde_json::json!({
         "model_id": hex(&model.id), "ids": batch.ids, "sequences": sequence_lengths(&batch.sequences),
         "texts": decoder.decode_sequences(&batch.ids, &batch.sequences), "lines": batch.line_numbers,
         "scores": scored.scores_json(), "likeliest": scored.likeliest_json(), "proof": args.out,
+        "model_folder": model.path, "warnings": warnings,
         "proof_bytes": proved.as_ref().map(|proved| proved.proof.len()),
         "core_seconds": proved.as_ref().map(|proved| proved.core_seconds),
     }));
@@ -142,12 +166,13 @@ pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
                 format_args!(
                     "obelysk verify {} --model {} --scored",
                     path.display(),
-                    args.model
+                    prove::name_for_verify(home, &model, &args.model)
                 ),
             );
         }
         None => out.field("proof", "none: add --out FILE to prove these values"),
     }
+    verify::print_warnings(out, &warnings);
     Ok(())
 }
 
@@ -167,22 +192,30 @@ fn scored_text(line: PromptLine) -> Result<GivenCompletion, Failure> {
 
 fn prove_scores(
     out: &Out,
+    home: &Home,
     model: &ModelFolder,
     completions: &Completions,
-    mode: Option<u8>,
+    mode: Mode,
+    cluster: &ClusterClientArgs,
     mut gpus: Vec<Gpu>,
 ) -> Result<ProofWithCost, Failure> {
     let tokens = Tokens {
         ids: completions.batch.ids.clone(),
         sequences: completions.batch.sequences.clone(),
     };
-    let job = PendingJob::with_lists(
-        model,
-        tokens,
-        &completions.lists,
-        prove::mode(mode, false)?.unwrap_or(model.registered.default_mode()),
-        None,
-    )?;
+    let job = PendingJob::with_lists(model, tokens, &completions.lists, mode, None)?;
+    if let Some(address) = &cluster.coordinator {
+        let credential = cluster.client.as_deref();
+        return prove::at_coordinator(
+            out,
+            home,
+            model,
+            job.spec(),
+            address,
+            credential,
+            DEFAULT_PRIORITY,
+        );
+    }
     let gpus_per_segment = min_gpus_per_segment(model, job.spec(), &gpus, None)?;
     device::connect_gpus(out, &mut gpus);
     let devices = DevicePlan {

@@ -161,6 +161,7 @@ pub fn complete(
         model,
         batch,
         &given.into_iter().map(with_options).collect::<Vec<_>>(),
+        remote,
     )
 }
 
@@ -210,8 +211,9 @@ pub fn measure(
     model: &ModelFolder,
     batch: GeneratedBatch,
     given: &[GivenCompletion],
+    remote: Option<&ClusterClient>,
 ) -> Result<Completions, Failure> {
-    let measured = score::measure_all(out, model, given)?;
+    let measured = score::measure_all(out, model, given, remote)?;
     Ok(Completions {
         batch: GeneratedBatch {
             ids: measured.tokens.ids,

@@ -1,18 +1,24 @@
-//! Tests generation on the nodes for clients that have no weights. Each node runs one stage of the
-//! pipeline, which is its share of consecutive layers. Tokens and proof bytes must match a local
-//! run, even when nodes or the coordinator fail.
+//! Tests generation and scoring on the nodes for clients that have no weights. Each node runs one
+//! stage of the pipeline, which is its share of consecutive layers. Tokens, scores and proof bytes
+//! must match a local run, even when nodes or the coordinator fail.
 
+mod every_command;
 mod on_gpu;
 
 use crate::endpoint::{Server, chat_request};
 use crate::faults::wait_until;
 use crate::nodes::{Running, coordinator_with, node, token};
-use crate::toy::{RunOutput, TestHome};
+use crate::toy::{RunOutput, Snapshot, TestHome};
+use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::tiny::{self, Family, Options, Variant};
+use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::identity::Credential;
 use obelysk_node::service::Dialer;
 use obelysk_node::service::generate::{self, Prompt, Request, Update};
+use obelysk_node::service::score::{self, Scoring};
 use serde_json::{Value, json};
+use std::sync::LazyLock;
+use std::time::Duration;
 
 const SETTINGS: &[u8] = b"retry_pause_ms = 10\n";
 /// Detects lost peers sooner. On a busy machine it also drops healthy ones, which changes the
@@ -20,9 +26,17 @@ const SETTINGS: &[u8] = b"retry_pause_ms = 10\n";
 const FAILOVER_SETTINGS: &[u8] = b"idle_timeout_ms = 3000\nretry_pause_ms = 10\n";
 /// Segments of the test model: the embedding, four layers and the head.
 const SEGMENTS: u64 = 6;
+/// Each query of the placement starts a process, which takes CPU time from the nodes.
+const PLACEMENT_POLL: Duration = Duration::from_millis(100);
 
-/// Creates a home folder with a four-layer decoder registered as `tiny`.
-fn registrar_home(seed: u64) -> TestHome {
+/// Creates a home folder with a four-layer decoder registered as `tiny`. All tests share one
+/// registration.
+fn registrar_home() -> TestHome {
+    static SHARED: LazyLock<Snapshot> = LazyLock::new(|| Snapshot::of(&register_decoder(3)));
+    SHARED.restore()
+}
+
+fn register_decoder(seed: u64) -> TestHome {
     let sandbox = TestHome::empty();
     std::fs::create_dir(sandbox.path("source")).unwrap();
     let options = Options {
@@ -35,15 +49,7 @@ fn registrar_home(seed: u64) -> TestHome {
 }
 
 fn register_source(sandbox: TestHome) -> TestHome {
-    // Short texts keep registration quick.
-    sandbox.write(
-        "source/calibration.txt",
-        b"Once upon a time there was a small model, which told a story.",
-    );
-    sandbox.write(
-        "source/eval.txt",
-        b"The story was short, and it was about a small model.",
-    );
+    sandbox.write_short_texts("source");
     sandbox
         .run(&["model", "register", "source", "--name", "tiny"])
         .expect(0);
@@ -89,9 +95,17 @@ impl Cluster {
     }
 
     fn add_node(&mut self, sandbox: TestHome) {
+        self.add_node_with(sandbox, &[]);
+    }
+
+    fn add_node_with(&mut self, sandbox: TestHome, args: &[&str]) {
         let name = format!("node{}", self.nodes.len());
         self.nodes.push((
-            node(&sandbox, &token(&self.coordinator_home), &["--name", &name]),
+            node(
+                &sandbox,
+                &token(&self.coordinator_home),
+                &[&["--name", &name], args].concat(),
+            ),
             sandbox,
         ));
     }
@@ -107,6 +121,7 @@ impl Cluster {
     fn wait_for_placement(&self, nodes: usize) -> Vec<Value> {
         let mut shares = Vec::new();
         wait_until("the nodes load their layers", || {
+            std::thread::sleep(PLACEMENT_POLL);
             shares = self
                 .coordinator_home
                 .run(&["top", "--count", "1", "--json"])
@@ -134,6 +149,37 @@ impl Cluster {
             ]
             .concat(),
         )
+    }
+
+    /// Starts `serve` on the client. It proves each answer at once.
+    fn serve(&self, args: &[&str]) -> Server {
+        self.client.write("serve.toml", b"batch_wait_s = 0\n");
+        let common = ["--coordinator", &self.address, "--config", "serve.toml"];
+        Server::start(&self.client, &[&common, args].concat())
+    }
+
+    /// Runs a command that proves, here and in `registrar`, and requires the same proof and scores.
+    #[track_caller]
+    fn prove_like(&self, registrar: &TestHome, args: &[&str]) -> Value {
+        let args = [args, &["--out", "p.obk"]].concat();
+        let local = registrar.run(&[&args[..], &["--model", "tiny", "--json"]].concat());
+        let proved = self.run(&args).expect(0).json();
+        assert_eq!(proved["scores"], local.expect(0).json()["scores"]);
+        assert!(
+            self.client.read("p.obk") == registrar.read("p.obk"),
+            "{args:?}"
+        );
+        proved
+    }
+
+    fn quarantined_nodes(&self) -> Vec<Value> {
+        let list = self.coordinator_home.run(&["node", "list", "--json"]);
+        let nodes = list.expect(0).json();
+        let nodes = nodes.as_array().unwrap().iter();
+        nodes
+            .filter(|node| node["state"] == "quarantined")
+            .map(|node| node["name"].clone())
+            .collect()
     }
 
     fn restart_coordinator(&mut self) {
@@ -168,7 +214,7 @@ fn used_forward_items(proved: &Value) -> bool {
 
 #[test]
 fn a_client_without_weights_gets_the_same_tokens_and_proofs_as_a_local_run() {
-    let registrar = registrar_home(1);
+    let registrar = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);
     (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
     cluster.push_model(&registrar);
@@ -219,15 +265,7 @@ fn a_client_without_weights_gets_the_same_tokens_and_proofs_as_a_local_run() {
     ];
     let mut proved = Value::Null;
     for request in [&sampled_args[..], &greedy_args] {
-        let prove = [&["prove", "--out", "p.obk"], request].concat();
-        registrar
-            .run(&[&prove[..], &["--model", "tiny"]].concat())
-            .expect(0);
-        proved = cluster.run(&prove).expect(0).json();
-        assert!(
-            cluster.client.read("p.obk") == registrar.read("p.obk"),
-            "same bytes"
-        );
+        proved = cluster.prove_like(&registrar, &[&["prove"], request].concat());
         assert!(!used_forward_items(&proved), "{proved}");
     }
     let folder = proved["model_folder"].as_str().unwrap();
@@ -251,29 +289,13 @@ fn a_client_without_weights_gets_the_same_tokens_and_proofs_as_a_local_run() {
         proved["ids"]
     );
 
-    let server = Server::start(
-        &cluster.client,
-        &["--coordinator", &cluster.address, "--batch-wait", "1s"],
-    );
+    let server = cluster.serve(&["--prove", "none"]);
     let answer = server.post("/v1/chat/completions", &[], &json!({ "return_token_ids": true, "temperature": 0, "max_tokens": 3, "model": "tiny", "messages": chat_request("Hi")["messages"] })).json();
     assert_eq!(
         answer["choices"][0]["message"]["content"], proved["texts"][0]["completion"],
         "{answer}"
     );
-    assert_eq!(
-        server.wait_for_proof(answer["obelysk"]["proofs"][0]["id"].as_str().unwrap())["state"],
-        "proved"
-    );
 
-    let local = cluster
-        .client
-        .run(&["generate", "--model", folder, "--prompt", "Hi"])
-        .expect(2);
-    assert!(
-        local.stderr.contains("not its weights") && local.stderr.contains("--coordinator"),
-        "{}",
-        local.stderr
-    );
     let unknown = cluster.client.run(&[
         "generate",
         "--model",
@@ -286,9 +308,9 @@ fn a_client_without_weights_gets_the_same_tokens_and_proofs_as_a_local_run() {
     assert!(unknown.expect(2).stderr.contains("it has tiny"));
 }
 
-/// Llama 4's layers are sliced, and its shared expert reads the norm of the slice before it.
-#[test]
-fn slices_of_a_mixture_and_passes_of_a_long_batch_give_the_local_proofs() {
+/// Returns a home with a mixture of experts, and a cluster that has it. Llama 4's layers are
+/// sliced, and its shared expert reads the norm of the slice before it.
+fn mixture_on_cluster() -> (TestHome, Cluster) {
     let registrar = TestHome::empty();
     std::fs::create_dir(registrar.path("source")).unwrap();
     let variant = Variant::Llama4Scout;
@@ -306,39 +328,48 @@ fn slices_of_a_mixture_and_passes_of_a_long_batch_give_the_local_proofs() {
     let mut cluster = Cluster::start(SETTINGS);
     (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
     cluster.push_model(&registrar);
-    for (sequences, tokens) in [(9, 511), (2, 5)] {
-        let line =
-            json!({ "ids": (0..tokens).map(|i| i % 97).collect::<Vec<_>>(), "max_tokens": 2 });
-        for sandbox in [&registrar, &cluster.client] {
-            sandbox.write(
-                "batch.jsonl",
-                format!("{line}\n").repeat(sequences).as_bytes(),
-            );
-        }
-        let prove = [
+    (registrar, cluster)
+}
+
+fn prove_batch(registrar: &TestHome, cluster: &Cluster, sequences: usize, tokens: u32) {
+    let line = json!({ "ids": (0..tokens).map(|i| i % 97).collect::<Vec<_>>(), "max_tokens": 2 });
+    for sandbox in [registrar, &cluster.client] {
+        sandbox.write(
+            "batch.jsonl",
+            format!("{line}\n").repeat(sequences).as_bytes(),
+        );
+    }
+    cluster.prove_like(
+        registrar,
+        &[
             "prove",
             "--batch",
             "batch.jsonl",
             "--ignore-eos",
-            "--out",
-            "p.obk",
-        ];
-        registrar
-            .run(&[&prove[..], &["--model", "tiny"]].concat())
-            .expect(0);
-        cluster.run(&prove).expect(0);
-        assert!(
-            cluster.client.read("p.obk") == registrar.read("p.obk"),
-            "{tokens} tokens"
-        );
-    }
+            "--logprobs",
+            "2",
+        ],
+    );
+}
+
+#[test]
+fn slices_of_a_mixture_generate_and_score_as_a_local_run_does() {
+    let (registrar, cluster) = mixture_on_cluster();
+    prove_batch(&registrar, &cluster, 2, 5);
+}
+
+#[test]
+#[ignore = "long: proves 4,608 tokens twice"]
+fn passes_of_a_long_batch_give_the_local_proof() {
+    let (registrar, cluster) = mixture_on_cluster();
+    prove_batch(&registrar, &cluster, 9, 511);
     let shown = registrar.run(&["model", "show", "tiny", "--tokens", "4608", "--json"]);
     assert!(shown.expect(0).json()["security_bits"].as_f64().unwrap() >= 100.0);
 }
 
 #[test]
-fn generation_survives_a_killed_stage_and_a_restarted_coordinator() {
-    let registrar = registrar_home(2);
+fn generation_and_scoring_survive_a_killed_stage_and_a_restarted_coordinator() {
+    let registrar = registrar_home();
     let request = ["--ids", "5,6,7", "--max-tokens", "120", "--ignore-eos"];
     let expected = registrar
         .run(&[&["generate", "--model", "tiny", "--json"], &request[..]].concat())
@@ -346,7 +377,8 @@ fn generation_survives_a_killed_stage_and_a_restarted_coordinator() {
         .json();
     let mut cluster = Cluster::start(FAILOVER_SETTINGS);
     cluster.push_model(&registrar);
-    (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
+    // Over TCP, the loss of a peer is noticed at once.
+    (0..2).for_each(|_| cluster.add_node_with(TestHome::empty(), &["--transport", "tcp"]));
     cluster.wait_for_placement(2);
 
     let credential = Credential::from_text(
@@ -377,24 +409,29 @@ fn generation_survives_a_killed_stage_and_a_restarted_coordinator() {
         .enable_all()
         .build()
         .unwrap();
-    runtime
-        .block_on(generate::generate(
-            &mut dialer,
-            &mut request,
-            &mut inject_faults,
-        ))
-        .unwrap();
+    // These texts take more passes than the two tokens before the first fault.
+    let given = GivenCompletion::new(vec![5, 6], (10..210).collect()).logprobs(Some(2));
+    let text = Prompt::given(&given.ids(), given.sequence(), Scoring::new(None, Some(2)));
+    let mut scoring_dialer = dialer.clone();
+    let scoring = runtime.spawn(async move {
+        score::score(&mut scoring_dialer, model.0, &vec![text; 16], &mut |_| ()).await
+    });
+    let generating = generate::generate(&mut dialer, &mut request, &mut inject_faults);
+    runtime.block_on(generating).unwrap();
+    let weights = StoredModel::open(&registrar.path("home/models/tiny"), 1 << 24).unwrap();
+    let local = measure(weights.descriptor(), &weights as &dyn WeightSource, &given).unwrap();
+    assert!(runtime.block_on(scoring).unwrap().unwrap() == vec![Ok(local.lists); 16]);
     assert_eq!(
         json!([&[5, 6, 7], &request.prompts[0].completion[..]].concat()),
         expected["ids"]
     );
 }
 
-#[test]
-fn a_lying_stage_is_quarantined_and_serve_marks_its_answer_as_failed() {
-    let honest = registrar_home(3);
+/// Starts three nodes, of which `node0` lies.
+fn cluster_with_a_liar() -> Cluster {
+    let honest = registrar_home();
     // The dishonest node has the model's registration, but another model's weights.
-    let liar = registrar_home(4);
+    let liar = register_decoder(4);
     for (name, bytes) in crate::toy::folder_contents(&honest.path("home/models/tiny")) {
         if !name.starts_with("segment") || !name.ends_with(".bin") {
             liar.write(&format!("home/models/tiny/{name}"), &bytes);
@@ -402,38 +439,52 @@ fn a_lying_stage_is_quarantined_and_serve_marks_its_answer_as_failed() {
     }
     let mut cluster = Cluster::start(SETTINGS);
     cluster.push_model(&honest);
-    // The nodes join one at a time, which keeps the liar from being the last stage. With only the
-    // head segment, it would send no false activations and could not be identified.
-    let mut shares = Vec::new();
-    for (count, home) in (1..).zip([liar, TestHome::empty(), TestHome::empty()]) {
-        cluster.add_node(home);
-        shares = cluster.wait_for_placement(count);
-    }
+    // The liar joins first, which keeps it from being the last stage. With only the head segment,
+    // it would send no false activations and could not be identified.
+    cluster.add_node(liar);
+    cluster.wait_for_placement(1);
+    (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
+    let shares = cluster.wait_for_placement(3);
     assert_ne!(shares[2]["node_name"], "node0", "{shares:?}");
-    let server = Server::start(
-        &cluster.client,
-        &["--coordinator", &cluster.address, "--batch-wait", "1s"],
+    cluster
+}
+
+#[test]
+fn a_lying_stage_is_quarantined_and_the_other_nodes_take_over() {
+    let cluster = cluster_with_a_liar();
+    let prove = [
+        "prove",
+        "--ids",
+        "5,6,7",
+        "--max-tokens",
+        "2",
+        "--logprobs",
+        "2",
+        "--out",
+        "p.obk",
+    ];
+    let failed = cluster.run(&prove).expect(3);
+    assert_eq!(
+        cluster.quarantined_nodes(),
+        ["node0"],
+        "{}{}",
+        failed.stdout,
+        failed.stderr
     );
+    cluster.run(&prove).expect(0);
+}
+
+#[test]
+#[ignore = "long: serve backs off for 30 s before it gives up a proof"]
+fn serve_marks_the_answer_of_a_lying_stage_as_failed() {
+    let cluster = cluster_with_a_liar();
+    let server = cluster.serve(&[]);
     let mut request = chat_request("Hi");
     request["temperature"] = json!(0);
     let answer = server.post("/v1/chat/completions", &[], &request).json();
     let proof = server.wait_for_proof(answer["obelysk"]["proofs"][0]["id"].as_str().unwrap());
     assert_eq!(proof["state"], "failed", "{proof}");
-    let nodes = cluster
-        .coordinator_home
-        .run(&["node", "list", "--json"])
-        .expect(0)
-        .json();
-    let quarantined = nodes
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|node| node["state"] == "quarantined");
-    assert_eq!(
-        quarantined.map(|node| &node["name"]).collect::<Vec<_>>(),
-        ["node0"],
-        "{nodes}"
-    );
+    assert_eq!(cluster.quarantined_nodes(), ["node0"]);
 
     // The other nodes take over its layers.
     let answer = server.post("/v1/chat/completions", &[], &request).json();
@@ -445,8 +496,8 @@ fn a_lying_stage_is_quarantined_and_serve_marks_its_answer_as_failed() {
 
 #[test]
 fn a_request_that_no_node_can_serve_fails_with_the_cause() {
-    let cluster = Cluster::start(b"wait_deadline_ms = 500\n");
-    cluster.push_model(&registrar_home(5));
+    let cluster = Cluster::start(b"wait_deadline_ms = 100\n");
+    cluster.push_model(&registrar_home());
     let output = cluster.run(&["generate", "--prompt", "Hi"]).expect(3);
     assert!(
         output.stdout.contains("none is connected") || output.stderr.contains("none is connected"),

@@ -3,7 +3,9 @@
 
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::accelerator::GenerationError;
+use obelysk_model::infer::int16::score::ScoreError;
 use obelysk_model::store::StoreError;
+use obelysk_protocol::circuit::lists::TruncationError;
 use tokio::task::JoinError;
 
 use crate::error::TransportError;
@@ -32,6 +34,10 @@ pub(super) enum StageError {
     Inference(#[from] InferError),
     #[error(transparent)]
     Pass(#[from] GenerationError),
+    #[error(transparent)]
+    Score(#[from] ScoreError),
+    #[error("malformed request: {0}")]
+    Truncation(#[from] TruncationError),
     /// The stage cannot be placed or loaded on the node's GPUs.
     #[error(transparent)]
     Gpu(#[from] obelysk_sdk::Error),

@@ -221,6 +221,7 @@ impl StageContext {
             memory_bytes: self.host.memory_bytes,
             weight_bytes: self.host.offered_weight_bytes() as u64,
             sequence_bytes: self.host.sequence_bytes as u64,
+            can_score: true,
         };
         service::send(&mut send, &offer, &[]).await?;
         let (frames, mut outgoing) = mpsc::unbounded_channel();

@@ -13,10 +13,12 @@ use std::sync::{Arc, mpsc};
 
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::decoder::decode::Source;
+use obelysk_model::infer::int16::score::{GivenCompletion, ScoreError};
 use obelysk_model::infer::int16::stage::{self, SavedRows, Stage};
 use obelysk_model::packed::PackedWeights;
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
+use obelysk_net::service::score::{ScoredTokens, TooFar};
 use obelysk_net::service::stages::{
     Chunk, ChunkKind, FromNode, Prefix, ToNode, UPLOAD_SERVICE, Upload, from_payload, to_payload,
 };
@@ -71,6 +73,20 @@ struct Runner {
     stages: BTreeMap<Id<32>, Stage>,
 }
 
+/// The result of one pass.
+struct PassOutput {
+    /// Rows, or tokens from the last stage.
+    values: Vec<i32>,
+    scored: Vec<ScoredTokens>,
+}
+
+/// Tokens of a given completion whose lists a pass requests.
+struct ScoreRequest {
+    sequence: u64,
+    given: GivenCompletion,
+    tokens: Range<usize>,
+}
+
 impl Runner {
     fn handle_frame(&mut self, frame: ToNode, payload: &[u8]) -> Result<(), StageError> {
         match frame {
@@ -80,9 +96,16 @@ impl Runner {
                 segments,
                 chunks,
             } => {
-                let output = self.run_pass(model, segments, &chunks, &from_payload(payload))?;
-                self.outbox
-                    .send(FromNode::Output { model, pass }, to_payload(&output));
+                let PassOutput { values, scored } =
+                    self.run_pass(model, segments, &chunks, &from_payload(payload))?;
+                self.outbox.send(
+                    FromNode::Output {
+                        model,
+                        pass,
+                        scored,
+                    },
+                    to_payload(&values),
+                );
             }
             ToNode::Release { model, sequences } => {
                 if let Some(stage) = self.stages.get_mut(&model) {
@@ -137,7 +160,7 @@ impl Runner {
         segments: Range<u32>,
         chunks: &[Chunk],
         mut input: &[i32],
-    ) -> Result<Vec<i32>, StageError> {
+    ) -> Result<PassOutput, StageError> {
         let folder = self.context.folder(&model)?;
         let descriptor = int16_model(&folder)?;
         let segment_range = segments.start as usize..segments.end as usize;
@@ -150,6 +173,7 @@ impl Runner {
             None => self.new_stage(&folder, segment_range)?,
         };
         let mut stage_chunks = Vec::new();
+        let mut score_requests = Vec::new();
         for chunk in chunks {
             let value_count = chunk
                 .rows
@@ -162,13 +186,28 @@ impl Runner {
             stage_chunks.push(match &chunk.kind {
                 ChunkKind::Greedy => stage_chunk.with_next_token(None),
                 ChunkKind::Sampled(params, prompt_tokens) => {
-                    let prompt = input
-                        .split_off(..*prompt_tokens)
-                        .ok_or(StageError::MissingPrompt)?;
-                    let prompt: Vec<u32> = prompt.iter().map(|id| id.cast_unsigned()).collect();
+                    let prompt = take_ids(&mut input, *prompt_tokens)?;
                     stage_chunk.with_next_token(Some(Sampling::from(*params).for_prompt(&prompt)))
                 }
                 ChunkKind::Padding(preceding_rows) => stage_chunk.padding(prefix(*preceding_rows)),
+                ChunkKind::Scored {
+                    prompt_tokens,
+                    end,
+                    sampling,
+                    scoring,
+                } => {
+                    let prompt = take_ids(&mut input, *prompt_tokens)?;
+                    let given = GivenCompletion::new(prompt, take_ids(&mut input, *end)?)
+                        .sampled(sampling.map(Sampling::from))
+                        .truncated(scoring.truncation()?)
+                        .logprobs(scoring.top_logprobs);
+                    score_requests.push(ScoreRequest {
+                        sequence: chunk.sequence,
+                        given,
+                        tokens: scoring.done..*end,
+                    });
+                    stage_chunk
+                }
                 _ => stage_chunk,
             });
         }
@@ -179,11 +218,32 @@ impl Runner {
             folder: &folder,
             segments,
         };
-        let output = stage.try_run(descriptor, &source, &stage_chunks, &|| {
-            _ = self.outbox.send_heartbeat()
-        })?;
+        let progress = || _ = self.outbox.send_heartbeat();
+        let values = stage.try_run(descriptor, &source, &stage_chunks, &progress)?;
+        let mut scored = Vec::new();
+        for ScoreRequest {
+            sequence,
+            given,
+            tokens,
+        } in score_requests
+        {
+            let lists = stage.score(
+                descriptor,
+                &source,
+                sequence,
+                &given,
+                tokens.clone(),
+                &progress,
+            );
+            let result = match lists {
+                // This is the text's fault, and must not fail the other sequences.
+                Err(ScoreError::TooFar(index)) => Err(TooFar::new(index)),
+                lists => Ok(lists?),
+            };
+            scored.push(ScoredTokens::new(tokens, result));
+        }
         self.stages.insert(model, stage);
-        Ok(output)
+        Ok(PassOutput { values, scored })
     }
 
     /// Creates a stage, on the node's GPUs if they can run it.
@@ -195,6 +255,12 @@ impl Runner {
         let offload = generator.map(|generator| gpus.offload(generator));
         Ok(Stage::with_offload(descriptor, segments, offload)?)
     }
+}
+
+/// Removes `count` token ids from the start of a pass's input.
+fn take_ids(input: &mut &[i32], count: usize) -> Result<Vec<u32>, StageError> {
+    let ids = input.split_off(..count).ok_or(StageError::MissingPrompt)?;
+    Ok(ids.iter().map(|id| id.cast_unsigned()).collect())
 }
 
 fn int16_model(folder: &ModelFolder) -> Result<&Int16Model, StageError> {

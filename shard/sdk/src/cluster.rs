@@ -1,11 +1,11 @@
-//! Generates and proves on a running cluster.
+//! Generates, scores and proves on a running cluster.
 
 use crate::error::{ClusterError, RequestError};
 use crate::internal::cluster::{Client, block_on, find_credential};
 use crate::internal::home::HomeFolder;
 use crate::internal::prove::{accept_from_cluster, check_nodes_can_prove};
 use crate::internal::remote::{ClusterClient, GenerateOn};
-use crate::{Error, Event, Inference, Mode, Model, Proof, ProveOptions, Request};
+use crate::{Error, Event, GivenCompletion, Inference, Mode, Model, Proof, ProveOptions, Request};
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::submit::{Submitter, submit};
 use obelysk_protocol::wire;
@@ -60,7 +60,7 @@ impl Cluster {
     }
 
     /// Like [`Model::generate`], but on the cluster's nodes. The answer is unverified until it is
-    /// proved.
+    /// proved. A model with int8 weights, such as `pocket`, generates on this machine.
     ///
     /// # Errors
     /// [`Error::Cluster`], or an error of [`Model::generate`].
@@ -69,6 +69,22 @@ impl Cluster {
     /// Panics in an async task, because it blocks. Use `spawn_blocking` there.
     pub fn generate(&self, model: &Model, request: &Request) -> Result<Inference, Error> {
         model.generate_on(request, self.remote.as_ref())
+    }
+
+    /// Like [`Model::score`], but on the cluster's nodes. The scores are unverified until they are
+    /// proved.
+    ///
+    /// # Errors
+    /// [`Error::Cluster`], or an error of [`Model::score`].
+    ///
+    /// # Panics
+    /// Panics in an async task, because it blocks. Use `spawn_blocking` there.
+    pub fn score(
+        &self,
+        model: &Model,
+        completions: &[GivenCompletion],
+    ) -> Result<Inference, Error> {
+        model.score_on(completions, self.remote.as_ref())
     }
 
     /// Like [`Model::prove_with`], but on the cluster's nodes. The proof has the same bytes.

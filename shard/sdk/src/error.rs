@@ -76,8 +76,18 @@ pub enum Error {
     #[error("{} names no release whose defaults are known; set {} to {}", .0, defaults::VARIABLE, defaults::release_names())]
     UnknownDefaults(String),
     /// This model folder is enough for verifying, but not for generating or proving.
-    #[error("{} has the model's registration but not its weights: run this where it was registered, or generate on a cluster with --coordinator", .0.display())]
+    #[error("{} has the model's registration but not its weights: run this on a machine that has them, or give --coordinator if a cluster does", .0.display())]
     NoWeights(PathBuf),
+    /// The weights are missing, and a cluster cannot do this work instead. The text gives the
+    /// reason and the remedy.
+    #[error("{} has the model's registration but not its weights: {}", .0.display(), .1)]
+    NeedsLocalWeights(PathBuf, &'static str),
+    /// A cluster was selected for a model that its nodes can prove, but not run.
+    #[error(
+        "a cluster generates and scores only with int16 decoders whose weights are public: \
+         generate on this machine (--generate-on client), and let the cluster prove"
+    )]
+    NotForStages,
     /// A registration that was fetched by its id has another id.
     #[error("the coordinator sent another model's registration; push the model again")]
     OtherRegistration,

@@ -141,9 +141,10 @@ impl Model {
         if request.top_logprobs.is_some() {
             let (prompt, completion) = tokens.ids.split_at(tokens.sequences[0].prompt as usize);
             let given = GivenCompletion::new(prompt.to_vec(), completion.to_vec());
-            return self.score(&[given
+            let given = given
                 .sampled(request.sampling)
-                .logprobs(request.top_logprobs)]);
+                .logprobs(request.top_logprobs);
+            return self.score_on(&[given], remote);
         }
         Ok(self.inference(MeasuredBatch {
             tokens,
@@ -169,10 +170,20 @@ impl Model {
     /// [`Error::Score`] if a completion does not suit the model, or if the model is not an int16
     /// decoder, has hidden weights or is registered for a contract.
     pub fn score(&self, completions: &[GivenCompletion]) -> Result<Inference, Error> {
+        self.score_on(completions, None)
+    }
+
+    /// Like [`Self::score`], but may measure on the cluster `remote`.
+    pub(crate) fn score_on(
+        &self,
+        completions: &[GivenCompletion],
+        remote: Option<&ClusterClient>,
+    ) -> Result<Inference, Error> {
         Ok(self.inference(score::measure_all(
             &self.callback,
             &self.folder,
             completions,
+            remote,
         )?))
     }
 

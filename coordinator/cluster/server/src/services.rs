@@ -6,7 +6,9 @@ use std::sync::Arc;
 use obelysk_coordinator_core::NodeId;
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::identity::NodeKeyId;
-use obelysk_net::service::{self, ServiceError, catalog, generate, placement, stages, tasks};
+use obelysk_net::service::{
+    self, ServiceError, catalog, generate, placement, score, stages, tasks,
+};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
 use super::models::NodeGrants;
@@ -76,7 +78,7 @@ async fn dispatch(
         (stages::UPLOAD_SERVICE, Caller::Node(node)) => {
             generation::serve_upload(shared, node.node, send, recv).await
         }
-        (generate::SERVICE, Caller::Client | Caller::Admin(_)) => {
+        (generate::SERVICE | score::SERVICE, Caller::Client | Caller::Admin(_)) => {
             generation::serve_generate(shared, send, recv).await
         }
         (placement::SERVICE, Caller::Admin(key)) => {

@@ -28,7 +28,7 @@ impl Abilities {
         let completer = model
             .completer
             .as_ref()
-            .filter(|completer| completer.has_weights() && check_model(registered).is_ok());
+            .filter(|_| check_model(registered).is_ok());
         let int16_model = registered.descriptor.int16();
         Self {
             logit_fraction,

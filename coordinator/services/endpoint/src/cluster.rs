@@ -1,8 +1,13 @@
-//! Generates completions on a cluster's nodes, for models whose weights are not on this machine.
+//! Generates and scores completions on a cluster's nodes, for models whose weights are not on this
+//! machine.
 
 use crate::engine::{Finish, Token};
+use crate::error::ApiError;
+use axum::http::StatusCode;
 use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::score::{self, TooFar};
 use obelysk_net::service::{Dialer, ServiceError};
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Digest;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -48,7 +53,29 @@ pub(crate) struct ClusterCompleter {
     slots: Arc<Semaphore>,
 }
 
+/// Returns the error for a client whose request the cluster did not serve.
+pub(crate) fn unavailable(cause: &ServiceError) -> ApiError {
+    ApiError::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "cluster_unavailable",
+        cause.to_string(),
+    )
+}
+
 impl ClusterCompleter {
+    /// Returns the token lists of given texts.
+    pub(crate) async fn score(
+        &self,
+        texts: &[Prompt],
+    ) -> Result<Vec<Result<SequenceLists, TooFar>>, ServiceError> {
+        let mut log_status = |update: &Update| {
+            if let Update::Status(status) = update {
+                tracing::warn!(status, "scoring is waiting for the cluster");
+            }
+        };
+        score::score(&mut self.dialer.clone(), self.model, texts, &mut log_status).await
+    }
+
     /// Streams the generated tokens, or the error that ended generation. Dropping the receiver
     /// cancels the completion.
     pub(crate) fn complete(

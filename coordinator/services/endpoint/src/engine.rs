@@ -4,10 +4,9 @@
 //! Each model has its own thread, so that a prompt never waits for another model's pass. This
 //! module handles tokens, not text.
 
-use crate::cluster::ClusterCompleter;
+use crate::cluster::{ClusterCompleter, unavailable};
 use crate::error::ApiError;
 use crate::upstream::{Upstream, UpstreamError};
-use axum::http::StatusCode;
 use obelysk_model::infer::int16::accelerator::{GenerationError, Offload};
 use obelysk_model::infer::{self, BatchGenerator, InferError};
 use obelysk_model::store::StoreError;
@@ -81,7 +80,11 @@ enum Location {
         is_on_cpu: bool,
     },
     Cluster(ClusterCompleter),
-    Upstream(Upstream),
+    Upstream {
+        upstream: Upstream,
+        /// The cluster that scores its answers, unless this process does.
+        cluster: Option<ClusterCompleter>,
+    },
 }
 
 /// Tokens from this process, a cluster or an upstream. Dropping it cancels the completion.
@@ -94,16 +97,11 @@ pub(crate) enum TokenStream {
 impl TokenStream {
     /// Returns the next token, or `None` if the generator has stopped.
     pub(crate) async fn next(&mut self) -> Option<Result<Token, ApiError>> {
-        let unavailable = |cause: ServiceError| {
-            ApiError::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "cluster_unavailable",
-                cause.to_string(),
-            )
-        };
         match self {
             Self::Local(tokens) => Some(tokens.recv().await?.map_err(ApiError::internal)),
-            Self::Cluster(tokens) => Some(tokens.recv().await?.map_err(unavailable)),
+            Self::Cluster(tokens) => {
+                Some(tokens.recv().await?.map_err(|cause| unavailable(&cause)))
+            }
             Self::Upstream(tokens) => Some(tokens.recv().await?.map_err(|error| {
                 tracing::warn!(%error, "an answer failed");
                 ApiError::from(&error)
@@ -154,23 +152,27 @@ impl Completer {
     }
 
     /// Creates a completer that an upstream generates for.
-    pub(crate) const fn on_upstream(upstream: Upstream) -> Self {
+    pub(crate) const fn on_upstream(upstream: Upstream, cluster: Option<ClusterCompleter>) -> Self {
         Self {
-            location: Location::Upstream(upstream),
+            location: Location::Upstream { upstream, cluster },
         }
     }
 
     /// Returns the upstream, if one generates the tokens.
     pub(crate) const fn upstream(&self) -> Option<&Upstream> {
         match &self.location {
-            Location::Upstream(upstream) => Some(upstream),
+            Location::Upstream { upstream, .. } => Some(upstream),
             _ => None,
         }
     }
 
-    /// Whether the model's weights are on this machine.
-    pub(crate) const fn has_weights(&self) -> bool {
-        !matches!(self.location, Location::Cluster(_))
+    /// Returns the cluster that runs the model, unless this process does.
+    pub(crate) const fn cluster(&self) -> Option<&ClusterCompleter> {
+        match &self.location {
+            Location::Thread { .. } => None,
+            Location::Cluster(cluster) => Some(cluster),
+            Location::Upstream { cluster, .. } => cluster.as_ref(),
+        }
     }
 
     /// Whether top-k and top-p can be applied, which only the CPU's generator does.
@@ -201,7 +203,7 @@ impl Completer {
                 let prompt = Prompt::new(prompt, max_tokens.max(1), sampling);
                 TokenStream::Cluster(cluster.complete(prompt))
             }
-            Location::Upstream(upstream) => {
+            Location::Upstream { upstream, .. } => {
                 TokenStream::Upstream(upstream.stream(prompt, sampling, max_tokens))
             }
         }

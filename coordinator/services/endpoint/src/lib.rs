@@ -36,6 +36,7 @@ mod response;
 mod responses;
 mod routes;
 mod sampling_json;
+mod scoring;
 pub mod seed;
 mod server;
 mod service;

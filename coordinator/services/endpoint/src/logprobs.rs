@@ -6,16 +6,11 @@
 use crate::error::ApiError;
 use crate::log::{Answer, Decoding, Kind};
 use crate::model::Model;
-use obelysk_model::WeightSource;
+use crate::scoring;
 use obelysk_model::import::TextTokenizer;
-use obelysk_model::infer::int16::score::measure;
 use obelysk_protocol::verifier::TokenScore;
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
-use tokio::sync::Semaphore;
-
-/// Each pass uses all cores and holds its own KV cache, so more at a time would only cost memory.
-static PASSES: Semaphore = Semaphore::const_new(2);
 
 /// Returns the `logprobs` of an answer's choice, or null if the request did not ask for them.
 ///
@@ -37,20 +32,16 @@ pub async fn of_answer(
         .copied()
         .filter(|_| decoding.scores_prompt);
     let kind = answer.kind;
+    let measured = scoring::for_client(model, given).await?;
     let model = model.clone();
-    let compute = move || {
-        let about = &model.about;
-        let weights: &dyn WeightSource = &*about.weights;
-        let measured =
-            measure(&about.registered.descriptor, weights, &given).map_err(ApiError::internal)?;
-        let writer = Writer::new(&about.tokenizer, alternatives as usize);
+    let write = move || {
+        let writer = Writer::new(&model.about.tokenizer, alternatives as usize);
         Ok(match kind {
             Kind::Chat => writer.chat(measured.score.tokens()),
             _ => writer.completion(unscored, measured.score.tokens()),
         })
     };
-    let _pass = PASSES.acquire().await.map_err(ApiError::internal)?;
-    tokio::task::spawn_blocking(compute)
+    tokio::task::spawn_blocking(write)
         .await
         .map_err(ApiError::internal)?
 }

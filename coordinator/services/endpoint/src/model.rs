@@ -84,7 +84,7 @@ impl Model {
             Completer::start_with(weights, offload, served.ends.clone(), max_running)
         };
         let completer = upstream
-            .map(Completer::on_upstream)
+            .map(|upstream| Completer::on_upstream(upstream, on_cluster()))
             .or_else(|| on_cluster().map(Completer::on_cluster))
             .or_else(|| descriptor.generates().then(start_thread));
         Self {

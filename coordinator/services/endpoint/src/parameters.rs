@@ -141,8 +141,7 @@ const NO_RANKING: &str = "answers are not ranked: use `n`, and choose one in the
 const NO_ECHO: &str = "only /v1/completions repeats the prompt";
 const NO_PENALTIES: &str = "penalties are not applied: remove it";
 const NO_BIAS: &str = "logits cannot be biased: remove it";
-const NO_LOGPROBS: &str =
-    "log-probabilities need an int16 decoder whose weights are public and on this server";
+const NO_LOGPROBS: &str = "log-probabilities need an int16 decoder whose weights are public";
 const NO_STRUCTURE: &str = "structured output is not available: describe the format in the prompt";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
 const NO_TOOLS: &str = "use /v1/chat/completions or /v1/responses";

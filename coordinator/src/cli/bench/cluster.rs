@@ -61,7 +61,8 @@ struct Row {
 
 /// Runs `bench cluster`.
 pub fn run(out: &Out, home: &Home, args: &ClusterBenchArgs) -> Result<(), Failure> {
-    let folder = crate::cli::register::open(out, home, &args.model)?;
+    let folder = crate::cli::register::open(out, home, &args.model)
+        .and_then(crate::cli::register::with_weights)?;
     let model = folder.load::<NodeSuite, NodeBackend>()?;
     let mut rows = Vec::new();
     for &tokens in &args.tokens {

@@ -56,7 +56,8 @@ impl Stopwatch {
 pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failure> {
     let devices = args.device.open(out, home)?;
     let first_use = args.device.register_options()?;
-    let folder = crate::cli::register::open_with(out, home, &args.model, first_use)?;
+    let folder = crate::cli::register::open_with(out, home, &args.model, first_use)
+        .and_then(crate::cli::register::with_weights)?;
     if !folder.registered.descriptor.generates() {
         return Err(Failure::input(
             "this model is an encoder and cannot generate text; choose a decoder",

@@ -85,7 +85,8 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs, choice: &DeviceChoice) -> R
         ));
     };
     let on_gpu = obelysk_sdk::RegisterOptions::default().device(choice.clone());
-    let folder = crate::cli::register::open_with(out, home, &args.model, on_gpu)?;
+    let folder = crate::cli::register::open_with(out, home, &args.model, on_gpu)
+        .and_then(crate::cli::register::with_weights)?;
     let facts = gpu.facts();
     let (ceilings, rows) = measure(
         out,

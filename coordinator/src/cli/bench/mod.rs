@@ -109,7 +109,8 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     if device != DeviceChoice::Cpu {
         return gpu::run(out, home, args, &device);
     }
-    let folder = crate::cli::register::open(out, home, &args.model)?;
+    let folder = crate::cli::register::open(out, home, &args.model)
+        .and_then(crate::cli::register::with_weights)?;
     let peak = measure_peak_rates(out)?;
     let kernels = on_threads(1, || ceilings::measure(&usage::cpu_time))?;
     print_kernel_rates(out, &kernels);

@@ -47,7 +47,8 @@ struct Row {
 /// Runs the GPU kernels on the CPU, and checks that the proof equals the CPU backend's. Without
 /// NVRTC, only counts.
 pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
-    let folder = crate::cli::register::open(out, home, &args.model)?;
+    let folder = crate::cli::register::open(out, home, &args.model)
+        .and_then(crate::cli::register::with_weights)?;
     let model: Model = folder.load()?;
     let host = match Host::new(&home.cache().join("shim"), 0) {
         Err(error @ (DeviceError::NoCompiler | DeviceError::OldCompiler { .. })) => {

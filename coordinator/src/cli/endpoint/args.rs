@@ -341,6 +341,7 @@ fn parse_entry(text: &str) -> Result<(u64, String), String> {
 /// Arguments of `audit`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
+#[command(group(ArgGroup::new("cluster_use").multiple(true).args(["store", "coordinator"])))]
 pub struct AuditArgs {
     /// A subcommand to run instead of creating a report.
     #[command(subcommand)]
@@ -416,12 +417,13 @@ pub struct AuditArgs {
     /// Options for uploading a copy of the report.
     #[command(flatten)]
     pub keep: StoreArgs,
-    /// Coordinator of the cluster whose relay stores the report [default: the cluster that this
-    /// home folder belongs to].
-    #[arg(long, value_name = "ADDRESS", requires = "store")]
+    /// Coordinator of the cluster that re-runs and proves the models whose weights this machine
+    /// lacks, and whose relay stores the report [default for the relay: the cluster that this home
+    /// folder belongs to].
+    #[arg(long, value_name = "ADDRESS")]
     pub coordinator: Option<String>,
     /// Credential file for that cluster, from `client create`.
-    #[arg(long, value_name = "FILE", requires = "store")]
+    #[arg(long, value_name = "FILE", requires = "cluster_use")]
     pub client: Option<PathBuf>,
     /// File from `secrets encrypt` with credentials for the stores, used for environment variables
     /// that are not set.

@@ -22,7 +22,7 @@ const MAX_REPORT_BYTES: u64 = 4 << 30;
 
 /// Runs `audit check`.
 pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
-    let models = open_models(home, &args.model)?;
+    let models = open_models(out, home, None, &args.model)?;
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
     let scope = if args.randomness.is_some() {
         Scope::Auditor

@@ -1,17 +1,19 @@
 //! Implements `obelysk model calibrate`, which suggests a tolerance for an upstream's answers.
 
 use super::upstream::{self, MAX_USEFUL_TOLERANCE, UpstreamArgs};
-use super::{LoadedWeights, load_weights, served_model};
+use super::{load_weights, served_model, unread_weights};
+use crate::cli::client::ClusterClientArgs;
 use crate::cli::cluster::runtime;
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::Home;
 use crate::cli::output::{Out, hex};
-use crate::cli::remote::generation_cache_bytes;
+use crate::cli::remote::{self, generation_cache_bytes};
 use clap::Args;
 use obelysk_endpoint::audit::GapSummary;
 use obelysk_endpoint::upstream::MAX_USUAL_TOLERANCE;
 use obelysk_protocol::verifier::{CompletionScore, Tolerance};
 use obelysk_sdk::internal::generation_devices::GenerationDevices;
+use obelysk_sdk::internal::host::Host;
 use serde_json::json;
 
 /// The questions that the upstream answers, one a line.
@@ -37,16 +39,24 @@ pub struct CalibrateArgs {
     /// less reliable.
     #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..=40_000))]
     pub tokens: u32,
+    /// The cluster that scores the answers.
+    #[command(flatten)]
+    pub cluster: ClusterClientArgs,
 }
 
 /// Runs `model calibrate`.
 pub fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> {
     let options = args.upstream.options()?;
     let options = options.ok_or_else(|| Failure::input("give --upstream"))?;
-    let folder = home.open(&args.model)?;
+    let remote = args.cluster.open(home)?;
+    let folder = home.open_or_fetch(out, remote.as_ref(), &args.model)?;
     upstream::check_supported(&folder)?;
     let cpu = GenerationDevices::dedicated(Vec::new(), false);
-    let LoadedWeights { weights, .. } = load_weights(out, &folder, generation_cache_bytes(), &cpu)?;
+    let cluster = remote::select(remote.as_ref(), &folder)?;
+    let weights = match cluster {
+        Some(_) => unread_weights(&folder),
+        None => load_weights(out, &folder, generation_cache_bytes(), &cpu)?.weights,
+    };
     let model = served_model(out, folder, weights)?;
     let runtime = runtime()?;
     let upstream = runtime.block_on(upstream::connect(out, &options, &model))?;
@@ -54,20 +64,26 @@ pub fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> 
     let answer_tokens = remaining
         .div_ceil(QUESTIONS.lines().count())
         .max(MIN_ANSWER_TOKENS);
-    let bar = out.bar(remaining, "measuring");
+    let bar = Host::bar(out, remaining, "measuring");
     let mut scores = Vec::new();
     for question in QUESTIONS.lines() {
-        let answer =
-            upstream::score_answer(&upstream, &model, question, answer_tokens.min(remaining));
+        let answer = upstream::score_answer(
+            &*bar,
+            &upstream,
+            &model,
+            cluster,
+            question,
+            answer_tokens.min(remaining),
+        );
         let score = runtime.block_on(answer)?;
-        bar.inc(score.tokens().len() as u64);
         remaining -= score.tokens().len();
+        bar.set_position(u64::from(args.tokens) - remaining as u64);
         scores.push(score);
         if remaining == 0 {
             break;
         }
     }
-    bar.finish_and_clear();
+    bar.finish();
 
     let suggestion = suggest(&scores);
     let gaps = GapSummary::new(scores.iter(), suggestion.unwrap_or_default())

@@ -95,19 +95,14 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         if upstream_options.is_some() && model.registered.descriptor.generates() {
             upstream::check_supported(&model)?;
         }
-        // An upstream's answers are measured here, which needs the weights.
-        let weights = if remote
-            .as_ref()
-            .filter(|_| upstream_options.is_none())
-            .is_some_and(|remote| remote.generates_on_cluster(&model))
-        {
+        let weights = if remote::select(remote.as_ref(), &model)?.is_some() {
             if has_gpu {
                 out.note(&format!(
                     "`{name}` generates on the cluster, not on --device"
                 ));
             }
             cluster_model_ids.push(model.id);
-            StoredModel::with_descriptor(&model.path, model.registered.descriptor.clone(), 0)
+            unread_weights(&model)
         } else {
             let LoadedWeights { weights, offload } =
                 load_weights(out, &model, cache_bytes, &devices)?;
@@ -131,8 +126,11 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         .collect();
     let prover = BatchProver::new(home.clone(), location, config.mode)
         .with_max_proving(args.max_proving, &models);
-    options.cluster =
-        remote.map(|remote| ClusterGeneration::new(remote.dialer(), cluster_model_ids));
+    // With an upstream there is only one decoder.
+    let scoring_cluster = remote.as_ref().filter(|_| !cluster_model_ids.is_empty());
+    options.cluster = remote
+        .as_ref()
+        .map(|remote| ClusterGeneration::new(remote.dialer(), cluster_model_ids));
     options.hidden_sampling = args.hidden_sampling.into();
     options.strict_parameters = args.strict_parameters;
     if !home.defaults().separates_text_parts {
@@ -155,7 +153,8 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     runtime()?.block_on(async {
         let mut engine = None;
         if let Some(upstream_options) = &upstream_options {
-            let (name, upstream) = upstream::start(out, upstream_options, &models).await?;
+            let (name, upstream) =
+                upstream::start(out, upstream_options, &models, scoring_cluster).await?;
             engine = Some(upstream.engine().name());
             options.upstreams.insert(name, upstream);
         }
@@ -219,6 +218,11 @@ fn load_config(args: &EndpointArgs) -> Result<EndpointConfig, Failure> {
     config.behind_proxy |= args.behind_proxy;
     config.origins.extend(args.origin.iter().cloned());
     Ok(config)
+}
+
+/// Returns the weights of a model that runs on a cluster. They are never read, and need not exist.
+fn unread_weights(model: &ModelFolder) -> StoredModel {
+    StoredModel::with_descriptor(&model.path, model.registered.descriptor.clone(), 0)
 }
 
 /// A model's checked weights, and the GPUs that hold them, if any do.

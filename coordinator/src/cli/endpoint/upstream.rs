@@ -4,6 +4,7 @@
 use crate::cli::exit::{Code, Failure};
 use crate::cli::home::{name_of, read_bounded};
 use crate::cli::output::Out;
+use crate::cli::remote::ClusterClient;
 use clap::{Args, ValueEnum};
 use obelysk_endpoint::ServedModel;
 use obelysk_endpoint::upstream::{
@@ -15,6 +16,7 @@ use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::lists::check_model;
 use obelysk_protocol::verifier::CompletionScore;
+use obelysk_sdk::internal::host::{Host, Stage};
 use std::path::PathBuf;
 
 /// The environment variable with the upstream's API key.
@@ -148,13 +150,16 @@ pub async fn connect(
     Ok(upstream)
 }
 
-/// Has the upstream answer a question greedily, and measures the answer's gaps.
+/// Has the upstream answer a question greedily, and measures the answer's gaps, on `cluster` if
+/// there is one.
 ///
 /// # Errors
-/// Fails if the upstream fails, or the question is too long for the model.
+/// Fails if the upstream or the cluster fails, or the question is too long for the model.
 pub async fn score_answer(
+    progress: &dyn Stage,
     upstream: &Upstream,
     model: &ServedModel,
+    cluster: Option<&ClusterClient>,
     question: &str,
     max_tokens: usize,
 ) -> Result<CompletionScore, Failure> {
@@ -175,7 +180,11 @@ pub async fn score_answer(
     let max_tokens = max_tokens.min(context - prompt.len());
     let completion = upstream.generate(prompt.clone(), None, max_tokens).await;
     let given = GivenCompletion::new(prompt, completion.map_err(failure)?);
-    Ok(measure(descriptor, &*model.weights as &dyn WeightSource, &given)?.score)
+    let Some(cluster) = cluster else {
+        return Ok(measure(descriptor, &*model.weights as &dyn WeightSource, &given)?.score);
+    };
+    let results = cluster.measure(&model.registered, &[given], progress).await;
+    Ok(results?.swap_remove(0)?.score)
 }
 
 /// Connects to the upstream of the only model that generates text, and tries one answer. Returns
@@ -187,6 +196,7 @@ pub async fn start(
     out: &Out,
     options: &UpstreamOptions,
     models: &[ServedModel],
+    cluster: Option<&ClusterClient>,
 ) -> Result<(String, Upstream), Failure> {
     let mut decoders = models
         .iter()
@@ -198,7 +208,18 @@ pub async fn start(
     };
     let name = &model.name;
     let upstream = connect(out, options, model).await?;
-    let score = score_answer(&upstream, model, TRIAL_PROMPT, TRIAL_TOKENS).await?;
+    let spinner = Host::spinner(out, "trying the upstream");
+    let score = score_answer(
+        &*spinner,
+        &upstream,
+        model,
+        cluster,
+        TRIAL_PROMPT,
+        TRIAL_TOKENS,
+    )
+    .await;
+    spinner.finish();
+    let score = score?;
     let least = score
         .least_tolerance()
         .map_or(f64::INFINITY, |least| least.nats());

@@ -61,6 +61,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "text text-file prompt continuation batch chat system",
             ),
             DEVICE,
+            CLUSTER,
         ],
     ),
     (
@@ -106,12 +107,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Sample selection",
                 "root randomness drand drand-signature checkpoint log-key sample size",
             ),
-            ("Checks", "evaluate check prove proof tolerance nodes"),
+            ("Checks", "evaluate check prove proof tolerance"),
+            CLUSTER,
             SEED_POLICY,
-            (
-                "Report",
-                "recipient out store privacy permanent coordinator client secrets",
-            ),
+            ("Report", "recipient out store privacy permanent secrets"),
         ],
     ),
     (

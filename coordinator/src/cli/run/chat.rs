@@ -148,7 +148,7 @@ fn generate_answer(
         &argv[..],
         &[request_path.into_os_string()],
         &run.sampling_flags(sampling),
-        &run.device_args()?,
+        &run.generation_args()?,
     ]
     .concat();
     let out = run.reporter.quiet_out();

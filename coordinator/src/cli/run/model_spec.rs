@@ -7,9 +7,11 @@ use crate::cli::home::Home;
 use crate::cli::output::Out;
 use crate::cli::pocket::{self, POCKET};
 use crate::cli::register::{self, cache_folder, find_preset, is_model_file};
+use crate::cli::remote::{self, ClusterClient, GenerateOn};
 use obelysk_model::fetch::Source;
 use obelysk_model::import::file::FileFormat;
 use obelysk_model::preset::{self, Preset};
+use obelysk_node::ModelFolder;
 use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use std::ffi::OsString;
@@ -77,7 +79,9 @@ impl ModelSpec {
                     "that model is already registered under its own name: remove --name",
                 ));
             }
-            if for_contract && home.open(&default_name)?.registered.suite() != Poseidon252::ID {
+            let model = home.open(&default_name)?;
+            check_runnable(out, home, args, &model)?;
+            if for_contract && model.registered.suite() != Poseidon252::ID {
                 let remedy = "pass the published model that it was made from, and --submit will \
                               register it for on-chain verification";
                 return Err(Failure::input(format!(
@@ -151,6 +155,37 @@ impl ModelSpec {
     }
 }
 
+fn cluster(home: &Home, args: &RunArgs) -> Result<Option<ClusterClient>, Failure> {
+    let address = args.coordinator.as_deref();
+    Ok(ClusterClient::new(
+        home,
+        address,
+        args.client.as_deref(),
+        GenerateOn::Auto,
+    )?)
+}
+
+/// Refuses a registration without weights, unless a cluster can take every step that needs them.
+fn check_runnable(
+    out: &Out,
+    home: &Home,
+    args: &RunArgs,
+    model: &ModelFolder,
+) -> Result<(), Failure> {
+    if remote::has_weights(model) {
+        return Ok(());
+    }
+    if args.benchmark {
+        remote::require_local_weights(model, "remove --benchmark, which measures this machine")?;
+    }
+    if model.registered.descriptor.generates() {
+        remote::select(cluster(home, args)?.as_ref(), model)?;
+    } else if args.coordinator.is_none() {
+        remote::require_weights(out, model, usize::MAX)?;
+    }
+    Ok(())
+}
+
 /// Returns the origin of a registered model with this name, following the same rules as `prove`.
 fn registered_origin(name: &str) -> Origin {
     match preset::named(name) {
@@ -210,8 +245,11 @@ fn resolve_source(
             .map_err(Into::into),
         // The shared lookup handles all other names, and explains what is wrong with an unknown
         // one.
-        _ => register::open_with(out, home, text, args.register_options()?)
-            .map(|_| (text.to_owned(), Origin::Registered)),
+        _ => match remote::open_published(out, home, cluster(home, args)?.as_ref(), text)? {
+            Some(model) => Ok((name_and_canonical_path(&model.path)?.1, Origin::Registered)),
+            None => register::open_with(out, home, text, args.register_options()?)
+                .map(|_| (text.to_owned(), Origin::Registered)),
+        },
     }
 }
 

@@ -15,7 +15,7 @@ use crate::cli::home::{Home, name_of};
 use crate::cli::model_files::ModelFiles;
 use crate::cli::output::{Out, format_size, hex};
 use crate::cli::register::LocalSource;
-use crate::cli::{demo, doctor, stores, token_ids};
+use crate::cli::{demo, doctor, remote, stores, token_ids};
 use clap::Parser as _;
 use obelysk_node::identity::write_private;
 use obelysk_node::{ModelFolder, machine};
@@ -408,6 +408,9 @@ impl<'a> Run<'a> {
     /// Checks that the files of a registered model are intact.
     fn check_integrity(&mut self, model: &ModelFolder) -> Result<(), Failure> {
         ModelFiles::of(model).check()?;
+        if self.runs_on_cluster() {
+            return Ok(());
+        }
         // Some models have a context shorter than the default number of tokens.
         let tokens = ESTIMATE_TOKENS
             .min(model.registered.descriptor.positions())
@@ -520,7 +523,7 @@ impl<'a> Run<'a> {
                     .map(|text| format!("--system={text}").into()),
             );
             line.extend(self.sampling_flags(None));
-            line.extend(self.device_args()?);
+            line.extend(self.generation_args()?);
             let output = self.run_subcommand(Step::Inference, &line)?;
             let mut messages: Vec<Value> = Vec::new();
             messages.extend(
@@ -606,8 +609,37 @@ impl<'a> Run<'a> {
         Ok((files, output))
     }
 
+    /// Returns whether only the cluster has the model's weights.
+    fn runs_on_cluster(&self) -> bool {
+        self.args.coordinator.is_some()
+            && self.model.origin == Origin::Registered
+            && self
+                .open_model()
+                .is_ok_and(|model| !remote::has_weights(&model))
+    }
+
+    /// Returns the options that pass the cluster on to a step's command.
+    fn cluster_args(&self) -> Vec<OsString> {
+        let mut line = Vec::new();
+        if let Some(address) = &self.args.coordinator {
+            line.extend(to_args(&[&"--coordinator", address]));
+        }
+        if let Some(file) = &self.args.client {
+            line.extend(to_args(&[&"--client", file]));
+        }
+        line
+    }
+
+    /// Returns the options that tell `generate` where to run.
+    pub(super) fn generation_args(&self) -> Result<Vec<OsString>, Failure> {
+        if self.runs_on_cluster() {
+            return Ok(self.cluster_args());
+        }
+        self.device_args()
+    }
+
     /// Returns the options that pass the requested device on to a step's command.
-    pub(super) fn device_args(&self) -> Result<Vec<OsString>, Failure> {
+    fn device_args(&self) -> Result<Vec<OsString>, Failure> {
         let Some(device) = self.args.requested_device()? else {
             return Ok(Vec::new());
         };
@@ -657,16 +689,7 @@ impl<'a> Run<'a> {
         if args.nodes > 0 {
             line.extend(to_args(&[&"--nodes", &args.nodes.to_string()]));
         }
-        line.extend(
-            args.coordinator
-                .iter()
-                .flat_map(|address| to_args(&[&"--coordinator", address])),
-        );
-        line.extend(
-            args.client
-                .iter()
-                .flat_map(|file| to_args(&[&"--client", file])),
-        );
+        line.extend(self.cluster_args());
         line.extend(self.device_args()?);
         let output = self.run_subcommand(Step::Prove, &line)?;
         Ok((vec![PathBuf::from(PROOF_FILE)], output))
@@ -742,17 +765,8 @@ impl<'a> Run<'a> {
         if let Some(privacy) = args.keep.privacy {
             line.extend(to_args(&[&"--privacy", &privacy.name()]));
         }
-        if let Some(coordinator) = args
-            .coordinator
-            .as_ref()
-            .filter(|_| !args.keep.store.is_empty())
-        {
-            line.extend(to_args(&[&"--coordinator", coordinator]));
-            line.extend(
-                args.client
-                    .iter()
-                    .flat_map(|file| to_args(&[&"--client", file])),
-            );
+        if !args.keep.store.is_empty() || self.runs_on_cluster() {
+            line.extend(self.cluster_args());
         }
         line.extend(args.keep.for_ever.then(|| "--permanent".into()));
         let output = self.run_subcommand(Step::Audit, &line)?;

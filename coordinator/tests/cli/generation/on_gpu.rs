@@ -28,7 +28,7 @@ const GPU_ONLY: [&str; 3] = ["--device", "cuda:0", "--gpu-only"];
 #[test]
 fn commands_generate_the_same_tokens_on_a_gpu_or_say_why_they_do_not_use_it() {
     let Some(machine) = stand_in() else { return };
-    let home = registrar_home(3);
+    let home = registrar_home();
     let generate =
         |flags: &[&'static str]| [&GENERATE[..], &["--model", "tiny", "--json"], flags].concat();
     let expected = home.run(&generate(&[])).expect(0).json();
@@ -132,7 +132,7 @@ fn commands_generate_the_same_tokens_on_a_gpu_or_say_why_they_do_not_use_it() {
 #[test]
 fn a_node_runs_its_stage_on_its_gpu() {
     let Some(machine) = stand_in() else { return };
-    let registrar = registrar_home(4);
+    let registrar = registrar_home();
     let local = [&GENERATE[..], &["--model", "tiny", "--json"]].concat();
     let expected = registrar.run(&local).expect(0).json();
     let mut cluster = Cluster::start(SETTINGS);
@@ -151,6 +151,12 @@ fn a_node_runs_its_stage_on_its_gpu() {
     assert_eq!(
         cluster.run(&GENERATE).expect(0).json()["ids"],
         expected["ids"]
+    );
+    let score = ["score", "--text", "Once"];
+    let local = registrar.run(&[&score[..], &["--model", "tiny", "--json"]].concat());
+    assert_eq!(
+        cluster.run(&score).expect(0).json()["scores"],
+        local.expect(0).json()["scores"]
     );
     let (node, _) = &mut cluster.nodes[0];
     node.signal("-TERM");

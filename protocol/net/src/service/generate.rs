@@ -7,9 +7,10 @@
 
 use std::time::{Duration, Instant};
 
-use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::{Sampling, Sequence};
 use serde::{Deserialize, Serialize};
 
+use super::score::{ScoredTokens, Scoring};
 use super::stages::SamplingParams;
 use super::{Dialer, LeaderStream, ServiceError, receive, send};
 use crate::error::TransportError;
@@ -36,6 +37,9 @@ pub struct Prompt {
     pub sampling: Option<SamplingParams>,
     /// Whether the completion has ended.
     pub finished: bool,
+    /// What to measure, if the completion is given instead of generated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scoring: Option<Scoring>,
 }
 
 impl Prompt {
@@ -48,6 +52,18 @@ impl Prompt {
             max_tokens,
             sampling: sampling.map(Into::into),
             finished: max_tokens == 0,
+            scoring: None,
+        }
+    }
+
+    /// Creates a text to [score](super::score). `ids` has its prompt, followed by its completion.
+    #[must_use]
+    pub fn given(ids: &[u32], sequence: Sequence, scoring: Scoring) -> Self {
+        let (prompt, completion) = ids.split_at(ids.len().min(sequence.prompt as usize));
+        Self {
+            completion: completion.to_vec(),
+            scoring: Some(scoring),
+            ..Self::new(prompt.to_vec(), completion.len(), sequence.sampling)
         }
     }
 }
@@ -90,6 +106,13 @@ pub enum Update {
         /// Whether this is the completion's last token.
         last: bool,
     },
+    /// The lists of the next tokens of a given completion.
+    Scored {
+        /// The prompt's index in the request.
+        prompt: usize,
+        /// The tokens and their lists.
+        part: ScoredTokens,
+    },
     /// A human-readable explanation of why the request is waiting or slow.
     Status(String),
     /// The request failed, with cause and remedy.
@@ -109,9 +132,20 @@ pub async fn generate(
     request: &mut Request,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
+    run_request(dialer, SERVICE, request, on_update).await
+}
+
+/// Sends the request to a service until all its prompts are finished. `on_update` receives only
+/// updates that fit the request.
+pub(super) async fn run_request(
+    dialer: &mut Dialer,
+    service: &str,
+    request: &mut Request,
+    on_update: &mut (dyn FnMut(&Update) + Send),
+) -> Result<(), ServiceError> {
     let mut last_contact: Option<Instant> = None;
     while request.prompts.iter().any(|prompt| !prompt.finished) {
-        let outcome = match dialer.open(SERVICE).await {
+        let outcome = match dialer.open(service).await {
             Ok(mut stream) => {
                 let outcome = stream_completions(&mut stream, request, on_update).await;
                 stream.close().await;
@@ -152,7 +186,9 @@ async fn stream_completions(
         match &update {
             Update::Token { prompt, id, last } => {
                 let expects_token = |prompt: &&mut Prompt| {
-                    !prompt.finished && (*last || prompt.completion.len() + 1 < prompt.max_tokens)
+                    !prompt.finished
+                        && prompt.scoring.is_none()
+                        && (*last || prompt.completion.len() + 1 < prompt.max_tokens)
                 };
                 let prompt = request.prompts.get_mut(*prompt).filter(expects_token);
                 let prompt = prompt.ok_or_else(|| {
@@ -160,6 +196,12 @@ async fn stream_completions(
                 })?;
                 prompt.completion.push(*id);
                 prompt.finished = *last;
+            }
+            Update::Scored { prompt, part } => {
+                let text = request.prompts.get_mut(*prompt).ok_or_else(|| {
+                    ServiceError::Invalid("lists of a text that was not sent".to_owned())
+                })?;
+                part.apply_to(text)?;
             }
             Update::Failed(reason) => return Err(ServiceError::refused(reason)),
             Update::Status(_) => {}

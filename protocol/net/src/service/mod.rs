@@ -15,6 +15,7 @@ mod dial;
 mod frame;
 pub mod generate;
 pub mod placement;
+pub mod score;
 pub mod stages;
 pub mod tasks;
 

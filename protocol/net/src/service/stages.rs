@@ -12,6 +12,7 @@ use std::ops::Range;
 use obelysk_protocol::circuit::Sampling;
 use serde::{Deserialize, Serialize};
 
+use super::score::{ScoredTokens, Scoring};
 use crate::identity::Id;
 
 /// The service's name.
@@ -93,6 +94,18 @@ pub enum ChunkKind {
     /// Padding rows that follow this sequence and fill up the rows of a proof, whose token count is
     /// padded.
     Padding(Prefix),
+    /// Rows of a given text, for which the last stage returns token lists. In the payload, the ids
+    /// of the prompt and of the completion's first `end` tokens follow the chunk's rows.
+    Scored {
+        /// Number of tokens in the prompt.
+        prompt_tokens: usize,
+        /// The completion's tokens from `scoring.done` up to this index get lists.
+        end: usize,
+        /// Sampling parameters, or `None` to compare with greedy choices.
+        sampling: Option<SamplingParams>,
+        /// What to measure.
+        scoring: Scoring,
+    },
 }
 
 /// Consecutive rows of one sequence in a pass.
@@ -184,6 +197,9 @@ pub enum FromNode {
         weight_bytes: u64,
         /// Memory for KV caches and saved rows.
         sequence_bytes: u64,
+        /// Whether the node understands [`ChunkKind::Scored`], which earlier releases do not.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        can_score: bool,
     },
     /// A long pass or download is making progress.
     Working,
@@ -204,6 +220,9 @@ pub enum FromNode {
         model: Id<32>,
         /// The id of the [`ToNode::Run`] pass that this answers.
         pass: u64,
+        /// The result of each [`ChunkKind::Scored`] chunk, in order.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        scored: Vec<ScoredTokens>,
     },
     /// The node cannot serve this model now.
     Failed {

@@ -85,6 +85,7 @@ fn headers_match_golden_bytes() {
             memory_bytes: 2,
             weight_bytes: 3,
             sequence_bytes: 4,
+            can_score: false,
         },
     );
     assert_matches_next_line(

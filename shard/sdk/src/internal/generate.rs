@@ -53,7 +53,7 @@ fn split_into_groups(mut prompts: &[Prompt], max_rows: usize) -> Vec<&[Prompt]> 
 }
 
 /// Completes the prompts. Generation runs on the nodes of `remote` if
-/// [`ClusterClient::generates_on_cluster`] selects them, and otherwise on `devices`.
+/// [`remote::select`] chooses them, and otherwise on `devices`.
 pub fn complete_all(
     host: &dyn Host,
     model: &ModelFolder,
@@ -71,7 +71,7 @@ pub fn complete_all(
     };
     let groups = split_into_groups(prompts, descriptor.max_tokens());
     let mut completions = Vec::new();
-    if let Some(remote) = remote.filter(|remote| remote.generates_on_cluster(model)) {
+    if let Some(remote) = remote::select(remote, model)? {
         for group in groups {
             let prompts = group
                 .iter()

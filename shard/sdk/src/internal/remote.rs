@@ -1,27 +1,34 @@
 //! Lets a client use a cluster for more than proving: it fetches a model's registration and
-//! tokenizer by name, and generates completions on the nodes.
+//! tokenizer by name, and generates and scores completions on the nodes.
 
 use super::cluster::{block_on, find_credential};
 use super::home::HomeFolder;
-use super::host::{Host, format_bytes};
+use super::host::{Host, Stage, format_bytes};
 use super::model_files::ModelFiles;
 use super::model_folder::ModelFolder;
 use super::pocket::POCKET;
 use super::register::RegisterOptions;
+use super::reproduce::{self, Target};
 use super::{machine, resolve};
 use crate::error::{ClusterError, Error};
+use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::segment_file;
 use obelysk_net::CoordinatorAddress;
-use obelysk_net::service::generate::{self, Request, Update};
+use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::score::{self, Scoring};
 use obelysk_net::service::{Dialer, ServiceError, catalog};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
-use std::path::Path;
+use obelysk_protocol::verifier::registered::Registered;
+use std::path::{Path, PathBuf};
 
 /// Number of characters of a completion that are previewed during generation.
 const PREVIEW_CHARS: usize = 60;
+/// The cache's subfolder for fetched registrations.
+const PUBLISHED_FOLDER: &str = "published";
 
-/// Selects where completions are generated.
+/// Selects where completions are generated and scored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum GenerateOn {
@@ -30,7 +37,7 @@ pub enum GenerateOn {
     Auto,
     /// On this machine.
     Client,
-    /// On the cluster's nodes.
+    /// On the cluster's nodes, unless the model has int8 weights.
     Cluster,
 }
 
@@ -73,7 +80,7 @@ impl ClusterClient {
     /// Returns whether this model's completions are generated on the cluster's nodes.
     pub fn generates_on_cluster(&self, model: &ModelFolder) -> bool {
         match self.generate_on {
-            _ if !model.registered.descriptor.generates() => false,
+            _ if model.registered.descriptor.int16().is_none() => false,
             GenerateOn::Auto => local_weight_bytes(model).is_none(),
             GenerateOn::Client => false,
             GenerateOn::Cluster => true,
@@ -130,6 +137,41 @@ impl ClusterClient {
         Ok(completions)
     }
 
+    /// Measures completions on the nodes. Each result is that of
+    /// [`measure`](obelysk_model::infer::int16::score::measure) if the nodes are honest, which only
+    /// a proof shows. `progress` counts the completions' tokens.
+    pub async fn measure(
+        &self,
+        registered: &Registered,
+        given: &[GivenCompletion],
+        progress: &dyn Stage,
+    ) -> Result<Vec<Result<Measured, ScoreError>>, Error> {
+        let descriptor = &registered.descriptor;
+        // The coordinator would refuse the whole request for one unsuitable completion.
+        let mut texts = Vec::new();
+        for given in given {
+            if given.check(descriptor).is_ok() {
+                let scoring = Scoring::new(given.truncation(), given.top_logprobs());
+                texts.push(Prompt::given(&given.ids(), given.sequence(), scoring));
+            }
+        }
+        let mut on_update = |update: &Update| match update {
+            Update::Scored { part, .. } => progress.inc(part.tokens.len() as u64),
+            Update::Status(status) => progress.note(&status.replace(char::is_control, " ")),
+            _ => {}
+        };
+        let results =
+            score::score(&mut self.dialer(), registered.id(), &texts, &mut on_update).await;
+        let mut results = results.map_err(ClusterError::Service)?.into_iter();
+        let measured = |given: &GivenCompletion| {
+            given.check(descriptor)?;
+            let lists = results.next().ok_or(ScoreError::EmptyCompletion)?;
+            let lists = lists.map_err(|token| ScoreError::TooFar(token.index()))?;
+            Measured::from_lists(descriptor, given, lists)
+        };
+        Ok(given.iter().map(measured).collect())
+    }
+
     /// Returns a published model's registration and tokenizer from the cache, downloading them from
     /// the coordinator if necessary.
     fn fetch(
@@ -141,7 +183,7 @@ impl ClusterClient {
     ) -> Result<ModelFolder, Error> {
         // The model is cached apart from the registered models, because only this coordinator
         // vouches for the mapping from name to model.
-        let parent = home.cache().join("published").join(hex::encode(id));
+        let parent = home.cache().join(PUBLISHED_FOLDER).join(hex::encode(id));
         let target = parent.join(name);
         if let Ok(model) = open_checked(&target, id) {
             return Ok(model);
@@ -171,6 +213,9 @@ impl ClusterClient {
 /// Opens a model by name or folder. A model that is not on this machine is looked up at the
 /// coordinator before it is downloaded from the hub and registered on the device that `options`
 /// select.
+///
+/// Nodes do not generate with int8 weights, so a cluster's client needs those itself. It rebuilds
+/// the built-in model's.
 pub fn open_model(
     host: &dyn Host,
     home: &HomeFolder,
@@ -178,15 +223,59 @@ pub fn open_model(
     name: &str,
     options: RegisterOptions,
 ) -> Result<ModelFolder, Error> {
-    let is_local = name == POCKET
-        || Path::new(name).exists()
-        || home.names().iter().any(|known| known == name);
+    let mut model = find_model(host, home, remote, name, options)?;
+    if remote.is_none() || !matches!(model.registered.descriptor, Descriptor::Decoder(_)) {
+        return Ok(model);
+    }
+    if name == POCKET && !has_weights(&model) {
+        let target = Target {
+            id: model.id,
+            is_joint: Some(model.registered.is_joint()),
+        };
+        let rebuilt = reproduce::find(host, home, name, target, options)?;
+        model = rebuilt.map_or(model, |rebuilt| rebuilt.model);
+    }
+    require_local_weights(
+        &model,
+        "nodes do not generate with int8 weights, so pass a copy of the registered folder as \
+         --model, or register the model with --weights int16 and push it again",
+    )?;
+    host.note(&format!(
+        "`{name}` has int8 weights, so this machine generates, and the nodes only prove"
+    ));
+    Ok(model)
+}
+
+fn find_model(
+    host: &dyn Host,
+    home: &HomeFolder,
+    remote: Option<&ClusterClient>,
+    name: &str,
+    options: RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    match open_published(host, home, remote, name)? {
+        Some(model) => Ok(model),
+        None => resolve::open_with(host, home, name, options),
+    }
+}
+
+/// Fetches the registration that the coordinator publishes under a name or id. Returns `None` if it
+/// has none, or if the name means a model on this machine.
+pub fn open_published(
+    host: &dyn Host,
+    home: &HomeFolder,
+    remote: Option<&ClusterClient>,
+    name: &str,
+) -> Result<Option<ModelFolder>, Error> {
+    let is_local = Path::new(name).exists() || home.names().iter().any(|known| known == name);
     let Some(remote) = remote.filter(|_| !is_local && catalog::is_valid_name(name)) else {
-        return resolve::open_with(host, home, name, options);
+        return Ok(None);
     };
     // The inner result is the model's id, or else the names that the coordinator does have.
     match block_on(catalog::find(&mut remote.dialer(), name))? {
-        Ok(Ok(id)) => return remote.fetch(host, home, name, id),
+        Ok(Ok(id)) => return remote.fetch(host, home, name, id).map(Some),
+        // The built-in model needs no coordinator.
+        _ if name == POCKET => {}
         Ok(Err(names)) if names.is_empty() => {
             host.note("the coordinator has no named models; publish one with `obelysk model push`")
         }
@@ -199,7 +288,71 @@ pub fn open_model(
         }
         Err(error) => return Err(ClusterError::Service(error).into()),
     }
-    resolve::open_with(host, home, name, options)
+    Ok(None)
+}
+
+/// Returns the folders of the registrations that were fetched under this name, from any cluster.
+pub fn fetched_folders(home: &HomeFolder, name: &str) -> Vec<PathBuf> {
+    let ids = std::fs::read_dir(home.cache().join(PUBLISHED_FOLDER));
+    let folders = ids
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|id| id.path().join(name));
+    let mut folders: Vec<_> = folders
+        .filter(|folder| catalog::is_valid_name(name) && folder.is_dir())
+        .collect();
+    folders.sort();
+    folders
+}
+
+/// Returns whether a cluster's nodes can generate and score with a model. They prove others too.
+pub fn runs_on_stages(model: &ModelFolder) -> bool {
+    // Only a registration with hidden weights has an epoch.
+    model.registered.descriptor.int16().is_some() && model.registered.epoch.is_none()
+}
+
+/// Decides where a model runs. Returns the cluster, or `None` for this machine. Fails, with a
+/// remedy that applies, if it cannot run where the caller's options put it.
+pub fn select<'a>(
+    remote: Option<&'a ClusterClient>,
+    model: &ModelFolder,
+) -> Result<Option<&'a ClusterClient>, Error> {
+    let selected = remote.filter(|remote| remote.generates_on_cluster(model));
+    if !runs_on_stages(model) {
+        require_local_weights(
+            model,
+            "run this on a machine that has them, because a cluster generates and scores only \
+             with int16 decoders whose weights are public",
+        )?;
+        let is_required = selected.is_some_and(|remote| remote.generate_on == GenerateOn::Cluster);
+        return if is_required {
+            Err(Error::NotForStages)
+        } else {
+            Ok(None)
+        };
+    }
+    match remote {
+        _ if selected.is_some() || has_weights(model) => Ok(selected),
+        Some(_) => Err(Error::NeedsLocalWeights(
+            model.path.clone(),
+            "remove --generate-on client",
+        )),
+        None => Err(Error::NoWeights(model.path.clone())),
+    }
+}
+
+/// Returns whether a model's folder has more than the files that clients and verifiers need.
+pub fn has_weights(model: &ModelFolder) -> bool {
+    model.path.join("descriptor.bin").is_file()
+}
+
+/// Refuses work that no cluster can take over, if the weights are not on this machine.
+pub fn require_local_weights(model: &ModelFolder, remedy: &'static str) -> Result<(), Error> {
+    if has_weights(model) {
+        return Ok(());
+    }
+    Err(Error::NeedsLocalWeights(model.path.clone(), remedy))
 }
 
 /// Opens a model folder, and checks that it has the expected id and that its files match that id.
@@ -250,7 +403,7 @@ pub fn require_weights(
             format_bytes(bytes)
         ));
     }
-    if model.path.join("descriptor.bin").is_file() {
+    if has_weights(model) {
         return Ok(());
     }
     Err(Error::NoWeights(model.path.clone()))

@@ -1,14 +1,16 @@
-//! Measures given completions, and generates those that need top-k or top-p. Both run on the CPU.
+//! Measures given completions, on the CPU or on a cluster. Also generates those that need top-k or
+//! top-p, which only this machine's CPU does.
 
+use super::cluster::block_on;
 use super::generate::{Tokens, eos_tokens, open_weights};
 use super::generation_devices::GenerationDevices;
 use super::host::Host;
 use super::model_folder::ModelFolder;
 use super::prompts::Prompt;
-use super::remote;
+use super::remote::{self, ClusterClient};
 use crate::error::Error;
 use obelysk_model::infer::BatchGenerator;
-use obelysk_model::infer::int16::score::{GivenCompletion, ScoreError, measure};
+use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError, measure};
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{self, SequenceLists, Truncation};
@@ -35,29 +37,54 @@ fn open(host: &dyn Host, model: &ModelFolder) -> Result<StoredModel, Error> {
     open_weights(host, model, remote::generation_cache_bytes(), &cpu)
 }
 
-/// Measures completions. All of them are checked before the weights are read.
+/// Measures completions on a cluster, with a progress bar. An inner error concerns only its
+/// completion.
+pub fn measure_on_cluster(
+    host: &dyn Host,
+    model: &ModelFolder,
+    given: &[GivenCompletion],
+    remote: &ClusterClient,
+) -> Result<Vec<Result<Measured, ScoreError>>, Error> {
+    let tokens = given
+        .iter()
+        .map(|given| given.sequence().completion as usize);
+    let bar = host.bar(tokens.sum(), "scoring");
+    let outcome = block_on(remote.measure(&model.registered, given, &*bar));
+    bar.finish();
+    outcome?
+}
+
+/// Measures completions where [`remote::select`] puts the model. All of them are checked first.
 pub fn measure_all(
     host: &dyn Host,
     model: &ModelFolder,
     given: &[GivenCompletion],
+    remote: Option<&ClusterClient>,
 ) -> Result<MeasuredBatch, Error> {
     let descriptor = &model.registered.descriptor;
     require_lists(model)?;
     given.iter().try_for_each(|given| given.check(descriptor))?;
-    let weights: &dyn WeightSource = &open(host, model)?;
-    let bar = host.bar(given.len(), "scoring");
+    let results: Result<Vec<Measured>, ScoreError> = match remote::select(remote, model)? {
+        Some(remote) => measure_on_cluster(host, model, given, remote)?
+            .into_iter()
+            .collect(),
+        None => {
+            let weights: &dyn WeightSource = &open(host, model)?;
+            let bar = host.bar(given.len(), "scoring");
+            let measure = |given| measure(descriptor, weights, given).inspect(|_| bar.inc(1));
+            let results = given.iter().map(measure).collect();
+            bar.finish();
+            results
+        }
+    };
     let mut batch = MeasuredBatch::default();
-    let outcome = given.iter().try_for_each(|given| {
-        let measured = measure(descriptor, weights, given)?;
+    for (given, measured) in given.iter().zip(results?) {
         batch.tokens.ids.extend(given.ids());
         batch.tokens.sequences.push(given.sequence());
         batch.lists.push(measured.lists);
         batch.scores.push(measured.score);
-        bar.inc(1);
-        Ok(())
-    });
-    bar.finish();
-    outcome.map(|()| batch)
+    }
+    Ok(batch)
 }
 
 /// Samples a completion of each prompt with top-k and top-p.
@@ -71,6 +98,11 @@ pub fn complete_truncated(
 ) -> Result<Vec<GivenCompletion>, Error> {
     require_lists(model)?;
     let sampling = sampling.ok_or(ScoreError::GreedyTruncation)?;
+    remote::require_local_weights(
+        model,
+        "a cluster does not sample with top-k or top-p, so remove them, or run this on a machine \
+         that has the weights",
+    )?;
     let eos = if ignore_eos {
         Vec::new()
     } else {

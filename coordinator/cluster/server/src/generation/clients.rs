@@ -1,14 +1,17 @@
-//! Serves the streams on which clients request generation and administrators query the placement of
-//! layers.
+//! Serves the streams on which clients request generation or scoring, and administrators query the
+//! placement of layers.
 
 use std::time::Duration;
 
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId};
-use obelysk_net::service::generate::{Request, Update};
+use obelysk_net::service::generate::{Prompt, Request, Update};
+use obelysk_net::service::score::MAX_REQUEST_TOKENS;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
+use obelysk_net::watch::WatchExt as _;
+use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
+use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K, TruncationError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Event;
@@ -23,7 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of end tokens in a request. Published models have only a handful.
 const MAX_END_TOKENS: usize = 256;
 
-/// Serves one generation request. If this coordinator loses leadership, the stream ends without a
+/// Serves one request. If this coordinator loses leadership, the stream ends without a
 /// final message, so that the client retries.
 pub(crate) async fn serve_generate(
     shared: &Shared,
@@ -66,7 +69,7 @@ pub(crate) async fn serve_generate(
         let update = tokio::select! {
             update = receiver.recv() => update,
             _ = send.stopped() => None,
-            _ = gate.wait_for(|gate| matches!(gate, SchedulerGate::Closed(_))) => None,
+            _ = gate.wait_until(|gate| matches!(gate, SchedulerGate::Closed(_))) => None,
         };
         let Some(update) = update else { return Ok(()) };
         service::send(send, &update, &[]).await?;
@@ -90,13 +93,20 @@ enum RequestError {
     TooLarge,
     #[error(transparent)]
     Prompt(#[from] PromptError),
+    #[error("a request scores at most {MAX_REQUEST_TOKENS} tokens, and lists {MAX_TOP_K} for each")]
+    TooManyScored,
+    #[error("top-k and top-p apply only to sampled answers")]
+    GreedyTruncation,
+    #[error(transparent)]
+    Truncation(#[from] TruncationError),
+    #[error(transparent)]
+    Lists(#[from] ListsError),
 }
 
 /// Validates a request. Returns its model's shape, or the reason for refusing it.
 fn validate_request(shared: &Shared, request: &Request) -> Result<ModelShape, RequestError> {
-    if shared.checker.registration(&request.model.0).is_none() {
-        return Err(RequestError::UnknownModel(request.model));
-    }
+    let registered = shared.checker.registration(&request.model.0);
+    let registered = registered.ok_or(RequestError::UnknownModel(request.model))?;
     let shape = shape_of(shared, &request.model).filter(|shape| shape.can_generate);
     let shape = shape.ok_or(RequestError::CannotGenerate)?;
     if request.prompts.len() > MAX_SEQUENCES || request.end_tokens.len() > MAX_END_TOKENS {
@@ -107,7 +117,30 @@ fn validate_request(shared: &Shared, request: &Request) -> Result<ModelShape, Re
         .iter()
         .filter(|prompt| !prompt.finished)
         .try_for_each(|prompt| shape.check(prompt))?;
+    validate_scoring(&registered.descriptor, &request.prompts)?;
     Ok(shape)
+}
+
+/// Refuses options for which the last stage could not return valid lists, and would be blamed.
+fn validate_scoring(descriptor: &Descriptor, prompts: &[Prompt]) -> Result<(), RequestError> {
+    let mut tokens = 0;
+    for text in prompts {
+        let Some(scoring) = text.scoring else {
+            continue;
+        };
+        let (model, _) = lists::check_descriptor(descriptor)?;
+        if scoring.top_logprobs.is_some() {
+            lists::check_logprobs(model)?;
+        }
+        if scoring.truncation()?.is_some() && text.sampling.is_none() {
+            return Err(RequestError::GreedyTruncation);
+        }
+        tokens += text.ids.len() + text.completion.len();
+        if tokens > MAX_REQUEST_TOKENS || scoring.top_logprobs > Some(MAX_TOP_K) {
+            return Err(RequestError::TooManyScored);
+        }
+    }
+    Ok(())
 }
 
 /// Answers each query of an administrator with the segments of every model that each node holds.

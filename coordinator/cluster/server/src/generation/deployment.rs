@@ -173,9 +173,9 @@ impl Deployment {
                 resident,
                 ..
             } => return self.layout.record_loading(id, order, done, resident),
-            FromNode::Output { pass, .. } => self
+            FromNode::Output { pass, scored, .. } => self
                 .pipeline
-                .handle_output(id, pass, payload)
+                .handle_output(id, pass, payload, scored)
                 .map_err(|error| error.to_string()),
             FromNode::Failed { reason, .. } => Err(crate::clip(
                 reason.replace(char::is_control, " "),
@@ -222,18 +222,14 @@ impl Deployment {
                 id,
                 is_last: last,
             } => {
-                if let Some(listener) = self.running.get(&sequence) {
-                    listener.send(Update::Token {
-                        prompt: listener.index,
-                        id,
-                        last,
-                    });
-                }
-                if last {
-                    self.layout.note_success();
-                    self.running.remove(&sequence);
-                    self.retained_at.insert(sequence, Instant::now());
-                }
+                self.send_result(sequence, last, |prompt| Update::Token { prompt, id, last });
+            }
+            PipelineOutput::Scored {
+                sequence,
+                part,
+                is_last,
+            } => {
+                self.send_result(sequence, is_last, |prompt| Update::Scored { prompt, part });
             }
             PipelineOutput::Padding { sequence } => {
                 let export_number = self
@@ -248,10 +244,41 @@ impl Deployment {
         }
     }
 
+    /// Sends a sequence's client the update that `update` makes from the prompt's index.
+    fn send_result(&mut self, sequence: u64, is_last: bool, update: impl FnOnce(usize) -> Update) {
+        if let Some(listener) = self.running.get(&sequence) {
+            listener.send(update(listener.index));
+        }
+        if is_last {
+            self.layout.note_success();
+            self.running.remove(&sequence);
+            self.retained_at.insert(sequence, Instant::now());
+        }
+    }
+
+    /// Fails the texts that are scored if the last stage would not understand their chunks.
+    fn refuse_scoring_on_old_node(&mut self, hosts: &Hosts) {
+        let last_stage = self.pipeline.route().pop();
+        let host = last_stage.and_then(|hop| hosts.get(&hop.host));
+        let Some(host) = host.filter(|host| !host.can_score) else {
+            return;
+        };
+        for sequence in self.pipeline.scoring().collect::<Vec<_>>() {
+            self.pipeline.release(sequence);
+            if let Some(listener) = self.running.remove(&sequence) {
+                listener.send(Update::Failed(format!(
+                    "node {} holds the model's head, but its release cannot score: upgrade it",
+                    host.caller.name
+                )));
+            }
+        }
+    }
+
     /// Makes all progress that is possible now: updates the route, admits prompts and sends passes.
     pub(super) fn advance(&mut self, hosts: &Hosts) {
         self.follow_layout(hosts);
         self.admit(hosts);
+        self.refuse_scoring_on_old_node(hosts);
         let model = Id(self.model);
         let sequences = self.pipeline.take_released();
         if !sequences.is_empty() {

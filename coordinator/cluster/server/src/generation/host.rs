@@ -30,6 +30,8 @@ pub(super) struct Host {
     pub(super) weight_bytes: u64,
     /// Memory that the node offers for its sequences' KV caches and saved hidden states.
     pub(super) sequence_bytes: u64,
+    /// Whether the node can be the last stage for a text that is scored.
+    pub(super) can_score: bool,
     /// The node's models, each with the segments that it had on disk when it connected.
     pub(super) models: BTreeMap<ModelId, Range<u32>>,
     /// The time at which the node last sent a frame.
@@ -60,6 +62,7 @@ pub(crate) async fn serve(
             memory_bytes,
             weight_bytes,
             sequence_bytes,
+            can_score,
         },
         _,
     )) = service::receive(recv, 0).await?
@@ -90,6 +93,7 @@ pub(crate) async fn serve(
         memory_bytes,
         weight_bytes,
         sequence_bytes,
+        can_score,
         models,
         last_frame_at: Instant::now(),
         outbox,

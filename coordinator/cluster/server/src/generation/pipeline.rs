@@ -8,12 +8,15 @@
 //! the stages until a proof takes their rows or their memory is needed. When the route changes,
 //! unfinished sequences are fed again from row 0; stages that still have those rows answer without
 //! computing.
+//!
+//! A text that is scored is one long prefill, for whose rows the last stage returns token lists.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 
 use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::score::ScoredTokens;
 use obelysk_net::service::stages::{Chunk, ChunkKind, MAX_PASS_ROWS, Prefix, from_payload};
 
 use super::HostId;
@@ -42,11 +45,16 @@ pub(super) struct Pass {
 }
 
 /// A result that left the last stage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PipelineOutput {
     Token {
         sequence: u64,
         id: u32,
+        is_last: bool,
+    },
+    Scored {
+        sequence: u64,
+        part: ScoredTokens,
         is_last: bool,
     },
     /// All rows of this padding sequence have passed every stage.
@@ -65,6 +73,7 @@ struct Stage {
 /// The purpose for which a sequence occupies the stages.
 #[derive(Debug)]
 enum SequenceRole {
+    /// Unfinished: its completion is being generated or scored.
     Generating {
         prompt: Prompt,
         end_tokens: Vec<u32>,
@@ -86,6 +95,13 @@ struct Sequence {
     done_rows: usize,
     /// Rows of stage memory reserved for this sequence.
     reserved_rows: usize,
+}
+
+/// A scored text, after the checked `part` was applied to it.
+struct AdvancedText {
+    sequence: u64,
+    text: Prompt,
+    part: ScoredTokens,
 }
 
 /// The sequences of one model, and the stages that they pass through.
@@ -165,7 +181,10 @@ impl Pipeline {
 
     /// Starts a prompt that passed [`ModelShape::check`], and returns its sequence's number.
     pub(super) fn start(&mut self, prompt: Prompt, end_tokens: Vec<u32>) -> u64 {
-        let tokens = [prompt.ids.as_slice(), &prompt.completion].concat();
+        let mut tokens = [prompt.ids.as_slice(), &prompt.completion].concat();
+        if prompt.scoring.is_some() {
+            tokens.truncate(fed_rows(&prompt));
+        }
         let reserved_rows = self.shape.max_rows(&prompt);
         self.insert(
             SequenceRole::Generating { prompt, end_tokens },
@@ -240,6 +259,16 @@ impl Pipeline {
             .sum()
     }
 
+    /// Returns the unfinished sequences that are scored.
+    pub(super) fn scoring(&self) -> impl Iterator<Item = u64> {
+        self.sequences
+            .iter()
+            .filter_map(|(number, sequence)| match &sequence.role {
+                SequenceRole::Generating { prompt, .. } => prompt.scoring.map(|_| *number),
+                _ => None,
+            })
+    }
+
     /// Returns the retained sequences, oldest first.
     pub(super) fn retained(&self) -> impl Iterator<Item = u64> {
         self.sequences
@@ -284,7 +313,7 @@ impl Pipeline {
             if index + 1 == self.stages.len() {
                 parts
                     .iter_mut()
-                    .for_each(|(chunk, bytes)| self.request_token(chunk, bytes));
+                    .for_each(|(chunk, bytes)| self.request_output(chunk, bytes));
             }
             let (chunks, payloads): (Vec<Chunk>, Vec<Vec<u8>>) = parts.into_iter().unzip();
             self.counter += 1;
@@ -376,15 +405,31 @@ impl Pipeline {
         merged_chunks
     }
 
-    /// Requests a token from the last stage if the chunk ends an unfinished completion.
-    fn request_token(&self, chunk: &mut Chunk, bytes: &mut Vec<u8>) {
-        if let Some(Sequence {
+    /// Requests from the last stage the missing lists of the tokens that the chunk's rows predict,
+    /// or else a token if the chunk ends an unfinished completion.
+    fn request_output(&self, chunk: &mut Chunk, bytes: &mut Vec<u8>) {
+        let Some(Sequence {
             role: SequenceRole::Generating { prompt, .. },
             tokens,
             ..
         }) = self.sequences.get(&chunk.sequence)
-            && chunk.rows.end == tokens.len()
-        {
+        else {
+            return;
+        };
+        if let Some(scoring) = prompt.scoring {
+            // The prompt's last row predicts token 0 of the completion.
+            let end = (chunk.rows.end + 1).saturating_sub(prompt.ids.len());
+            if end > scoring.done {
+                chunk.kind = ChunkKind::Scored {
+                    prompt_tokens: prompt.ids.len(),
+                    end,
+                    sampling: prompt.sampling,
+                    scoring,
+                };
+                let ids = prompt.ids.iter().chain(&prompt.completion[..end]);
+                bytes.extend(ids.flat_map(|id| id.to_le_bytes()));
+            }
+        } else if chunk.rows.end == tokens.len() {
             chunk.kind = prompt.sampling.map_or(ChunkKind::Greedy, |sampling| {
                 ChunkKind::Sampled(sampling, prompt.ids.len())
             });
@@ -404,6 +449,7 @@ impl Pipeline {
         host: HostId,
         pass: u64,
         payload: &[u8],
+        scored: Vec<ScoredTokens>,
     ) -> Result<Vec<PipelineOutput>, InvalidOutput> {
         let is_running = |stage: &Stage| {
             stage.hop.host == host
@@ -421,7 +467,11 @@ impl Pipeline {
             .map(|(_, chunks)| chunks)
             .unwrap_or_default();
         let Some(next) = self.stages.get_mut(index + 1) else {
-            return self.handle_tokens(chunks, payload);
+            // Check everything before any sequence advances, or its client would miss a result.
+            let advanced = self.check_scored(&chunks, scored)?;
+            let mut outputs = self.handle_tokens(chunks, payload)?;
+            outputs.extend(advanced.into_iter().map(|text| self.record_scored(text)));
+            return Ok(outputs);
         };
         let row_bytes = self
             .shape
@@ -446,6 +496,75 @@ impl Pipeline {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Checks that the last stage returned well-formed lists for exactly the requested tokens.
+    /// Those of cancelled sequences are dropped.
+    fn check_scored(
+        &self,
+        chunks: &[Chunk],
+        scored: Vec<ScoredTokens>,
+    ) -> Result<Vec<AdvancedText>, InvalidOutput> {
+        let mut parts = scored.into_iter();
+        let mut advanced = Vec::new();
+        for &Chunk {
+            sequence, ref kind, ..
+        } in chunks
+        {
+            let ChunkKind::Scored { end, .. } = kind else {
+                continue;
+            };
+            let part = parts.next().filter(|part| part.tokens.end == *end);
+            let part = part.ok_or(InvalidOutput::Lists)?;
+            let role = self.sequences.get(&sequence).map(|state| &state.role);
+            let Some(SequenceRole::Generating { prompt, .. }) = role else {
+                continue;
+            };
+            let mut text = prompt.clone();
+            let lists = part.apply_to(&mut text).map_err(|_| InvalidOutput::Lists)?;
+            let rows = lists
+                .choices
+                .values()
+                .chain(lists.scores.iter().map(|row| &row.list));
+            if rows
+                .flat_map(|list| list.tokens())
+                .any(|token| token.id >= self.shape.vocab_size)
+            {
+                return Err(InvalidOutput::Lists);
+            }
+            advanced.push(AdvancedText {
+                sequence,
+                text,
+                part,
+            });
+        }
+        parts
+            .next()
+            .map_or(Ok(advanced), |_| Err(InvalidOutput::Lists))
+    }
+
+    fn record_scored(&mut self, advanced: AdvancedText) -> PipelineOutput {
+        let AdvancedText {
+            sequence,
+            text,
+            part,
+        } = advanced;
+        let is_last = text.finished;
+        let role = self
+            .sequences
+            .get_mut(&sequence)
+            .map(|state| &mut state.role);
+        if let Some(SequenceRole::Generating { prompt, .. }) = role {
+            *prompt = text;
+        }
+        if is_last {
+            self.cancel(sequence);
+        }
+        PipelineOutput::Scored {
+            sequence,
+            part,
+            is_last,
+        }
     }
 
     /// Handles the last stage's response: one token id for each chunk that requested one.
@@ -521,6 +640,8 @@ pub(super) enum InvalidOutput {
     RowValues,
     #[error("the node returned the wrong number of tokens, or one outside the vocabulary")]
     Tokens,
+    #[error("the node returned token lists that are malformed or were not requested")]
+    Lists,
 }
 
 #[cfg(test)]

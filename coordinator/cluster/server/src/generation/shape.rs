@@ -108,7 +108,13 @@ impl ModelShape {
             self.logit_fraction_bits
                 .is_some_and(|fraction| sampling.fits(fraction))
         };
-        if prompt.ids.is_empty() || prompt.completion.len() >= prompt.max_tokens {
+        let has_work = match prompt.scoring {
+            Some(scoring) => {
+                scoring.done < prompt.max_tokens && prompt.completion.len() == prompt.max_tokens
+            }
+            None => prompt.completion.len() < prompt.max_tokens,
+        };
+        if prompt.ids.is_empty() || !has_work {
             return Err(PromptError::Empty);
         }
         if tokens > self.context_length {

@@ -6,9 +6,8 @@ use super::outcome::{Event, Outcome};
 use super::{HASH_CONTEXT, Inner, Pause, Progress, Proofs, Record, State, StoredProof, file_name};
 use crate::id::ProofId;
 use crate::model::Model;
+use crate::scoring;
 use crate::upstream::MAX_USUAL_TOLERANCE;
-use obelysk_model::WeightSource;
-use obelysk_model::infer::int16::score::measure;
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{unix_now, write_private};
 use obelysk_protocol::transcript::Digest;
@@ -142,11 +141,7 @@ pub fn work(
 
 /// Runs the model over the answers whose proof states gaps or log-probabilities.
 fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
-    let descriptor = &model.about.registered.descriptor;
-    let weights: &dyn WeightSource = &*model.about.weights;
-    for given in batch.to_measure() {
-        let measured = measure(descriptor, weights, &given)
-            .map_err(|error| ProveError::Failed(error.to_string()))?;
+    for measured in scoring::for_proof(model, &batch.to_measure())? {
         let least = measured.score.least_tolerance();
         let is_usual = least.is_some_and(|least| least.nats() <= MAX_USUAL_TOLERANCE);
         if batch.decoding.upstream.is_some() && !batch.decoding.scores_prompt && !is_usual {

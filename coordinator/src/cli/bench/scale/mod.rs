@@ -85,7 +85,8 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
         .prefix(".bench-")
         .tempdir_in(home.root())?;
     let model = match &args.model {
-        Some(name) => crate::cli::register::open(out, home, name)?,
+        Some(name) => crate::cli::register::open(out, home, name)
+            .and_then(crate::cli::register::with_weights)?,
         None => register_random(out, args, &work_dir.path().join("random"))?,
     };
     let register_core_seconds = usage::cpu_time().as_secs_f64();

@@ -8,6 +8,7 @@ mod assess;
 mod checks;
 pub mod private;
 mod rerun;
+mod runner;
 mod verdict;
 
 use super::args::{AuditArgs, AuditCommand, Randomness};
@@ -17,6 +18,7 @@ use crate::cli::encryption::{self, Recipients, encrypt_bytes};
 use crate::cli::exit::Failure;
 use crate::cli::home::{Home, name_of, write_atomic};
 use crate::cli::output::{Out, hex};
+use crate::cli::remote::{ClusterClient, GenerateOn};
 use crate::cli::secrets::loaded;
 use crate::cli::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 pub use assess::Assessor;
@@ -40,7 +42,13 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         return audit_check::run(out, home, args);
     }
     let missing_argument = |what: &str| Failure::input(format!("give {what}"));
-    let models = open_models(home, &args.model)?;
+    let remote = ClusterClient::new(
+        home,
+        args.coordinator.as_deref(),
+        args.client.as_deref(),
+        GenerateOn::Auto,
+    )?;
+    let models = open_models(out, home, remote.as_ref(), &args.model)?;
     if models.is_empty() {
         return Err(missing_argument(
             "--model with the model that gave the answers; it can be repeated",
@@ -102,6 +110,10 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         verdict.uploaded = Some(upload(&mut stored)?);
         return verdict.print(out);
     }
+    let answers = models
+        .iter()
+        .map(|model| ModelAnswers::from_sample(model, &report.entries).placed(remote.as_ref()))
+        .collect::<Result<Vec<_>, _>>()?;
     if !stores.is_empty() {
         stores.check_capacity(out, estimate_size(&report, &models, args)?)?;
     }
@@ -110,8 +122,16 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         recipients: &recipients,
         is_private: encryption.is_some(),
     };
-    let (mut verdict, mut files) =
-        build_report(out, home, &models, args, &protection, &assessor, report)?;
+    let (mut verdict, mut files) = build_report(
+        out,
+        home,
+        &models,
+        answers,
+        args,
+        &protection,
+        &assessor,
+        report,
+    )?;
     previous_manifest
         .iter()
         .try_for_each(|previous| previous.remove_files(&args.out, &files))?;
@@ -148,10 +168,15 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Returns the error for the first model that cannot be opened.
-pub fn open_models(home: &Home, names: &[String]) -> Result<Vec<ModelFolder>, Failure> {
+pub fn open_models(
+    out: &Out,
+    home: &Home,
+    remote: Option<&ClusterClient>,
+    names: &[String],
+) -> Result<Vec<ModelFolder>, Failure> {
     let models = names
         .iter()
-        .map(|name| home.open(name))
+        .map(|name| home.open_or_fetch(out, remote, name))
         .collect::<Result<Vec<_>, _>>()?;
     let mut seen_ids = BTreeSet::new();
     Ok(models
@@ -232,6 +257,7 @@ fn build_report(
     out: &Out,
     home: &Home,
     models: &[ModelFolder],
+    mut answers: Vec<ModelAnswers<'_>>,
     args: &AuditArgs,
     protection: &Protection<'_>,
     assessor: &Assessor<'_>,
@@ -252,10 +278,6 @@ fn build_report(
         .as_ref()
         .map_or(&*args.out, |folder| folder.path());
     checks::run(&args.check, &mut report.entries)?;
-    let mut answers: Vec<ModelAnswers<'_>> = models
-        .iter()
-        .map(|model| ModelAnswers::from_sample(model, &report.entries))
-        .collect();
     let tolerance = args.tolerance.unwrap_or_default();
     let mut rerun_scores = Vec::new();
     for model_answers in &mut answers {
@@ -270,7 +292,7 @@ fn build_report(
             .iter()
             .try_for_each(|file| reuse_proof(file, proof_dir, &mut answers, &mut report))?;
         for model_answers in answers {
-            model_answers.prove(out, home, args.nodes, proof_dir, &mut report.entries)?;
+            model_answers.prove(out, home, args, proof_dir, &mut report.entries)?;
         }
     }
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();

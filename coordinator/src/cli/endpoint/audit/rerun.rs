@@ -1,22 +1,26 @@
-//! Re-runs and proves the answers in an audit sample that one model gave.
+//! Re-runs and proves the answers in an audit sample that one model gave: on this machine, or on a
+//! cluster if the weights are only there.
 
+use super::runner::Runner;
 use crate::cli::cluster::LocalCluster;
+use crate::cli::endpoint::args::AuditArgs;
 use crate::cli::exit::Failure;
 use crate::cli::home::{Home, read_bounded, write_atomic};
 use crate::cli::output::{Out, hex};
-use crate::cli::prove::permit;
+use crate::cli::prove::{at_coordinator, permit};
+use crate::cli::remote::{self, ClusterClient};
 use crate::cli::stores::{ReportSize, estimate_proof_bytes};
 use crate::cli::verify::MAX_PROOF_BYTES;
+use obelysk_coordinator_core::DEFAULT_PRIORITY;
 use obelysk_endpoint::audit::{ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
 use obelysk_endpoint::log::{Body, Decoding, Kind, Line};
-use obelysk_model::infer::int16::score::{Measured, ScoreError, measure};
-use obelysk_model::infer::{InferError, sample_batch};
-use obelysk_model::{StoredModel, WeightSource};
+use obelysk_model::infer::int16::score::Measured;
 use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::service::generate::Prompt;
 use obelysk_protocol::circuit::Sampling;
-use obelysk_protocol::circuit::lists::{SequenceLists, check_model};
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOptions, verify};
 use std::collections::BTreeMap;
@@ -35,6 +39,8 @@ type IndexedAnswer = (usize, Line, Body);
 /// The answers in an audit sample that one model gave.
 pub struct ModelAnswers<'a> {
     model: &'a ModelFolder,
+    /// The cluster that runs and proves the model, unless this machine does.
+    remote: Option<&'a ClusterClient>,
     /// Answers that have no proof yet.
     pending: Vec<IndexedAnswer>,
     /// The answers that an upstream served or that have a top-k or top-p, by their indices in the
@@ -67,10 +73,22 @@ impl<'a> ModelAnswers<'a> {
         };
         Self {
             model,
+            remote: None,
             decodings: pending.iter().filter_map(listed_decoding).collect(),
             pending,
             measured: BTreeMap::new(),
         }
+    }
+
+    /// Decides where the model runs.
+    ///
+    /// # Errors
+    /// Fails if it has answers to re-run, and neither this machine nor `remote` can run it.
+    pub fn placed(mut self, remote: Option<&'a ClusterClient>) -> Result<Self, Failure> {
+        if !self.pending.is_empty() {
+            self.remote = remote::select(remote, self.model)?;
+        }
+        Ok(self)
     }
 
     /// Adds an estimate of the proofs that [`Self::prove`] makes to the size of a report.
@@ -96,7 +114,7 @@ impl<'a> ModelAnswers<'a> {
     /// output matches. The answers of an upstream are compared within `tolerance`.
     ///
     /// # Errors
-    /// Fails if the weights cannot be loaded.
+    /// Fails if the weights cannot be loaded, or the cluster fails.
     pub fn evaluate(
         &mut self,
         out: &Out,
@@ -106,16 +124,18 @@ impl<'a> ModelAnswers<'a> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let weights = StoredModel::open(
-            &self.model.path,
-            crate::cli::remote::generation_cache_bytes(),
-        )?;
-        weights.check_and_pack()?;
-        let bar = out.bar(self.pending.len(), "re-running");
-        if !self.model.registered.descriptor.generates() {
+        let runner = Runner::open(self.model, self.remote)?;
+        let bar = match runner {
+            Runner::Local(_) => out.bar(self.pending.len(), "re-running"),
+            // Each request to a cluster draws its own bar.
+            Runner::Cluster(_) => indicatif::ProgressBar::hidden(),
+        };
+        if let Runner::Local(weights) = &runner
+            && !self.model.registered.descriptor.generates()
+        {
             for (entry_index, line, body) in &self.pending {
                 entries[*entry_index].same =
-                    Some(line.kind == Kind::Embedding && encode(&weights, &body.ids)? == body.sums);
+                    Some(line.kind == Kind::Embedding && encode(weights, &body.ids)? == body.sums);
                 bar.inc(1);
             }
             bar.finish_and_clear();
@@ -131,26 +151,32 @@ impl<'a> ModelAnswers<'a> {
                 .logit_fraction()
                 .is_some_and(|fraction| sampling.fits(fraction))
         };
+        let mut listed = Vec::new();
         for answer in &self.pending {
             match answer.1.sequence().sampling {
                 _ if answer.1.kind == Kind::Embedding => entries[answer.0].same = Some(false),
                 Some(sampling) if !is_supported(sampling) => entries[answer.0].same = Some(false),
-                _ if self.decodings.contains_key(&answer.0) => {
-                    let (entry_index, line, body) = answer;
-                    let decoding = &self.decodings[entry_index];
-                    let measured = measure_answer(self.model, &weights, decoding, line, body)?;
-                    entries[*entry_index].same = match &measured {
-                        // Gaps beyond the tolerance are proved too, because the auditor's tolerance
-                        // decides.
-                        Some(measured) => tolerance.admits(&measured.score).then_some(true),
-                        None => Some(false),
-                    };
-                    self.measured
-                        .extend(measured.map(|measured| (*entry_index, measured)));
-                    bar.inc(1);
-                }
+                _ if self.decodings.contains_key(&answer.0) => listed.push(answer),
                 key => by_sampling.entry(key).or_default().push(answer),
             }
+        }
+        for group in listed.chunks(RERUN_BATCH_SIZE) {
+            let given = |(entry_index, line, body): &&IndexedAnswer| {
+                self.decodings[entry_index].given_completion(&body.ids, line.sequence())
+            };
+            let given: Vec<_> = group.iter().map(given).collect();
+            let results = runner.measure(out, self.model, &given)?;
+            for ((entry_index, ..), measured) in group.iter().zip(results) {
+                entries[*entry_index].same = match &measured {
+                    // Gaps beyond the tolerance are proved too, because the auditor's tolerance
+                    // decides.
+                    Some(measured) => tolerance.admits(&measured.score).then_some(true),
+                    None => Some(false),
+                };
+                self.measured
+                    .extend(measured.map(|measured| (*entry_index, measured)));
+            }
+            bar.inc(group.len() as u64);
         }
         for (sampling, group) in by_sampling
             .iter()
@@ -165,22 +191,11 @@ impl<'a> ModelAnswers<'a> {
                 .iter()
                 .map(|answer| split_ids(answer).unwrap_or_default())
                 .collect();
-            let prompts: Vec<&[u32]> = splits.iter().map(|(prompt, _)| &prompt[..]).collect();
-            let max_tokens = splits
-                .iter()
-                .map(|(_, completion)| completion.len())
-                .max()
-                .unwrap_or(0);
-            // The whole batch runs to the longest length, ignoring end tokens. Each logged
-            // completion must be a prefix of its output.
-            let output = sample_batch(
-                descriptor,
-                &weights as &dyn WeightSource,
-                &prompts,
-                sampling,
-                max_tokens,
-                &[],
-            )?;
+            let prompt = |(ids, completion): &(Vec<u32>, Vec<u32>)| {
+                Prompt::new(ids.clone(), completion.len(), sampling)
+            };
+            let prompts = splits.iter().map(prompt).collect();
+            let output = runner.generate(out, self.model, prompts, sampling)?;
             for (((entry_index, ..), (_, completion)), output) in
                 group.iter().zip(&splits).zip(output)
             {
@@ -246,19 +261,24 @@ impl<'a> ModelAnswers<'a> {
     /// proved one at a time.
     ///
     /// # Errors
-    /// Returns any error from the prover processes.
+    /// Returns any error from the prover processes or the cluster.
     pub fn prove(
         mut self,
         out: &Out,
         home: &Home,
-        nodes: u32,
+        args: &AuditArgs,
         folder: &Path,
         entries: &mut [ReportEntry],
     ) -> Result<(), Failure> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let cluster = LocalCluster::start(out, home, self.model, nodes, false)?;
+        let prover = match self.remote.and(args.coordinator.as_deref()) {
+            Some(address) => Prover::Coordinator(address),
+            None => Prover::Local(Box::new(LocalCluster::start(
+                out, home, self.model, args.nodes, false,
+            )?)),
+        };
         let mut outcome = Ok(());
         let is_encoder = !self.model.registered.descriptor.generates();
         while outcome.is_ok() && !self.pending.is_empty() {
@@ -298,7 +318,21 @@ impl<'a> ModelAnswers<'a> {
                 permit: None,
             }
             .with_lists(&lists);
-            let proved = permit(self.model, &mut spec).and_then(|()| cluster.prove(out, &spec));
+            let proved = permit(self.model, &mut spec).and_then(|()| match &prover {
+                Prover::Local(cluster) => Ok(cluster.prove(out, &spec)?.into()),
+                Prover::Coordinator(address) => {
+                    let credential = args.client.as_deref();
+                    at_coordinator(
+                        out,
+                        home,
+                        self.model,
+                        &spec,
+                        address,
+                        credential,
+                        DEFAULT_PRIORITY,
+                    )
+                }
+            });
             outcome = proved.and_then(|result| {
                 let file = format!("{}.obk", blake3::hash(&result.proof).to_hex());
                 write_atomic(&folder.join(&file), &result.proof)?;
@@ -308,31 +342,16 @@ impl<'a> ModelAnswers<'a> {
                 Ok(())
             });
         }
-        cluster.stop();
+        if let Prover::Local(cluster) = prover {
+            cluster.stop();
+        }
         outcome
     }
 }
 
-/// Runs the model over a logged answer. Returns `None` if the model cannot have given it.
-fn measure_answer(
-    model: &ModelFolder,
-    weights: &StoredModel,
-    decoding: &Decoding,
-    line: &Line,
-    body: &Body,
-) -> Result<Option<Measured>, Failure> {
-    // The exact gaps of hidden weights must not reach a report.
-    if check_model(&model.registered).is_err() {
-        return Ok(None);
-    }
-    let given = decoding.given_completion(&body.ids, line.sequence());
-    match measure(
-        &model.registered.descriptor,
-        weights as &dyn WeightSource,
-        &given,
-    ) {
-        Ok(measured) => Ok(Some(measured)),
-        Err(error @ ScoreError::Infer(InferError::Weights(_))) => Err(error.into()),
-        Err(_) => Ok(None),
-    }
+/// What proves a model's answers.
+enum Prover<'a> {
+    Local(Box<LocalCluster>),
+    /// The running cluster with this address.
+    Coordinator(&'a str),
 }

@@ -8,6 +8,7 @@ use super::super::source::Source;
 use super::accelerator::TokenRequest;
 use super::decode::{Session, normalise_rows};
 use super::shape;
+use crate::packed::PackedWeights;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Descriptor, Int16Model};
 use obelysk_protocol::circuit::int16::ABSENT;
@@ -17,6 +18,7 @@ use obelysk_protocol::circuit::lists::{
 use obelysk_protocol::circuit::sampling::Noise;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::verifier::CompletionScore;
+use std::sync::Arc;
 
 /// The largest number of likeliest tokens that can be requested, as in OpenAI's API.
 pub const MAX_TOP_LOGPROBS: u32 = 20;
@@ -113,6 +115,18 @@ impl GivenCompletion {
         }
     }
 
+    /// Returns the top-k and top-p with which the completion was sampled.
+    #[must_use]
+    pub const fn truncation(&self) -> Option<Truncation> {
+        self.truncation
+    }
+
+    /// Returns the number of likeliest tokens to list, if log-probabilities are measured.
+    #[must_use]
+    pub const fn top_logprobs(&self) -> Option<u32> {
+        self.top_logprobs
+    }
+
     /// Checks everything that does not need the weights.
     ///
     /// # Errors
@@ -154,6 +168,31 @@ pub struct Measured {
     pub score: CompletionScore,
 }
 
+impl Measured {
+    /// Derives the gaps and log-probabilities that `lists` claim for a completion. Only a proof
+    /// shows that lists from another machine are true.
+    ///
+    /// # Errors
+    /// [`ScoreError`] if the completion or the lists do not suit the model, or if a truncated
+    /// answer is not the one that they draw.
+    pub fn from_lists(
+        descriptor: &Descriptor,
+        given: &GivenCompletion,
+        lists: SequenceLists,
+    ) -> Result<Self, ScoreError> {
+        given.check(descriptor)?;
+        let (model, _) = lists::check_descriptor(descriptor)?;
+        let mut input = given.input();
+        input.output = lists::encode(std::slice::from_ref(&lists));
+        lists::check(model, &input)?;
+        lists::check_choices(model, &input)?;
+        let score = CompletionScore::claimed(descriptor, &input)?
+            .pop()
+            .unwrap_or_default();
+        Ok(Self { lists, score })
+    }
+}
+
 /// Runs the integer model over a given completion on the CPU, and generates nothing.
 ///
 /// # Errors
@@ -164,17 +203,9 @@ pub fn measure<S: Source + ?Sized>(
     given: &GivenCompletion,
 ) -> Result<Measured, ScoreError> {
     given.check(descriptor)?;
-    let (model, fraction) = lists::check_descriptor(descriptor)?;
+    let (model, _) = lists::check_descriptor(descriptor)?;
     let source: &dyn Source = &source;
-    let table = given
-        .top_logprobs
-        .map(|_| MassTable::new(model))
-        .transpose()?;
-    let noise_source = given
-        .sampling
-        .map(|sampling| sampling.for_prompt(&given.prompt));
-    let noise_source = noise_source.filter(|_| given.truncation.is_none());
-    let mut input = given.input();
+    let input = given.input();
     let first_checked = given.prompt.len() - 1;
     let width = model.width as usize;
     let mut session = Session::new(model, 1);
@@ -192,17 +223,43 @@ pub fn measure<S: Source + ?Sized>(
         let x = rayon::scope(|_| session.feed(source, &tokens))?;
         states.extend_from_slice(&x[skipped * width..]);
     }
+    let lists = list_tokens(model, source, given, 0, &states, &|| ())?;
+    Measured::from_lists(descriptor, given, lists)
+}
+
+/// Returns the lists of consecutive tokens of a completion, from token `first` on. `states` has the
+/// head's input for each. The lists count tokens from `first`.
+pub(super) fn list_tokens(
+    model: &Int16Model,
+    source: &dyn Source,
+    given: &GivenCompletion,
+    first: usize,
+    states: &[i32],
+    progress: &dyn Fn(),
+) -> Result<SequenceLists, ScoreError> {
+    let fraction = model.head.fraction.ok_or(ListsError::Model)?;
+    let table = given
+        .top_logprobs
+        .map(|_| MassTable::new(model))
+        .transpose()?;
+    let noise_source = given
+        .sampling
+        .filter(|_| given.truncation.is_none())
+        .map(|sampling| sampling.for_prompt(&given.prompt));
+    let first_checked = given.prompt.len() - 1;
+    let width = model.width as usize;
+    let weights = head_weights(model, source)?;
     let mut lists = SequenceLists::default();
     lists.truncation = given.truncation;
     for (pass, states) in states.chunks(ROWS_PER_HEAD_PASS * width).enumerate() {
         let measure_row = |(row, logits): (usize, Vec<i32>)| {
-            let index = pass * ROWS_PER_HEAD_PASS + row;
+            let index = first + pass * ROWS_PER_HEAD_PASS + row;
             let position = (first_checked + index) as u32;
             let noise = noise_source.and_then(|source| source.noise(fraction, position));
             RowLists::new(model, given, index, logits, noise, table.as_ref())
                 .ok_or(ScoreError::TooFar(index))
         };
-        let logits = head_logits(model, source, states)?;
+        let logits = head_logits(model, &weights, states);
         let rows: Vec<_> = logits
             .into_par_iter()
             .enumerate()
@@ -213,13 +270,9 @@ pub fn measure<S: Source + ?Sized>(
             lists.choices.extend(choice.map(|list| (index, list)));
             lists.scores.extend(score);
         }
+        progress();
     }
-    input.output = lists::encode(std::slice::from_ref(&lists));
-    lists::check_choices(model, &input)?;
-    let score = CompletionScore::claimed(descriptor, &input)?
-        .pop()
-        .unwrap_or_default();
-    Ok(Measured { lists, score })
+    Ok(lists)
 }
 
 /// The lists of one token of a completion.
@@ -268,16 +321,16 @@ impl RowLists {
     }
 }
 
-/// Returns the logits of each row of the residual stream `x`, which is indexed by `row * width +
-/// c`. They include those of the padding tokens.
-fn head_logits(
-    model: &Int16Model,
-    source: &dyn Source,
-    x: &[i32],
-) -> Result<Vec<Vec<i32>>, InferError> {
+fn head_weights(model: &Int16Model, source: &dyn Source) -> Result<Arc<PackedWeights>, InferError> {
     let segment = model.layers.len() + 1;
     let weights = source.packed(segment)?;
     shape::check_packed(model, &weights, segment)?;
+    Ok(weights)
+}
+
+/// Returns the logits of each row of the residual stream `x`, which is indexed by `row * width +
+/// c`. They include those of the padding tokens.
+fn head_logits(model: &Int16Model, weights: &PackedWeights, x: &[i32]) -> Vec<Vec<i32>> {
     let rows = x.len() / model.width as usize;
     let u = normalise_rows(&model.head.norm, x, model.width as usize);
     let biases = weights.biases.hidden_or(Bias::Head, &model.head.bias);
@@ -301,7 +354,7 @@ fn head_logits(
         logits.resize(model.head_outputs(), ABSENT);
         logits
     };
-    Ok((0..rows).into_par_iter().map(row_logits).collect())
+    (0..rows).into_par_iter().map(row_logits).collect()
 }
 
 /// Returns the token that follows each requested row of the residual stream `x`, when some rows
@@ -330,7 +383,8 @@ pub(in crate::infer) fn next_tokens(
     for requests in requests.chunks(ROWS_PER_HEAD_PASS) {
         let row = |request: &TokenRequest| &x[request.row as usize * width..][..width];
         let states: Vec<i32> = requests.iter().flat_map(row).copied().collect();
-        let logits = head_logits(model, source, &states)?;
+        let weights = head_weights(model, source)?;
+        let logits = head_logits(model, &weights, &states);
         let chosen: Option<Vec<u32>> = logits.into_par_iter().zip(requests).map(choose).collect();
         ids.extend(chosen.ok_or(InferError::Drawn)?);
     }

@@ -17,9 +17,11 @@ use super::accelerator::{
 };
 use super::decode::{ForwardPass, next_tokens};
 use super::forward::embed_tokens;
+use super::score::{GivenCompletion, ScoreError, list_tokens};
 use super::shape;
 
 use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::sampling::{Noise, NoiseSource};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -530,6 +532,37 @@ impl Stage {
                 .map(u32::cast_signed)
                 .collect(),
         )
+    }
+
+    /// Returns the lists of these tokens of a given completion, counted from the first of them. The
+    /// rows that predict them must have passed this stage as `sequence`. The head runs on the CPU,
+    /// because an accelerator returns no logits.
+    ///
+    /// # Errors
+    /// Fails if the stage lacks the head or the rows, if weights cannot be read, or with
+    /// [`ScoreError::TooFar`].
+    pub fn score(
+        &self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        sequence: u64,
+        given: &GivenCompletion,
+        tokens: Range<usize>,
+        progress: &dyn Fn(),
+    ) -> Result<SequenceLists, ScoreError> {
+        let lengths = given.sequence();
+        let width = descriptor.width as usize;
+        let head_input = || {
+            let first_row = (lengths.prompt as usize).checked_sub(1)?;
+            let rows = self.sequences.get(&sequence)?.boundaries.last()?;
+            rows.get((first_row + tokens.start) * width..(first_row + tokens.end) * width)
+        };
+        let is_in_completion = !tokens.is_empty() && tokens.end <= lengths.completion as usize;
+        let states = (self.has_head(descriptor) && is_in_completion)
+            .then(head_input)
+            .flatten()
+            .ok_or(InferError::Sequence(sequence as usize))?;
+        list_tokens(descriptor, source, given, tokens.start, states, progress)
     }
 
     /// Removes sequences from the stage and returns their saved rows, from which a proof's hidden

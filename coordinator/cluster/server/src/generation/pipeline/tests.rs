@@ -1,7 +1,9 @@
 //! Tests the pipeline with mock stages that forward each row's token, and a head that answers with
 //! the number of rows it has seen.
 
+use obelysk_net::service::score::Scoring;
 use obelysk_net::service::stages::to_payload;
+use obelysk_protocol::circuit::{self, lists::SequenceLists};
 
 use super::*;
 
@@ -52,8 +54,12 @@ fn answer_pass(pipeline: &mut Pipeline, pass: &Pass) -> Vec<PipelineOutput> {
     } else {
         pass.payload.clone()
     };
+    let scored = pass.chunks.iter().filter_map(|chunk| match chunk.kind {
+        ChunkKind::Scored { end, scoring, .. } => Some(exact(scoring.done..end)),
+        _ => None,
+    });
     pipeline
-        .handle_output(pass.hop.host, pass.number, &output)
+        .handle_output(pass.hop.host, pass.number, &output, scored.collect())
         .unwrap()
 }
 
@@ -189,14 +195,73 @@ fn malformed_answers_are_errors_and_other_nodes_cannot_answer() {
         pipeline.start(Prompt::new(vec![5], 3, None), Vec::new());
         let pass = pipeline.next_passes().remove(0);
         assert_eq!(
-            pipeline.handle_output(HostId(2), pass.number, &to_payload(&[1])),
+            pipeline.handle_output(HostId(2), pass.number, &to_payload(&[1]), Vec::new()),
             Ok(Vec::new())
         );
         assert!(
             pipeline
-                .handle_output(HostId(1), pass.number, &to_payload(invalid_payload))
+                .handle_output(
+                    HostId(1),
+                    pass.number,
+                    &to_payload(invalid_payload),
+                    Vec::new()
+                )
                 .is_err(),
             "{invalid_payload:?}"
         );
+    }
+}
+
+fn exact(tokens: Range<usize>) -> ScoredTokens {
+    ScoredTokens::new(tokens, Ok(SequenceLists::default()))
+}
+
+/// Returns a text of 40 rows, whose completion has 38 tokens.
+fn given_text() -> Prompt {
+    let lengths = circuit::Sequence::greedy(3, 38);
+    Prompt::given(&[5; 41], lengths, Scoring::new(None, None))
+}
+
+#[test]
+fn a_new_route_scores_no_token_twice_and_retains_the_rows() {
+    let mut pipeline = pipeline(&[1, 2]);
+    let sequence = pipeline.start(given_text(), Vec::new());
+    let mut outputs = Vec::new();
+    for _ in 0..2 {
+        for pass in pipeline.next_passes() {
+            outputs.extend(answer_pass(&mut pipeline, &pass));
+        }
+    }
+    pipeline.set_route(route(&[1, 8, 9]));
+    outputs.extend(run_until_idle(&mut pipeline).0);
+    let expected = [0..18, 18..30, 30..38].map(|tokens| PipelineOutput::Scored {
+        sequence,
+        is_last: tokens.end == 38,
+        part: exact(tokens),
+    });
+    assert_eq!(outputs, expected);
+    assert_eq!(pipeline.find_retained(&given_text()).next(), Some(sequence));
+}
+
+#[test]
+fn wrong_lists_advance_no_sequence_of_their_pass() {
+    for scored in [
+        Vec::new(),
+        vec![exact(0..37)],
+        vec![exact(1..38)],
+        vec![exact(0..38); 2],
+    ] {
+        let mut pipeline = pipeline(&[1]);
+        pipeline.start(given_text(), Vec::new());
+        let generated = pipeline.start(Prompt::new(vec![5], 1, None), Vec::new());
+        let pass = pipeline.next_passes().remove(0);
+        assert_eq!(
+            pipeline.handle_output(HostId(1), pass.number, &to_payload(&[7]), scored),
+            Err(InvalidOutput::Lists)
+        );
+        pipeline.set_route(route(&[2]));
+        let (outputs, _) = run_until_idle(&mut pipeline);
+        assert_eq!(tokens_of(&outputs, generated), [(1, true)]);
+        assert_eq!(outputs.len(), 2);
     }
 }

@@ -1,0 +1,96 @@
+//! Measures the gaps and log-probabilities of answers: on the cluster that runs their model, or
+//! else in this process.
+
+use crate::cluster::{ClusterCompleter, unavailable};
+use crate::engine::Completer;
+use crate::error::ApiError;
+use crate::model::Model;
+use crate::proofs::ProveError;
+use obelysk_model::WeightSource;
+use obelysk_model::infer::int16::score::{self, GivenCompletion, Measured, ScoreError};
+use obelysk_net::service::ServiceError;
+use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::score::Scoring;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// Each local pass uses all cores and holds its own KV cache, so more at a time would only cost
+/// memory.
+static CLIENT_PASSES: Semaphore = Semaphore::const_new(2);
+
+/// The reason why answers were not measured.
+#[derive(Debug, thiserror::Error)]
+enum MeasureError {
+    #[error(transparent)]
+    Score(#[from] ScoreError),
+    #[error(transparent)]
+    Cluster(#[from] ServiceError),
+}
+
+/// Measures an answer for a waiting client.
+pub async fn for_client(model: &Arc<Model>, given: GivenCompletion) -> Result<Measured, ApiError> {
+    if let Some(cluster) = cluster_of(model) {
+        return match on_cluster(model, cluster, &[given]).await {
+            Ok(mut measured) => measured.pop().ok_or_else(|| ApiError::internal("no score")),
+            Err(MeasureError::Cluster(error)) => Err(unavailable(&error)),
+            Err(error) => Err(ApiError::internal(error)),
+        };
+    }
+    let model = model.clone();
+    let _pass = CLIENT_PASSES.acquire().await.map_err(ApiError::internal)?;
+    tokio::task::spawn_blocking(move || locally(&model, &given))
+        .await
+        .map_err(ApiError::internal)?
+        .map_err(ApiError::internal)
+}
+
+/// Measures the answers of one proof. This blocks, and must be called outside a runtime.
+pub fn for_proof(model: &Model, given: &[GivenCompletion]) -> Result<Vec<Measured>, ProveError> {
+    let outcome = match cluster_of(model) {
+        // A proving thread can outlive the server's runtime, so it uses its own.
+        Some(cluster) => tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| ProveError::Away(error.to_string()))?
+            .block_on(on_cluster(model, cluster, given)),
+        None => given
+            .iter()
+            .map(|given| Ok(locally(model, given)?))
+            .collect(),
+    };
+    outcome.map_err(|error| match error {
+        // The cluster is down or lacks suitable nodes, which is no fault of the answers.
+        MeasureError::Cluster(ServiceError::Transport(_)) => ProveError::Away(error.to_string()),
+        _ => ProveError::Failed(error.to_string()),
+    })
+}
+
+fn cluster_of(model: &Model) -> Option<&ClusterCompleter> {
+    model.completer.as_ref().and_then(Completer::cluster)
+}
+
+fn locally(model: &Model, given: &GivenCompletion) -> Result<Measured, ScoreError> {
+    let weights: &dyn WeightSource = &*model.about.weights;
+    score::measure(&model.about.registered.descriptor, weights, given)
+}
+
+async fn on_cluster(
+    model: &Model,
+    cluster: &ClusterCompleter,
+    given: &[GivenCompletion],
+) -> Result<Vec<Measured>, MeasureError> {
+    let descriptor = &model.about.registered.descriptor;
+    let mut texts = Vec::new();
+    for given in given {
+        given.check(descriptor)?;
+        let scoring = Scoring::new(given.truncation(), given.top_logprobs());
+        texts.push(Prompt::given(&given.ids(), given.sequence(), scoring));
+    }
+    let results = cluster.score(&texts).await?;
+    let mut measured = Vec::new();
+    for (given, lists) in given.iter().zip(results) {
+        let lists = lists.map_err(|token| ScoreError::TooFar(token.index()))?;
+        measured.push(Measured::from_lists(descriptor, given, lists)?);
+    }
+    Ok(measured)
+}

@@ -1,0 +1,274 @@
+//! The scoring service: the nodes run the model over given completions, and return the token lists
+//! from which gaps and log-probabilities follow.
+//!
+//! It uses the frames of the [generation service](super::generate), with prompts that have a
+//! [`Scoring`]. It has a name of its own so that an earlier coordinator refuses it, instead of
+//! ignoring that key and generating.
+
+use std::ops::Range;
+
+use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
+use obelysk_protocol::circuit::lists::{
+    self, ListsError, SequenceLists, Truncation, TruncationError,
+};
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use serde::{Deserialize, Serialize};
+
+use super::generate::{Prompt, Request, Update, run_request};
+use super::{Dialer, ServiceError};
+
+/// The service's name.
+pub const SERVICE: &str = "score/1";
+/// Maximum number of tokens in the scored texts of one request. A token's lists have less than
+/// 1 KiB, so this bounds the responses that a slow client leaves with the coordinator.
+pub const MAX_REQUEST_TOKENS: usize = 1 << 16;
+
+/// What to measure about a given completion, and how far that has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Scoring {
+    /// The top-k with which the completion was sampled.
+    top_k: Option<u32>,
+    /// Its top-p, in millionths.
+    top_p: Option<u32>,
+    /// The number of likeliest tokens to list, if log-probabilities are measured.
+    pub top_logprobs: Option<u32>,
+    /// The number of the completion's tokens that have their lists.
+    pub done: usize,
+}
+
+impl Scoring {
+    const TOP_P_PARTS: f64 = 1e6;
+
+    /// Creates the options of a completion that has no lists yet.
+    #[must_use]
+    pub fn new(truncation: Option<Truncation>, top_logprobs: Option<u32>) -> Self {
+        Self {
+            top_k: truncation.map(Truncation::top_k),
+            top_p: truncation.map(|limits| (limits.top_p() * Self::TOP_P_PARTS).round() as u32),
+            top_logprobs,
+            done: 0,
+        }
+    }
+
+    /// Returns the top-k and top-p.
+    ///
+    /// # Errors
+    /// [`TruncationError`] if a peer sent values that are out of range.
+    pub fn truncation(self) -> Result<Option<Truncation>, TruncationError> {
+        let top_p = self.top_p.map(|parts| f64::from(parts) / Self::TOP_P_PARTS);
+        Truncation::new(self.top_k, top_p)
+    }
+}
+
+/// The index of a token that is so unlikely that no list can state its gap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TooFar(usize);
+
+impl TooFar {
+    /// Refers to this token of a completion, counted from 0.
+    #[must_use]
+    pub const fn new(index: usize) -> Self {
+        Self(index)
+    }
+
+    /// Returns the token's index in its completion.
+    #[must_use]
+    pub const fn index(self) -> usize {
+        self.0
+    }
+}
+
+/// The result for consecutive tokens of one completion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ScoredTokens {
+    /// The tokens' indices in the completion.
+    pub tokens: Range<usize>,
+    /// Their lists, encoded as in a statement whose only completion is these tokens.
+    lists: Vec<i64>,
+    /// The token at which scoring ended without a result.
+    too_far: Option<TooFar>,
+}
+
+impl ScoredTokens {
+    /// Encodes a result. Its lists count tokens from the start of `tokens`.
+    #[must_use]
+    pub fn new(tokens: Range<usize>, result: Result<SequenceLists, TooFar>) -> Self {
+        Self {
+            tokens,
+            too_far: result.as_ref().err().copied(),
+            lists: lists::encode(result.ok().as_slice()),
+        }
+    }
+
+    /// Checks that these are the next tokens of `text`, with well-formed lists of the requested
+    /// kind. Then records the progress in `text`, and returns the lists.
+    ///
+    /// # Errors
+    /// [`ListsError`] otherwise, in which case `text` is unchanged.
+    pub fn apply_to(&self, text: &mut Prompt) -> Result<SequenceLists, ListsError> {
+        let unexpected = || ListsError::Malformed("they are not the requested ones");
+        let is_next = |scoring: &Scoring| !text.finished && scoring.done == self.tokens.start;
+        let mut scoring = text.scoring.filter(is_next).ok_or_else(unexpected)?;
+        let served = text.completion.get(self.tokens.clone());
+        let served = served
+            .filter(|ids| !ids.is_empty())
+            .ok_or_else(unexpected)?;
+        let statement = PublicInput {
+            ids: served.to_vec(),
+            sequences: vec![Sequence {
+                prompt: 0,
+                completion: served.len() as u32,
+                sampling: text.sampling.map(Into::into),
+            }],
+            output: self.lists.clone(),
+        };
+        let lists = lists::decode(&statement)?.pop().unwrap_or_default();
+        let is_as_requested = match self.too_far {
+            Some(TooFar(index)) => self.tokens.contains(&index),
+            None => {
+                scoring.truncation() == Ok(lists.truncation)
+                    && scoring.top_logprobs.is_none() == lists.scores.is_empty()
+            }
+        };
+        if !is_as_requested {
+            return Err(unexpected());
+        }
+        scoring.done = self.tokens.end;
+        text.scoring = Some(scoring);
+        text.finished = self.too_far.is_some() || scoring.done == text.completion.len();
+        Ok(lists)
+    }
+}
+
+/// Returns the lists of each text, which must come from [`Prompt::given`]. Reports progress and
+/// status to `on_update`.
+///
+/// The lists come from untrusted nodes, and are unverified until a proof of them passes.
+///
+/// # Errors
+/// As [`generate`](super::generate::generate).
+pub async fn score(
+    dialer: &mut Dialer,
+    model: [u8; 32],
+    mut texts: &[Prompt],
+    on_update: &mut (dyn FnMut(&Update) + Send),
+) -> Result<Vec<Result<SequenceLists, TooFar>>, ServiceError> {
+    let mut results = Vec::new();
+    while !texts.is_empty() {
+        let (group, rest) = texts.split_at(texts_per_request(texts));
+        texts = rest;
+        let mut parts = vec![Vec::new(); group.len()];
+        let mut collect = |update: &Update| {
+            if let Update::Scored { prompt, part } = update {
+                parts[*prompt].push(part.clone());
+            }
+            on_update(update);
+        };
+        let mut request = Request::new(model, group.to_vec(), Vec::new());
+        run_request(dialer, SERVICE, &mut request, &mut collect).await?;
+        for (text, parts) in group.iter().zip(parts) {
+            results.push(match parts.last().and_then(|part| part.too_far) {
+                Some(too_far) => Err(too_far),
+                None => Ok(join(text.clone(), &parts)?),
+            });
+        }
+    }
+    Ok(results)
+}
+
+/// Returns how many of the first texts fit into one request, and at least 1.
+fn texts_per_request(texts: &[Prompt]) -> usize {
+    let mut tokens = 0;
+    let fitting = texts.iter().take(MAX_SEQUENCES).take_while(|text| {
+        tokens += text.ids.len() + text.completion.len();
+        tokens <= MAX_REQUEST_TOKENS
+    });
+    fitting.count().max(1)
+}
+
+/// Concatenates the lists of a text's parts.
+fn join(mut text: Prompt, parts: &[ScoredTokens]) -> Result<SequenceLists, ListsError> {
+    let mut whole = SequenceLists::default();
+    for part in parts {
+        let lists = part.apply_to(&mut text)?;
+        let first = part.tokens.start as u32;
+        let choices = lists.choices.into_iter();
+        whole
+            .choices
+            .extend(choices.map(|(index, list)| (first + index, list)));
+        whole.scores.extend(lists.scores);
+        whole.truncation = lists.truncation;
+    }
+    Ok(whole)
+}
+
+impl From<ListsError> for ServiceError {
+    fn from(error: ListsError) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use obelysk_protocol::circuit::lists::{ListedToken, TokenList};
+
+    use super::*;
+
+    const GOLDEN_TEXT: &str = r#"{"ids":[1],"completion":[2,3,4],"max_tokens":3,"sampling":null,"finished":false,"scoring":{"top_k":null,"top_p":null,"top_logprobs":null,"done":0}}"#;
+    const GOLDEN_UPDATE: &str = r#"{"scored":{"prompt":0,"part":{"tokens":{"start":2,"end":3},"lists":[4294967297,0,0,1,0,4294967305,-4294967292],"too_far":null}}}"#;
+
+    fn text(top_logprobs: Option<u32>) -> Prompt {
+        let scoring = Scoring::new(None, top_logprobs);
+        Prompt::given(&[1, 2, 3, 4], Sequence::greedy(1, 3), scoring)
+    }
+
+    /// Returns lists in which the model prefers token 9 to token 4 at this index.
+    fn gap_at(index: u32) -> SequenceLists {
+        let mut lists = SequenceLists::default();
+        let list = TokenList::new(9, vec![ListedToken::new(4, -1)]);
+        lists.choices.insert(index, list);
+        lists
+    }
+
+    fn exact(tokens: Range<usize>) -> ScoredTokens {
+        ScoredTokens::new(tokens, Ok(SequenceLists::default()))
+    }
+
+    #[test]
+    fn parts_have_their_golden_form_and_join_to_the_lists_of_the_whole_text() {
+        let part = ScoredTokens::new(2..3, Ok(gap_at(0)));
+        assert_eq!(
+            join(text(None), &[exact(0..2), part.clone()]),
+            Ok(gap_at(2))
+        );
+        let update = Update::Scored { prompt: 0, part };
+        assert_eq!(serde_json::to_string(&update).unwrap(), GOLDEN_UPDATE);
+        assert_eq!(serde_json::to_string(&text(None)).unwrap(), GOLDEN_TEXT);
+    }
+
+    #[test]
+    fn parts_that_were_not_requested_are_refused() {
+        for (top_logprobs, part) in [
+            (None, exact(1..2)),
+            (None, exact(0..0)),
+            (None, exact(0..4)),
+            (Some(1), exact(0..3)),
+            (None, ScoredTokens::new(0..1, Ok(gap_at(0)))),
+            (None, ScoredTokens::new(0..1, Err(TooFar(1)))),
+        ] {
+            let mut scored = text(top_logprobs);
+            assert!(part.apply_to(&mut scored).is_err(), "{part:?}");
+            assert_eq!(scored, text(top_logprobs));
+        }
+    }
+
+    #[test]
+    fn long_batches_are_divided_among_requests() {
+        let long = Prompt::new(vec![1; MAX_REQUEST_TOKENS / 2], 1, None);
+        assert_eq!(texts_per_request(&[long.clone(), long, text(None)]), 2);
+        let many = vec![text(None); MAX_SEQUENCES + 1];
+        assert_eq!(texts_per_request(&many), MAX_SEQUENCES);
+    }
+}
