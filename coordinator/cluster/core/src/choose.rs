@@ -83,7 +83,7 @@ impl State {
             if usable.is_subset(&context.dispute_parties) {
                 let should_wait = self.now_ms.saturating_sub(dispute.since_ms)
                     < self.dispute_wait_ms()
-                    && self.has_uninvolved_node(&context);
+                    && self.connected_candidates(&context).next().is_some();
                 return if should_wait {
                     Choice::WaitForNode
                 } else {
@@ -97,6 +97,9 @@ impl State {
         if !context.has_untried_node && !usable.iter().any(|node| self.is_suitable(&context, *node))
         {
             return Choice::NoNode;
+        }
+        if !context.has_untried_node && self.awaits_second_opinion(&context) {
+            return Choice::WaitForNode;
         }
         context.max_failures = item
             .failures
@@ -125,14 +128,26 @@ impl State {
             .min(self.policy.wait_deadline_ms)
     }
 
-    /// Returns whether a connected node could settle the item's dispute, even if it is now late,
-    /// suspended or stuck on an expired lease.
-    fn has_uninvolved_node(&self, context: &ChoiceContext<'_>) -> bool {
-        self.members.iter().any(|(node, member)| {
-            member.connection_state == ConnectionState::Connected
+    /// Returns whether a doubted item waits, for at most one lease duration, for an untried node
+    /// that is not usable now. Otherwise a lying stage could confirm its own result, or use up the
+    /// item's attempts, while the other nodes finish items whose leases were revoked.
+    fn awaits_second_opinion(&self, context: &ChoiceContext<'_>) -> bool {
+        let is_recent = |since_ms| self.now_ms.saturating_sub(since_ms) < self.policy.lease_ms;
+        context.item.doubted_since_ms.is_some_and(is_recent)
+            && self
+                .connected_candidates(context)
+                .any(|node| !context.has_failed_on(node))
+    }
+
+    /// Returns the connected nodes that suit the item, even if they are now late, suspended or
+    /// stuck on an expired lease.
+    fn connected_candidates(&self, context: &ChoiceContext<'_>) -> impl Iterator<Item = NodeId> {
+        self.members.iter().filter_map(move |(node, member)| {
+            let is_candidate = member.connection_state == ConnectionState::Connected
                 && member.models.contains(&context.job.model)
                 && !context.job.excluded_nodes.contains(&node)
-                && self.is_suitable(context, node)
+                && self.is_suitable(context, node);
+            is_candidate.then_some(node)
         })
     }
 

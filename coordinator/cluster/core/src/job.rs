@@ -71,6 +71,9 @@ pub(super) struct Item {
     pub(super) failures: Vec<(NodeId, String)>,
     /// Earliest time at which the item may be leased again.
     pub(super) not_before_ms: u64,
+    /// Time at which the item first failed or was cross-checked, if its job's forward results came
+    /// from stages. It then needs another node, because its own may be a lying stage.
+    pub(super) doubted_since_ms: Option<u64>,
     pub(super) dispute: Option<Dispute>,
 }
 

@@ -152,6 +152,52 @@ impl Simulation {
         has_failed
     }
 
+    /// Keeps the honest nodes busy for `busy_ms` with items whose leases were revoked, as happens
+    /// to the loser of a hedge or after a job has ended.
+    fn occupy_honest_nodes(&mut self, busy_ms: u64) {
+        let jobs = [101, 102, 103].map(|n| JobId([n; 32]));
+        for (job, node) in jobs
+            .into_iter()
+            .zip(NODES)
+            .filter(|(_, node)| *node != LIAR)
+        {
+            self.state.place_model(MODEL, vec![node; SEGMENTS as usize]);
+            let submitted = Input::JobSubmitted {
+                job,
+                model: MODEL,
+                spec: BlobRef::of(&job.0),
+                segments: SEGMENTS,
+            };
+            for effect in self.state.apply(self.now_ms, submitted) {
+                if let Effect::Assign { node, epoch, .. } = effect {
+                    assert_ne!(node, LIAR);
+                    let stopped = Input::WorkFailed {
+                        node,
+                        epoch,
+                        disagrees: false,
+                        reason: "cancelled".to_owned(),
+                    };
+                    self.pending.entry(busy_ms).or_default().push(stopped);
+                }
+            }
+            self.apply(Input::Cancel { job });
+        }
+        assert_eq!(self.pending[&busy_ms].len(), 2);
+        let holders = self.stages.iter().map(|(node, _)| *node).collect();
+        self.state.place_model(MODEL, holders);
+    }
+
+    /// Proves the stages' text. Returns whether the job failed soon, and the liar alone was
+    /// quarantined if it could be.
+    fn exposes_the_liar(&mut self) -> bool {
+        let job = JobId([0; 32]);
+        self.state.offer_forward_results(job, self.stages.clone());
+        // A wrong choice of token leaves no false activations to find.
+        let layers = &self.stages[..HEAD as usize];
+        let has_false_rows = layers.iter().any(|(node, _)| *node == LIAR);
+        self.job_fails_soon(job) && self.quarantined == has_false_rows.then_some(LIAR).as_slice()
+    }
+
     /// Submits a job, and returns whether it failed within the limit.
     fn job_fails_soon(&mut self, job: JobId) -> bool {
         self.apply(Input::JobSubmitted {
@@ -181,15 +227,7 @@ impl Simulation {
 fn unprovable_jobs_fail_soon_and_count_against_no_honest_node() {
     for seed in 0..300 {
         let mut simulation = Simulation::new(seed);
-        let first = JobId([0; 32]);
-        let stages = simulation.stages.clone();
-        simulation.state.offer_forward_results(first, stages);
-        assert!(simulation.job_fails_soon(first), "seed {seed}");
-        // A wrong choice of token leaves no false activations to find.
-        let layers = &simulation.stages[..HEAD as usize];
-        let has_false_rows = layers.iter().any(|(node, _)| *node == LIAR);
-        let expected = Vec::from_iter(has_false_rows.then_some(LIAR));
-        assert_eq!(simulation.quarantined, expected, "seed {seed}");
+        assert!(simulation.exposes_the_liar(), "seed {seed}");
 
         // `serve` tries five times.
         for attempt in 1..5 {
@@ -202,4 +240,23 @@ fn unprovable_jobs_fail_soon_and_count_against_no_honest_node() {
             assert!(!is_suspended, "seed {seed}: {node}");
         }
     }
+}
+
+#[test]
+fn a_liar_cannot_use_up_an_items_attempts_while_the_other_nodes_are_occupied() {
+    for seed in 0..100 {
+        let mut simulation = Simulation::new(seed);
+        simulation.occupy_honest_nodes(5000);
+        assert!(simulation.exposes_the_liar(), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_job_does_not_wait_for_ever_for_occupied_nodes() {
+    let mut simulation = Simulation::new(0);
+    simulation.occupy_honest_nodes(u64::MAX);
+    let job = JobId([0; 32]);
+    let stages = simulation.stages.clone();
+    simulation.state.offer_forward_results(job, stages);
+    assert!(simulation.job_fails_soon(job));
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use obelysk_protocol::wire::MAX_CORES;
 
-use crate::job::Job;
+use crate::job::{ForwardSource, Job};
 use crate::leases::Lease;
 use crate::limits::{MAX_ATTEMPTS, MAX_NODE_DEATHS};
 use crate::member_table::{ConnectionState, Member};
@@ -36,6 +36,10 @@ impl State {
         // disputed items for re-evaluation ("hot").
         for job in self.jobs.values_mut() {
             job.agenda.mark_disputed_hot();
+            // The wait for a second opinion on a stage's item is limited too.
+            if job.forward_source != ForwardSource::WorkItems {
+                job.agenda.mark_unpinned_hot();
+            }
         }
         // Record the changes to machines and jobs that the log's rate limit had deferred.
         self.record_deferred(effects);

@@ -17,6 +17,17 @@ use crate::types::{JobId, NodeId, Work};
 const MAX_PLACED_MODELS: usize = 256;
 
 impl Job {
+    /// Notes that an item failed. If stages ran the job's text, the node may be one that lied. The
+    /// head's commit is exempt, because a false text makes it fail on every node.
+    pub(super) fn doubt_stage(&mut self, work: Work, now_ms: u64) {
+        if self.forward_source != ForwardSource::WorkItems
+            && !self.checks_text_of_stages(work)
+            && let Some(item) = self.item_mut(work)
+        {
+            item.doubted_since_ms.get_or_insert(now_ms);
+        }
+    }
+
     /// Returns whether the item is the commit of the head segment for a text that stages generated.
     /// It fails on an honest node if one of them lied.
     fn checks_text_of_stages(&self, work: Work) -> bool {
@@ -114,6 +125,7 @@ impl State {
                 // stop, and the liar could be the only node left to take the items.
                 if let Some(item) = job.item_mut(commit) {
                     item.avoided_nodes.insert(stage);
+                    item.doubted_since_ms.get_or_insert(self.now_ms);
                 }
             }
         }

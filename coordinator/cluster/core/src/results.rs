@@ -222,6 +222,7 @@ impl State {
             self.on_contradiction(lease.job, lease.work, node, reason, out);
             return;
         }
+        job.doubt_stage(lease.work, now);
         // A failed commit of the head may mean that a node lied during generation. The failure is
         // not counted while other nodes redo the remaining commits to find out.
         if self.cross_check_stages(lease.job, lease.work, out) {
