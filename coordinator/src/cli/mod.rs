@@ -138,13 +138,9 @@ fn reports_progress(command: &Command) -> bool {
 fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
     transport::select(cli.transport)?;
     let home = Home::find(cli.home)?;
-    let is_new = !home.root().exists();
     let outcome = run_command(out, &home, cli.command);
     // A home folder that never gets a model, such as a wallet's, keeps its defaults too.
-    if is_new
-        && home.root().is_dir()
-        && let Err(error) = home.defaults().record(home.root())
-    {
+    if let Err(error) = home.record_defaults() {
         out.note(&error.to_string());
     }
     outcome

@@ -15,6 +15,8 @@ pub struct RequestPrompt {
     pub ids: Vec<u32>,
     /// The ids with nothing between them, if those differ.
     pub concatenated_ids: Option<Vec<u32>>,
+    /// A warning that names the fields that were left out, if any were.
+    pub warning: Option<String>,
 }
 
 /// Returns the token ids of the request's prompt, from the model's own tokenizer and template.
@@ -30,9 +32,18 @@ pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<RequestPrompt
     let body = read_text(file)?;
     let rebuild =
         |parts| obelysk_endpoint::rebuild_prompt_with(body.as_bytes(), &tokenizer, template, parts);
-    let ids = rebuild(TextParts::Lines)
-        .map_err(|error| Failure::input(format!("{}: {error}", file.display())))?;
+    let invalid = |error| Failure::input(format!("{}: {error}", file.display()));
+    let ids = rebuild(TextParts::Lines).map_err(invalid)?;
+    let skipped = obelysk_endpoint::skipped_parameters(body.as_bytes()).map_err(invalid)?;
+    let warning = (!skipped.is_empty()).then(|| {
+        format!(
+            "the prompt was rebuilt without the request's invalid or unsupported fields (`{}`), \
+             so it may not be the one that you meant: correct or remove them",
+            skipped.join("`, `")
+        )
+    });
     Ok(RequestPrompt {
+        warning,
         concatenated_ids: rebuild(TextParts::Concatenated)
             .ok()
             .filter(|other| *other != ids),

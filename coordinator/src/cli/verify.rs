@@ -30,8 +30,9 @@ pub const MAX_PROOF_BYTES: u64 = 1 << 30;
 /// Runs `verify`.
 pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
-    let mut notes = Vec::new();
-    let folder = open_model(out, home, args, &proof_bytes, &mut notes)?;
+    // Warnings about the model and the prompt that the proof is compared with.
+    let mut caveats = Vec::new();
+    let folder = open_model(out, home, args, &proof_bytes, &mut caveats)?;
     let request_file = args.prompt_from.as_ref();
     let request = request_file
         .map(|file| request_prompt::read(out, &folder, file))
@@ -39,19 +40,20 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     let named_model = Model::from_folder(home, folder);
     let mut verifier = expectations::build_verifier(&named_model, args)?;
     if let Some(request) = request {
+        caveats.extend(request.warning);
         verifier = verifier.prompt(Prompt::Ids(request.ids));
         if let Some(ids) = request.concatenated_ids {
             let other = expectations::build_verifier(&named_model, args)?.prompt(Prompt::Ids(ids));
             if other.verify(&proof_bytes).is_ok() {
                 verifier = other;
-                notes.push(obelysk_endpoint::messages::CONCATENATED_WARNING.to_owned());
+                caveats.push(obelysk_endpoint::messages::CONCATENATED_WARNING.to_owned());
             }
         }
     }
     let verification = verifier.prepare(&proof_bytes)?;
     let model = verification.model();
     let decoder = verification.text_decoder();
-    notes.extend_from_slice(verification.notes());
+    let notes = verification.notes().to_vec();
     notes.iter().for_each(|note| out.note(note));
     let started = Instant::now();
     let outcome = verification.run().map_err(explain_rejection);
@@ -73,7 +75,7 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         "hidden": model.registered.epoch.is_some(),
         "mode": Header::read(&mut Reader::new(&proof_bytes)).ok().map(|header| header.mode),
         "reason": outcome.as_ref().err().map(ToString::to_string),
-        "warnings": notes.iter().cloned().chain(verdict.into_iter().flat_map(warnings)).collect::<Vec<_>>(),
+        "warnings": caveats.iter().chain(&notes).cloned().chain(verdict.into_iter().flat_map(warnings)).collect::<Vec<_>>(),
         "tolerance": verdict.and_then(used_tolerance).map(Tolerance::nats),
         "scored": verdict.map(scored_sequences),
         "scores": verdict.map(|verdict| sequences_of(verdict).scores_json()),
@@ -92,9 +94,11 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         Ok(verdict) => {
             out.line(console::style(headline(&verdict)).green().bold());
             print(out, model, decoder, &verdict, proof_bytes.len(), seconds);
+            print_warnings(out, &caveats);
             Ok(())
         }
         Err(reason) => {
+            caveats.iter().for_each(|caveat| out.note(caveat));
             out.line(format_args!(
                 "{}: {reason}",
                 console::style("rejected").red().bold()
@@ -107,7 +111,7 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     }
 }
 
-/// Opens the model against which the proof is verified, and adds a note if the proof selected it.
+/// Opens the model against which the proof is verified, and adds a caveat if the proof selected it.
 ///
 /// A preset or `hf:` name is registered here, from its published weights. A registration is never
 /// taken from a coordinator or from the proof.
@@ -116,14 +120,14 @@ fn open_model(
     home: &Home,
     args: &VerifyArgs,
     proof: &[u8],
-    notes: &mut Vec<String>,
+    caveats: &mut Vec<String>,
 ) -> Result<ModelFolder, Failure> {
     let name = &args.model;
     let Some(found) = reproduce::for_proof(out, home, name, proof, args.model_id)? else {
         return register::open(out, home, name);
     };
     if let Some(release) = found.release.filter(|_| args.model_id.is_none()) {
-        notes.push(format!(
+        caveats.push(format!(
             "the proof is for `{name}` as release {release} registers it, whose answers may differ \
              from those of this home folder's default, and the prover chose between them: give \
              --model-id to require one"

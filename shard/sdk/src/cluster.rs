@@ -71,8 +71,8 @@ impl Cluster {
         model.generate_on(request, self.remote.as_ref())
     }
 
-    /// Like [`Model::score`], but on the cluster's nodes. The scores are unverified until they are
-    /// proved.
+    /// Like [`Model::score`], but on the cluster's nodes if this machine lacks the weights. Their
+    /// scores are unverified until they are proved.
     ///
     /// # Errors
     /// [`Error::Cluster`], or an error of [`Model::score`].

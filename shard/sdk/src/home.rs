@@ -2,7 +2,7 @@
 
 use crate::internal::home::HomeFolder;
 use crate::internal::model_folder::ModelFolder;
-use crate::internal::reproduce::{self, Target};
+use crate::internal::reproduce::{self, OnFailure, Target};
 use crate::internal::resolve;
 use crate::progress::Callback;
 use crate::{Cluster, Error, Event, Model, ModelId, RegisterOptions, Rejection};
@@ -90,7 +90,15 @@ impl Home {
     pub fn open_with_id(&self, model: &str, id: ModelId) -> Result<Model, Error> {
         let target = Target { id, is_joint: None };
         let options = RegisterOptions::default();
-        let opened = match reproduce::find(&self.callback, &self.folder, model, target, options)? {
+        let found = reproduce::find(
+            &self.callback,
+            &self.folder,
+            model,
+            target,
+            options,
+            OnFailure::Fail,
+        )?;
+        let opened = match found {
             Some(reproduced) => self.model(reproduced.model),
             None => self.open(model)?,
         };

@@ -100,6 +100,11 @@ impl Fields {
         Ok(self)
     }
 
+    /// Returns the names of the fields that [`Self::read_leniently`] removed.
+    pub fn skipped(&self) -> &[String] {
+        &self.ignored
+    }
+
     /// Returns a field without consuming it.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.values.get(name)

@@ -53,7 +53,7 @@ pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
 pub use engine::{EncodeError, encode};
 pub use id::{ProofId, random};
 pub use model::{Model, ServedModel};
-pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with};
+pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_parameters};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
 pub use tree::Tree;

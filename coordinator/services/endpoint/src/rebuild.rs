@@ -20,7 +20,8 @@ impl From<ApiError> for RebuildError {
 }
 
 /// Returns the token ids of the prompt in a request body for the Chat Completions, Completions or
-/// Responses API. Only the parameters that determine the prompt are used.
+/// Responses API. Only the parameters that determine the prompt are used. A verifier should warn
+/// of the [`skipped_parameters`].
 ///
 /// # Errors
 /// The server would refuse the prompt, or the request has several prompts, or it refers to an
@@ -31,6 +32,15 @@ pub fn rebuild_prompt(
     template: Option<&ChatTemplate>,
 ) -> Result<Vec<u32>, RebuildError> {
     rebuild_prompt_with(body, tokenizer, template, TextParts::default())
+}
+
+/// Returns the names of the parameters that [`rebuild_prompt`] leaves out, as the server does,
+/// because they are invalid or unsupported. The request's author may have meant another prompt.
+///
+/// # Errors
+/// The body is not a JSON object, or the server would refuse one of its values.
+pub fn skipped_parameters(body: &[u8]) -> Result<Vec<String>, RebuildError> {
+    Ok(Fields::read_leniently(body, false)?.skipped().to_vec())
 }
 
 /// Like [`rebuild_prompt`], for a server that joins text parts in this way.

@@ -8,6 +8,7 @@ use crate::model::Model;
 use crate::proofs::ProveError;
 use obelysk_model::WeightSource;
 use obelysk_model::infer::int16::score::{self, GivenCompletion, Measured, ScoreError};
+use obelysk_net::error::TransportError;
 use obelysk_net::service::ServiceError;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::score::Scoring;
@@ -58,11 +59,21 @@ pub fn for_proof(model: &Model, given: &[GivenCompletion]) -> Result<Vec<Measure
             .map(|given| Ok(locally(model, given)?))
             .collect(),
     };
-    outcome.map_err(|error| match error {
-        // The cluster is down or lacks suitable nodes, which is no fault of the answers.
-        MeasureError::Cluster(ServiceError::Transport(_)) => ProveError::Away(error.to_string()),
-        _ => ProveError::Failed(error.to_string()),
-    })
+    outcome.map_err(|error| prove_error(&error))
+}
+
+/// Decides whether an error counts as a failed attempt at a proof.
+fn prove_error(error: &MeasureError) -> ProveError {
+    use ServiceError::{Transport, Unavailable};
+    let reason = error.to_string();
+    match error {
+        MeasureError::Cluster(Transport(TransportError::Refused { retry: false, .. })) => {
+            ProveError::Failed(reason)
+        }
+        // The cluster is unreachable, busy or without nodes, which is no fault of the answers.
+        MeasureError::Cluster(Transport(_) | Unavailable(_)) => ProveError::Away(reason),
+        _ => ProveError::Failed(reason),
+    }
 }
 
 fn cluster_of(model: &Model) -> Option<&ClusterCompleter> {
@@ -93,4 +104,19 @@ async fn on_cluster(
         measured.push(Measured::from_lists(descriptor, given, lists)?);
     }
     Ok(measured)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permanent_refusals_count_as_failures_and_outages_do_not() {
+        let fails =
+            |error: ServiceError| matches!(prove_error(&error.into()), ProveError::Failed(_));
+        assert!(fails(ServiceError::refused("too many tokens")));
+        assert!(fails(ServiceError::Unsupported("score/1".to_owned())));
+        assert!(!fails(ServiceError::Unavailable("no nodes".to_owned())));
+        assert!(!fails(TransportError::Timeout(30).into()));
+    }
 }

@@ -213,3 +213,78 @@ fn a_model_that_stages_cannot_run_generates_locally_or_is_refused_at_the_start()
     std::fs::remove_file(folder.join("descriptor.bin")).unwrap();
     assert_refused(cluster.run(&generate), "whose weights are public");
 }
+
+/// Registers a checkpoint of one layer, and pushes it. Returns the home folder with its weights.
+fn push_one_layer(cluster: &Cluster) -> TestHome {
+    let owner = TestHome::empty();
+    write_checkpoint(&owner);
+    let owner = register_source(owner);
+    cluster.push_model(&owner);
+    owner
+}
+
+#[test]
+fn an_audit_warns_wherever_it_relies_on_the_cluster() {
+    let mut cluster = Cluster::start(SETTINGS);
+    cluster.add_node(TestHome::empty());
+    push_one_layer(&cluster);
+    let generate = words("generate --prompt Hi --max-tokens 1 --log home/serve");
+    let generated = cluster.run(&generate).expect(0).json();
+    let id = generated["model_id"].as_str().unwrap();
+    for (options, expected) in [
+        ("--evaluate --model tiny", [true, true]),
+        ("--evaluate --model tiny --json", [true, true]),
+        (&format!("--evaluate --model {id}"), [true, false]),
+        ("--prove --model tiny", [false, true]),
+    ] {
+        let line = format!("{AUDIT} {options} --coordinator {}", cluster.address);
+        let verdict = cluster.client.run(&words(&line)).expect(0).stdout;
+        let page = String::from_utf8(cluster.client.read("audit/report.html")).unwrap();
+        for text in [verdict, page] {
+            let warnings = ["re-run without a proof", "the coordinator chose"];
+            assert_eq!(
+                warnings.map(|warning| text.contains(warning)),
+                expected,
+                "{text}"
+            );
+        }
+    }
+}
+
+#[test]
+fn without_nodes_local_weights_score_and_other_clients_may_try_later() {
+    let cluster = Cluster::start(b"wait_deadline_ms = 200\n");
+    let owner = push_one_layer(&cluster);
+    let scored = cluster.run(&words("score --text Hello")).stderr;
+    assert!(scored.contains("the cluster is unavailable"), "{scored}");
+    // Generation keeps the frame that earlier clients know.
+    let generated = cluster
+        .run(&words("generate --ids 5 --max-tokens 1"))
+        .stderr;
+    assert!(generated.contains("refused:"), "{generated}");
+
+    owner.write("home/client.toml", &cluster.client.read("home/client.toml"));
+    let sdk = obelysk_sdk::Home::at(owner.path("home")).unwrap();
+    let given = obelysk_sdk::GivenCompletion::new(vec![5], vec![6]);
+    let remote = sdk.cluster(&cluster.address, None).unwrap();
+    remote.score(&sdk.open("tiny").unwrap(), &[given]).unwrap();
+}
+
+#[test]
+#[ignore = "long: registers the built-in model"]
+fn another_model_that_is_published_as_pocket_is_not_used() {
+    let cluster = Cluster::start(b"wait_deadline_ms = 200\n");
+    let owner = &cluster.coordinator_home;
+    write_checkpoint(owner);
+    let register = words("model register source --name pocket --json");
+    let other = owner.run(&register).expect(0).json();
+    owner.run(&words("model push pocket")).expect(0);
+    let line = format!(
+        "generate --model pocket --ids 5 --max-tokens 1 --json --coordinator {}",
+        cluster.address
+    );
+    let generated = cluster.client.run(&words(&line)).expect(0);
+    assert!(generated.stderr.contains("`pocket` is not used"));
+    assert_ne!(generated.json()["model_id"], other["model_id"]);
+    assert!(cluster.client.path("home/models/pocket").is_dir());
+}

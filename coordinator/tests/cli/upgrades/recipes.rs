@@ -203,3 +203,37 @@ fn low_fidelity_stops_only_the_newer_release() {
     );
     verifier.run(OLD, "verify p.obk --model hf:a/b").expect(0);
 }
+
+#[test]
+fn only_a_new_home_folder_records_its_defaults() {
+    for is_new in [true, false] {
+        let home = TestHome::empty();
+        home.save_integer_toy("integer", 5);
+        std::fs::create_dir(home.path("home")).unwrap();
+        if !is_new {
+            home.write("home/wallet.json", b"{}");
+        }
+        run(&home, OLD, "model register integer --name toy").expect(0);
+        assert_eq!(home.path("home/defaults.json").exists(), is_new);
+    }
+}
+
+#[test]
+fn another_recipe_is_a_warning_in_the_verdict_or_a_rejection_if_it_cannot_run() {
+    let old_proof = User::new().prove(OLD, "smollm2");
+    let verifier = User::new();
+    // A file in the folder's place stops the second registration.
+    let recipes = "home/cache/recipes";
+    verifier.home.write(recipes, b"");
+    let rejected = verifier.verify(&old_proof, "smollm2").expect(1);
+    assert_eq!(rejected.json()["accepted"], false);
+    assert!(rejected.stderr.contains("release 4107a5c is not used"));
+
+    std::fs::remove_file(verifier.home.path(recipes)).unwrap();
+    let mut verify = verifier
+        .home
+        .command(&["verify", "p.obk", "--model", "smollm2"]);
+    verify.env("HF_ENDPOINT", verifier.hub.url());
+    let text = RunOutput::from(verify.output().unwrap()).expect(0).stdout;
+    assert!(text.contains("the prover chose between them"), "{text}");
+}

@@ -155,3 +155,24 @@ fn text_parts_are_joined_as_the_release_did_and_verifiers_say_how() {
         audit("other").expect(1);
     }
 }
+
+#[test]
+fn the_verdict_warns_of_skipped_fields_and_concatenated_parts() {
+    let home = decoder_home("");
+    let prove = "prove --model tiny --chat --prompt ab --max-tokens 1 --out p.obk";
+    run(&home, UNSET, prove).expect(0);
+    let parts = json!([{ "type": "text", "text": "a" }, { "type": "text", "text": "b" }]);
+    let body = json!({
+        "messages": [{ "role": "user", "content": parts }], "continue_final_message": "true",
+    });
+    home.write("sent.json", body.to_string().as_bytes());
+    let verify = "verify p.obk --model tiny --prompt-from sent.json";
+    let verdict = run(&home, UNSET, verify).expect(0);
+    let text = home
+        .run(&Vec::from_iter(verify.split(' ')))
+        .expect(0)
+        .stdout;
+    for warning in ["`continue_final_message`", "without newlines"] {
+        assert!(warns(&verdict, warning) && text.contains(warning), "{text}");
+    }
+}

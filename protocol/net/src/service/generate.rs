@@ -117,6 +117,9 @@ pub enum Update {
     Status(String),
     /// The request failed, with cause and remedy.
     Failed(String),
+    /// The request failed, but may succeed later. Only a request that scores gets this, because
+    /// earlier clients know only [`Self::Failed`].
+    Unavailable(String),
 }
 
 /// Completes the request's prompts in place, and reports each token and status to `on_update`.
@@ -149,6 +152,10 @@ pub(super) async fn run_request(
             Ok(mut stream) => {
                 let outcome = stream_completions(&mut stream, request, on_update).await;
                 stream.close().await;
+                // The coordinator was not lost, so the caller decides whether to try again.
+                if matches!(outcome, Err(ServiceError::Unavailable(_))) {
+                    return outcome;
+                }
                 last_contact = Some(Instant::now());
                 if let Some(error) = outcome.as_ref().err().filter(|error| error.is_temporary()) {
                     on_update(&Update::Status(format!(
@@ -204,6 +211,7 @@ async fn stream_completions(
                 part.apply_to(text)?;
             }
             Update::Failed(reason) => return Err(ServiceError::refused(reason)),
+            Update::Unavailable(reason) => return Err(ServiceError::Unavailable(reason.clone())),
             Update::Status(_) => {}
         }
         on_update(&update);

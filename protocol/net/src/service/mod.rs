@@ -48,6 +48,9 @@ pub enum ServiceError {
     /// The peer violated the service's protocol.
     #[error("the peer sent an invalid frame ({0}); install the same release on both machines")]
     Invalid(String),
+    /// The coordinator has no suitable nodes at the moment, or too many requests.
+    #[error("the cluster is unavailable: {0}")]
+    Unavailable(String),
 }
 
 impl ServiceError {
@@ -65,6 +68,7 @@ impl ServiceError {
     #[must_use]
     pub const fn is_temporary(&self) -> bool {
         matches!(self, Self::Transport(error) if !error.is_permanent())
+            || matches!(self, Self::Unavailable(_))
     }
 }
 

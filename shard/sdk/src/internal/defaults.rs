@@ -80,14 +80,14 @@ impl Default for Defaults {
 
 impl Defaults {
     /// Returns the defaults that the environment names, or else those of the folder `home`.
-    pub(super) fn select(home: &Path, has_models: bool) -> Result<Self, Error> {
+    pub(super) fn select(home: &Path, is_new: bool) -> Result<Self, Error> {
         if let Some(release) = std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) {
             return Self::named(release.to_string_lossy().trim())
                 .ok_or_else(|| Error::UnknownDefaults(format!("`{}`", release.display())));
         }
         let path = home.join(RECORD_FILE);
         if !path.is_file() {
-            return Ok(if has_models { UNRECORDED } else { LATEST });
+            return Ok(if is_new { LATEST } else { UNRECORDED });
         }
         let bytes = std::fs::read(&path).map_err(|error| Error::Read(path.clone(), error))?;
         serde_json::from_slice::<Record>(&bytes)
@@ -108,7 +108,7 @@ impl Defaults {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn record(self, home: &Path) -> Result<(), Error> {
+    pub(super) fn record(self, home: &Path) -> Result<(), Error> {
         let path = home.join(RECORD_FILE);
         if path.exists() {
             return Ok(());

@@ -31,6 +31,8 @@ const MODELS_FOLDER: &str = "models";
 pub struct HomeFolder {
     root: PathBuf,
     defaults: Defaults,
+    /// Whether the folder was missing or empty when it was resolved.
+    is_new: bool,
 }
 
 impl HomeFolder {
@@ -68,8 +70,22 @@ impl HomeFolder {
             .or(data_folder);
         let found = found.ok_or(Error::NoHome)?;
         let root = std::path::absolute(&found)?;
-        let defaults = Defaults::select(&root, root.join(MODELS_FOLDER).exists())?;
-        Ok(Self { root, defaults })
+        let is_new = is_unused(&root);
+        let defaults = Defaults::select(&root, is_new)?;
+        Ok(Self {
+            root,
+            defaults,
+            is_new,
+        })
+    }
+
+    /// Records the defaults of a new folder, once something is stored in it. One command's setting
+    /// must not change a folder that was already in use.
+    pub fn record_defaults(&self) -> Result<(), Error> {
+        if self.is_new && !is_unused(&self.root) {
+            self.defaults.record(&self.root)?;
+        }
+        Ok(())
     }
 
     /// Returns the defaults that apply in this folder.
@@ -86,6 +102,7 @@ impl HomeFolder {
                 refuses_low_fidelity: self.defaults.refuses_low_fidelity,
                 ..*other
             },
+            is_new: false,
         }
     }
 
@@ -263,11 +280,8 @@ impl HomeFolder {
         build: impl FnOnce(&Path) -> Result<(), Error>,
     ) -> Result<ModelFolder, Error> {
         let target = self.model(name)?;
-        if !self.models().exists() {
-            std::fs::create_dir_all(&self.root)?;
-            self.defaults.record(&self.root)?;
-        }
         std::fs::create_dir_all(self.models())?;
+        self.record_defaults()?;
         self.remove_stale_staging();
         // The folder may receive hidden weights, so only the owner may read it.
         let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
@@ -302,6 +316,11 @@ impl HomeFolder {
         obelysk_files::rename(&new_model, &target)?;
         Ok(ModelFolder::open_any(&target)?)
     }
+}
+
+/// Returns whether a folder is missing or empty.
+fn is_unused(folder: &Path) -> bool {
+    !folder.exists() || std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
 }
 
 fn first_use_file(model: &ModelFolder) -> String {

@@ -8,7 +8,7 @@ use super::model_files::ModelFiles;
 use super::model_folder::ModelFolder;
 use super::pocket::POCKET;
 use super::register::RegisterOptions;
-use super::reproduce::{self, Target};
+use super::reproduce::{self, OnFailure, Target};
 use super::{machine, resolve};
 use crate::error::{ClusterError, Error};
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError};
@@ -28,7 +28,7 @@ const PREVIEW_CHARS: usize = 60;
 /// The cache's subfolder for fetched registrations.
 const PUBLISHED_FOLDER: &str = "published";
 
-/// Selects where completions are generated and scored.
+/// Selects where completions are generated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum GenerateOn {
@@ -223,17 +223,12 @@ pub fn open_model(
     name: &str,
     options: RegisterOptions,
 ) -> Result<ModelFolder, Error> {
-    let mut model = find_model(host, home, remote, name, options)?;
+    let model = match open_published_with(host, home, remote, name, options)? {
+        Some(model) => model,
+        None => resolve::open_with(host, home, name, options)?,
+    };
     if remote.is_none() || !matches!(model.registered.descriptor, Descriptor::Decoder(_)) {
         return Ok(model);
-    }
-    if name == POCKET && !has_weights(&model) {
-        let target = Target {
-            id: model.id,
-            is_joint: Some(model.registered.is_joint()),
-        };
-        let rebuilt = reproduce::find(host, home, name, target, options)?;
-        model = rebuilt.map_or(model, |rebuilt| rebuilt.model);
     }
     require_local_weights(
         &model,
@@ -246,26 +241,53 @@ pub fn open_model(
     Ok(model)
 }
 
-fn find_model(
+/// Rebuilds the built-in model with the id that a coordinator publishes for it. Returns `None` if
+/// no release's recipe gives that id, so that no other model can take the name.
+fn reproduce_pocket(
     host: &dyn Host,
     home: &HomeFolder,
-    remote: Option<&ClusterClient>,
-    name: &str,
+    remote: &ClusterClient,
+    id: [u8; 32],
     options: RegisterOptions,
-) -> Result<ModelFolder, Error> {
-    match open_published(host, home, remote, name)? {
-        Some(model) => Ok(model),
-        None => resolve::open_with(host, home, name, options),
+) -> Result<Option<ModelFolder>, Error> {
+    // The published registration only tells which recipes are worth trying.
+    let published = remote.fetch(host, home, POCKET, id).ok();
+    let is_joint = published.map(|model| model.registered.is_joint());
+    let target = Target { id, is_joint };
+    let Some(found) = reproduce::find(host, home, POCKET, target, options, OnFailure::Skip)? else {
+        host.note(&format!(
+            "the coordinator's `{POCKET}` is not used, because no recipe gives the built-in model \
+             its id; to use it, give --model {}",
+            hex::encode(id)
+        ));
+        return Ok(None);
+    };
+    if let Some(release) = found.release {
+        host.note(&format!(
+            "using `{POCKET}` as release {release} registers it, because the coordinator does"
+        ));
     }
+    Ok(Some(found.model))
 }
 
 /// Fetches the registration that the coordinator publishes under a name or id. Returns `None` if it
-/// has none, or if the name means a model on this machine.
+/// has none, or if the name means a model on this machine. `pocket` always means the built-in
+/// model: the coordinator only selects its recipe.
 pub fn open_published(
     host: &dyn Host,
     home: &HomeFolder,
     remote: Option<&ClusterClient>,
     name: &str,
+) -> Result<Option<ModelFolder>, Error> {
+    open_published_with(host, home, remote, name, RegisterOptions::default())
+}
+
+fn open_published_with(
+    host: &dyn Host,
+    home: &HomeFolder,
+    remote: Option<&ClusterClient>,
+    name: &str,
+    options: RegisterOptions,
 ) -> Result<Option<ModelFolder>, Error> {
     let is_local = Path::new(name).exists() || home.names().iter().any(|known| known == name);
     let Some(remote) = remote.filter(|_| !is_local && catalog::is_valid_name(name)) else {
@@ -273,6 +295,7 @@ pub fn open_published(
     };
     // The inner result is the model's id, or else the names that the coordinator does have.
     match block_on(catalog::find(&mut remote.dialer(), name))? {
+        Ok(Ok(id)) if name == POCKET => return reproduce_pocket(host, home, remote, id, options),
         Ok(Ok(id)) => return remote.fetch(host, home, name, id).map(Some),
         // The built-in model needs no coordinator.
         _ if name == POCKET => {}
@@ -340,6 +363,18 @@ pub fn select<'a>(
         )),
         None => Err(Error::NoWeights(model.path.clone())),
     }
+}
+
+/// Like [`select`], for scoring. Local weights take precedence over [`GenerateOn`], because the
+/// clusters of earlier releases generate but do not score.
+pub fn select_for_scoring<'a>(
+    remote: Option<&'a ClusterClient>,
+    model: &ModelFolder,
+) -> Result<Option<&'a ClusterClient>, Error> {
+    if has_weights(model) && local_weight_bytes(model).is_some() {
+        return Ok(None);
+    }
+    select(remote, model)
 }
 
 /// Returns whether a model's folder has more than the files that clients and verifiers need.

@@ -42,6 +42,16 @@ impl Target {
     }
 }
 
+/// The handling of a failure to register with another release's recipe, such as a failed download.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnFailure {
+    /// Returns the error, because the caller asked for this id.
+    Fail,
+    /// Notes it and goes on, because a proof or a coordinator chose the id. A prover must not be
+    /// able to turn a rejection into an error.
+    Skip,
+}
+
 /// A registration of a published model that has the wanted id.
 #[non_exhaustive]
 pub struct Reproduced {
@@ -56,7 +66,7 @@ pub struct Reproduced {
 /// caller has pinned the proof's id.
 ///
 /// # Errors
-/// The model cannot be downloaded or registered.
+/// The model cannot be downloaded or registered with the home folder's own recipe.
 ///
 /// # Soundness
 /// Recipes give slightly different integer models. Without `pinned_id` the prover chooses among
@@ -89,7 +99,14 @@ pub fn for_proof(
         ));
         return Ok(None);
     }
-    find(host, home, model, target, RegisterOptions::default())
+    find(
+        host,
+        home,
+        model,
+        target,
+        RegisterOptions::default(),
+        OnFailure::Skip,
+    )
 }
 
 /// Returns the registration of the preset or `hf:` name `model` that matches `target`, if a recipe
@@ -100,6 +117,7 @@ pub(crate) fn find(
     model: &str,
     target: Target,
     options: RegisterOptions,
+    on_failure: OnFailure,
 ) -> Result<Option<Reproduced>, Error> {
     let Some(name) = published_name(model) else {
         return Ok(None);
@@ -128,18 +146,26 @@ pub(crate) fn find(
                 }));
             }
             Ok(_) => {}
-            Err(
-                error @ (Error::Quantise(_)
-                | Error::Registration(
-                    RegistrationError::LowFidelity(_) | RegistrationError::FeatureInFormat2(_),
-                )),
-            ) => host.note(&format!(
-                "the recipe of release {release} is not used: {error}"
-            )),
+            Err(error) if on_failure == OnFailure::Skip || is_unsuitable(&error) => {
+                host.note(&format!(
+                    "the recipe of release {release} is not used: {error}"
+                ));
+            }
             Err(error) => return Err(error),
         }
     }
     Ok(None)
+}
+
+/// Returns whether an error means that the recipe does not suit the model.
+fn is_unsuitable(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Quantise(_)
+            | Error::Registration(
+                RegistrationError::LowFidelity(_) | RegistrationError::FeatureInFormat2(_)
+            )
+    )
 }
 
 /// Returns the name under which `model` is registered, if it is a preset or an `hf:` name and not

@@ -54,7 +54,8 @@ pub fn measure_on_cluster(
     outcome?
 }
 
-/// Measures completions where [`remote::select`] puts the model. All of them are checked first.
+/// Measures completions where [`remote::select_for_scoring`] puts the model. All of them are
+/// checked first.
 pub fn measure_all(
     host: &dyn Host,
     model: &ModelFolder,
@@ -64,7 +65,8 @@ pub fn measure_all(
     let descriptor = &model.registered.descriptor;
     require_lists(model)?;
     given.iter().try_for_each(|given| given.check(descriptor))?;
-    let results: Result<Vec<Measured>, ScoreError> = match remote::select(remote, model)? {
+    let remote = remote::select_for_scoring(remote, model)?;
+    let results: Result<Vec<Measured>, ScoreError> = match remote {
         Some(remote) => measure_on_cluster(host, model, given, remote)?
             .into_iter()
             .collect(),

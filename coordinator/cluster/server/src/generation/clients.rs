@@ -50,6 +50,7 @@ pub(crate) async fn serve_generate(
         Ok(shape) => shape,
         Err(error) => return service::send(send, &Update::Failed(error.to_string()), &[]).await,
     };
+    let is_scoring = request.prompts.iter().any(|text| text.scoring.is_some());
     let (updates, mut receiver) = mpsc::unbounded_channel();
     let client = Client {
         updates,
@@ -71,9 +72,14 @@ pub(crate) async fn serve_generate(
             _ = send.stopped() => None,
             _ = gate.wait_until(|gate| matches!(gate, SchedulerGate::Closed(_))) => None,
         };
-        let Some(update) = update else { return Ok(()) };
+        let update = match update {
+            // The client may be of an earlier release, which cannot read this frame.
+            Some(Update::Unavailable(reason)) if !is_scoring => Update::Failed(reason),
+            Some(update) => update,
+            None => return Ok(()),
+        };
         service::send(send, &update, &[]).await?;
-        if matches!(update, Update::Failed(_)) {
+        if matches!(update, Update::Failed(_) | Update::Unavailable(_)) {
             return Ok(());
         }
     }

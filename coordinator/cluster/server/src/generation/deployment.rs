@@ -131,7 +131,7 @@ impl Deployment {
     /// Queues the unfinished prompts of a validated request.
     pub(super) fn submit(&mut self, client: Client, prompts: Vec<Prompt>) {
         if self.waiting.len() + prompts.len() > MAX_WAITING {
-            let _ = client.updates.send(Update::Failed(format!(
+            let _ = client.updates.send(Update::Unavailable(format!(
                 "{} prompts are waiting; try later",
                 self.waiting.len()
             )));
@@ -523,7 +523,7 @@ impl Deployment {
                 .elapsed()
                 > timeouts.wait_for_nodes
             {
-                self.notify_clients(&Update::Failed(
+                self.notify_clients(&Update::Unavailable(
                     self.layout
                         .status(hosts, connected_nodes)
                         .unwrap_or_default(),

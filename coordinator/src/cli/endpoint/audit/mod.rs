@@ -23,7 +23,7 @@ use crate::cli::secrets::loaded;
 use crate::cli::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 pub use assess::Assessor;
 use obelysk_endpoint::audit::{
-    Report, Scope, check_within, folder_reader, render, sample_log_with_key,
+    Assessment, Report, Scope, check_within, folder_reader, render, sample_log_with_key,
 };
 use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_node::ModelFolder;
@@ -280,9 +280,11 @@ fn build_report(
     checks::run(&args.check, &mut report.entries)?;
     let tolerance = args.tolerance.unwrap_or_default();
     let mut rerun_scores = Vec::new();
+    let mut on_cluster = Vec::new();
     for model_answers in &mut answers {
         model_answers.evaluate(out, tolerance, &mut report.entries)?;
         rerun_scores.extend(model_answers.upstream_scores());
+        on_cluster.extend(model_answers.entries_on_cluster());
     }
     if args.prove {
         answers
@@ -301,7 +303,9 @@ fn build_report(
     for (number, score) in rerun_scores {
         checked.add_rerun(number, score);
     }
-    let assessment = assessor.assess(&report, &checked);
+    let mut assessment = assessor.assess(&report, &checked);
+    warn_of_remote_rerun(&mut assessment, &on_cluster);
+    warn_of_remote_names(&mut assessment, home, models, &args.model);
     let verdict =
         Verdict::new(&report, &assessment, &args.out.join(REPORT_FILE)).with_checks(&report);
     if !recipients.is_empty() {
@@ -330,6 +334,48 @@ fn build_report(
             .chain([PAGE_FILE.to_owned(), REPORT_FILE.to_owned()])
             .collect(),
     ))
+}
+
+/// Adds a warning if an answer that a cluster re-ran has no proof. `on_cluster` has those answers'
+/// indices in the report.
+fn warn_of_remote_rerun(assessment: &mut Assessment, on_cluster: &[usize]) {
+    let is_proved = |index: usize| {
+        assessment
+            .answers
+            .get(index)
+            .is_some_and(|answer| answer.proved)
+    };
+    let count = on_cluster
+        .iter()
+        .filter(|index| !is_proved(**index))
+        .count();
+    if count > 0 {
+        assessment.warnings.push(format!(
+            "for {count} of the answers, the result rests on the cluster's re-run without a \
+             proof, so nodes that gave a false answer could confirm it: rely only on --prove, or \
+             on a machine that has the weights"
+        ));
+    }
+}
+
+/// Adds a warning for each of `names` that a coordinator resolved. Such a model is in the cache,
+/// in a folder of that name.
+fn warn_of_remote_names(
+    assessment: &mut Assessment,
+    home: &Home,
+    models: &[ModelFolder],
+    names: &[String],
+) {
+    for model in models {
+        let name = name_of(model);
+        let is_pinned = name.eq_ignore_ascii_case(&hex(&model.id));
+        if model.path.starts_with(home.cache()) && names.contains(&name) && !is_pinned {
+            assessment.warnings.push(format!(
+                "the coordinator chose which model `{name}` stands for: give a model id that you \
+                 trust as --model"
+            ));
+        }
+    }
 }
 
 /// Reuses an existing proof for whichever model it belongs to.

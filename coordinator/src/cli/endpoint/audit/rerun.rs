@@ -91,6 +91,12 @@ impl<'a> ModelAnswers<'a> {
         Ok(self)
     }
 
+    /// Returns the indices in the report of the pending answers, if a cluster re-runs them.
+    pub fn entries_on_cluster(&self) -> impl Iterator<Item = usize> {
+        let pending = self.pending.iter().filter(|_| self.remote.is_some());
+        pending.map(|(entry_index, ..)| *entry_index)
+    }
+
     /// Adds an estimate of the proofs that [`Self::prove`] makes to the size of a report.
     pub fn add_proofs_to(&self, size: ReportSize) -> ReportSize {
         let rows: usize = self.pending.iter().map(|(_, _, body)| body.ids.len()).sum();
