@@ -103,7 +103,7 @@ impl Destination for Submitter {
         let registered = Registered::read(registration)
             .ok()
             .filter(|registered| registered.id() == *model)
-            .ok_or("the model's published registration is damaged; push the model again")?;
+            .ok_or("the model's published registration is damaged; use `obelysk submit`")?;
         if registered.suite() != Poseidon252::ID {
             return Err(
                 "the contract needs a model registered with --suite poseidon252".to_owned(),

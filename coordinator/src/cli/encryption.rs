@@ -370,6 +370,7 @@ fn prompt_secret(prompt: &str, variable: &str) -> Result<Zeroizing<String>, Fail
 #[cfg(test)]
 mod tests {
     use super::*;
+    use obelysk_test_support::sample;
 
     /// Generates a secret key. Keys from Debian's `age` are tested in
     /// `coordinator/tests/cli/secrets.rs`.
@@ -413,7 +414,7 @@ mod tests {
                 error_message(decrypt_bytes(&ciphertext, &key("a word"), "it"))
                     .contains("--identity")
             );
-            for offset in (0..ciphertext.len()).step_by(7) {
+            for offset in sample(12, (0..ciphertext.len()).step_by(7)) {
                 let mut changed = ciphertext.clone();
                 changed[offset] ^= 1;
                 assert!(

@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Number of finished jobs that are listed without `--all`.
 const MAX_FINISHED_LISTED: usize = 20;
 /// Names of the events that track a proof's submission to a contract.
-const ON_CHAIN_EVENTS: [&str; 5] = ["submitting", "delayed", "verified", "unverified", "skipped"];
+const ON_CHAIN_EVENTS: [&str; 4] = ["submitting", "delayed", "verified", "unverified"];
 /// Polling interval of `job logs --follow`.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -162,12 +162,16 @@ async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Fai
         json!(null),
         |event| json!({ "event": event.event, "text": event.text }),
     );
+    let skipped = log
+        .iter()
+        .rfind(|event| onchain.is_none() && event.event == "skipped");
+    value["not_submitted"] = json!(skipped.map(|event| &event.text));
     out.json(&value);
     out.field("job", hex(&job.job));
     out.field("model", hex(&job.model));
     out.field("state", state_name(job));
     out.field("", summary(job));
-    if let Some(event) = onchain {
+    if let Some(event) = onchain.or(skipped) {
         out.field(
             "on chain",
             format_args!("{}: {}", event.event, strip_control_chars(&event.text)),

@@ -21,6 +21,7 @@ mod doctor;
 mod encryption;
 mod endpoint;
 mod evidence;
+mod existing_output;
 mod exit;
 mod expectations;
 mod generate;

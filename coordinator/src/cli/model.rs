@@ -12,7 +12,7 @@ use super::pocket::POCKET;
 use super::register::{QuantiseRequest, Quantiser, RegisterOptions};
 use super::register_cluster::{self, Options};
 use super::verify::MAX_PROOF_BYTES;
-use super::{admin, register, validate};
+use super::{admin, existing_output, register, validate};
 use obelysk_model::preset;
 use obelysk_node::ModelFolder;
 use obelysk_node::NodeSuite;
@@ -178,7 +178,13 @@ fn fetch(
         ));
     }
     let dest = dest.map_or_else(|| register::cache_folder(home, &source), Path::to_owned);
-    let record = register::fetch_into(out, &source, &dest)?;
+    let record = if dest.exists() {
+        let record = existing_output::fetched(&source, &dest)?;
+        out.note("fetched already; to look for a newer revision, remove the folder");
+        record
+    } else {
+        register::fetch_into(out, &source, &dest)?
+    };
     out.json(&json!({
         "source": record.source, "revision": record.revision, "folder": dest, "files": record.files,
         "preset": preset.map(|preset| preset.name),
@@ -205,11 +211,11 @@ fn quantise(
     request: QuantiseRequest,
     dest: &Path,
 ) -> Result<(), Failure> {
-    if dest.exists() {
-        return Err(Failure::input(format!(
-            "{} already exists; remove it or choose another folder",
-            dest.display()
-        )));
+    if dest.exists() && obelysk_model::StoredModel::open(dest, 0).is_err() {
+        return Err(existing_output::occupied(
+            dest,
+            "it is not a quantised model",
+        ));
     }
     let source = register::LocalSource::open(out, home, source_arg)?;
     let parent = dest
@@ -228,7 +234,8 @@ fn quantise(
     let mut quantiser = Quantiser::new(out, source.folder(), resume_folder);
     let quantised = quantiser
         .quantise(request, &staged_model)
-        .and_then(|quantised| Ok(std::fs::rename(&staged_model, dest).map(|()| quantised)?));
+        .map_err(Failure::from)
+        .and_then(|quantised| existing_output::install(&staged_model, dest).map(|()| quantised));
     quantiser.finish(quantised.is_ok());
     let report = quantised?.report;
     out.json(&json!({ "folder": dest, "fidelity": report }));

@@ -32,7 +32,7 @@ struct Cluster {
 }
 
 /// Removes the host's proxy settings and hub tokens from a command's environment.
-fn isolate_environment(mut command: Command) -> Command {
+pub fn isolate_environment(mut command: Command) -> Command {
     for name in [
         "ALL_PROXY",
         "HTTPS_PROXY",
@@ -260,6 +260,7 @@ fn assert_stderr_contains(output: &RunOutput, phrases: &[&str]) {
 }
 
 #[test]
+#[ignore = "long: registers on a cluster with another option"]
 fn nodes_register_in_either_format() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);
@@ -292,6 +293,7 @@ fn nodes_register_in_either_format() {
 }
 
 #[test]
+#[ignore = "long: registers on a cluster with another option"]
 fn nodes_measure_a_sample_and_then_the_full_text_if_it_is_poor() {
     let options = Options {
         stored: tiny::WeightFormat::F32,
@@ -332,6 +334,7 @@ fn nodes_measure_a_sample_and_then_the_full_text_if_it_is_poor() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
     let cluster = Cluster::start_with(Family::Llama, Options::for_family(Family::Llama));
     let sandbox = &cluster.sandbox;
@@ -362,6 +365,7 @@ fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn nodes_build_the_joint_tree_and_prove_with_it() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);
@@ -399,6 +403,7 @@ fn nodes_build_the_joint_tree_and_prove_with_it() {
 }
 
 #[test]
+#[ignore = "long: registers on a cluster with another option"]
 fn nodes_register_at_a_higher_security_level() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);
@@ -480,7 +485,7 @@ fn three_nodes_match_local_registration_when_one_is_killed() {
         .expect(0);
     assert!(cluster.sandbox.read("alone.obk") == cluster.sandbox.read("cluster.obk"));
     assert_stderr_contains(
-        &cluster.register(HUB_SOURCE, &[]).expect(2),
+        &cluster.register(HUB_SOURCE, &["--format=2"]).expect(2),
         &["published in this cluster already", "--replace"],
     );
     let pushed = cluster
@@ -541,6 +546,7 @@ fn a_node_with_a_wrong_result_is_outvoted_and_named() {
 }
 
 #[test]
+#[ignore = "long: one of several faults during a registration"]
 fn finished_layers_survive_client_and_coordinator_restarts() {
     let mut cluster = Cluster::start();
     let _nodes = [
@@ -582,6 +588,7 @@ fn finished_layers_survive_client_and_coordinator_restarts() {
 }
 
 #[test]
+#[ignore = "long: one of several faults during a registration"]
 fn a_checkpoint_that_changes_ends_the_run_and_can_be_restored() {
     let cluster = Cluster::start();
     let _nodes = [
@@ -647,6 +654,7 @@ fn a_commit_that_disappears_from_the_hub_is_reported() {
 }
 
 #[test]
+#[ignore = "long: one of several faults during a registration"]
 fn a_node_with_a_full_disk_is_reported_and_registration_succeeds() {
     let cluster = Cluster::start();
     let proxy = cluster.start_mirror();

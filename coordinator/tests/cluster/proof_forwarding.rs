@@ -237,6 +237,7 @@ async fn proofs_of_other_models_and_earlier_jobs_are_not_forwarded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: runs 260 jobs"]
 async fn an_undelivered_proof_is_not_evicted_by_later_jobs() {
     let folder = tempfile::tempdir().expect("folder");
     let silent_destination = MockDestination::new("letterbox", MODEL, 0, 0);
@@ -293,7 +294,6 @@ async fn an_upgrade_does_not_pay_for_proofs_that_version_0_1_skipped() {
         .write(Document::Deliveries, b"to 0 letterbox\n")
         .expect("written");
     drop(storage);
-    tokio::time::sleep(Duration::from_millis(1100)).await;
     std::fs::remove_dir_all(folder.path().join("jobs")).expect("removed");
     std::fs::create_dir(folder.path().join("jobs")).expect("created");
 

@@ -2,5 +2,7 @@
 
 pub mod http;
 mod random;
+mod sweep;
 
 pub use random::SplitMix64;
+pub use sweep::{quick_or_long, sample};

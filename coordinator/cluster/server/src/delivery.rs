@@ -202,6 +202,7 @@ pub(super) async fn run(
         since_unix_s: unix_now(),
         retries: BTreeMap::new(),
         skipped_jobs: BTreeSet::new(),
+        published_models: Vec::new(),
     };
     loop {
         tokio::select! {
@@ -235,6 +236,8 @@ struct Forwarder {
     retries: BTreeMap<JobId, Retry>,
     /// Jobs whose logs already say why their proofs are not sent.
     skipped_jobs: BTreeSet<JobId>,
+    /// The models that were published when those jobs were skipped.
+    published_models: Vec<[u8; 32]>,
 }
 
 impl Forwarder {
@@ -251,7 +254,7 @@ impl Forwarder {
         }
         if deliveries.published_since_unix_s.is_none() {
             self.abandon_backlog(shared, &mut deliveries);
-            deliveries.published_since_unix_s = Some(self.since_unix_s);
+            deliveries.published_since_unix_s = Some(unix_now());
             return commit_deliveries(shared, term, &deliveries).await;
         }
         self.add_models(shared, term, &mut deliveries).await;
@@ -309,6 +312,12 @@ impl Forwarder {
     async fn add_models(&mut self, shared: &Shared, term: u64, deliveries: &mut Deliveries) {
         let previous_count = deliveries.models.len();
         let mut skipped_jobs = BTreeSet::new();
+        // Publishing a model can remove the reason for a skip.
+        let published = shared.models.ids();
+        if published != self.published_models {
+            self.published_models = published;
+            self.skipped_jobs.clear();
+        }
         for (job, ended) in deliveries.unsent_jobs(&shared.ledger) {
             if self.destination.takes(&ended.model) {
                 deliveries.models.insert(ended.model);
@@ -318,9 +327,12 @@ impl Forwarder {
                 skipped_jobs.insert(job);
                 continue;
             }
-            // If the blob store fails, the next poll tries again.
-            let Ok(registration) = shared.models.registration(ended.model).await else {
-                continue;
+            let registration = match shared.models.registration(ended.model).await {
+                Ok(registration) => registration,
+                Err(error) => {
+                    self.schedule_retry(shared, job, &ended, error.to_string());
+                    continue;
+                }
             };
             match self.offer_model(ended.model, registration).await {
                 Ok(()) => drop(deliveries.models.insert(ended.model)),
@@ -358,11 +370,12 @@ impl Forwarder {
     /// Marks the proofs that version 0.1 skipped as never to be sent, because an upgrade must not
     /// spend money on them.
     fn abandon_backlog(&self, shared: &Shared, deliveries: &mut Deliveries) {
-        let text = "an earlier version did not submit this model's proofs: use `obelysk submit`";
+        let text = "an earlier version skipped this proof; if its model is registered with \
+                    --suite poseidon252, use `obelysk submit`";
         for (job, ended) in deliveries.unsent_jobs(&shared.ledger) {
             let was_accepted =
                 deliveries.models.contains(&ended.model) || self.destination.takes(&ended.model);
-            if ended.ended_unix_s < self.since_unix_s && !was_accepted {
+            if !was_accepted {
                 shared
                     .observer
                     .on_delivery_event(job, &ended, SKIPPED, text);

@@ -335,6 +335,11 @@ impl PublishedModels {
         self.changes.subscribe()
     }
 
+    /// Returns the ids of the published models.
+    pub(super) fn ids(&self) -> Vec<[u8; 32]> {
+        read_manifest_refs(&self.ledger).into_keys().collect()
+    }
+
     /// Returns the names of published models.
     pub(super) fn names(&self) -> Names {
         self.ledger

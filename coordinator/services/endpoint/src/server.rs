@@ -24,6 +24,7 @@ use hyper_util::service::TowerToHyperService;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
+use obelysk_net::watch::WatchExt as _;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -287,7 +288,7 @@ pub async fn accept_connections(
     loop {
         let (stream, slot) = tokio::select! {
             accepted = listener.accept() => accepted,
-            _ = stopped.wait_for(|stopped| *stopped) => break,
+            _ = stopped.wait_until(|stopped| *stopped) => break,
         };
         // Streamed chunks are small and should reach the client without delay.
         let _ = stream.set_nodelay(true);

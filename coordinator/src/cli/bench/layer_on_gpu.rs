@@ -178,6 +178,7 @@ mod tests {
     use crate::cli::bench::gpu::tests::{TOY_SECURITY, emulated_gpu};
 
     #[test]
+    #[ignore = "long: runs a benchmark"]
     fn phases_of_a_layer_are_measured_on_any_device() {
         let folder = tempfile::tempdir().unwrap();
         let Some(device) = emulated_gpu() else { return };

@@ -2,13 +2,14 @@
 //! registering a model, and this process only directs them.
 //!
 //! This process downloads the small files and tensor headers of the checkpoint (the published float
-//! model), but never a weight matrix. It keeps no state: the coordinator stores every result under
+//! model), but never a weight matrix. It needs no state: the coordinator stores every result under
 //! the digest of its task, so the same command can resume from any machine.
 
 mod args;
 mod driver;
 mod joint_tree;
 mod pipeline;
+mod result_cache;
 mod schedule;
 mod session;
 mod source;
@@ -29,6 +30,7 @@ use obelysk_node::service::{Dialer, catalog};
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::wire::BlobRef;
 use pipeline::Pipeline;
+use result_cache::CachedResult;
 use schedule::Scheduler;
 use session::Session;
 use std::time::Duration;
@@ -99,11 +101,25 @@ pub fn run(
     options.security.check_suite(suite)?;
     let runtime = runtime()?;
     let mut dialer = dialer(home, address, args)?;
-    if let Ok(model) = runtime
+    let published = runtime
         .block_on(catalog::find(&mut dialer, name))
-        .code(Code::Cluster)?
+        .code(Code::Cluster)?;
+    let folder = tempfile::tempdir()?;
+    let source = source::pin(out, options.source, args.share_hub_token, folder.path())?;
+    // This many different nodes must agree on each result.
+    let replicas = if args.trust_nodes { 1 } else { 2 };
+    let cached = CachedResult::new(home, &source, folder.path(), options, replicas)?;
+    if let Ok(model) = published
         && !options.replace
     {
+        if let Some(mut result) = cached.read(&model) {
+            result["results"] = 0.into();
+            out.json(&result);
+            out.note("this checkpoint is published with these options already");
+            out.field("registered", name);
+            out.field("model id", hex(&model));
+            return Ok(());
+        }
         let message = format!(
             "`{name}` is published in this cluster already (id {}); pass --replace, or choose \
              another name",
@@ -111,8 +127,6 @@ pub fn run(
         );
         return Err(Failure::input(message));
     }
-    let folder = tempfile::tempdir()?;
-    let source = source::pin(out, options.source, args.share_hub_token, folder.path())?;
     let pipeline = Pipeline::new(source, folder.path(), suite, &options)?;
     let label = pipeline.source().label();
 
@@ -149,8 +163,6 @@ pub fn run(
              the checkpoint",
         );
     }
-    // This many different nodes must agree on each result.
-    let replicas = if args.trust_nodes { 1 } else { 2 };
     let mut driver = Driver::new(
         out,
         session,
@@ -173,10 +185,12 @@ pub fn run(
         &[],
     )?;
     let model_id = hex(&assembled.manifest.model);
-    out.json(&serde_json::json!({
+    let result = serde_json::json!({
         "name": name, "model_id": model_id, "source": label, "bytes": assembled.manifest.bytes(), "replicas": replicas,
         "results": driver.totals.results, "wrong_nodes": driver.totals.outvoted, "fidelity": assembled.report,
-    }));
+    });
+    cached.write(&result);
+    out.json(&result);
     out.field("registered", name);
     out.field("model id", model_id);
     out.field("source", label);

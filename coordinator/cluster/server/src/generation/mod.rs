@@ -27,6 +27,7 @@ use obelysk_coordinator_core::NodeId;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::placement::Share;
 use obelysk_net::service::stages::FromNode;
+use obelysk_net::watch::WatchExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::CoordinatorConfig;
@@ -295,7 +296,7 @@ impl GenerationTask {
     }
 
     fn tick(&mut self) {
-        let connected_nodes = *self.connected_nodes.borrow();
+        let connected_nodes = self.connected_nodes.get();
         let active_models = self
             .deployments
             .values()
@@ -317,7 +318,7 @@ impl GenerationTask {
                     hop.segments.len()
                 ])
             });
-            if let SchedulerGate::Open(commands) = &*self.gate.borrow() {
+            if let SchedulerGate::Open(commands) = self.gate.get() {
                 // This is only a hint to the scheduler, so it may be dropped when the queue is
                 // full.
                 let _ = commands.try_send(Command::PlaceModel {

@@ -31,6 +31,8 @@ pub struct ClientRequests {
     requests: Vec<RecordedRequest>,
     /// The requested answers, keyed by the entry number that the server gave the client.
     by_entry: BTreeMap<u64, RequestedAnswer>,
+    /// Number of requests that were read without some invalid or unsupported field.
+    partly_read: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -109,6 +111,8 @@ impl ClientRequests {
         {
             return Err(malformed());
         }
+        let skipped = crate::skipped_parameters(body.to_string().as_bytes());
+        self.partly_read += usize::from(skipped.is_ok_and(|names| !names.is_empty()));
         let position = self.requests.len();
         self.requests.push(RecordedRequest {
             request,
@@ -353,6 +357,13 @@ impl<'a> Matcher<'a> {
             warnings.push(format!(
                 "{} of the answers were sampled without the top_k or top_p of their requests",
                 self.ignored_truncations
+            ));
+        }
+        if self.clients.partly_read > 0 {
+            warnings.push(format!(
+                "{} of the clients' requests have invalid or unsupported fields, which were not \
+                 compared with the log",
+                self.clients.partly_read
             ));
         }
         if self.concatenated_prompts > 0 {
