@@ -37,6 +37,7 @@ mod guidance;
 mod hidden;
 mod inputs;
 mod joining;
+mod journeys;
 mod live_audit;
 mod manual;
 mod model_check;

@@ -27,15 +27,15 @@ use crate::toy::TestHome;
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A Starknet devnet with the verifier contract deployed.
-struct TestChain {
+pub struct TestChain {
     runtime: tokio::runtime::Runtime,
-    devnet: Devnet,
+    pub devnet: Devnet,
     account: Account,
     contract: Felt,
 }
 
 impl TestChain {
-    fn new(test: &str, folder: &Path) -> Option<Self> {
+    pub fn new(test: &str, folder: &Path) -> Option<Self> {
         let runtime = tokio::runtime::Runtime::new().expect("starts");
         let deployed = runtime.block_on(async {
             let node = Devnet::for_test(test, &[]).await?;
@@ -78,7 +78,7 @@ impl TestChain {
     }
 
     /// Returns the number of transactions that the account has sent.
-    fn transactions_sent(&self) -> u64 {
+    pub fn transactions_sent(&self) -> u64 {
         let nonce = self
             .runtime
             .block_on(self.devnet.chain().nonce(self.account.address()))
@@ -86,7 +86,7 @@ impl TestChain {
         u64::try_from(nonce).expect("small")
     }
 
-    fn write_account_file(&self, path: &Path) {
+    pub fn write_account_file(&self, path: &Path) {
         let accounts = self
             .runtime
             .block_on(
@@ -278,6 +278,7 @@ fn write_tokenizer(sandbox: &TestHome) -> [u8; 32] {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn a_run_ends_at_the_contract_and_sends_nothing_twice() {
     let sandbox = TestHome::empty();
     let Some(test_chain) = TestChain::new(

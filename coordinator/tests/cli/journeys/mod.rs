@@ -1,0 +1,132 @@
+//! Journeys combine features as users do. Each runs the real binary with default settings on a tiny
+//! checkpoint: register, generate, prove, verify, serve, audit and submit. Only Poseidon and the
+//! stand-in GPU, which hash slowly, get the cheaper registrations that `steps.rs` describes.
+//!
+//! Every pair of choices must occur in a journey or be refused at the start. To add a feature, add
+//! it to [`CHOICES`], and `every_pair_is_covered` lists the pairs that need a journey.
+
+mod administration;
+mod cluster;
+mod repeated;
+mod steps;
+
+use Choice::*;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Choice {
+    OneProcess,
+    OneCoordinator,
+    ThreeCoordinators,
+    Pushed,
+    ClusterRegistered,
+    Quic,
+    Tcp,
+    Folder,
+    Bucket,
+    Cpu,
+    Gpu,
+    Greedy,
+    Sampled,
+    Upstream,
+    Plain,
+    Hidden,
+    Dense,
+    Experts,
+    Blake2s,
+    Poseidon,
+}
+
+/// A journey takes one choice from each row.
+const CHOICES: &[&[Choice]] = &[
+    &[OneProcess, OneCoordinator, ThreeCoordinators],
+    &[Pushed, ClusterRegistered],
+    &[Quic, Tcp],
+    &[Folder, Bucket],
+    &[Cpu, Gpu],
+    &[Greedy, Sampled, Upstream],
+    &[Plain, Hidden],
+    &[Dense, Experts],
+    &[Blake2s, Poseidon],
+];
+
+/// Choices that do not arise in one process.
+const CLUSTER_ONLY: &[Choice] = &[Pushed, ClusterRegistered, Quic, Tcp, Folder, Bucket];
+
+/// Pairs that cannot work, with part of the reason that the user must be given.
+const REFUSED: &[([Choice; 2], &str)] = &[
+    (
+        [ClusterRegistered, Hidden],
+        "every node would read the whole checkpoint",
+    ),
+    ([Upstream, Hidden], "hidden weights"),
+    ([Hidden, Poseidon], "hidden"),
+    ([Experts, Poseidon], "the contract cannot verify"),
+];
+
+macro_rules! journeys {
+    ($($(#[$tier:meta])? $name:ident: $($choice:ident)+;)+) => {
+        const JOURNEYS: &[&[Choice]] = &[$(&[$($choice),+]),+];
+        $(
+            #[test]
+            $(#[$tier])?
+            fn $name() {
+                steps::run(&[$($choice),+]);
+            }
+        )+
+    };
+}
+
+journeys! {
+    local_poseidon:      OneProcess                                      Cpu Sampled  Plain  Dense   Poseidon;
+    local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s;
+    local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s;
+    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon;
+    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s;
+    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s;
+    pushed_upstream:     OneCoordinator    Pushed            Quic Folder Cpu Upstream Plain  Dense   Blake2s;
+    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket Cpu Greedy   Hidden Dense   Blake2s;
+    replicated:          ThreeCoordinators ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Blake2s;
+    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s;
+    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s;
+    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s;
+    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Upstream Plain  Dense   Poseidon;
+    #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
+    local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon;
+}
+
+#[test]
+fn every_pair_is_covered() {
+    let mut missing = Vec::new();
+    for (index, row) in CHOICES.iter().enumerate() {
+        for journey in JOURNEYS {
+            let applies = !journey.contains(&OneProcess) || !CLUSTER_ONLY.contains(&row[0]);
+            let taken = row.iter().filter(|choice| journey.contains(choice));
+            assert_eq!(
+                taken.count(),
+                usize::from(applies),
+                "{row:?} in {journey:?}"
+            );
+        }
+        for &first in *row {
+            for second in CHOICES[index + 1..].concat() {
+                let has_pair =
+                    |choices: &[Choice]| choices.contains(&first) && choices.contains(&second);
+                let is_covered = JOURNEYS.iter().any(|journey| has_pair(journey))
+                    || REFUSED.iter().any(|(pair, _)| has_pair(pair))
+                    || first == OneProcess && CLUSTER_ONLY.contains(&second);
+                if !is_covered {
+                    missing.push([first, second]);
+                }
+            }
+        }
+    }
+    assert!(missing.is_empty(), "no journey combines {missing:?}");
+}
+
+#[test]
+fn impossible_pairs_are_refused_at_the_start_with_the_reason() {
+    for (pair, reason) in REFUSED {
+        let message = steps::refusal(pair);
+        assert!(message.contains(reason), "{pair:?}: {message}");
+    }
+}

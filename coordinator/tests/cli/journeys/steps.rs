@@ -1,0 +1,430 @@
+//! The steps of a journey.
+
+use obelysk_model::tiny::{self, Family, Options, Variant};
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_test_support::http::{MockServer, Response};
+use serde_json::{Value, json};
+
+use super::Choice::{self, *};
+use super::cluster::{Cluster, Machine, wait_until};
+use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
+use crate::checkpoint_server::CheckpointServer;
+use crate::endpoint::Server;
+use crate::engine_server::Dialect;
+use crate::onchain::TestChain;
+use crate::stand_in::stand_in;
+use crate::upstream::{InexactEngine, fetch_proof};
+
+const PROMPT: &str = "--model tiny --prompt Hi";
+const RANDOMNESS: &str = "--randomness 00112233445566778899aabbccddeeff";
+
+/// Writes a float checkpoint of one layer into the folder `checkpoint`.
+pub fn write_checkpoint(machine: &Machine, has_experts: bool) {
+    let folder = machine.home.path("checkpoint");
+    std::fs::create_dir_all(&folder).unwrap();
+    let shrink = |options| Options {
+        vocab: tiny::MIN_VOCAB,
+        layers: 1,
+        ..options
+    };
+    if has_experts {
+        Variant::Mixtral
+            .write(&folder, 7, &shrink(Variant::Mixtral.options()))
+            .unwrap();
+    } else {
+        tiny::write(
+            Family::Llama,
+            &folder,
+            7,
+            &shrink(Options::for_family(Family::Llama)),
+        )
+        .unwrap();
+    }
+    machine.home.write_short_texts("checkpoint");
+}
+
+/// Runs every step with these choices.
+pub fn run(choices: &[Choice]) {
+    let mut journey = Journey::start(choices);
+    let model_id = journey.register();
+    journey.publish(&model_id);
+    let model = journey.prove(&model_id);
+    journey.submit();
+    journey.serve_and_audit(&model);
+}
+
+/// Returns the message with which the first command that knows both choices refuses them.
+pub fn refusal(pair: &[Choice; 2]) -> String {
+    let owner = Machine::new("auto", None);
+    write_checkpoint(&owner, pair.contains(&Experts));
+    // A refusal at the start needs no request to any server.
+    let server = MockServer::start(|_| Response::new(503, ""));
+    let flags = registration_flags(pair);
+    let output = if pair.contains(&ClusterRegistered) {
+        let cluster = Cluster::start(1, "auto", "");
+        owner.try_run(&format!(
+            "model register {} {flags} --coordinator {} {}",
+            server.url(),
+            cluster.address,
+            cluster.admin
+        ))
+    } else if pair.contains(&Upstream) {
+        owner.run(&format!("model register checkpoint {flags}"));
+        owner.try_run(&format!(
+            "serve --model tiny --port 0 --upstream {}",
+            server.url()
+        ))
+    } else {
+        owner.try_run(&format!("model register checkpoint {flags}"))
+    };
+    assert!(server.requests().is_empty(), "{pair:?}");
+    output.expect(2).stderr
+}
+
+fn registration_flags(choices: &[Choice]) -> String {
+    let flags = choices.iter().map(|choice| match choice {
+        Hidden => " --hidden",
+        // This suite prefers int8 weights, which nodes neither register nor generate with.
+        // Its separate trees would take three times as long.
+        Poseidon => " --suite poseidon252 --weights int16 --trees joint",
+        _ => "",
+    });
+    format!("--name tiny{}", flags.collect::<String>())
+}
+
+/// The Starknet node to which proofs are submitted.
+enum Chain {
+    Devnet {
+        _node: Box<TestChain>,
+    },
+    /// A server that only records the attempt, where a journey needs no contract or
+    /// starknet-devnet is missing.
+    Unavailable(MockServer),
+}
+
+impl Chain {
+    /// Returns the node, and the flags that submit to it from an account of `owner`.
+    fn start(owner: &Machine, needs_contract: bool) -> (Self, String) {
+        let account = owner.path("account.json");
+        let flags = format!("--network devnet --account {account} --max-fee 1000");
+        let devnet = needs_contract.then(|| TestChain::new("journeys", &owner.home.path("")));
+        if let Some(chain) = devnet.flatten() {
+            chain.write_account_file(account.as_ref());
+            let flags = format!("{flags} --rpc {}", chain.devnet.url());
+            let artifacts = concat!(env!("CARGO_MANIFEST_DIR"), "/../protocol/cairo/artifacts");
+            std::os::unix::fs::symlink(artifacts, owner.path("artifacts")).unwrap();
+            let line = format!("chain publish --artifacts artifacts {flags}");
+            let publish = || owner.run(&line)["verifier"]["address"].clone();
+            let contract = publish();
+            let transactions = chain.transactions_sent();
+            assert_eq!(publish(), contract);
+            assert_eq!(chain.transactions_sent(), transactions);
+            let flags = format!("{flags} --contract {}", contract.as_str().unwrap());
+            (
+                Self::Devnet {
+                    _node: Box::new(chain),
+                },
+                flags,
+            )
+        } else {
+            owner.run(&format!("chain account create {account}"));
+            let server = MockServer::start(|_| Response::new(404, ""));
+            let flags = format!("{flags} --contract 0x5 --rpc {}", server.url());
+            (Self::Unavailable(server), flags)
+        }
+    }
+}
+
+struct Journey<'a> {
+    choices: &'a [Choice],
+    cluster: Option<Cluster>,
+    /// The flags with which the client uses the cluster, or else its own device.
+    prover_flags: String,
+    /// A machine without weights. In one process, and with hidden weights, the owner is the client.
+    buyer: Option<Machine>,
+    chain: Chain,
+    chain_flags: String,
+    _bucket: Option<(BucketServer, tokio::runtime::Runtime)>,
+    /// The machine that has the checkpoint.
+    owner: Machine,
+}
+
+impl<'a> Journey<'a> {
+    fn start(choices: &'a [Choice]) -> Self {
+        let has = |choice| choices.contains(&choice);
+        let transport = if has(Tcp) { "tcp" } else { "auto" };
+        // Without NVRTC, this prints a notice and the journey runs on the CPU.
+        let gpu = has(Gpu).then(stand_in).flatten();
+        let owner = Machine::new(transport, gpu.as_ref().filter(|_| has(OneProcess)));
+        write_checkpoint(&owner, has(Experts));
+        let (chain, chain_flags) = Chain::start(&owner, has(Poseidon) && has(Greedy));
+        let mut coordinator_flags = format!("--submit {chain_flags}");
+        let bucket = has(Bucket).then(|| {
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            let server = runtime.block_on(BucketServer::start(&owner.home.path("buckets"), None));
+            let settings = format!(
+                "store = 's3://{BUCKET}/cluster'\nstore_endpoint = '{}'\nstore_credentials = '{}'",
+                server.endpoint(),
+                key_file(&owner.home.path(""), KEY_ID, SECRET)
+            );
+            owner.home.write("bucket.toml", settings.as_bytes());
+            coordinator_flags += &format!(" --config {}", owner.path("bucket.toml"));
+            (server, runtime)
+        });
+        let cluster = (!has(OneProcess)).then(|| {
+            let count = if has(ThreeCoordinators) { 3 } else { 1 };
+            let mut cluster = Cluster::start(count, transport, &coordinator_flags);
+            // Two nodes must agree on each step of a registration.
+            let nodes = if gpu.is_some() && has(Pushed) { 1 } else { 2 };
+            cluster.add_nodes(nodes, gpu.as_ref());
+            cluster
+        });
+        Self {
+            choices,
+            prover_flags: owner.device_flags().to_owned(),
+            buyer: (cluster.is_some() && has(Plain)).then(|| Machine::new(transport, None)),
+            cluster,
+            chain,
+            chain_flags,
+            _bucket: bucket,
+            owner,
+        }
+    }
+
+    fn has(&self, choice: Choice) -> bool {
+        self.choices.contains(&choice)
+    }
+
+    fn client(&self) -> &Machine {
+        self.buyer.as_ref().unwrap_or(&self.owner)
+    }
+
+    fn hashes_slowly(&self) -> bool {
+        self.has(Poseidon) || self.has(Gpu)
+    }
+
+    /// Registers the checkpoint on the owner's machine, and returns the model id.
+    fn register(&self) -> Value {
+        let flags = registration_flags(self.choices);
+        self.owner.run(&format!(
+            "model register checkpoint {flags} {}",
+            self.owner.device_flags()
+        ));
+        // Grinding would be most of a slow journey, so more queries replace it where the
+        // registration can be edited.
+        if self.hashes_slowly() && self.has(Plain) && !self.has(ClusterRegistered) {
+            let file = "home/models/tiny/registered.obr";
+            let mut registered = Registered::read(&self.owner.home.read(file)).unwrap();
+            let queries = registered.security.queries * 5 / 4;
+            registered.security = SecurityParams {
+                queries,
+                g_seed: 0,
+                g_fold: 0,
+                g_query: 0,
+            }
+            .joint();
+            self.owner.home.write(file, &registered.write());
+        }
+        self.owner.run("model show tiny")["model_id"].clone()
+    }
+
+    /// Publishes the model on the cluster twice, as a script that is run again does.
+    fn publish(&mut self, model_id: &Value) {
+        let Some(cluster) = &self.cluster else { return };
+        let server = CheckpointServer::start(&self.owner.home.path("checkpoint"));
+        for _ in 0..2 {
+            if self.has(Pushed) {
+                self.owner
+                    .run(&format!("model push tiny {}", cluster.admin));
+            } else {
+                let flags = registration_flags(self.choices);
+                let result = cluster.run(&format!(
+                    "model register {}/folder {flags} --coordinator {}",
+                    server.url(),
+                    cluster.address
+                ));
+                assert_eq!(&result["model_id"], model_id);
+            }
+        }
+        self.prover_flags = cluster.client_flags(self.client());
+    }
+
+    fn sampling_flags(&self) -> &'static str {
+        if self.has(Sampled) {
+            "--temperature 0.8 --seed 42"
+        } else {
+            ""
+        }
+    }
+
+    fn tolerance_flags(&self) -> &'static str {
+        if self.has(Upstream) {
+            "--tolerance 2"
+        } else {
+            ""
+        }
+    }
+
+    /// Generates and proves an answer, which must be that of a single process on the CPU. Returns
+    /// the flags with which the client verifies against this model.
+    fn prove(&self, model_id: &Value) -> String {
+        let client = self.client();
+        let mut request = format!("{PROMPT} --max-tokens 3 {}", self.sampling_flags());
+        let answer = client.run(&format!("generate {request} {}", self.prover_flags));
+        assert_eq!(
+            answer["ids"],
+            self.owner.run(&format!("generate {request}"))["ids"]
+        );
+        if self.has(Upstream) {
+            let prompt_tokens = answer["sequences"][0][0].as_u64().unwrap() as usize;
+            let completion = json!(answer["ids"].as_array().unwrap()[prompt_tokens..]);
+            client
+                .home
+                .write("ids.json", completion.to_string().as_bytes());
+            request = format!("{PROMPT} --completion-ids {}", client.path("ids.json"));
+        }
+        let proved = client.run(&format!(
+            "prove {request} --out p.obk {}",
+            self.prover_flags
+        ));
+        let model = format!(
+            "--model {} --model-id {}",
+            proved["model_folder"].as_str().unwrap(),
+            model_id.as_str().unwrap()
+        );
+        let verdict = self.verify("p.obk", &model, self.sampling_flags());
+        assert_eq!(verdict["ids"], answer["ids"]);
+        // Proofs of hidden weights are randomised, and a cluster's Poseidon model grinds for long.
+        let is_slow = self.has(Poseidon) && self.has(ClusterRegistered);
+        if self.has(Plain) && !is_slow && !self.prover_flags.is_empty() {
+            self.owner.run(&format!("prove {request} --out local.obk"));
+            assert!(self.owner.home.read("local.obk") == client.home.read("p.obk"));
+        }
+        model
+    }
+
+    fn verify(&self, file: &str, model: &str, flags: &str) -> Value {
+        let verdict = self.client().run(&format!(
+            "verify {file} {model} --prompt Hi {flags} {}",
+            self.tolerance_flags()
+        ));
+        assert_eq!(verdict["accepted"], true);
+        assert_eq!(verdict["hidden"], self.has(Hidden));
+        verdict
+    }
+
+    /// The proof reaches the chain, or the user is told why it cannot.
+    fn submit(&self) {
+        let outcome = match &self.cluster {
+            Some(cluster) => {
+                let job = cluster.run("job list --all")[0]["id"].clone();
+                let show = format!("job show {}", job.as_str().unwrap());
+                wait_until("the submission ends", || {
+                    let job = cluster.run(&show);
+                    if let Some(reason) = job["not_submitted"].as_str() {
+                        return Some(reason.to_owned());
+                    }
+                    let status = &job["on_chain"];
+                    (status["event"].as_str()? != "submitting").then(|| status.to_string())
+                })
+            }
+            None => {
+                let output = self.owner.try_run(&format!(
+                    "submit p.obk --model tiny --register {}",
+                    self.chain_flags
+                ));
+                output.stdout + &output.stderr
+            }
+        };
+        match &self.chain {
+            Chain::Devnet { .. } => assert!(outcome.contains("\"verified\""), "{outcome}"),
+            Chain::Unavailable(server) if self.has(Poseidon) && self.has(Sampled) => {
+                assert!(outcome.contains("a completion is sampled"), "{outcome}");
+                assert!(server.requests().is_empty());
+            }
+            Chain::Unavailable(server) if self.has(Poseidon) => {
+                assert!(!server.requests().is_empty(), "{outcome}")
+            }
+            Chain::Unavailable(server) => {
+                assert!(outcome.contains("poseidon252"), "{outcome}");
+                assert!(server.requests().is_empty());
+            }
+        }
+    }
+
+    fn serve_and_audit(&self, model: &str) {
+        let client = self.client();
+        let mut serve = format!(
+            "serve --model tiny --port 0 --batch-wait 1s {}",
+            self.prover_flags
+        );
+        let upstream = self
+            .has(Upstream)
+            .then(|| InexactEngine::start(&self.owner.home, Dialect::Vllm));
+        if let Some(upstream) = &upstream {
+            serve += &format!(" --upstream {}", upstream.engine.url());
+        }
+        let server = Server::spawn(&mut client.command(&serve));
+        if let Some(upstream) = &upstream {
+            upstream.set_error(300);
+        }
+        let mut request = json!({
+            "model": "tiny", "prompt": "Hi", "max_tokens": 3, "return_token_ids": true,
+            "temperature": if self.has(Sampled) { 0.8 } else { 0.0 },
+        });
+        if self.has(Sampled) {
+            request["seed_key"] =
+                server.get("/v1/models/tiny", &[]).json()["obelysk"]["seed_key"].clone();
+            request["seed_nonce"] = json!("a-nonce-that-the-client-chose");
+        }
+        let response = server.post("/v1/completions", &[], &request);
+        assert_eq!(response.status, 200, "{}", response.body);
+        let response = response.json();
+        fetch_proof(
+            &client.home,
+            &server,
+            &response["obelysk"]["proofs"][0]["id"],
+            "served.obk",
+        );
+        drop(server);
+        client.home.write(
+            "ids.json",
+            response["choices"][0]["token_ids"].to_string().as_bytes(),
+        );
+        let temperature = if self.has(Sampled) {
+            "--temperature 0.8"
+        } else {
+            ""
+        };
+        self.verify(
+            "served.obk",
+            model,
+            &format!("--completion-ids ids.json {temperature}"),
+        );
+
+        let mut common = format!("--model tiny {RANDOMNESS} {}", self.tolerance_flags());
+        if self.has(Sampled) {
+            client
+                .home
+                .write("requests.jsonl", request.to_string().as_bytes());
+            common += &format!(" --requests {}", client.path("requests.jsonl"));
+        }
+        let reuse = if self.hashes_slowly() {
+            "--proof served.obk"
+        } else {
+            ""
+        };
+        let cluster_flags = self.cluster.as_ref().map_or("", |_| &self.prover_flags);
+        let audit = client.run(&format!(
+            "audit home/serve {common} --prove {reuse} {cluster_flags}"
+        ));
+        assert_eq!(audit["proved"], 1, "{audit}");
+        assert_eq!(audit["drawn"], u32::from(self.has(Sampled)), "{audit}");
+        let root = format!("1:{}", audit["root"].as_str().unwrap());
+        let check = self.owner.run(&format!(
+            "audit check {} {common} --root {root}",
+            client.path("audit/report.json")
+        ));
+        assert_eq!(check["holds"], true);
+    }
+}
