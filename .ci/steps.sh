@@ -1,4 +1,4 @@
-# Step runner for `.ci/run`: runs steps in sequence or in background lanes, and prints the final summary.
+# Step runner for `.ci/run` and `.ci/long`: runs steps in sequence or in background lanes, and prints the final summary.
 # shellcheck shell=bash disable=SC2154
 
 # Names of failed steps; the process id of each running lane; the cleanup command of the current step.

@@ -121,7 +121,7 @@ chain_tools() {
 cargo_deny() {
     [[ ! -x $ci/deny/bin/cargo-deny ]] || return 0
     command -v micromamba >/dev/null || return 1
-    micromamba create --quiet --yes --root-prefix "$ci/mamba" --prefix "$ci/deny" --channel conda-forge cargo-deny
+    micromamba create --quiet --yes --root-prefix "$ci/mamba" --prefix "$ci/deny" --channel conda-forge cargo-deny=0.19.0
 }
 
 # Installs Debian's `age`. Tests check that it and Obelysk can decrypt each other's files.

@@ -20,6 +20,7 @@ use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, ProverEngine};
 use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::wire::{BlobRef, HEADER_BYTES, MessageId};
 use obelysk_shard::registration::register;
+use obelysk_test_support::sample;
 use std::path::PathBuf;
 use std::time::Duration;
 use targets::{DECODER, ENCODER, JOINT, JobFixture, TARGETS};
@@ -69,7 +70,7 @@ fn every_target_handles_its_seeds_and_their_mutations() {
             );
             // Try a few truncations and bit flips of each seed, as a fuzzer would at first. The aim
             // is to find crashes, so the results are ignored.
-            for offset in (0..bytes.len()).step_by(1 + bytes.len() / 24) {
+            for offset in sample(4, (0..bytes.len()).step_by(1 + bytes.len() / 24)) {
                 target(&bytes[..offset]);
                 let mut changed = bytes.clone();
                 changed[offset] ^= 1 << (offset % 8);

@@ -622,6 +622,7 @@ fn an_encoder_job_matches_the_single_process_proof() {
 /// grinding (the `g_*` fields, in bits), and long rows (of `2^row_log` elements) make each query
 /// open fewer cells.
 #[test]
+#[ignore = "long: the journeys compare a Poseidon proof of a cluster"]
 fn a_poseidon_job_matches_the_single_process_proof_on_any_engines() {
     let security = SecurityParams {
         queries: 145,

@@ -13,6 +13,7 @@ use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove, prove_across_devices, prove_with_mode};
 use obelysk_shard::registration::{Codewords, register, register_with_codewords};
+use obelysk_test_support::sample;
 use std::sync::Mutex;
 
 /// Few queries and little grinding (proof of work), so that the tests are fast.
@@ -138,7 +139,7 @@ fn proving_on_several_devices_gives_the_same_proof() {
         .collect();
     for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
         let expected = proof_in_mode::<Blake2s, _>(&backend, &input.ids, mode);
-        for device_count in [2, 3, devices.len()] {
+        for device_count in sample(1, [2, 3, devices.len()]) {
             let progress_events = Mutex::new(Vec::new());
             let on_progress = |phase: &'static str, n, total| {
                 progress_events.lock().unwrap().push((phase, n, total))
@@ -178,7 +179,7 @@ fn aggregated_proof_is_identical_for_any_backend_and_thread_count() {
     let ids = &[5, 6, 7];
     let reference = one_layer_proof(&Reference, ids, Mode::Aggregated);
     for simd in Simd::all() {
-        for threads in [1, 2, 3] {
+        for threads in sample(1, [1, 2, 3]) {
             let proof = with_threads(threads, || one_layer_proof(&simd, ids, Mode::Aggregated));
             assert!(proof == reference, "{simd:?}, {threads} threads");
         }
@@ -186,6 +187,7 @@ fn aggregated_proof_is_identical_for_any_backend_and_thread_count() {
 }
 
 #[test]
+#[ignore = "long: the reference backend hashes slowly, and the decoders also prove under Poseidon"]
 fn a_toy_proof_verifies_under_poseidon() {
     verified_proofs::<Poseidon252, _>(
         &Reference,
@@ -197,12 +199,15 @@ fn a_toy_proof_verifies_under_poseidon() {
 
 #[test]
 fn both_backends_write_the_same_proof() {
-    for ids in [
-        &[1u32, 2, 3, 4][..],
-        &[5, 6, 7],
-        &[8],
-        &[1, 2, 3, 4, 5, 6, 7, 8],
-    ] {
+    for ids in sample(
+        1,
+        [
+            &[1u32, 2, 3, 4][..],
+            &[5, 6, 7],
+            &[8],
+            &[1, 2, 3, 4, 5, 6, 7, 8],
+        ],
+    ) {
         assert!(
             one_layer_proof(&Reference, ids, Mode::Forked)
                 == one_layer_proof(&Simd::default(), ids, Mode::Forked),

@@ -17,6 +17,7 @@ use obelysk_shard::prover::aggregate::join::AggregateError;
 use obelysk_shard::registration::{
     Codewords, JointRegistrar, RegisterError, rebuild_segment, register, weight_tree_path,
 };
+use obelysk_test_support::sample;
 use tempfile::TempDir;
 
 const MODES: [Mode; 3] = [Mode::Sequential, Mode::Forked, Mode::Aggregated];
@@ -87,7 +88,7 @@ fn every_kind_of_model_proves_in_every_mode_on_any_number_of_devices() {
     let backends = [(); 5].map(|()| Simd::default());
     for (model, input) in [encoder(14), (int8, int8_input), (int16, int16_input)] {
         let joint = JointModel::new::<Blake2s, _>(&backends[0], &model);
-        for (mode, devices) in MODES.into_iter().zip([2, 5, 3]) {
+        for (mode, devices) in sample(1, MODES.into_iter().zip([2, 5, 3])) {
             let alone = joint.proof::<Blake2s, _>(&backends[..1], &input, mode);
             let together = joint.proof::<Blake2s, _>(&backends[..devices], &input, mode);
             assert!(alone == together, "{mode:?} on {devices} devices");

@@ -15,6 +15,7 @@ use obelysk_protocol::chain::{Felt, Felts, Session, session};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::mode::Mode;
+use obelysk_test_support::quick_or_long;
 
 /// The salt from which, with the opening account, the session id is derived.
 const SALT: u64 = 77;
@@ -124,7 +125,10 @@ fn expected_parts(session: &Session) -> CallContents {
 #[test]
 fn session_calls_contain_the_entire_proof() {
     let (prover, input) = decoder(0, SEQUENCE_LENGTHS[3]);
-    for mode in [Mode::Sequential, Mode::Forked, Mode::Aggregated] {
+    for mode in [Mode::Aggregated, Mode::Forked, Mode::Sequential]
+        .into_iter()
+        .take(quick_or_long(1, 3))
+    {
         let (model, proof) = if mode == Mode::Aggregated {
             shared_proof().clone()
         } else {
@@ -248,6 +252,7 @@ fn with_call_replaced<'a>(
 }
 
 #[test]
+#[ignore = "long: proves an encoder again under Poseidon, which is slow"]
 fn claim_depends_on_ids_and_output_but_not_on_the_nonce() {
     let prover = encoder();
     let prove = |ids: &[u32]| {

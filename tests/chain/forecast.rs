@@ -16,6 +16,7 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_starknet::forecast::{CHAIN_RATE, Forecast, typical_positions};
+use obelysk_test_support::sample;
 
 /// Asserts that, given the proof's own query positions, the forecast predicts the exact length of
 /// every call. Returns whether a tree was split across calls.
@@ -62,7 +63,7 @@ fn forecast_matches_a_real_session() {
 /// only the models' shapes, and reuses the first layer's program for every layer.
 #[test]
 fn calls_of_published_decoders_fit_in_transactions() {
-    for name in ["llama3-8b", "qwen3-14b"] {
+    for name in sample(1, ["llama3-8b", "qwen3-14b"]) {
         let preset = named(name).unwrap();
         let Descriptor::Decoder(mut decoder) = outline(&preset) else {
             panic!("{name} is a decoder")

@@ -23,6 +23,7 @@ use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_starknet::abi::Abi;
 use obelysk_starknet::forecast::{Forecast, typical_positions};
 use obelysk_starknet::submit::ChainModel;
+use obelysk_test_support::sample;
 use std::path::{Path, PathBuf};
 
 /// The length and code rate of committed rows.
@@ -133,7 +134,10 @@ fn changed_accumulator_is_rejected_by_interpreter_and_verifier() {
     let (model, proof) = parsed_golden();
     let programs = checked_session(&model, &proof).programs;
     for segment in 0..proof.segments.len() {
-        for i in (segment..proof.segments[segment].claims.product.accumulators.len()).step_by(23) {
+        for i in sample(
+            2,
+            (segment..proof.segments[segment].claims.product.accumulators.len()).step_by(23),
+        ) {
             let mut tampered = proof.clone();
             tampered.segments[segment].claims.product.accumulators[i] += ONE;
             let rejected = session_with(&model, &tampered, programs.clone()).is_err()
@@ -354,7 +358,7 @@ fn earlier_contract_class_is_refused_for_int16_decoders_only() {
 /// and the multipliers of an int8 head at r (the point of the final sumcheck). Both proofs are
 /// saved in folders that can be passed as `OBELYSK_CHAIN_PROOF`.
 #[test]
-#[ignore = "slow: about a minute of hashing"]
+#[ignore = "long: about a minute of hashing"]
 fn heads_larger_than_one_call_are_proved_for_a_contract() {
     let int16_model = model_with_layout(
         &Int16Toy {

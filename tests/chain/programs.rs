@@ -10,6 +10,7 @@ use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_test_support::sample;
 
 /// Weak security parameters, which suffice because these tests check encodings, not soundness.
 pub const SECURITY: SecurityParams = SecurityParams {
@@ -86,7 +87,7 @@ fn program_encoding_is_canonical() {
     let model = weightless_registration(toy::decoder(&toys()[1]).descriptor);
     for program in programs(&model, &greedy_shape(SEQUENCE_LENGTHS[3])).unwrap() {
         let felts = program.write().unwrap();
-        for i in 0..felts.len() {
+        for i in sample(40, 0..felts.len()) {
             assert!(Program::read(&felts[..i]).is_err(), "truncated at {i}");
             let mut mutated = felts.clone();
             mutated.insert(i, Felt::ZERO);

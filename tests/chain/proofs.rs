@@ -29,6 +29,7 @@ use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::register;
+use obelysk_test_support::sample;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -227,7 +228,10 @@ pub fn checked_session(model: &Registered, proof: &Proof) -> Session {
 
 #[test]
 fn decoder_programs_agree_with_the_verifier_for_every_option() {
-    for (toy, lengths) in (0..toys().len()).zip(SEQUENCE_LENGTHS.into_iter().cycle()) {
+    for (toy, lengths) in sample(
+        1,
+        (0..toys().len()).zip(SEQUENCE_LENGTHS.into_iter().cycle()),
+    ) {
         let (prover, input) = decoder(toy, lengths);
         let (model, proof) = prover.prove(&input, Mode::Aggregated);
         checked_session(&model, &proof);
@@ -237,7 +241,7 @@ fn decoder_programs_agree_with_the_verifier_for_every_option() {
 #[test]
 fn encoder_programs_agree_with_the_verifier() {
     let prover = encoder();
-    for ids in [vec![3, 1, 4, 1, 5], vec![2; 8], vec![1]] {
+    for ids in sample(1, [vec![3, 1, 4, 1, 5], vec![2; 8], vec![1]]) {
         let (model, proof) = prover.prove(&PublicInput::text(ids), Mode::Aggregated);
         checked_session(&model, &proof);
         crate::forecast::check_forecast(&model, &proof);
@@ -245,6 +249,7 @@ fn encoder_programs_agree_with_the_verifier() {
 }
 
 #[test]
+#[ignore = "long: proves an encoder again under Poseidon, which is slow"]
 fn sessions_support_every_mode_but_only_the_poseidon_suite() {
     let input = PublicInput::text(vec![1, 2, 3]);
     let prover = encoder();
@@ -288,10 +293,12 @@ fn changed_element_is_rejected_by_interpreter_and_verifier() {
     };
     for segment in 0..proof.segments.len() {
         let count = claim_elements(&mut proof.clone(), segment).len();
-        for i in (segment..count)
-            .step_by(53)
-            .chain(count.saturating_sub(2)..count)
-        {
+        for i in sample(
+            6,
+            (segment..count)
+                .step_by(53)
+                .chain(count.saturating_sub(2)..count),
+        ) {
             let mut tampered = proof.clone();
             *claim_elements(&mut tampered, segment)[i] += ONE;
             assert!(is_rejected(&tampered), "segment {segment}, number {i}");

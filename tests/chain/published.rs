@@ -18,6 +18,7 @@ const TEXT: &str = "the war was over and they went home";
 const CALIBRATION_SENTENCES: usize = 16;
 
 #[test]
+#[ignore = "long: registers MiniLM under Poseidon"]
 fn a_published_encoder_fits_a_session() {
     let Some(folder) = std::env::var_os("OBELYSK_MINILM").map(PathBuf::from) else {
         eprintln!("SKIPPED: set OBELYSK_MINILM to a folder with all-MiniLM-L6-v2");

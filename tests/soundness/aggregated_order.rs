@@ -18,6 +18,8 @@ use obelysk_protocol::verifier::opening::{
     OpeningError, OpeningParams, absorb_all, label, row_vars,
 };
 use obelysk_protocol::verifier::proof::Proof;
+use obelysk_test_support::quick_or_long;
+use obelysk_test_support::sample;
 use std::sync::OnceLock;
 
 /// Draws the challenges δ from which the oracles' batching coefficients are derived.
@@ -213,15 +215,17 @@ fn no_changed_byte_prefix_or_extension_of_mode_2_is_accepted() {
     let random_offsets: Vec<usize> = (0..120)
         .map(|_| rng.range(0, proof_len as i32 - 1) as usize)
         .collect();
-    for offset in opening_offsets.chain(random_offsets) {
+    for offset in sample(30, opening_offsets.chain(random_offsets)) {
         let mut forged = bytes.clone();
         forged[offset] ^= 1 << (offset % 8);
         assert!(!is_accepted(&forged), "byte {offset}");
     }
-    for cut in (0..200)
-        .chain((200..proof_len).step_by(proof_len / 50))
-        .chain(proof_len - 40..proof_len)
-    {
+    for cut in sample(
+        40,
+        (0..200)
+            .chain((200..proof_len).step_by(proof_len / 50))
+            .chain(proof_len - 40..proof_len),
+    ) {
         let verdict = verify_reduced::<Blake2s>(&toy().registered, &bytes[..cut]);
         assert!(verdict.is_err(), "cut at {cut}");
     }
@@ -237,7 +241,7 @@ fn no_changed_byte_prefix_or_extension_of_mode_2_is_accepted() {
 fn noise_after_a_valid_prefix_of_mode_2_is_rejected() {
     let (_, bytes) = honest_proof();
     let mut rng = Prng::new(37);
-    for _ in 0..120 {
+    for _ in 0..quick_or_long(10, 120) {
         let prefix_len = rng.range(4, bytes.len() as i32 - 1) as usize;
         let noise: Vec<u8> = (0..rng.range(0, 400))
             .map(|_| rng.next_u64() as u8)

@@ -18,6 +18,7 @@ use obelysk_protocol::circuit::descriptor::Rotated;
 use obelysk_protocol::circuit::input::TokenRow;
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_test_support::sample;
 
 /// Returns the column name `score.{r}.{hi}.{what}` and the row, at (query, `lo`, key), of a
 /// query-key pair. `r` is the head's position in its query group, and `hi` and `lo` are the high
@@ -232,7 +233,7 @@ fn forging_positions_is_rejected() {
 fn forging_a_rotated_value_is_rejected() {
     for case in [plain_case(), all_options_case()] {
         let table = format!("1 in r{}", case.layer(0).q.rotary.shift);
-        for (is_query, delta) in [(true, 1), (true, -1), (false, 1), (false, -1)] {
+        for (is_query, delta) in sample(2, [(true, 1), (true, -1), (false, 1), (false, -1)]) {
             let mut trace = case.honest_trace.clone();
             let x = &mut trace.layers[0];
             let rot = if is_query { &mut x.q.rot } else { &mut x.k.rot };

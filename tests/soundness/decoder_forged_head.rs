@@ -16,6 +16,7 @@ use obelysk_model::toy::{self, DecoderToy, decoder_mut};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::signed;
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_test_support::sample;
 use std::sync::OnceLock;
 
 /// Number of rows in the head: three checked rows and one padding row.
@@ -80,7 +81,7 @@ fn forging_the_next_token_is_rejected() {
     for (case, tokens) in [(plain_case(), &[0, 20][..]), (all_options_case(), &[7])] {
         let best = *case.input.ids.last().unwrap() as usize;
         let value = logit(case, LAST_ROW, best);
-        for &token in tokens.iter().filter(|&&t| t != best) {
+        for &token in sample(1, tokens.iter().filter(|&&t| t != best)) {
             let claimed = with_last_token(case, token as u32);
             // With the true maximum logit, the claimed token's gap is not zero. The tie-break
             // against smaller token ids can also fail.

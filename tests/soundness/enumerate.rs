@@ -13,6 +13,7 @@ use obelysk_protocol::circuit::norm::{
     INDEX_BEGIN, INDEX_END, NormShape, reciprocal_table, shift_powers, sigma_table,
 };
 use obelysk_protocol::circuit::table::TableColumn;
+use obelysk_test_support::quick_or_long;
 
 const P: i64 = (1 << 31) - 1;
 
@@ -190,7 +191,7 @@ fn a_norm_element_has_exactly_one_witness() {
     let mut rng = Prng::new(5);
     let shape = NormShape::new(384, 1 << 14);
     let (sigmas, rhos, _) = sigma_table(shape.sigma_max);
-    for _ in 0..24 {
+    for _ in 0..quick_or_long(3, 24) {
         let sigma = rng.range(0, shape.sigma_max as i32);
         let (p1, p2, half) = shift_powers(sigma as usize);
         // The row's sum of squares implies |z| < sqrt(65280) 2^sigma.

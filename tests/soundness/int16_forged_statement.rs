@@ -11,6 +11,7 @@ use obelysk_protocol::circuit::{PublicInput, Sequence, TokenBlocks};
 use obelysk_protocol::field::{ONE, signed};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::proof::Proof;
+use obelysk_test_support::sample;
 use std::sync::OnceLock;
 
 /// Index of the last of the three checked rows, which are the rows that predict a completion token.
@@ -77,7 +78,10 @@ fn forging_a_completion_token_is_rejected() {
     for case in [gated_case(), ungated_case()] {
         let best_token = *case.input.ids.last().unwrap() as usize;
         let head_segment = case.head_segment();
-        for token in [0, 7, 20].into_iter().filter(|&token| token != best_token) {
+        for token in sample(
+            1,
+            [0, 7, 20].into_iter().filter(|&token| token != best_token),
+        ) {
             // With the claimed token's logit as the maximum, the true maximum has a negative gap,
             // which has no valid parts.
             let mut dishonest_prover =

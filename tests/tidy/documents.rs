@@ -242,7 +242,7 @@ fn readme_links_to_every_page() {
 #[test]
 fn ci_runs_the_two_quickstart_commands() {
     let readme = read("README.md");
-    let ci = read(".ci/run");
+    let ci = read(".ci/run") + &read(".ci/common.sh");
     let quickstart = readme
         .split("## Quickstart")
         .nth(1)

@@ -226,3 +226,34 @@ fn scheduler_uses_no_clock_and_no_network() {
         &violations,
     );
 }
+
+/// `test = false` and `doctest = false` save a compiler run for a library that has no such tests.
+#[test]
+fn no_manifest_switches_off_tests_that_exist() {
+    let mut violations = Vec::new();
+    for package in packages() {
+        for target in package["targets"].as_array().expect("targets") {
+            let path = target["src_path"].as_str().expect("a path");
+            let Some(folder) = path.strip_suffix("lib.rs") else {
+                continue;
+            };
+            for file in crate::files(folder, ".rs") {
+                let text = crate::read(&file);
+                let has_test = text.contains("#[test]") || text.contains("#[tokio::test");
+                let fences = text
+                    .lines()
+                    .map(str::trim)
+                    .filter(|line| line.starts_with("/// ```") || line.starts_with("//! ```"));
+                let has_example = fences.step_by(2).any(|fence| !fence.ends_with("text"));
+                if has_test && target["test"] == false || has_example && target["doctest"] == false
+                {
+                    violations.push(file);
+                }
+            }
+        }
+    }
+    assert_no_violations(
+        "these files have tests that their Cargo.toml switches off",
+        &violations,
+    );
+}

@@ -286,3 +286,32 @@ fn contracts_use_obelysk_bounded_for_loops_and_casts() {
         &violations,
     );
 }
+
+/// `.ci/runner.sh` finds a tier's tests by these reasons, so a mistyped one would never run.
+#[test]
+fn every_ignored_test_has_a_tier_or_is_a_tool() {
+    let reasons = [
+        "ci: ",
+        "long: ",
+        "writes ",
+        "benchmark",
+        "entry point ",
+        "started by ",
+    ];
+    let mut violations = Vec::new();
+    for file in files("", ".rs") {
+        for line in read(&file).lines() {
+            if let Some(rest) = line.trim().strip_prefix("#[ignore")
+                && !reasons
+                    .iter()
+                    .any(|reason| rest.starts_with(&format!(" = \"{reason}")))
+            {
+                violations.push(format!("{file}: {line}"));
+            }
+        }
+    }
+    assert_no_violations(
+        &format!("begin the reason with one of {reasons:?}"),
+        &violations,
+    );
+}

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn the_adapter_passes_the_checks_of_its_benchmark() {
     let python_succeeds = |code: &str| {
         Command::new("python3")

@@ -7,6 +7,7 @@ use obelysk_protocol::verifier::registered::Registered;
 use serde_json::json;
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn a_model_for_a_contract_is_registered_proved_and_verified() {
     let sandbox = TestHome::with_toy();
     // Poseidon hashing is slow, and each query to a commitment opens a cell of every row of the

@@ -424,6 +424,7 @@ fn help_documents_the_exit_codes() {
 /// Apart from bulk data, a cluster sends at most one megabyte of control traffic per segment of a
 /// job, including joining and leaving.
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn control_traffic_is_small_compared_with_bulk_data() {
     let sandbox = TestHome::empty();
     sandbox.register_layered_toy("toy", 5, 4);
@@ -447,6 +448,7 @@ fn control_traffic_is_small_compared_with_bulk_data() {
 
 /// The simulation runs in virtual time, so its figures do not depend on this machine.
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn the_scheduler_keeps_a_simulated_fleet_busy() {
     let result = TestHome::empty()
         .run(&["bench", "fleet", "--nodes", "81", "--jobs", "4", "--json"])
@@ -478,6 +480,7 @@ fn the_scheduler_keeps_a_simulated_fleet_busy() {
 }
 
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn the_layer_benchmark_gives_a_peer_binary_the_same_workload() {
     let sandbox = TestHome::empty();
     // The shape is the width, heads, key-value heads, head dimension and feed-forward width.

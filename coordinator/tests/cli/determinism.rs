@@ -3,6 +3,7 @@
 
 use crate::nodes::{coordinator, node, token};
 use crate::toy::TestHome;
+use obelysk_test_support::sample;
 use std::time::Duration;
 
 const IDS: &str = "2,7,1,8,2";
@@ -12,7 +13,7 @@ fn nodes_do_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
     for (mode, node_counts) in [("1", &["1", "3", "5"][..]), ("2", &["1", "2", "3"][..])] {
         let local_proof = sandbox.prove(&["--ids", IDS, "--mode", mode], "alone.obk");
-        for nodes in node_counts {
+        for nodes in sample(1, node_counts) {
             sandbox.prove(
                 &["--ids", IDS, "--mode", mode, "--nodes", nodes],
                 "nodes.obk",
@@ -30,7 +31,7 @@ fn threads_do_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
     for mode in ["1", "2"] {
         let local_proof = sandbox.prove(&["--ids", IDS, "--mode", mode], "alone.obk");
-        for (threads, nodes) in [("1", "0"), ("2", "0"), ("1", "2"), ("2", "2")] {
+        for (threads, nodes) in sample(1, [("1", "0"), ("2", "0"), ("1", "2"), ("2", "2")]) {
             let base_args = [
                 "prove",
                 "--model",
@@ -61,7 +62,7 @@ fn a_node_killed_in_the_middle_does_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
     let (_coordinator, address) = coordinator(&sandbox);
     let _survivor = node(&sandbox, &token(&sandbox), &["--name", "survivor"]);
-    for (mode, delay_ms) in [("1", 100), ("1", 600), ("2", 300), ("2", 900)] {
+    for (mode, delay_ms) in sample(1, [("1", 100), ("1", 600), ("2", 300), ("2", 900)]) {
         let local_proof = sandbox.prove(&["--ids", IDS, "--mode", mode], "alone.obk");
         let mut victim = node(&sandbox, &token(&sandbox), &["--name", "victim"]);
         let args = ["--ids", IDS, "--mode", mode, "--coordinator", &address];

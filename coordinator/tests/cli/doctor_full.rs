@@ -58,6 +58,7 @@ fn a_healthy_gpu_passes_and_the_report_lists_every_kernel() {
 
 /// This GPU has no tensor cores, so the test also shows that all their fallbacks are launched.
 #[test]
+#[ignore = "long: runs every kernel on the stand-in GPU again"]
 fn a_wrong_kernel_fails_its_check_and_is_named() {
     let Some(healthy) = stand_in() else { return };
     let machine = healthy

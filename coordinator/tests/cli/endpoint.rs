@@ -357,6 +357,7 @@ fn answers_are_proved_after_the_server_is_killed_and_restarted() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn a_cluster_proves_served_answers() {
     let sandbox = shared_decoder_home();
     let (_coordinator, address) = coordinator(&sandbox);

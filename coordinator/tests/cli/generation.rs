@@ -213,6 +213,7 @@ fn used_forward_items(proved: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn a_client_without_weights_gets_the_same_tokens_and_proofs_as_a_local_run() {
     let registrar = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);

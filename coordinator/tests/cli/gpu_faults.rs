@@ -6,6 +6,7 @@ use crate::toy::{RunOutput, TestHome};
 use obelysk_cuda::gpu::probe;
 use obelysk_model::toy;
 use obelysk_test_driver::{LinkFault, Setting, StandIn};
+use obelysk_test_support::sample;
 
 const INPUT: [&str; 2] = ["--ids", "1,2"];
 const PROOF_FILE: &str = "p.obk";
@@ -163,7 +164,7 @@ fn a_gpu_that_fails_during_a_proof_gives_an_error_or_the_cpus_proof() {
             ["computes", "driver and memory"],
         ),
     ];
-    for (setting, start, code, phrases) in cases {
+    for (setting, start, code, phrases) in sample(2, cases) {
         let machine = healthy.with(setting, start);
         let output = home.run_on(&machine, &gpu_only).expect(code);
         assert_mentions(&output.stderr, &phrases);
@@ -193,10 +194,13 @@ fn a_hung_peer_gives_a_warning_and_copies_through_the_host() {
     let hangs_later = two_gpus
         .with(Setting::LinkFault, LinkFault::HungCopy)
         .with(Setting::LinkFaultFromCopy, 2);
-    for (machine, flags, interface) in [
-        (never_connects, &[][..], None),
-        (hangs_later, &["--gpu-only"], Some("chosen0")),
-    ] {
+    for (machine, flags, interface) in sample(
+        1,
+        [
+            (never_connects, &[][..], None),
+            (hangs_later, &["--gpu-only"], Some("chosen0")),
+        ],
+    ) {
         let mut command = home.command(&prove_args(&[&["--device", "cuda:all"], flags].concat()));
         command
             .env("HOME", home.path("home"))

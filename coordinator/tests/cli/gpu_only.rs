@@ -71,6 +71,7 @@ fn public_weights_give_the_bytes_of_the_cpu() {
 /// Each registration draws a new secret, so both devices prove with the GPU's. The CPU's proof
 /// verifies only if the GPU's commitments are those that the CPU would make.
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn hidden_weights_give_the_bytes_of_the_cpu_for_the_same_permit() {
     let Some(machine) = stand_in() else { return };
     let home = home_with_checkpoint();

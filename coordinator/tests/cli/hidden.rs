@@ -234,6 +234,7 @@ fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
     let sandbox = register_hidden_model();
     let (_coordinator, address) = coordinator_with(&sandbox, &["--model", "mine"]);

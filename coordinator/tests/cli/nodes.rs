@@ -256,6 +256,7 @@ fn a_proof_succeeds_despite_a_node_with_damaged_weights() {
 /// Covers a model's life cycle: it is pushed, fetched on demand by a node without it, used for a
 /// proof, pushed again and withdrawn.
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn a_node_without_the_model_fetches_it_and_works() {
     let sandbox = TestHome::with_toy();
     let local_proof = sandbox.prove(&["--ids", "3,1,4"], "alone.obk");

@@ -191,6 +191,7 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
 }
 
 #[test]
+#[ignore = "long: one of several faults during a registration"]
 fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
     let sandbox = TestHome::empty();
     write_checkpoint(

@@ -25,6 +25,7 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::local;
 use obelysk_shard::registration::register;
+use obelysk_test_support::sample;
 use tempfile::TempDir;
 
 /// A registered model, a job specification in aggregated mode, and the proof that a single process
@@ -180,7 +181,7 @@ impl<F: Fn(JointStep, &JointRecord, WorkOutput) -> WorkOutput + Send + Sync + 's
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_number_of_nodes_matches_the_single_process_proof() {
-    for nodes in 1..=3 {
+    for nodes in sample(1, 1..=3) {
         let handle = FIXTURE.start().await;
         let _nodes: Vec<_> = (0..nodes)
             .map(|i| node(&handle, &format!("n{i}"), Arc::new(FIXTURE.engine())))
@@ -203,13 +204,16 @@ async fn any_number_of_nodes_matches_the_single_process_proof() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_killed_in_a_joint_step_is_replaced_without_repeating_other_work() {
     let row_log = FIXTURE.row_log();
-    for target_step in [
-        JointStep::Round(0),
-        JointStep::Round(row_log / 2),
-        JointStep::Values,
-        JointStep::Fold,
-        JointStep::Answers,
-    ] {
+    for target_step in sample(
+        1,
+        [
+            JointStep::Round(0),
+            JointStep::Round(row_log / 2),
+            JointStep::Values,
+            JointStep::Fold,
+            JointStep::Answers,
+        ],
+    ) {
         let handle = FIXTURE.start().await;
         let reached = Arc::new(AtomicBool::new(false));
         let reached_flag = reached.clone();
@@ -250,6 +254,7 @@ async fn a_node_killed_in_a_joint_step_is_replaced_without_repeating_other_work(
 /// Each model's registration selects its hash suite, and both nodes hold models of both suites. The
 /// first node is killed during a joint step of the Poseidon model.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: the journeys prove with each suite on a cluster"]
 async fn one_cluster_proves_models_of_both_suites() {
     let fixtures = [&*POSEIDON_FIXTURE, &*FIXTURE];
     let engine = || SuiteEngine::on_cpu(fixtures.map(|fixture| fixture.folder.clone()));
@@ -347,7 +352,7 @@ async fn a_liar_in_a_joint_step_is_quarantined_there_and_others_finish() {
         (JointStep::Fold, true),
         (JointStep::Answers, false),
     ];
-    for (target_step, consistent_at_point) in lies {
+    for (target_step, consistent_at_point) in sample(2, lies) {
         let handle = FIXTURE.start().await;
         let tamper = move |step: JointStep, record: &JointRecord, output: WorkOutput| match step
             == target_step

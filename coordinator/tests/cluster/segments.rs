@@ -418,6 +418,7 @@ async fn nodes_fetch_the_segments_they_work_on_and_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves ten large segments several times"]
 async fn only_a_node_of_segment_0_fetches_the_joint_tree() {
     let fixture = fixture(SecurityParams::standard(2).joint());
     let handle = fixture.start().await;
@@ -441,6 +442,7 @@ async fn only_a_node_of_segment_0_fetches_the_joint_tree() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves ten large segments several times"]
 async fn losing_a_node_during_a_fetch_does_not_change_the_proof() {
     let handle = FIXTURE.start().await;
     let relay = UdpRelay::start(
@@ -489,6 +491,7 @@ async fn losing_a_node_during_a_fetch_does_not_change_the_proof() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves ten large segments several times"]
 async fn a_restarted_node_reuses_its_cache_and_refetches_damaged_files() {
     let handle = FIXTURE.start().await;
     let dir = tempfile::tempdir().expect("folder");
@@ -536,6 +539,7 @@ async fn a_restarted_node_reuses_its_cache_and_refetches_damaged_files() {
 
 /// A node that cannot download the weights from the bucket falls back to the coordinator.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves ten large segments several times"]
 async fn weights_are_downloaded_directly_from_the_bucket() {
     let dir = tempfile::tempdir().expect("folder");
     let server = BucketServer::start(&dir.path().join("server"), None).await;
@@ -573,6 +577,7 @@ async fn weights_are_downloaded_directly_from_the_bucket() {
 
 /// A model that is larger than the cache limit, or than the disk, can still be proved.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves ten large segments several times"]
 async fn least_recently_used_segments_are_evicted() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("folder"));
     // A segment has a fifth of a megabyte of weights, and four times as many bytes of hashes.

@@ -22,6 +22,7 @@ use obelysk_coordinator::core::{
 use obelysk_node::engine::{Checker, EngineError, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
+use obelysk_test_support::quick_or_long;
 
 const POLICY: Policy = Policy {
     lease_ms: 1000,
@@ -625,7 +626,7 @@ fn every_run_ends_with_the_same_proof_or_a_clear_error() {
     };
     let seeds = match env_number("OBELYSK_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_number("OBELYSK_SIM_LIVES").unwrap_or(3000),
+        None => 0..env_number("OBELYSK_SIM_LIVES").unwrap_or(quick_or_long(200, 3000)),
     };
     // Each seed runs once without joint steps, as in forked mode (mode 1), and once with joint
     // steps.
@@ -654,9 +655,10 @@ fn every_run_ends_with_the_same_proof_or_a_clear_error() {
 #[test]
 fn losing_a_node_in_any_joint_step_does_not_change_the_proof() {
     const STEPS: u8 = 8;
+    let seeds: u32 = quick_or_long(4, 40);
     let mut runs_with_death = 0;
     for (seed, step) in
-        (0..40_u64).flat_map(|seed| (0..u32::from(STEPS)).map(move |step| (seed, step)))
+        (0..u64::from(seeds)).flat_map(|seed| (0..u32::from(STEPS)).map(move |step| (seed, step)))
     {
         let segments = 1 + (seed % 5) as u32;
         let spec = joint_spec(1 + (seed % 5) as u32, seed, STEPS);
@@ -698,7 +700,7 @@ fn losing_a_node_in_any_joint_step_does_not_change_the_proof() {
     }
     assert_eq!(
         runs_with_death,
-        40 * u32::from(STEPS),
+        seeds * u32::from(STEPS),
         "every run must lose a node"
     );
 }

@@ -5,6 +5,7 @@
 use crate::simulator_fleet::{FleetSimulation, Machine, job, machine};
 use obelysk_coordinator::core::{MAX_NODE_DEATHS, Work};
 use obelysk_node::engine::WorkKind;
+use obelysk_test_support::quick_or_long;
 
 /// Returns the completion time of a twelve-segment job on three machines of reference speed.
 fn baseline_ms(seed: u64) -> u64 {
@@ -56,7 +57,7 @@ fn an_item_that_takes_nodes_down_fails_its_job_with_their_names_and_the_fleet_su
 #[test]
 fn an_unexpectedly_slow_machine_is_overtaken_without_its_leases_expiring() {
     let mut second_leases = 0;
-    for seed in 0..20 {
+    for seed in 0..quick_or_long(5, 20) {
         let slow = Machine {
             uncalibrated: true,
             ..machine(5)
@@ -88,7 +89,7 @@ fn an_unexpectedly_slow_machine_is_overtaken_without_its_leases_expiring() {
 #[test]
 fn a_node_that_fakes_progress_cannot_hold_an_item_indefinitely() {
     for permille in [0, 500, 950] {
-        for seed in 0..10 {
+        for seed in 0..quick_or_long(1, 10) {
             let faker = Machine {
                 fake_progress: Some(permille),
                 ..machine(100)

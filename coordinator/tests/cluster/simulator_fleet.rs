@@ -17,6 +17,7 @@ use obelysk_coordinator::core::{
 use obelysk_node::engine::{Checker as _, Pieces, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
+use obelysk_test_support::quick_or_long;
 
 const POLICY: Policy = Policy {
     lease_ms: 60_000,
@@ -583,7 +584,7 @@ fn fleets_of_mixed_speeds_produce_the_same_proof() {
     let replay = std::env::var("OBELYSK_SIM_SEED")
         .ok()
         .and_then(|text| text.parse::<u64>().ok());
-    let seeds = replay.map_or(0..400, |seed| seed..seed + 1);
+    let seeds = replay.map_or(0..quick_or_long(15, 400), |seed| seed..seed + 1);
     let mut second_leases = 0;
     for seed in seeds.clone() {
         let outcome = std::panic::catch_unwind(|| simulate(seed));

@@ -50,7 +50,9 @@ pub fn segment_count(spec: &[u8]) -> Option<u32> {
 
 fn forward(spec: &[u8], segment: u32, input_boundary: &[u8], size: usize) -> Vec<u8> {
     let seed = hash(&[b"forward", spec, &segment.to_le_bytes(), input_boundary]);
-    seed.iter().copied().cycle().take(size).collect()
+    let mut boundary = seed.repeat(size.div_ceil(seed.len()));
+    boundary.truncate(size);
+    boundary
 }
 
 /// Returns the segment's root, followed by the digest of the boundary after the segment.

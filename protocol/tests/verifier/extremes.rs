@@ -13,6 +13,8 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::{Header, read_segment};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{SamplingPolicy, VerifyOptions, soundness, verify};
+use obelysk_test_support::quick_or_long;
+use obelysk_test_support::sample;
 use std::hint::black_box;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -141,7 +143,10 @@ fn no_pair_of_extreme_sizes_overflows() {
         let mut built = 0;
         let mut rejected = 0;
         for &first in &sizes {
-            for &second in sizes.iter().filter(|second| second.offset > first.offset) {
+            for &second in sample(
+                2,
+                sizes.iter().filter(|second| second.offset > first.offset),
+            ) {
                 let model = patched_model(golden, &[first, second]);
                 let counter =
                     if without_panic([first, second], || all_circuits_build(golden, &model)) {
@@ -153,7 +158,7 @@ fn no_pair_of_extreme_sizes_overflows() {
             }
         }
         assert!(
-            built > 10 && rejected > 1000,
+            built >= quick_or_long(0, 11) && rejected > quick_or_long(10, 1000),
             "{built} built, {rejected} rejected"
         );
     }

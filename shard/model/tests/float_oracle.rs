@@ -19,6 +19,7 @@ fn mean_pool(hidden: &[Vec<f32>]) -> Vec<f64> {
 }
 
 #[test]
+#[ignore = "long: runs MiniLM in an unoptimised candle"]
 fn float_executor_agrees_with_candle() {
     let Some(folder) = real_weights::minilm() else {
         return;

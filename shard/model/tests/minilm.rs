@@ -30,6 +30,7 @@ fn calibrate_and_quantise(imported: &Imported, graph: &Graph) -> Quantised {
 }
 
 #[test]
+#[ignore = "long: the demos of .ci/run check this model's result"]
 fn minilm_reaches_the_required_fidelity() {
     let Some(folder) = real_weights::minilm() else {
         return;

@@ -61,6 +61,7 @@ fn gpt2_generates_the_same_tokens_as_transformers() {
 
 /// The expected prompt and reply come from `apply_chat_template` and `generate` in transformers.
 #[test]
+#[ignore = "long: the demos of .ci/run check this model's result"]
 fn smollm2_gives_the_same_reply_as_transformers() {
     let Some((folder, imported)) = import_preset("smollm2", 2) else {
         return;

@@ -10,6 +10,7 @@ use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::code::CodeDomain;
+use obelysk_test_support::sample;
 
 /// Returns the code shapes to test, each with a number of rows.
 fn shapes() -> impl Iterator<Item = (CodeShape, usize)> {
@@ -210,13 +211,16 @@ fn selected_symbols_match_fully_encoded_rows() {
         let code = CodeShape { h, blowup_log };
         let weights: Vec<i8> = (0..(2 * rows) << h).map(|_| rng.next() as i8).collect();
         let last_position = (1 << code.log_n()) - 1;
-        for positions in [
-            vec![],
-            vec![0],
-            vec![0, 1, last_position],
-            vec![last_position, 2, 3, 5],
-            vec![0, 1, 2, 4, 6, 7],
-        ] {
+        for positions in sample(
+            2,
+            [
+                vec![],
+                vec![0],
+                vec![0, 1, last_position],
+                vec![last_position, 2, 3, 5],
+                vec![0, 1, 2, 4, 6, 7],
+            ],
+        ) {
             let codewords = [1, 2]
                 .map(|digits| Reference.encode_base(&join_digit_planes(&weights, digits), code));
             for simd in Simd::all() {

@@ -13,10 +13,15 @@ use obelysk_protocol::circuit::{build, exp_tables, segment_count};
 use obelysk_protocol::transcript::{Blake2s, Poseidon252};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_test_support::quick_or_long;
+use obelysk_test_support::sample;
 
 #[test]
 fn proofs_verify_for_every_architecture_option() {
-    for (toy, lengths) in toys().into_iter().zip(SEQUENCE_LENGTHS.into_iter().cycle()) {
+    for (toy, lengths) in sample(
+        2,
+        toys().into_iter().zip(SEQUENCE_LENGTHS.into_iter().cycle()),
+    ) {
         let model = toy::decoder(&toy);
         verified_proof(&Simd::default(), &model, &input(&model, lengths, toy.seed));
     }
@@ -37,9 +42,16 @@ fn a_proof_under_poseidon_verifies() {
     // tables.
     let every_mode = [Mode::Sequential, Mode::Forked, Mode::Aggregated];
     for (toy, lengths, modes) in [
-        (toys()[0], SEQUENCE_LENGTHS[2], &every_mode[..]),
+        (
+            toys()[0],
+            SEQUENCE_LENGTHS[2],
+            &every_mode[quick_or_long(2, 0)..],
+        ),
         (toys()[2], SEQUENCE_LENGTHS[3], &[Mode::Aggregated]),
-    ] {
+    ]
+    .into_iter()
+    .take(quick_or_long(1, usize::MAX))
+    {
         let backend = Simd::default();
         let model = with_cheap_code(toy::decoder(&toy));
         let input = input(&model, lengths, toy.seed);
@@ -84,7 +96,10 @@ fn both_backends_and_any_number_of_threads_write_the_same_proof() {
             },
             SEQUENCE_LENGTHS[0],
         ),
-    ] {
+    ]
+    .into_iter()
+    .take(quick_or_long(1, usize::MAX))
+    {
         let mut model = with_cheap_code(toy::decoder(&toy));
         // A toy has its window only on odd layers.
         toy::decoder_mut(&mut model).layers[0].window = toy.window;

@@ -12,6 +12,7 @@ use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::verify;
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_test_support::sample;
 
 /// Registers a toy model after applying `change` to it.
 fn registered_toy(change: impl Fn(&mut IntegerModel)) -> ModelFixture<Blake2s, Simd> {
@@ -50,7 +51,7 @@ fn no_other_last_token_is_accepted() {
     let fixture = ModelFixture::new(&Simd::default(), with_cheap_code(model));
     let input = input(&fixture.model, SEQUENCE_LENGTHS[2], 1);
     let best = *input.ids.last().unwrap();
-    for id in (0..21).filter(|&id| id != best) {
+    for id in sample(4, (0..21).filter(|&id| id != best)) {
         Forger::new(&fixture, &input, with_last_token(&input, id))
             .assert_rejected(&format!("{id} for {best}"));
     }

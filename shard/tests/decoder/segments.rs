@@ -8,6 +8,7 @@ use obelysk_model::infer::decoder::run;
 use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables, segment_count};
 use obelysk_shard::witness::decoder;
+use obelysk_test_support::sample;
 
 /// Runs the model on `input`, then proves and verifies each segment. `label` prefixes failures.
 pub fn assert_segments_verify(model: &IntegerModel, input: &PublicInput, label: &str) {
@@ -35,7 +36,7 @@ pub fn assert_segments_verify(model: &IntegerModel, input: &PublicInput, label: 
 
 #[test]
 fn segments_verify_for_every_option_at_five_rows() {
-    for toy in toys() {
+    for toy in sample(2, toys()) {
         let model = toy::decoder(&toy);
         assert_segments_verify(
             &model,
@@ -49,7 +50,7 @@ fn segments_verify_for_every_option_at_five_rows() {
 fn segments_verify_for_every_number_of_rows() {
     let toy = toys()[1];
     let model = toy::decoder(&toy);
-    for lengths in SEQUENCE_LENGTHS {
+    for lengths in sample(2, SEQUENCE_LENGTHS) {
         assert_segments_verify(&model, &input(&model, lengths, 7), &format!("{lengths:?}"));
     }
 }

@@ -9,6 +9,7 @@ use obelysk_model::IntegerModel;
 use obelysk_model::fidelity::{DecoderFidelity, measure_decoder};
 use obelysk_model::tiny::{FAMILIES, Family};
 use obelysk_model::toy::{Prng, decoder_mut};
+use obelysk_test_support::sample;
 
 /// Number of texts, and number of tokens per text if the context length allows it.
 const TEXTS: usize = 8;
@@ -74,7 +75,7 @@ fn assert_high_fidelity(family: Family, checkpoint: &Checkpoint) {
 
 #[test]
 fn integer_models_of_all_families_follow_their_float_models() {
-    for family in FAMILIES {
+    for family in sample(1, FAMILIES) {
         assert_high_fidelity(family, &checkpoint(family));
         assert_high_fidelity(
             family,

@@ -165,6 +165,7 @@ fn qwen3_with_other_head_norms_is_rejected() {
 }
 
 #[test]
+#[ignore = "long: one of five families; Llama and Qwen3 always run"]
 fn mistral_with_another_window_is_rejected() {
     let case = FamilyCase::new(Family::Mistral);
     case.assert_rejects_other_token();
@@ -181,6 +182,7 @@ fn mistral_with_another_window_is_rejected() {
 }
 
 #[test]
+#[ignore = "long: one of five families; Llama and Qwen3 always run"]
 fn phi3_with_unscaled_positions_is_rejected() {
     let case = FamilyCase::new(Family::Phi3);
     case.assert_rejects_other_token();
@@ -202,6 +204,7 @@ fn phi3_with_unscaled_positions_is_rejected() {
 }
 
 #[test]
+#[ignore = "long: one of five families; Llama and Qwen3 always run"]
 fn gemma2_with_other_settings_is_rejected() {
     let case = FamilyCase::new(Family::Gemma2);
     case.assert_rejects_other_token();

@@ -12,6 +12,7 @@ use obelysk_model::{IntegerModel, calibrate};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_test_support::sample;
 use std::path::Path;
 
 /// Quantises a checkpoint, and asserts that the result follows the float model.
@@ -75,7 +76,7 @@ fn qwen3_and_gemma2_are_proved_with_int16_weights() {
 
 #[test]
 fn every_variant_is_proved_from_its_published_folder() {
-    for variant in Variant::ALL {
+    for variant in sample(3, Variant::ALL) {
         let name = format!("{variant:?}");
         let folder = tempfile::tempdir().unwrap();
         variant.write(folder.path(), 1, &variant.options()).unwrap();

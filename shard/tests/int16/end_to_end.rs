@@ -12,22 +12,23 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_shard::job::{self, CachedSegment};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{draw_seed, prove};
+use obelysk_test_support::sample;
 
 #[test]
 fn proofs_verify_for_every_option_and_row_count() {
     let backend = Simd::default();
-    for (index, toy) in toys().into_iter().enumerate() {
+    for (index, toy) in sample(3, toys().into_iter().enumerate()) {
         let fixture = ModelFixture::<Blake2s, _>::new(&backend, toy::int16(&toy));
         let [one, three, five, block, seventy, several_blocks] = SEQUENCE_LENGTHS;
         // `segments_verify_for_every_number_of_rows` proves toys 1 and 2 at every row count.
         if !matches!(index, 1 | 2) {
-            for lengths in [one, three, five, block, several_blocks] {
+            for lengths in sample(1, [one, three, five, block, several_blocks]) {
                 fixture.prove_and_verify(&backend, &input(&fixture.model, lengths, toy.seed));
             }
         }
         let input = input(&fixture.model, seventy, toy.seed);
         let forked_proof = fixture.prove_and_verify(&backend, &input);
-        for mode in [Mode::Sequential, Mode::Aggregated] {
+        for mode in sample(1, [Mode::Sequential, Mode::Aggregated]) {
             assert!(
                 fixture.prove_and_verify_in(&backend, &input, mode) != forked_proof,
                 "{mode:?}"
@@ -38,10 +39,13 @@ fn proofs_verify_for_every_option_and_row_count() {
 
 #[test]
 fn both_backends_and_any_number_of_threads_write_the_same_proof() {
-    for (toy, lengths) in [
-        (toys()[1], SEQUENCE_LENGTHS[2]),
-        (toys()[2], SEQUENCE_LENGTHS[1]),
-    ] {
+    for (toy, lengths) in sample(
+        1,
+        [
+            (toys()[1], SEQUENCE_LENGTHS[2]),
+            (toys()[2], SEQUENCE_LENGTHS[1]),
+        ],
+    ) {
         let model = toy::int16(&toy);
         let input = input(&model, lengths, toy.seed);
         assert_proof_is_deterministic(&model, &input, &format!("{toy:?}"));

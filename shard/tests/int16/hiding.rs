@@ -40,6 +40,7 @@ use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::prover::commitment::{ByteRows, CommittedValues, Oracle as _, RegisteredOracle};
 use obelysk_shard::registration::RegisterError;
 use obelysk_shard::witness::int16::{Trace, columns};
+use obelysk_test_support::sample;
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
@@ -535,7 +536,7 @@ fn values_sent_for_the_pad_row_are_uniform() {
     };
     let half = 1 << (row_log - 1);
     let coordinates = 4 * (2 * row_log + 2);
-    for index in 0..3 {
+    for index in sample(1, 0..3) {
         let witness = SegmentWitness::new(index);
         let [column, pads, mask_pad] = [
             (0, 0..2 * half),

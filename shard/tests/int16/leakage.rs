@@ -93,6 +93,7 @@ fn max_chi_squared(proofs: u32, last_segment: usize, tamper: Tamper<'_>) -> f64 
 /// All proofs use the same challenges, because with hash-derived challenges even unpadded values
 /// would look random.
 #[test]
+#[ignore = "long: a statistical test of many proofs"]
 fn proofs_of_two_witnesses_are_indistinguishable() {
     let proofs = std::env::var(PROOFS.0).map_or(PROOFS.1, |n| n.parse().expect("a number"));
     let chi_squared = max_chi_squared(proofs, HEAD, &|_, _| ());
@@ -102,6 +103,7 @@ fn proofs_of_two_witnesses_are_indistinguishable() {
 
 /// A single segment is enough for the observer to distinguish them.
 #[test]
+#[ignore = "long: a statistical test of many proofs"]
 fn proofs_are_distinguishable_without_one_of_their_pads() {
     // Row 1 holds the pads, four cells each, so this zeroes pad 100.
     assert!(

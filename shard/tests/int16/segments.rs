@@ -7,6 +7,7 @@ use obelysk_model::infer::int16::{Int16Trace, normalised_stream, padded_rows, ru
 use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables, segment_count};
 use obelysk_shard::witness::int16::{Trace, columns};
+use obelysk_test_support::sample;
 
 /// Returns the residual stream after segment `s`.
 fn stream_after(trace: &Int16Trace, s: usize) -> &[i32] {
@@ -72,7 +73,7 @@ fn segments_verify_for_every_option() {
 fn segments_verify_for_every_number_of_rows() {
     for toy in [toys()[1], toys()[2]] {
         let model = toy::int16(&toy);
-        for lengths in SEQUENCE_LENGTHS {
+        for lengths in sample(2, SEQUENCE_LENGTHS) {
             assert_segments_verify(&model, &input(&model, lengths, 7), &format!("{lengths:?}"));
         }
     }

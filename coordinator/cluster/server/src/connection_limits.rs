@@ -236,6 +236,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long: fills the whole table"]
     fn the_table_of_addresses_is_bounded() {
         let limiter = ConnectionLimiter::default();
         let now = Instant::now();

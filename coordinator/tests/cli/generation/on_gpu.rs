@@ -130,6 +130,7 @@ fn commands_generate_the_same_tokens_on_a_gpu_or_say_why_they_do_not_use_it() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn a_node_runs_its_stage_on_its_gpu() {
     let Some(machine) = stand_in() else { return };
     let registrar = registrar_home();

@@ -5,6 +5,7 @@ use crate::registering::{break_quantisation_of_layer_1, model_id, write_checkpoi
 use crate::toy::{RunOutput, TestHome};
 use obelysk_model::tiny::{Family, Options, WeightFormat};
 use obelysk_test_support::http::{MockServer, Response};
+use obelysk_test_support::sample;
 use serde_json::Value;
 
 fn checkpoint(family: Family) -> TestHome {
@@ -128,7 +129,7 @@ fn recipes_give_the_released_ids_also_through_an_integer_model() {
         for release in [OLD, NEW] {
             let home = checkpoint(family);
             run(&home, release, "model quantise float --out integer").expect(0);
-            for source in ["float", "integer"] {
+            for source in sample(1, ["float", "integer"]) {
                 let line = format!("model register {source} --name {source}");
                 assert_eq!(
                     released()[format!("toy {family:?}")][release]["model_id"],

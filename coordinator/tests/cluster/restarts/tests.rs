@@ -3,6 +3,7 @@
 
 use super::{BOUNDARY_BYTES, Bug, Simulation, is_large_cluster, key_of};
 use obelysk_test_support::SplitMix64;
+use obelysk_test_support::quick_or_long;
 
 use crate::toy::{expected_proof, joint_spec, spec};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -130,12 +131,12 @@ fn env_number(name: &str) -> Option<u64> {
 fn runs_with_restarts_produce_the_same_proof() {
     match env_number("OBELYSK_SIM_SEED") {
         Some(seed) => run_seeds(seed..seed + 1),
-        None => run_seeds(0..RUNS),
+        None => run_seeds(0..quick_or_long(RUNS / 10, RUNS)),
     }
 }
 
 #[test]
-#[ignore = "a million runs take an hour or more on two cores"]
+#[ignore = "long: a million runs take an hour or more on two cores"]
 fn a_million_lives_with_restarts() {
     // Seeds are claimed in order, so that an interrupted test can be resumed with
     // `OBELYSK_SIM_FROM`.

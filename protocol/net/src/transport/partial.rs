@@ -572,7 +572,8 @@ mod tests {
     use super::*;
 
     fn test_bytes(length: u64, salt: u8) -> Vec<u8> {
-        (0..length).map(|i| (i % 251) as u8 ^ salt).collect()
+        let period: Vec<u8> = (0..251).map(|byte| byte ^ salt).collect();
+        period.repeat(length as usize / period.len() + 1)[..length as usize].to_vec()
     }
 
     fn receive_chunks(parts: &PartialBlobs, bytes: &[u8], chunks: usize) -> PartialBlob {

@@ -76,6 +76,7 @@ pub fn one_layer(
 /// Uses a memory budget too small for the values of all segments, so some values are recomputed
 /// while their Merkle trees are retained.
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn count_only_device_matches_the_full_emulator() {
     let Some(host) = host() else { return };
     let model = default_decoder(3);

@@ -181,6 +181,7 @@ fn assert_devices_used(group: &CudaBackend<Host>, layer_kernel: &str) {
 }
 
 #[test]
+#[ignore = "long: the same proofs always run on the stand-in driver"]
 fn int16_decoder_proofs_on_the_emulator_match_the_cpu() {
     let Some(host) = host() else { return };
     let [sampled, greedy] = int16_jobs();
@@ -250,6 +251,7 @@ fn proof_of_a_layer_with_features_matches_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn proof_of_a_long_text_matches_the_cpu() {
     let Some(host) = host() else { return };
     let config = Int16Toy {
@@ -266,6 +268,7 @@ fn proof_of_a_long_text_matches_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn proof_of_slices_matches_the_cpu() {
     let Some(host) = host() else { return };
     let config = Int16Toy {
@@ -339,6 +342,7 @@ fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security
 }
 
 #[test]
+#[ignore = "long: the same proofs always run on the stand-in driver"]
 fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
     if let Some(host) = host() {
         let backend = CudaBackend::new(host.with_thread_order(3));
@@ -376,6 +380,7 @@ fn int16_decoder_proofs_on_a_gpu_match_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: the same proofs always run on the stand-in driver"]
 fn toy_proofs_on_the_emulator_match_the_cpu() {
     let Some(host) = host() else { return };
     let [first, second] = int8_jobs();
@@ -448,6 +453,7 @@ fn toy_proofs_on_a_gpu_match_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn poseidon_proof_matches_the_cpu() {
     let Some(host) = host() else { return };
     // The embedding has weights, columns and tables to hash. A layer only has more of each.

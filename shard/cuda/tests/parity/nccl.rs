@@ -18,6 +18,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove_across_devices};
 use obelysk_shard::registration::{Codewords, register};
 use obelysk_test_driver::{Counts, LinkFault, Setting, StandIn};
+use obelysk_test_support::sample;
 
 /// Copies that `link` makes to test two GPUs.
 const TEST_COPIES: usize = 2;
@@ -114,6 +115,7 @@ fn a_split_proof_on_two_gpus_matches_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn segments_on_two_gpus_pass_their_states_through_nccl() {
     // The ranks differ from the ordinals.
     let machine = StandIn::default()
@@ -185,11 +187,14 @@ fn a_link_that_breaks_later_is_closed_and_the_host_takes_over() {
             .with(Setting::LinkFault, fault)
             .with(Setting::LinkFaultFromCopy, TEST_COPIES + copies)
     };
-    for fault in [
-        LinkFault::HungConnection,
-        LinkFault::HungCopy,
-        LinkFault::FailedCopy,
-    ] {
+    for fault in sample(
+        1,
+        [
+            LinkFault::HungConnection,
+            LinkFault::HungCopy,
+            LinkFault::FailedCopy,
+        ],
+    ) {
         on_stand_in(&breaking(fault, 0), || {
             let gpus = open_linked([0, 1]);
             let [from, to] = gpus.each_ref().map(|gpu| gpu.allocate(4).unwrap());

@@ -84,6 +84,7 @@ fn assert_matches_cpu<D: Device>(backend: &CudaBackend<D>, max_layers: usize) {
 }
 
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn pocket_decoder_proof_on_the_emulator_matches_the_cpu() {
     if let Some(host) = host() {
         assert_matches_cpu(

@@ -19,6 +19,7 @@ use obelysk_shard::registration::{Codewords, register_with_codewords};
 const BUDGET: usize = 21 << 30;
 
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn eight_gpus_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
     let (model, input) = one_layer("llama3-70b", RandomModel::new);
     let dir = tempfile::tempdir().unwrap();

@@ -108,6 +108,7 @@ fn every_wait_for_a_hung_kernel_ends_with_an_error() {
 }
 
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn int16_layers_on_a_gpu_without_tensor_cores_match_the_cpu() {
     on_stand_in(&StandIn::default().with(Setting::Architecture, 79), || {
         let gpu = self_test(open(0).unwrap()).unwrap();

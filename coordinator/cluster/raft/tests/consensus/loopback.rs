@@ -8,6 +8,7 @@ use obelysk_coordinator_raft::Bootstrap;
 use obelysk_coordinator_raft::core::RaftTuning;
 use obelysk_coordinator_raft::member::ChangeError;
 use obelysk_net::watch::WatchExt as _;
+use obelysk_test_support::quick_or_long;
 
 async fn start_three_members(cluster: &Cluster) -> Vec<TestHost> {
     let mut hosts = vec![cluster.start_host(Bootstrap::First(0))];
@@ -36,7 +37,7 @@ async fn a_killed_leader_is_replaced_within_seconds_and_comes_back() {
     let cluster = Cluster::new(RaftTuning::default(), 0);
     let mut hosts = start_three_members(&cluster).await;
     let mut committed = 10;
-    for round in 0..4 {
+    for round in 0..quick_or_long(1, 4) {
         let (leader_index, term) = wait_for_leader(&hosts).await;
         commit_numbers(&hosts, committed..committed + 50).await;
         committed += 50;

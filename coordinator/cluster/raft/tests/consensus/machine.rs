@@ -103,7 +103,7 @@ impl Machine for RecordingMachine {
             bytes.extend_from_slice(&index.to_le_bytes());
             bytes.extend_from_slice(&number.to_le_bytes());
         }
-        bytes.resize(bytes.len() + self.padding, 7);
+        bytes.extend_from_slice(&vec![7; self.padding]);
         bytes
     }
 

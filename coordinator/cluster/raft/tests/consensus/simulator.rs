@@ -21,6 +21,7 @@ use obelysk_coordinator_raft::log::{Log, Writes};
 use obelysk_coordinator_raft::member::Change;
 use obelysk_coordinator_raft::wire::{decode_message, encode_message};
 use obelysk_test_support::SplitMix64;
+use obelysk_test_support::quick_or_long;
 use raft::eraftpb::{Message, MessageType};
 
 const TUNING: RaftTuning = RaftTuning {
@@ -576,7 +577,7 @@ fn a_thousand_simulated_runs_preserve_the_invariants() {
     let started = std::time::Instant::now();
     let seeds = match env_number("OBELYSK_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_number("OBELYSK_SIM_LIVES").unwrap_or(1000),
+        None => 0..env_number("OBELYSK_SIM_LIVES").unwrap_or(quick_or_long(40, 1000)),
     };
     let mut sum = Tally::default();
     for seed in seeds.clone() {

@@ -195,6 +195,7 @@ async fn lost_requests_and_responses_do_not_duplicate_steps() {
 /// A dropped transaction is signed again under the same nonce if its price is now too low, but not
 /// if it was lost for another reason.
 #[tokio::test]
+#[ignore = "long: waits for real timeouts"]
 async fn an_underpriced_transaction_is_replaced() {
     let Some(fixture) = Fixture::new("an_underpriced_transaction_is_replaced", &[]).await else {
         return;

@@ -1,0 +1,76 @@
+# The environment and the steps that `.ci/run` and `.ci/long` share.
+# shellcheck shell=bash
+exec </dev/null
+
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_NET_RETRY=5 CARGO_TERM_PROGRESS_WHEN=never
+# Async function bodies are compiled again in every codegen unit that calls them, so one unit per crate cuts a clean
+# build by a third. This is not set in Cargo.toml, because it would slow down incremental builds.
+export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+export PIP_NO_INPUT=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONUNBUFFERED=1
+readonly ci="$PWD/target/ci"
+# Isolate the demo from the user's own models and caches.
+export OBELYSK_HOME="$ci/home" OBELYSK_MINILM="$ci/minilm" OBELYSK_PUBLISHED="$ci/published"
+mkdir -p "$ci"
+# Each skipped check appends a line here for the summary: its location, a tab and the reason.
+export CI_SKIPS="$ci/skips"
+: >"$CI_SKIPS"
+
+# Tests and demos share the dev build, in which the compute-heavy crates are optimised too.
+readonly obelysk=target/debug/obelysk
+
+source .ci/steps.sh
+source .ci/tools.sh
+
+# Further options of every cargo command that builds tests.
+cargo_options=()
+
+# Builds the tests, the binary and the examples.
+build() { cargo test --locked --workspace "${cargo_options[@]}" --no-run; }
+
+# Builds, and meanwhile installs the tools and peers that tests use if they find them.
+prepare() {
+    in_background build 0 need "build" build
+    need "run-time compiler" nvrtc
+    need "NCCL" nccl
+    step "z3" z3_solver
+    step "chain tools" chain_tools
+    step "age" age_program
+    wait_for_lane build || finish
+    need "weights" weights
+}
+
+# Runs the README's test command for one tier of `runner.sh`. No kernel test may be skipped: without a GPU, those that
+# need one run on the stand-in driver.
+tests() {
+    local libraries runner="target.'cfg(all())'.runner = ['bash', '$PWD/.ci/runner.sh', '$1']"
+    libraries=$(dirname "$(compgen -G "$ci/nvrtc/*/*/lib/libnvrtc.so.12")") || return 1
+    OBELYSK_HOME="$ci/tests" REQUIRE_KERNELS=1 REQUIRE_NCCL=1 LD_LIBRARY_PATH="$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" \
+        cargo test --locked --workspace "${cargo_options[@]}" --no-fail-fast --config "$runner" "${@:2}"
+}
+
+# The README's first example: proves an answer of a published model. The argument is the text on which
+# fidelity is measured, `sample` or `full`.
+published_demo() {
+    local folder="$OBELYSK_PUBLISHED/smollm2" question="Which planet is known as the red planet?"
+    [[ -d $OBELYSK_PUBLISHED/gpt2 ]] || missing "GPT-2 could not be fetched" || return 1
+    [[ -d $folder ]] || with_timeout 10m "$obelysk" model fetch smollm2 --out "$folder" ||
+        { missing "SmolLM2 could not be fetched"; return; }
+    # Use a separate home folder, because other steps run concurrently.
+    local -x OBELYSK_HOME="$ci/published-home"
+    rm -rf "$OBELYSK_HOME"
+    with_timeout 30m "$obelysk" demo --model smollm2 --source "$folder" --test-text "$1" --max-tokens 10 --json --out "$ci/smollm2.obk" >"$ci/smollm2.json" || return 1
+    python3 - "$ci/smollm2.json" "$1" <<'PYTHON' || return 1
+import json, sys
+
+result = json.load(open(sys.argv[1]))
+shown = ("texts", "seconds", "core_seconds", "proof_bytes", "security_bits", "verify_seconds", "fidelity")
+print({key: result[key] for key in shown})
+assert result["accepted"] is True and result["security_bits"] >= 100, result
+assert result["texts"][0]["completion"] == "The planet known as the red planet is Mars.", result["texts"]
+fidelity = result["fidelity"]
+assert fidelity["top1_agreement"] >= 0.98 and fidelity["divergence"] <= 0.0003, fidelity
+if sys.argv[2] == "full":
+    assert fidelity["top1_agreement"] >= 0.99 and fidelity["tokens"] >= 6_000, fidelity
+PYTHON
+    with_timeout 5m "$obelysk" verify "$ci/smollm2.obk" --model smollm2 --chat --prompt "$question" --completion "The planet known as the red planet is Mars."
+}
