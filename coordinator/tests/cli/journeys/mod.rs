@@ -59,6 +59,7 @@ const REFUSED: &[([Choice; 2], &str)] = &[
         "every node would read the whole checkpoint",
     ),
     ([Upstream, Hidden], "hidden weights"),
+    ([Upstream, Poseidon], "registered for a contract"),
     ([Hidden, Poseidon], "hidden"),
     ([Experts, Poseidon], "the contract cannot verify"),
 ];
@@ -77,7 +78,8 @@ macro_rules! journeys {
 }
 
 journeys! {
-    local_poseidon:      OneProcess                                      Cpu Sampled  Plain  Dense   Poseidon;
+    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Dense   Poseidon;
+    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Dense   Blake2s;
     local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s;
     local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s;
     registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon;
@@ -89,7 +91,7 @@ journeys! {
     pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s;
     replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s;
     replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s;
-    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Upstream Plain  Dense   Poseidon;
+    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon;
     #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
     local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon;
 }
