@@ -3,8 +3,7 @@
 exec </dev/null
 
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_NET_RETRY=5 CARGO_TERM_PROGRESS_WHEN=never
-# Async function bodies are compiled again in every codegen unit that calls them, so one unit per crate cuts a clean
-# build by a third. This is not set in Cargo.toml, because it would slow down incremental builds.
+# One codegen unit per crate, as in a release. Cargo.toml does not set this, because it would slow down incremental builds.
 export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 export PIP_NO_INPUT=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONUNBUFFERED=1
 readonly ci="$PWD/target/ci"
