@@ -222,10 +222,19 @@ pub(crate) mod verifier_hiding {
     use crate::verifier::VerifyError;
     use crate::verifier::affine::Affine;
     use crate::verifier::aggregate::{SegmentBoundaries, StatementView};
-    use crate::verifier::hiding::{PendingClaims, padded_input, reduce_claims, verify_padded};
+    use crate::verifier::hiding::{
+        BatchedPads, PadsProof, PendingClaims, padded_input, reduce_claims, verify_padded,
+    };
     use crate::verifier::proof::SegmentProof;
     use crate::verifier::registered::Registered;
     use crate::verifier::segment::{ClaimsProof, SegmentInput};
+
+    impl PadsProof {
+        #[doc(hidden)]
+        pub fn push_sigma(&mut self, sigma: QM31) {
+            *self = BatchedPads::new(self.clone(), sigma).into_stored();
+        }
+    }
 
     #[doc(hidden)]
     pub fn segment_view<'a, S: HashSuite>(

@@ -75,6 +75,11 @@ const MAX_IDS: u64 = 2 * MAX_INT8_TOKENS as u64;
 /// sampled, a circuit exceeds the program format, or public data depend on the token ids in a way
 /// that programs cannot express.
 pub fn programs(model: &Registered, shape: &Shape) -> Result<Vec<Program>, ProgramError> {
+    if model.is_grouped() {
+        return Err(ProgramError::Contract(
+            "it has several layer groups; register it with --trees joint".to_owned(),
+        ));
+    }
     let descriptor = &model.descriptor;
     let vocab = model.descriptor.vocab();
     if shape.ids() > MAX_IDS || vocab < 2 {

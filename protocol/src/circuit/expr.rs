@@ -145,6 +145,16 @@ impl Expr {
         self
     }
 
+    /// Replaces every source by another.
+    #[must_use]
+    pub fn map_sources(mut self, map: impl Fn(Source) -> Source) -> Self {
+        for (factors, _) in &mut self.monomials {
+            factors.iter_mut().for_each(|source| *source = map(*source));
+            factors.sort_unstable();
+        }
+        Self::normalise(self.monomials)
+    }
+
     /// Returns the monomials in canonical order.
     pub fn terms(&self) -> impl ExactSizeIterator<Item = Term<'_>> {
         self.monomials.iter().map(|(factors, coef)| Term {

@@ -72,6 +72,13 @@ impl Segments {
         }
     }
 
+    /// Returns the first segment that reads the weights of this segment of the registration, or
+    /// [`Self::count`] for the index after the head.
+    #[must_use]
+    pub fn first_of(self, registered: usize) -> usize {
+        registered + registered.saturating_sub(1).min(self.layers) * (self.passes - 1)
+    }
+
     /// Returns the first segment that reads the same weights as `segment`.
     #[must_use]
     pub const fn first_pass(self, segment: usize) -> usize {

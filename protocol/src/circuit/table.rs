@@ -25,7 +25,7 @@ pub struct Field {
 }
 
 /// One column of a table of `2^log_size` rows.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TableColumn {
     /// The value `index + offset`.
     Identity {
@@ -281,6 +281,12 @@ fn r1_unsaturated_mle(z: &[QM31], e: u8) -> QM31 {
 }
 
 impl Table {
+    /// Returns whether both tables define their rows in the same way, whatever their names and tags.
+    #[must_use]
+    pub fn has_same_rows(&self, other: &Self) -> bool {
+        self.log_size == other.log_size && self.columns == other.columns
+    }
+
     /// Returns whether this is a plain range table `[0, 2^log_size)`.
     #[must_use]
     pub fn is_range(&self) -> bool {

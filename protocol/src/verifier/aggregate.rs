@@ -9,25 +9,28 @@
 //! A *fork* is a segment's own Fiat–Shamir transcript, and its *closing digest* is its digest after
 //! the last step. A *boundary* is the hidden state between two segments. Modes 0 and 1 open the
 //! commitments per segment; mode 2 opens them all at once, in the *joint opening*. With joint trees
-//! ([`super::joint`]), every mode has the joint opening.
+//! ([`super::joint`]), every mode has the joint opening. With [layer groups](super::groups), each
+//! group has one.
 
 use super::bytes::Reader;
 use super::error::VerifyError;
 use super::final_sumcheck::{RowShape, value_rows};
+use super::groups::{self, GroupInstance, ProofLayout};
 use super::hiding;
 pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
-use super::joint::{self, TreeLayout, read_compact_segment};
+use super::joint::{self, TreeLayout};
 use super::mode::Mode;
 use super::opening::{
-    self, BatchedSegment, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim,
-    ReducedOracle, absorb_all, verify_combined_in,
+    self, Claim, CombinedProof, OpeningError, OpeningProof, OracleClaim, ReducedOracle, absorb_all,
+    verify_combined_in,
 };
-use super::proof::{Header, Proof, SegmentProof, read_segment};
+use super::proof::{Header, Proof, SegmentProof};
 use super::registered::Registered;
 use super::segment::{
     self, Boundary, ClaimsProof, OpeningClaims, SegmentInput, TileClaim, registered_rows,
 };
 use super::soundness;
+use super::source::{ByteSource, MemorySource, ProofSource, malformed};
 pub use super::statement::{LazyStatement, Statement, StatementView, check_input, check_suite};
 use super::stretching;
 use crate::PROTOCOL_VERSION;
@@ -36,7 +39,7 @@ use crate::circuit::segment::Circuit;
 use crate::circuit::{PublicInput, Sequence, segment_count};
 use crate::field::QM31;
 use crate::transcript::{Digest, ForkKind, HashSuite, Seed, Transcript, fork};
-use std::borrow::Cow;
+use std::ops::Range;
 
 #[doc(hidden)]
 pub use crate::compat::verifier_aggregate::*;
@@ -168,10 +171,11 @@ pub(super) fn boundary_vars(
 }
 
 /// Returns the number of boundary values in a proof for this input: one per column of each boundary
-/// between segments, and one more if tokens are hidden.
+/// between spans, and one more if tokens are hidden.
 #[must_use]
 pub fn boundary_count(model: &Registered, input: &PublicInput) -> usize {
-    (model.segments(input).count() - 1) * model.descriptor.boundary_columns(input.tokens())
+    (ProofLayout::new(model, input).spans().count() - 1)
+        * model.descriptor.boundary_columns(input.tokens())
         + input.text_values()
 }
 
@@ -208,6 +212,26 @@ pub fn input_for_segment<'a, S: HashSuite>(
     circuit: &'a Circuit,
     boundaries: SegmentBoundaries<'_>,
 ) -> SegmentInput<'a> {
+    input_for_span::<S>(
+        model,
+        statement,
+        seed,
+        index..index + 1,
+        circuit,
+        boundaries,
+    )
+}
+
+/// Like [`input_for_segment`], for the circuit of a span of segments.
+#[must_use]
+pub fn input_for_span<'a, S: HashSuite>(
+    model: &Registered,
+    statement: &'a impl StatementView,
+    seed: &Seed,
+    span: Range<usize>,
+    circuit: &'a Circuit,
+    boundaries: SegmentBoundaries<'_>,
+) -> SegmentInput<'a> {
     let last = model.segments(statement.input()).count() - 1;
     let boundary = |segment_index: usize, values: &[QM31]| {
         if segment_index == last && statement.input().text_values() == 0 {
@@ -220,8 +244,11 @@ pub fn input_for_segment<'a, S: HashSuite>(
     };
     SegmentInput {
         circuit,
-        boundary_in: boundary(index.checked_sub(1).unwrap_or(last), boundaries.incoming),
-        boundary_out: boundary(index, boundaries.outgoing),
+        boundary_in: boundary(
+            span.start.checked_sub(1).unwrap_or(last),
+            boundaries.incoming,
+        ),
+        boundary_out: boundary(span.end - 1, boundaries.outgoing),
         output: &statement.input().output,
         shape: RowShape {
             h: usize::from(model.descriptor.row_log()),
@@ -356,6 +383,7 @@ pub fn verify_segment<S: HashSuite>(
         index,
         circuit,
         root,
+        ..
     } = instance;
     let mut transcript = segment_fork::<S>(&seeds.start, statement, index)
         .with_stretching(model.security.is_stretched());
@@ -385,7 +413,14 @@ pub fn verify_segment<S: HashSuite>(
             expected: 0,
         });
     }
-    let input = input_for_segment::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
+    let input = input_for_span::<S>(
+        model,
+        statement,
+        &seeds.seed,
+        instance.span(),
+        circuit,
+        boundaries,
+    );
     let claims = verify_claims(&mut transcript, &input, &proof.claims)?;
     verify_segment_opening(
         model,
@@ -397,9 +432,9 @@ pub fn verify_segment<S: HashSuite>(
     )
 }
 
-/// Like [`verify_segment`], for a segment without pads that [`read_compact_segment`] returned. It
+/// Like [`verify_segment`], for a segment without pads that [`joint::read_compact_segment`] returned. It
 /// fills in the values that were left out.
-fn verify_compact_segment<S: HashSuite>(
+pub(super) fn verify_compact_segment<S: HashSuite>(
     model: &Registered,
     statement: &impl StatementView,
     seeds: ForkSeeds,
@@ -410,7 +445,14 @@ fn verify_compact_segment<S: HashSuite>(
     let SegmentInstance { index, circuit, .. } = instance;
     let mut transcript = segment_fork::<S>(&seeds.start, statement, index)
         .with_stretching(model.security.is_stretched());
-    let input = input_for_segment::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
+    let input = input_for_span::<S>(
+        model,
+        statement,
+        &seeds.seed,
+        instance.span(),
+        circuit,
+        boundaries,
+    );
     let claims = segment::verify_compact(&mut transcript, &input, &mut proof.claims)?;
     let opening = &proof.opening;
     verify_segment_opening(model, statement, transcript, instance, claims, opening)
@@ -438,6 +480,7 @@ pub fn verify_segment_opening<S: HashSuite>(
         index,
         circuit,
         root,
+        ..
     } = instance;
     let index = model.segments(statement.input()).registered(index);
     check_registered(model, index, circuit)?;
@@ -493,7 +536,7 @@ pub fn verify_joint<S: HashSuite>(
     verify_joint_in(transcript, model, model.tree_layout(), reduced, proof)
 }
 
-fn verify_joint_in<S: HashSuite>(
+pub(super) fn verify_joint_in<S: HashSuite>(
     transcript: &mut Transcript<S>,
     model: &Registered,
     layout: TreeLayout,
@@ -553,11 +596,7 @@ pub fn open_statement<S: HashSuite>(
             })
         }
     };
-    let input = PublicInput {
-        ids: header.ids.clone(),
-        sequences: header.sequences.clone(),
-        output: header.output.clone(),
-    };
+    let input = header.input();
     if input.hidden_tokens() > 0 {
         // Validate the input first, so that a model without hidden weights reports an id outside
         // the vocabulary instead of a missing root.
@@ -566,7 +605,9 @@ pub fn open_statement<S: HashSuite>(
     // Hidden tokens add one root, the commitment to their text.
     let root_count = model.value_roots_of(model.segments(&input)) + input.text_values();
     check_count("roots", header.roots.len(), root_count)?;
-    joint::check_roots(model, &header.roots)?;
+    for (&weights, &values) in model.group_roots().iter().zip(&header.roots) {
+        joint::check_roots(model, weights, values)?;
+    }
     check_count(
         "boundaries",
         header.boundaries.len(),
@@ -598,7 +639,10 @@ pub fn open_statement<S: HashSuite>(
 pub fn verify<S: HashSuite>(model: &Registered, proof: &Proof) -> Result<Accepted, VerifyError> {
     let (statement, transcript, seed) = open_statement::<S>(model, &proof.header)?;
     let found = proof.segments.len();
-    let expected = model.segments(&statement.input).count();
+    if model.is_grouped() && proof.opening.is_some() {
+        return Err(malformed("an opening follows the last group"));
+    }
+    let expected = ProofLayout::new(model, &statement.input).spans().count();
     if found != expected {
         return Err(VerifyError::Count {
             step: "segments",
@@ -606,244 +650,59 @@ pub fn verify<S: HashSuite>(model: &Registered, proof: &Proof) -> Result<Accepte
             expected,
         });
     }
-    verify_parts::<S>(
+    verify_groups::<S>(
         model,
         &proof.header,
         statement,
         transcript,
         seed,
-        MemorySource { proof, next: 0 },
+        &mut MemorySource::new(proof),
     )
     .and_then(reject_lists)
 }
 
-/// The claims that the forks leave to the joint opening.
-#[derive(Default)]
-struct JointClaims {
-    /// With public weights: one claim per oracle.
-    reduced: Vec<ReducedOracle>,
-    /// With hidden weights: one claim per segment.
-    batched: Vec<BatchedSegment>,
-}
-
-impl JointClaims {
-    fn read_opening(
-        &self,
-        reader: &mut Reader<'_>,
-        model: &Registered,
-    ) -> Result<CombinedProof, VerifyError> {
-        let params = model.opening();
-        if model.epoch.is_some() {
-            let rows: Vec<_> = self
-                .batched
-                .iter()
-                .map(BatchedSegment::row_counts)
-                .collect();
-            return opening::read_masked_all(reader, &params, &rows).map_err(malformed);
-        }
-        let rows = |oracle: &ReducedOracle| oracle.residual.coefficients.len();
-        let rows: Vec<usize> = self.reduced.iter().map(rows).collect();
-        CombinedProof::read(reader, &params, &rows).map_err(malformed)
-    }
-
-    fn verify<S: HashSuite>(
-        &self,
-        transcript: &mut Transcript<S>,
-        model: &Registered,
-        layout: TreeLayout,
-        proof: &CombinedProof,
-    ) -> Result<(), VerifyError> {
-        if model.epoch.is_none() {
-            return verify_joint_in(transcript, model, layout, &self.reduced, proof);
-        }
-        opening::verify_masked_all(transcript, &model.opening(), layout, &self.batched, proof)
-            .map_err(|e| VerifyError::Opening(e.to_string()))
-    }
-}
-
-/// Supplies the parts of a proof in order, so that the verifier needs only one segment in memory at
-/// a time.
-trait ProofSource<'a> {
-    /// Returns the next segment's proof, which belongs to `circuit`.
-    fn segment(
-        &mut self,
-        circuit: &Circuit,
-        mode: Mode,
-    ) -> Result<Cow<'a, SegmentProof>, VerifyError>;
-    /// Returns whether the segments lack their derivable values.
-    fn is_compact(&self) -> bool {
-        false
-    }
-    /// Receives each segment back once it is complete and verified.
-    fn retain(&mut self, _segment: Cow<'a, SegmentProof>) {}
-    /// Returns the joint opening that follows the last segment, if the proof has one.
-    fn joint(
-        &mut self,
-        claims: &JointClaims,
-        mode: Mode,
-    ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError>;
-}
-
-/// A source over an already parsed proof whose segment count has been checked.
-struct MemorySource<'a> {
-    proof: &'a Proof,
-    next: usize,
-}
-
-impl<'a> ProofSource<'a> for MemorySource<'a> {
-    fn segment(&mut self, _: &Circuit, _: Mode) -> Result<Cow<'a, SegmentProof>, VerifyError> {
-        let found = self.next;
-        let expected = self.next + 1;
-        self.next += 1;
-        let segment = self.proof.segments.get(found).map(Cow::Borrowed);
-        segment.ok_or(VerifyError::Count {
-            step: "segments",
-            found,
-            expected,
-        })
-    }
-
-    fn joint(
-        &mut self,
-        _: &JointClaims,
-        _: Mode,
-    ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError> {
-        Ok(self.proof.opening.as_ref().map(Cow::Borrowed))
-    }
-}
-
-/// A source that parses canonical proof bytes on demand.
-struct ByteSource<'a, 'b> {
-    reader: &'b mut Reader<'a>,
-    model: &'b Registered,
-    /// Collects the parsed parts, if the caller wants them.
-    parsed: Option<&'b mut Proof>,
-}
-
-impl<'a> ProofSource<'a> for ByteSource<'_, '_> {
-    fn segment(
-        &mut self,
-        circuit: &Circuit,
-        mode: Mode,
-    ) -> Result<Cow<'a, SegmentProof>, VerifyError> {
-        let params = self.model.opening();
-        let segment = if self.model.is_joint() {
-            read_compact_segment(self.reader, circuit, &params)
-        } else {
-            read_segment(self.reader, circuit, &params, mode)
-        };
-        segment.map(Cow::Owned).map_err(malformed)
-    }
-
-    fn is_compact(&self) -> bool {
-        self.model.is_joint() && self.model.epoch.is_none()
-    }
-
-    fn retain(&mut self, segment: Cow<'a, SegmentProof>) {
-        if let Some(proof) = &mut self.parsed {
-            proof.segments.push(segment.into_owned());
-        }
-    }
-
-    fn joint(
-        &mut self,
-        claims: &JointClaims,
-        mode: Mode,
-    ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError> {
-        if self.model.opens_each(mode) {
-            return Ok(None);
-        }
-        let opening = claims.read_opening(self.reader, self.model)?;
-        if let Some(proof) = &mut self.parsed {
-            proof.opening = Some(opening.clone());
-        }
-        Ok(Some(Cow::Owned(opening)))
-    }
-}
-
-fn malformed(e: impl std::fmt::Display) -> VerifyError {
-    VerifyError::Malformed(e.to_string())
-}
-
-/// Verifies the segments in order, and then the joint opening if the mode has one.
-fn verify_parts<'a, S: HashSuite>(
+/// Verifies the groups in order.
+fn verify_groups<'a, S: HashSuite>(
     model: &Registered,
     header: &Header,
     statement: LazyStatement,
     mut transcript: Transcript<S>,
     seed: Seed,
-    mut parts: impl ProofSource<'a>,
+    parts: &mut dyn ProofSource<'a>,
 ) -> Result<Accepted, VerifyError> {
     let mode = statement.mode;
-    let mut start = seed;
-    let mut claims = JointClaims::default();
+    let limbs = model.descriptor.boundary_columns(statement.input.tokens());
+    // Neighbours read the same values of the header, so they cannot disagree about their boundary.
+    let mut boundaries =
+        (0..).map(|span| SegmentBoundaries::select(&header.boundaries, limbs, span));
     let mut security_bits = f64::INFINITY;
-    let segments = model.segments(&statement.input);
-    for index in 0..segments.count() {
-        let root = header.value_root(index).ok_or(VerifyError::Count {
-            step: "roots",
-            found: header.roots.len(),
-            expected: model.value_roots_of(segments),
-        })?;
-        let circuit = statement.circuit(model, index)?;
-        let mut segment = parts.segment(&circuit, mode)?;
-        let boundaries = SegmentBoundaries::select(
-            &header.boundaries,
-            model.descriptor.boundary_columns(statement.input.tokens()),
-            index,
-        );
-        let seeds = ForkSeeds { seed, start };
-        let instance = SegmentInstance::new(index, &circuit, root);
-        let verified = if parts.is_compact() {
-            let segment = segment.to_mut();
-            verify_compact_segment::<S>(model, &statement, seeds, instance, boundaries, segment)
-        } else if model.epoch.is_some() && !model.opens_each(mode) {
-            hiding::verify_batched_fork::<S>(
-                model, &statement, seeds, instance, boundaries, &segment,
-            )
-            .map(|fork| {
-                claims.batched.push(fork.segment);
-                VerifiedFork {
-                    digest: fork.digest,
-                    reduced: Vec::new(),
-                }
-            })
-        } else {
-            verify_segment::<S>(model, &statement, seeds, instance, boundaries, &segment)
+    for group in ProofLayout::new(model, &statement.input).groups() {
+        // `open_statement` has checked the number of roots.
+        let root = |span: &Range<usize>| {
+            header.roots[if model.is_joint() {
+                group.index()
+            } else {
+                span.start
+            }]
         };
-        let verified = verified.map_err(|e| VerifyError::Segment {
-            index,
-            source: Box::new(e),
-        })?;
-        parts.retain(segment);
-        absorb_closing(&mut transcript, &verified.digest);
-        start = next_start(mode, start, verified.digest);
-        claims.reduced.extend(verified.reduced);
-        let budget = soundness::budget(model, mode, std::slice::from_ref(&*circuit));
-        security_bits = soundness::weaker(security_bits, soundness::minimum(&budget));
-    }
-    match parts.joint(&claims, mode)? {
-        Some(opening) if !model.opens_each(mode) => {
-            claims.verify(
-                &mut transcript,
-                model,
-                model.tree_layout_for(segments),
-                &opening,
-            )?;
-            security_bits = soundness::weaker(
-                security_bits,
-                soundness::minimum(&soundness::joint_budget_for(model, segments)),
-            );
-        }
-        None if model.opens_each(mode) => {}
-        found => {
-            let expected = usize::from(!model.opens_each(mode));
-            return Err(VerifyError::Count {
-                step: "openings of all segments",
-                found: usize::from(found.is_some()),
-                expected,
-            });
-        }
+        let instance = GroupInstance {
+            model,
+            statement: &statement,
+            seed,
+            group,
+            roots: group.spans().iter().map(root).collect(),
+            boundaries: boundaries.by_ref().take(group.spans().len()).collect(),
+        };
+        let bits = if model.is_grouped() {
+            let mut fork = groups::group_fork::<S>(model, &seed, group.index());
+            let bits = groups::verify_parts(&mut fork, &instance, parts)?;
+            absorb_closing(&mut transcript, &fork.digest());
+            bits
+        } else {
+            // The only group of an earlier format is opened in the main transcript.
+            groups::verify_parts(&mut transcript, &instance, parts)?
+        };
+        security_bits = soundness::weaker(security_bits, bits);
     }
     let PublicInput {
         ids,
@@ -985,12 +844,12 @@ fn parse_and_verify<S: HashSuite>(
     let mut reader = Reader::new(bytes);
     let header = Header::read(&mut reader).map_err(malformed)?;
     let (statement, transcript, seed) = open_statement::<S>(model, &header)?;
-    let parts = ByteSource {
+    let parts = &mut ByteSource {
         reader: &mut reader,
         model,
         parsed,
     };
-    let accepted = verify_parts::<S>(model, &header, statement, transcript, seed, parts)?;
+    let accepted = verify_groups::<S>(model, &header, statement, transcript, seed, parts)?;
     match reader.remaining() {
         0 => Ok(accepted),
         n => Err(VerifyError::Malformed(format!(

@@ -19,7 +19,7 @@
 
 mod aggregated;
 
-pub use aggregated::{BatchedFork, verify_batched_fork};
+pub use aggregated::{BatchedFork, BatchedPads, verify_batched_fork};
 
 use super::affine::{Affine, Equations, MAX_FACTORS, Padded, padded};
 use super::aggregate::{self, SegmentBoundaries, check_registered, oracle_claims};
@@ -45,12 +45,12 @@ use crate::transcript::{Digest, ForkKind, HashSuite, Seed, Transcript, fork};
 pub use crate::compat::verifier_hiding::*;
 
 /// The part of a segment's proof that exists only with pads, in addition to the claims and the
-/// opening.
+/// opening. For a segment without its own opening, read it with [`BatchedPads::from_stored`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PadsProof {
     /// The inverse of the lookups' common denominator, minus its pad.
     pub inverse: QM31,
-    /// The proof of the equations between padded values. See also [`Self::push_sigma`].
+    /// The proof of the equations between padded values.
     pub line: LineProof,
 }
 

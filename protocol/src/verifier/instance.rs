@@ -8,6 +8,7 @@
 use crate::circuit::segment::Circuit;
 use crate::field::QM31;
 use crate::transcript::{Digest, Seed};
+use std::ops::Range;
 
 /// A segment of a statement, with the commitment to its values.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +20,8 @@ pub struct SegmentInstance<'a> {
     pub circuit: &'a Circuit,
     /// The Merkle root of the segment's values, which was absorbed before the seed was drawn.
     pub root: Digest,
+    /// The segment after the last one that the circuit covers.
+    end: usize,
 }
 
 impl<'a> SegmentInstance<'a> {
@@ -29,7 +32,25 @@ impl<'a> SegmentInstance<'a> {
             index,
             circuit,
             root,
+            end: index + 1,
         }
+    }
+
+    /// Describes a span of segments, which have one circuit.
+    #[must_use]
+    pub const fn of_span(span: Range<usize>, circuit: &'a Circuit, root: Digest) -> Self {
+        Self {
+            index: span.start,
+            circuit,
+            root,
+            end: span.end,
+        }
+    }
+
+    /// Returns the segments that the circuit covers.
+    #[must_use]
+    pub const fn span(&self) -> Range<usize> {
+        self.index..self.end
     }
 }
 

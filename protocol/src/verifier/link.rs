@@ -24,6 +24,7 @@ use super::soundness::{is_sufficient, weaker};
 use crate::circuit::{self, PublicInput, Sequence, exp_tables, segment_count};
 use crate::field::QM31;
 use crate::transcript::{Digest, HashSuite, Transcript};
+use std::collections::BTreeSet;
 
 const MAGIC: [u8; 4] = *b"OBKL";
 const VERSION: u32 = 1;
@@ -54,8 +55,8 @@ impl<'a> Link<'a> {
     /// Checks that the two registrations can be linked.
     ///
     /// # Errors
-    /// [`VerifyError::Input`] if the weights are not hidden, or the registrations differ in more
-    /// than their roots.
+    /// [`VerifyError::Input`] if the weights are not hidden, the registrations differ in more than
+    /// their roots, or two of their joint trees have the same root.
     pub fn new(old: &'a Registered, new: &'a Registered) -> Result<Self, VerifyError> {
         let reject = |reason: &str| Err(VerifyError::Input(reason.to_owned()));
         for model in [old, new] {
@@ -73,8 +74,15 @@ impl<'a> Link<'a> {
                  different models",
             );
         }
-        if old.is_joint() && old.joint_root() == new.joint_root() {
-            return reject("the registrations have the same root, so they need no link");
+        // The opening tells joint trees apart by their roots, and would read two with the same root
+        // as one tree with the parts of both.
+        let roots = [old.group_roots(), new.group_roots()].concat();
+        if BTreeSet::from_iter(&roots).len() < roots.len() {
+            return reject(if old.roots == new.roots {
+                "the registrations have the same root, so they need no link"
+            } else {
+                "two layer groups of these registrations have the same root"
+            });
         }
         let descriptor = &new.descriptor;
         let row_log = usize::from(new.descriptor.row_log());
@@ -284,7 +292,9 @@ pub fn verify<S: HashSuite>(
     let proof = LinkProof::read(&link, bytes)?;
     // The opening tells joint trees apart by their roots.
     for model in [old, new] {
-        joint::check_roots(model, &[proof.root])?;
+        for weights in model.group_roots() {
+            joint::check_roots(model, weights, proof.root)?;
+        }
     }
     let params = new.opening();
     let mut transcript = link.transcript::<S>(&proof.root);

@@ -14,6 +14,7 @@ pub mod bytes;
 pub mod code;
 pub mod error;
 pub mod final_sumcheck;
+pub mod groups;
 pub mod hiding;
 mod instance;
 pub mod joint;
@@ -34,6 +35,7 @@ mod score;
 pub mod segment;
 pub mod size;
 pub mod soundness;
+mod source;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod statement;
 pub mod stretching;

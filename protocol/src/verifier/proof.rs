@@ -7,6 +7,7 @@
 
 use super::bytes::{BytesError, Reader, put_felts};
 use super::final_sumcheck::{FinalProof, point_len, value_rows};
+use super::groups::GROUPS_PROOF_VERSION;
 use super::hiding::PadsProof;
 use super::joint::{JOINT_PROOF_VERSION, write_compact_segment};
 use super::logup::GkrLayer;
@@ -16,11 +17,11 @@ use super::opening::{CombinedProof, Form, OpeningParams, OpeningProof, OpeningSh
 use super::product::ProductProof;
 use super::segment::{ClaimsProof, registered_rows};
 use crate::PROTOCOL_VERSION;
-use crate::circuit::Sequence;
 use crate::circuit::descriptor::MAX_SEQUENCES;
 use crate::circuit::lists::MAX_OUTPUT_VALUES;
 use crate::circuit::passes::MAX_LONG_TOKENS;
 use crate::circuit::segment::Circuit;
+use crate::circuit::{PublicInput, Sequence};
 use crate::field::{QM31, RoundPoly};
 use crate::transcript::Digest;
 
@@ -40,7 +41,7 @@ const LOGUP_DEGREE: usize = 3;
 /// The statement of a proof, and the commitments from which its Fiat-Shamir seed is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The format number: the protocol version, or [`JOINT_PROOF_VERSION`].
+    /// The format number: the protocol version, [`JOINT_PROOF_VERSION`] or [`GROUPS_PROOF_VERSION`].
     pub version: u32,
     /// Hash suite id.
     pub suite: u8,
@@ -54,7 +55,7 @@ pub struct Header {
     pub sequences: Vec<Sequence>,
     /// An encoder's claimed pooled sums, or a decoder's [token lists](crate::circuit::lists).
     pub output: Vec<i64>,
-    /// Root of each segment's value oracle, or the one root of their joint tree. The commitment to
+    /// Root of each segment's value oracle, or of each group's joint tree. The commitment to
     /// the hidden tokens follows if there are any.
     pub roots: Vec<Digest>,
     /// Grinding nonce that precedes the seed.
@@ -81,7 +82,8 @@ pub struct SegmentProof {
 pub struct Proof {
     /// Statement and commitments.
     pub header: Header,
-    /// Segments in order.
+    /// Segments in order. With layer groups these are the spans, and the last one of each group has
+    /// the group's opening.
     pub segments: Vec<SegmentProof>,
     /// In mode 2 or with joint trees: the joint opening of all segments' rows, with the oracles in
     /// segment order. The first oracle of a joint tree carries that tree's multiproof.
@@ -89,17 +91,37 @@ pub struct Proof {
 }
 
 impl Header {
-    /// Returns whether the proof has the format of a registration with joint trees.
+    /// Returns whether the proof has the format of a registration with one joint tree of weights.
     #[must_use]
     pub const fn is_joint(&self) -> bool {
         self.version == JOINT_PROOF_VERSION
     }
 
-    /// Returns the root that commits to the values of segment `index`.
+    /// Returns whether the proof has layer groups.
+    #[must_use]
+    pub const fn is_grouped(&self) -> bool {
+        self.version == GROUPS_PROOF_VERSION
+    }
+
+    /// Returns the public input of the statement.
+    #[must_use]
+    pub fn input(&self) -> PublicInput {
+        PublicInput {
+            ids: self.ids.clone(),
+            sequences: self.sequences.clone(),
+            output: self.output.clone(),
+        }
+    }
+
+    /// Returns the root that commits to the values of segment `index`. With layer groups it returns
+    /// `None`, because only the registration says which group has the segment.
     #[must_use]
     pub fn value_root(&self, index: usize) -> Option<Digest> {
         let index = if self.is_joint() { 0 } else { index };
-        self.roots.get(index).copied()
+        self.roots
+            .get(index)
+            .copied()
+            .filter(|_| !self.is_grouped())
     }
 
     /// Appends the canonical bytes.
@@ -140,7 +162,7 @@ impl Header {
             return Err(HeaderError::Magic);
         }
         let version = reader.u32()?;
-        if ![PROTOCOL_VERSION, JOINT_PROOF_VERSION].contains(&version) {
+        if ![PROTOCOL_VERSION, JOINT_PROOF_VERSION, GROUPS_PROOF_VERSION].contains(&version) {
             return Err(HeaderError::Version(version));
         }
         let suite = reader.u8()?;
@@ -185,7 +207,7 @@ pub enum HeaderError {
     /// The proof has a different protocol version.
     #[error(
         "the proof has protocol version {0}, but this verifier supports versions \
-         {PROTOCOL_VERSION} and {JOINT_PROOF_VERSION}: use the matching release"
+         {PROTOCOL_VERSION} to {GROUPS_PROOF_VERSION}: use the matching release"
     )]
     Version(u32),
     /// Truncated or not canonical.
@@ -338,7 +360,7 @@ impl Proof {
         let mut out = Vec::new();
         self.header.write(&mut out);
         for segment in &self.segments {
-            if self.header.is_joint() {
+            if self.header.is_joint() || self.header.is_grouped() {
                 write_compact_segment(segment, &mut out);
             } else {
                 write_segment(segment, &mut out);

@@ -79,9 +79,9 @@ pub type Epoch = [u8; 16];
 pub struct Registered {
     /// Description of the model, without its weight matrices.
     pub descriptor: Descriptor,
-    /// Root of each segment's weight oracle; `None` for segments without matrices. With joint
-    /// trees, they all equal [`Self::joint_root`], and segment digests may follow them: see
-    /// [`Self::segment_roots`].
+    /// Root of the tree that holds each segment's weights; `None` for segments without matrices. With
+    /// joint trees, the segments of a [group](Self::groups) have the same root, and segment digests
+    /// may follow the roots: see [`Self::segment_roots`].
     pub roots: Vec<Option<Digest>>,
     /// Root of the committed lookup tables of functions. Present if the verifier opens the tables
     /// instead of evaluating them.
@@ -119,6 +119,8 @@ const STRETCH_TRAILER: [u8; 4] = *b"STR1";
 /// The last bytes of a joint registration. They follow its segment digests, which follow
 /// everything that other registrations have.
 const JOINT_TRAILER: [u8; 4] = *b"JNT1";
+/// Replaces [`JOINT_TRAILER`] in a registration with several layer groups.
+const GROUPS_TRAILER: [u8; 4] = *b"GRP1";
 /// Size of a flag and a digest.
 const OPTIONAL_DIGEST_BYTES: usize = 1 + size_of::<Digest>();
 /// Size of the hiding scheme's version and the epoch.
@@ -275,7 +277,11 @@ impl Registered {
             for index in 0..segment_count(&self.descriptor) {
                 write_digest(&mut out, self.segment_digest(index));
             }
-            out.extend_from_slice(&JOINT_TRAILER);
+            out.extend(if self.is_grouped() {
+                GROUPS_TRAILER
+            } else {
+                JOINT_TRAILER
+            });
         }
         out
     }
@@ -291,15 +297,25 @@ impl Registered {
         )
     }
 
-    /// Returns the digest of the registration without its weight roots and epoch.
+    /// Returns the digest of the registration without its weight roots and epoch. It covers the
+    /// layer groups: other groups have their own count of proofs, so they need other masks.
     #[must_use]
     pub fn digest_without_roots(&self) -> Digest {
-        Self {
+        let rest = Self {
             roots: Vec::new(),
             epoch: None,
             ..self.clone()
+        };
+        let digest = rest.model_id::<Blake2s>();
+        if !self.is_grouped() {
+            return digest;
         }
-        .model_id::<Blake2s>()
+        let mut transcript = Transcript::<Blake2s>::new("obelysk groups");
+        transcript.absorb_digest("registration", &digest);
+        for group in self.groups().ranges() {
+            transcript.absorb_u64("end", group.end as u64);
+        }
+        transcript.digest()
     }
 
     /// Returns the number of proofs that may be made for these roots, or `None` without an epoch.
@@ -353,7 +369,8 @@ impl Registered {
         let mut rest = reader.take(reader.remaining())?;
         // Without the segment digests and the trailer, at most a root of tables can follow.
         if rest.len() > size_of::<Digest>()
-            && let Some(before_trailer) = rest.strip_suffix(&JOINT_TRAILER)
+            && let Some((before_trailer, &(JOINT_TRAILER | GROUPS_TRAILER))) =
+                rest.split_last_chunk()
         {
             security = security.joint();
             let digest_bytes = segments.saturating_mul(OPTIONAL_DIGEST_BYTES);
@@ -393,9 +410,10 @@ impl Registered {
             manifest,
             epoch,
         };
-        if !model.has_consistent_roots() {
+        let has_groups_trailer = model.is_joint() && bytes.ends_with(&GROUPS_TRAILER);
+        if !model.has_consistent_roots() || model.is_grouped() != has_groups_trailer {
             return Err(RegisteredError::Content(
-                "it has joint trees, but not one root for all weights",
+                "it has joint trees, but not one root for all weights of each group",
             ));
         }
         Ok(model)

@@ -5,6 +5,7 @@
 //! no library function, so every machine chooses the same row length.
 
 use super::error::VerifyError;
+use super::groups::{Group, ProofLayout, span_circuit};
 use super::mode::Mode;
 use super::opening::{FRESH_ROWS, OpeningParams, STEP, row_vars};
 use super::registered::{Registered, SALT_SYMBOLS, SecurityParams, TAIL_LOG};
@@ -13,6 +14,7 @@ use super::{aggregate, segment};
 use crate::circuit::descriptor::Descriptor;
 use crate::circuit::{self, BuildError, Circuit, PublicInput, exp_tables, segment_count};
 use crate::field::QM31_BYTES;
+use std::ops::{Range, RangeInclusive};
 
 const FELT: usize = QM31_BYTES;
 const DIGEST: usize = 32;
@@ -37,16 +39,17 @@ const MAX_ROW_LOG: u8 = 24;
 
 /// The counts that determine the size of a segment's proof, given the opening's parameters.
 #[derive(Clone, Copy, Debug)]
-struct SegmentSize {
-    logup_rounds: usize,
+pub(super) struct SegmentSize {
+    /// The depth of the LogUp tree.
+    tree_log: usize,
     /// The felts of the claims outside LogUp rounds.
     other_felts: usize,
     /// An upper bound on the values that occur in products, each of which costs a felt with pads.
     multiplied_felts: usize,
     /// The variables of the widest column.
     column_vars: usize,
-    value_cells: u64,
-    weight_cells: u64,
+    pub value_cells: u64,
+    pub weight_cells: u64,
     /// The rows of the function tables if the segment opens them, and otherwise 0.
     table_rows: usize,
     /// Whether an earlier pass has opened the same weights.
@@ -54,7 +57,7 @@ struct SegmentSize {
 }
 
 impl SegmentSize {
-    fn of(circuit: &Circuit) -> Self {
+    pub fn of(circuit: &Circuit) -> Self {
         let layers = circuit.tree_log();
         let tile_log = circuit.tile_k_log + circuit.tile_n_log;
         let tiles = segment::registered_rows(circuit, tile_log).unwrap_or(0);
@@ -62,7 +65,7 @@ impl SegmentSize {
             4 * layers + circuit.claims.len() + circuit.matrices.len() + circuit.columns.len();
         let tables = circuit.functions.as_ref();
         Self {
-            logup_rounds: layers * layers.saturating_sub(1) / 2,
+            tree_log: layers,
             other_felts: multiplied_felts
                 + circuit.function_claims()
                 + circuit.products.len()
@@ -77,6 +80,21 @@ impl SegmentSize {
                 .filter(|_| circuit.function_claims() > 0)
                 .map_or(0, |layout| layout.rows()),
         }
+    }
+
+    /// Estimates the size of a span from the sizes of its segments, of which it has at least one. The
+    /// result is slightly high, because it counts shared tables once per layer.
+    pub fn of_span(segments: &[Self], row_log: u8) -> Self {
+        let mut span = segments[0];
+        for layer in &segments[1..] {
+            // The layers of the LogUp tree and the rounds of the final sumcheck occur only once.
+            span.other_felts += layer.other_felts - 4 * (layer.tree_log + layer.column_vars);
+            span.value_cells += layer.value_cells;
+            span.weight_cells =
+                span.weight_cells.next_multiple_of(1 << row_log) + layer.weight_cells;
+        }
+        span.tree_log += row_vars(segments.len()) as usize;
+        span
     }
 
     /// Returns the rows of weights, function tables and values. An absent oracle has none.
@@ -96,7 +114,8 @@ impl SegmentSize {
         let round_values = if is_joint && !has_pads { 2 } else { 3 };
         let pads = usize::from(has_pads) * ((4 + self.multiplied_felts) * FELT + COUNT);
         let nonces = (value_vars as usize).max(self.column_vars.saturating_sub(params.h as usize));
-        (round_values * self.logup_rounds + self.other_felts) * FELT
+        let logup_rounds = self.tree_log * self.tree_log.saturating_sub(1) / 2;
+        (round_values * logup_rounds + self.other_felts) * FELT
             + pads
             + nonces * NONCE
             + (weight_vars + table_vars) as usize * GRINDING_ROUND
@@ -158,7 +177,7 @@ fn opening_bytes(params: &OpeningParams, segments: &[SegmentSize], is_joint: boo
 }
 
 /// Returns the expected bytes of a proof after its header.
-fn body_bytes(
+pub(super) fn body_bytes(
     params: &OpeningParams,
     segments: &[SegmentSize],
     is_joint: bool,
@@ -193,22 +212,39 @@ pub fn expected_bytes(
     model: &Registered,
     statement: &impl StatementView,
 ) -> Result<u64, VerifyError> {
+    let groups: u64 = expected_group_bytes(model, statement)?.iter().sum();
+    Ok(header_bytes(model, statement.input()) as u64 + groups)
+}
+
+/// Like [`expected_bytes`], for each group, without the values of its boundaries.
+///
+/// # Errors
+/// As [`expected_bytes`].
+pub fn expected_group_bytes(
+    model: &Registered,
+    statement: &impl StatementView,
+) -> Result<Vec<u64>, VerifyError> {
     let params = model.opening();
     params
         .validate()
         .map_err(|error| VerifyError::Opening(error.to_string()))?;
     let segments = model.segments(statement.input());
-    let segments = (0..segments.count())
-        .map(|index| {
-            Ok(SegmentSize {
-                repeats_weights: segments.first_pass(index) < index,
-                ..SegmentSize::of(&*statement.circuit(model, index)?)
-            })
+    let span_size = |span: &Range<usize>| {
+        Ok(SegmentSize {
+            repeats_weights: segments.first_pass(span.start) < span.start,
+            ..SegmentSize::of(&*span_circuit(model, statement, span.clone())?)
         })
-        .collect::<Result<Vec<_>, VerifyError>>()?;
+    };
     let opens_each = Mode::from_id(statement.mode()).is_some_and(|mode| model.opens_each(mode));
-    let body = body_bytes(&params, &segments, model.is_joint(), opens_each);
-    Ok(header_bytes(model, statement.input()) as u64 + body as u64)
+    let group_bytes = |group: &Group| {
+        let spans: Result<Vec<_>, VerifyError> = group.spans().iter().map(span_size).collect();
+        Ok(body_bytes(&params, &spans?, model.is_joint(), opens_each) as u64)
+    };
+    ProofLayout::new(model, statement.input())
+        .groups()
+        .iter()
+        .map(group_bytes)
+        .collect()
 }
 
 /// Returns log2 of the row length for a registration with joint trees: the shortest at which a
@@ -223,40 +259,76 @@ pub fn expected_bytes(
 pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, BuildError> {
     let segments = typical_segments(descriptor, layers)?;
     let blowup_log = descriptor.blowup_log();
-    let is_hidden = descriptor.int16().is_some_and(|model| model.hidden_weights);
-    let shortest = if is_hidden {
+    Ok(shortest_good_row_log(
+        row_logs(descriptor, blowup_log),
+        &|row_log| {
+            body_bytes(
+                &typical_params(descriptor, row_log, blowup_log),
+                &segments,
+                true,
+                false,
+            )
+        },
+    ))
+}
+
+pub(super) fn has_hidden_weights(descriptor: &Descriptor) -> bool {
+    descriptor.int16().is_some_and(|model| model.hidden_weights)
+}
+
+/// Returns log2 of the row lengths among which a registration chooses.
+pub(super) fn row_logs(descriptor: &Descriptor, blowup_log: u8) -> RangeInclusive<u8> {
+    let shortest = if has_hidden_weights(descriptor) {
         descriptor.row_log()
     } else {
         MIN_ROW_LOG.max(descriptor.tile_k_log() + descriptor.tile_n_log())
     };
-    let longest = shortest.max(MAX_CODEWORD_LOG - blowup_log);
-    let size = |row_log: u8| {
-        let params = OpeningParams {
-            h: row_log.into(),
-            blowup_log: blowup_log.into(),
-            tail: u32::from(is_hidden) * (1 << row_log >> TAIL_LOG),
-            salt: u32::from(is_hidden) * SALT_SYMBOLS,
-            queries: SecurityParams::standard(blowup_log).queries.into(),
-            g_fold: 0,
-            g_query: 0,
-        };
-        body_bytes(&params, &segments, true, false)
-    };
+    shortest..=shortest.max(MAX_CODEWORD_LOG - blowup_log)
+}
+
+/// Returns the first candidate whose proofs are nearly as small as any, or else the last.
+pub(super) fn shortest_good_row_log(
+    candidates: RangeInclusive<u8>,
+    size: &dyn Fn(u8) -> f64,
+) -> u8 {
+    let (shortest, longest) = candidates.into_inner();
     let smallest = (shortest..=MAX_ROW_LOG)
         .map(size)
         .fold(f64::INFINITY, f64::min);
     let is_good_enough = |row_log: &u8| size(*row_log) <= SIZE_TOLERANCE * smallest;
-    Ok((shortest..longest).find(is_good_enough).unwrap_or(longest))
+    (shortest..longest).find(is_good_enough).unwrap_or(longest)
+}
+
+/// Returns the parameters that determine a proof's size at the standard security level.
+pub(super) fn typical_params(
+    descriptor: &Descriptor,
+    row_log: u8,
+    blowup_log: u8,
+) -> OpeningParams {
+    let is_hidden = has_hidden_weights(descriptor);
+    OpeningParams {
+        h: row_log.into(),
+        blowup_log: blowup_log.into(),
+        tail: u32::from(is_hidden) * (1 << row_log >> TAIL_LOG),
+        salt: u32::from(is_hidden) * SALT_SYMBOLS,
+        queries: SecurityParams::standard(blowup_log).queries.into(),
+        g_fold: 0,
+        g_query: 0,
+    }
+}
+
+/// Returns the number of tokens of the statement for which rows and groups are chosen.
+pub(super) fn reference_tokens(descriptor: &Descriptor) -> usize {
+    REFERENCE_TOKENS.min(descriptor.positions() as usize).max(1)
 }
 
 /// Returns the segments of the reference statement, with every layer taken to be like the first.
 /// Slices differ, so all of them count.
-fn typical_segments(
+pub(super) fn typical_segments(
     descriptor: &Descriptor,
     layers: usize,
 ) -> Result<Vec<SegmentSize>, BuildError> {
-    let tokens = REFERENCE_TOKENS.min(descriptor.positions() as usize).max(1);
-    let input = PublicInput::blank(descriptor, tokens);
+    let input = PublicInput::blank(descriptor, reference_tokens(descriptor));
     let exponentials = exp_tables();
     let size = |index| {
         circuit::build(descriptor, &exponentials, &input, index).map(|c| SegmentSize::of(&c))

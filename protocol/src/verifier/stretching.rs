@@ -5,6 +5,7 @@
 //! grinding before its seed grows with the statement's lookups. Proofs keep their format.
 
 use super::error::VerifyError;
+use super::groups::{ProofLayout, span_circuit};
 use super::mode::Mode;
 use super::opening::{MAX_POW, OpeningParams};
 use super::registered::{Registered, SecurityParams};
@@ -75,10 +76,12 @@ pub fn seed_grinding(
     if !model.security.is_stretched() {
         return Ok(u32::from(model.security.seed_bits()));
     }
-    (0..model.segments(statement.input()).count()).try_fold(0, |bits: u32, index| {
-        let circuit = statement.circuit(model, index)?;
-        Ok(bits.max(model.security.seed_grinding_for(&circuit)))
-    })
+    ProofLayout::new(model, statement.input())
+        .spans()
+        .try_fold(0, |bits: u32, span| {
+            let circuit = span_circuit(model, statement, span)?;
+            Ok(bits.max(model.security.seed_grinding_for(&circuit)))
+        })
 }
 
 /// Rejects what a stretched registration does not support. In mode 0, every segment could redraw

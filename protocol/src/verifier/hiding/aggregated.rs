@@ -1,4 +1,4 @@
-//! Verifies a segment with hidden weights whose opening is shared with all other segments
+//! Verifies a segment with hidden weights whose opening is shared with the rest of its group
 //! (`docs/zero-knowledge.md`, "One opening of all segments").
 //!
 //! The fork is that of a segment with its own opening, but it ends once its claims are batched. Its
@@ -28,18 +28,45 @@ pub struct BatchedFork {
     pub segment: BatchedSegment,
 }
 
-impl PadsProof {
-    /// Appends σ, for a segment without its own opening. It follows the points of the lines,
-    /// because a released struct cannot gain a field.
-    pub fn push_sigma(&mut self, sigma: QM31) {
-        self.line.masked.push(sigma);
+/// What a fork without its own opening sends after its claims and row rounds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BatchedPads {
+    /// The inverse of the lookups' common denominator, minus its pad.
+    pub inverse: QM31,
+    /// The proof of the equations between padded values.
+    pub line: LineProof,
+    /// σ, the pad row's value at a random point.
+    pub sigma: QM31,
+}
+
+impl BatchedPads {
+    /// Adds σ to the messages that a fork with its own opening also sends.
+    #[must_use]
+    pub fn new(pads: PadsProof, sigma: QM31) -> Self {
+        Self {
+            inverse: pads.inverse,
+            line: pads.line,
+            sigma,
+        }
     }
 
-    /// Undoes [`Self::push_sigma`].
-    fn split_sigma(&self) -> Option<(LineProof, QM31)> {
-        let mut line = self.line.clone();
-        let sigma = line.masked.pop()?;
-        Some((line, sigma))
+    /// Converts to the type that a [`SegmentProof`] stores. Like the proof's bytes, it has the
+    /// points of the lines and σ in one list.
+    #[must_use]
+    pub fn into_stored(mut self) -> PadsProof {
+        self.line.masked.push(self.sigma);
+        PadsProof {
+            inverse: self.inverse,
+            line: self.line,
+        }
+    }
+
+    /// Undoes [`Self::into_stored`]. Returns `None` if the list is empty.
+    #[must_use]
+    pub fn from_stored(mut stored: PadsProof) -> Option<Self> {
+        let sigma = stored.line.masked.pop()?;
+        Some(Self::new(stored, sigma))
     }
 }
 
@@ -61,13 +88,12 @@ pub fn verify_batched_fork<S: HashSuite>(
     proof: &SegmentProof,
 ) -> Result<BatchedFork, VerifyError> {
     check_supported(model, statement.mode())?;
-    let missing_pads = || VerifyError::Count {
+    let pads = proof.pads.clone().and_then(BatchedPads::from_stored);
+    let pads = pads.ok_or(VerifyError::Count {
         step: "values under pads",
         found: 0,
         expected: 1,
-    };
-    let pads = proof.pads.as_ref().ok_or_else(missing_pads)?;
-    let (line, sigma) = pads.split_sigma().ok_or_else(missing_pads)?;
+    })?;
     if proof.opening.combined.is_some() {
         return Err(opening_error(OpeningError::ProofShape {
             field: Field::Combined,
@@ -77,6 +103,7 @@ pub fn verify_batched_fork<S: HashSuite>(
         index,
         circuit,
         root,
+        ..
     } = instance;
     let params = model.opening();
     let input = padded_input::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
@@ -86,13 +113,13 @@ pub fn verify_batched_fork<S: HashSuite>(
     let mut pending = reduce_claims(transcript, model, &input, index, root, sent, pads.inverse)?;
     let oracles = rows(transcript, &params, &mut pending, &proof.opening.rows)?;
     check_pad_capacity(&params, &pending)?;
-    let zeros = line::verify(transcript, &pending.equations, pending.free, &line)?;
+    let zeros = line::verify(transcript, &pending.equations, pending.free, &pads.line)?;
     let claims = MaskedClaims {
         oracles: &oracles,
         zeros: &zeros,
     };
-    let segment =
-        BatchedSegment::draw(transcript, &params, &claims, |_| sigma).map_err(opening_error)?;
+    let segment = BatchedSegment::draw(transcript, &params, &claims, |_| pads.sigma)
+        .map_err(opening_error)?;
     Ok(BatchedFork {
         digest: transcript.digest(),
         segment,

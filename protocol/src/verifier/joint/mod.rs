@@ -7,10 +7,12 @@
 //! independently.
 
 mod compact;
+mod oracles;
 mod registration;
 mod tree;
 
 pub use compact::{read_compact_segment, write_compact_segment};
+pub use oracles::GroupOracles;
 pub(super) use registration::{JOINT_BIT, check_roots, check_sequential};
 pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};

@@ -6,6 +6,7 @@ use crate::circuit::segment::Circuit;
 use crate::circuit::{Segments, segment_count};
 use crate::transcript::Digest;
 use crate::verifier::error::VerifyError;
+use crate::verifier::groups::GROUPS_PROOF_VERSION;
 use crate::verifier::mode::Mode;
 use crate::verifier::opening::query_bits;
 use crate::verifier::registered::{Registered, SecurityParams};
@@ -83,17 +84,19 @@ impl Registered {
         }
     }
 
-    /// Returns whether all weights are in one tree, and likewise all values of a proof.
+    /// Returns whether segments share trees: all of them, or those of each [group](Self::groups).
     #[must_use]
     pub const fn is_joint(&self) -> bool {
         self.security.is_joint()
     }
 
-    /// Returns the root of the joint tree of weights, if there is one.
+    /// Returns the root of the joint tree of all weights, if there is one.
     #[must_use]
     pub fn joint_root(&self) -> Option<Digest> {
         let first = self.segment_roots().iter().flatten().next();
-        first.copied().filter(|_| self.is_joint())
+        first
+            .copied()
+            .filter(|_| self.is_joint() && !self.is_grouped())
     }
 
     /// Returns whether every segment of a proof in this mode has its own opening.
@@ -114,8 +117,10 @@ impl Registered {
 
     /// Returns the format number in the header of this registration's proofs.
     #[must_use]
-    pub const fn proof_version(&self) -> u32 {
-        if self.is_joint() {
+    pub fn proof_version(&self) -> u32 {
+        if self.is_grouped() {
+            GROUPS_PROOF_VERSION
+        } else if self.is_joint() {
             JOINT_PROOF_VERSION
         } else {
             PROTOCOL_VERSION
@@ -129,13 +134,17 @@ impl Registered {
     }
 
     /// Returns the number of value roots in the header of a proof with these segments.
-    pub(crate) const fn value_roots_of(&self, segments: Segments) -> usize {
-        if self.is_joint() { 1 } else { segments.count() }
+    pub(crate) fn value_roots_of(&self, segments: Segments) -> usize {
+        if self.is_joint() {
+            self.groups().count()
+        } else {
+            segments.count()
+        }
     }
 
     /// Returns how the oracles of an opening are assigned to trees.
     #[must_use]
-    pub const fn tree_layout(&self) -> TreeLayout {
+    pub const fn tree_layout(&self) -> TreeLayout<'static> {
         if self.is_joint() {
             TreeLayout::Joint {
                 tables: self.tables,
@@ -147,7 +156,7 @@ impl Registered {
 
     /// Like [`Self::tree_layout`], for a proof with these segments.
     #[must_use]
-    pub const fn tree_layout_for(&self, segments: Segments) -> TreeLayout {
+    pub const fn tree_layout_for(&self, segments: Segments) -> TreeLayout<'static> {
         if self.is_joint() && segments.passes() > 1 {
             TreeLayout::JointWithPasses(segments)
         } else {
@@ -155,26 +164,22 @@ impl Registered {
         }
     }
 
-    /// Returns whether a joint registration has one root of weights, which is not that of its
-    /// function tables. Always true for other registrations.
+    /// Returns whether no joint tree of weights has the root of the function tables.
     pub(in crate::verifier) fn has_consistent_roots(&self) -> bool {
-        self.joint_root().is_none_or(|root| {
-            let mut roots = self.segment_roots().iter().flatten();
-            self.tables != Some(root) && roots.all(|other| *other == root)
-        })
+        self.tables
+            .is_none_or(|tables| !self.group_roots().contains(&tables))
     }
 }
 
-/// Checks that the trees of a joint proof have different roots, by which the opening tells them
-/// apart.
+/// Checks that the trees of a group have different roots, by which its opening tells them apart.
 pub(in crate::verifier) fn check_roots(
     model: &Registered,
-    header_roots: &[Digest],
+    weights: Digest,
+    values: Digest,
 ) -> Result<(), VerifyError> {
-    let value_root = header_roots.first().copied();
-    let reason = if !model.has_consistent_roots() {
-        "a joint registration must have one root for all weights: register the model again"
-    } else if model.is_joint() && [model.joint_root(), model.tables].contains(&value_root) {
+    let reason = if model.tables == Some(weights) {
+        "the weights have the root of the function tables: register the model again"
+    } else if [Some(weights), model.tables].contains(&Some(values)) {
         "the root of the values is a root of the registration"
     } else {
         return Ok(());

@@ -1,5 +1,6 @@
 //! Computes the parts and leaves of joint trees, and checks opened symbols against their roots.
 
+use super::oracles::{GroupOracle, GroupOracles};
 use crate::circuit::Segments;
 use crate::field::M31;
 use crate::transcript::{Digest, HashSuite};
@@ -12,7 +13,7 @@ pub const MAX_PACKED_ROWS: usize = 8;
 /// How the oracles of an opening are assigned to Merkle trees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum TreeLayout {
+pub enum TreeLayout<'a> {
     /// Every oracle has its own tree.
     Separate,
     /// Oracles with the same root share a joint tree.
@@ -24,9 +25,11 @@ pub enum TreeLayout {
     /// Like `Joint` without tables. The passes of a layer share its oracle of weights, which occurs
     /// once in its tree and is opened once.
     JointWithPasses(Segments),
+    /// The joint trees of one layer group.
+    Group(&'a GroupOracles),
 }
 
-impl TreeLayout {
+impl TreeLayout<'_> {
     /// Returns the oracle of an earlier pass whose symbols `oracle` reuses, if there is one.
     #[must_use]
     pub fn earlier_pass(self, oracle: usize) -> Option<usize> {
@@ -34,8 +37,53 @@ impl TreeLayout {
             Self::JointWithPasses(segments) => {
                 Some(segments.first_oracle(oracle)).filter(|&first| first != oracle)
             }
+            Self::Group(group) => match group.oracles.get(oracle) {
+                Some(&GroupOracle::SameWeights(first)) => Some(first),
+                _ => None,
+            },
             Self::Separate | Self::Joint { .. } => None,
         }
+    }
+
+    /// Returns the root of the function tables if all segments share their opening.
+    fn shared_tables(self) -> Option<Digest> {
+        match self {
+            Self::Joint { tables } => tables,
+            Self::Group(group) => group.tables,
+            Self::Separate | Self::JointWithPasses(_) => None,
+        }
+    }
+
+    /// Returns the [`parts`] that an oracle of `rows` rows adds to its joint tree: one list for each
+    /// segment whose rows it has.
+    ///
+    /// # Soundness
+    /// As [`parts`].
+    #[must_use]
+    pub fn oracle_parts<S: HashSuite>(
+        self,
+        params: &OpeningParams,
+        oracle: usize,
+        rows: usize,
+        symbols: &[M31],
+    ) -> Vec<Vec<Digest>> {
+        // Every symbol must enter a part, so the layers' rows must fill a position exactly.
+        if let Self::Group(group) = self
+            && let Some(GroupOracle::Weights(layers)) = group.oracles.get(oracle)
+            && params.salt == 0
+            && layers.iter().sum::<usize>() == rows
+        {
+            let mut end = 0;
+            let layer_parts = |&layer_rows: &usize| {
+                end += layer_rows;
+                let own = symbols
+                    .chunks_exact(rows)
+                    .map(|all| &all[end - layer_rows..end]);
+                parts::<S>(params, layer_rows, &own.collect::<Vec<_>>().concat())
+            };
+            return layers.iter().map(layer_parts).collect();
+        }
+        vec![parts::<S>(params, rows, symbols)]
     }
 }
 
@@ -145,10 +193,7 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
         if known_tree.is_some() && !opening.nodes.is_empty() {
             return reject(MerkleError::NodeCount);
         }
-        let is_table = layout
-            == TreeLayout::Joint {
-                tables: Some(*root),
-            };
+        let is_table = layout.shared_tables() == Some(*root);
         let repeated = if is_table {
             known_tree.map(|_| tree.first)
         } else {
@@ -166,7 +211,8 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
             return reject(MerkleError::Indices);
         }
         if !is_table && repeated.is_none() {
-            tree.parts.push(parts::<S>(params, rows, symbols));
+            tree.parts
+                .extend(layout.oracle_parts::<S>(params, oracle, rows, symbols));
         }
         all_symbols.push(symbols.as_slice());
     }

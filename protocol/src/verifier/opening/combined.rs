@@ -123,7 +123,7 @@ pub(super) fn verify_queries_in<S: HashSuite>(
             }
             proof.oracles.iter().map(|o| o.symbols.as_slice()).collect()
         }
-        TreeLayout::Joint { .. } | TreeLayout::JointWithPasses(_) => {
+        TreeLayout::Joint { .. } | TreeLayout::JointWithPasses(_) | TreeLayout::Group(_) => {
             let oracles: Vec<_> = trees
                 .iter()
                 .map(|tree| (tree.root, tree.coefficients.len()))

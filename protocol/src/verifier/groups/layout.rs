@@ -1,0 +1,210 @@
+//! Divides a proof into groups, and groups into *spans*: the ranges of segments that are proved as
+//! one circuit (`docs/layer-groups.md`, "Spans"). Only the registration and the number of tokens
+//! determine the division.
+
+use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
+use crate::circuit::merge::merge;
+use crate::circuit::{Circuit, PublicInput, Segments, TokenBlocks};
+use crate::verifier::aggregate::check_registered;
+use crate::verifier::error::VerifyError;
+use crate::verifier::registered::Registered;
+use crate::verifier::segment::registered_rows;
+use crate::verifier::statement::StatementView;
+use std::borrow::Cow;
+use std::ops::Range;
+
+/// The most layers in a span. More would save few bytes, and take more of the prover's memory.
+const MAX_SPAN_LAYERS: u64 = 8;
+/// The most activations in a span of several layers. Each takes about twelve committed cells.
+const MAX_SPAN_ACTIVATIONS: u64 = 1 << 21;
+/// The most weights in a span of several layers, all of which the prover holds at once.
+const MAX_SPAN_WEIGHTS: u64 = 1 << 27;
+/// The most tiles in a span of several layers. Each costs the verifier a field element.
+const MAX_SPAN_TILES: u64 = 1 << 20;
+
+/// The groups of one proof. A proof of an earlier format has one, in which every segment is a span.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProofLayout {
+    groups: Vec<Group>,
+}
+
+/// One group of a proof.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Group {
+    index: usize,
+    registered: Range<usize>,
+    segments: Range<usize>,
+    spans: Vec<Range<usize>>,
+}
+
+impl ProofLayout {
+    /// Returns the layout of a proof of this input. It builds no circuit.
+    #[must_use]
+    pub fn new(model: &Registered, input: &PublicInput) -> Self {
+        Self::for_tokens(model, input.tokens())
+    }
+
+    /// Like [`Self::new`], for any input of `tokens` tokens.
+    #[must_use]
+    pub fn for_tokens(model: &Registered, tokens: usize) -> Self {
+        let all = Segments::new(&model.descriptor, tokens);
+        // A contract verifies one layer at a time, and the pads of hidden weights must fit one row.
+        let merges = model.is_grouped() && model.tables.is_none() && model.epoch.is_none();
+        let max_layers = if merges {
+            max_span_layers(&model.descriptor, model.descriptor.row_log(), tokens)
+        } else {
+            1
+        };
+        let group = |(index, registered): (usize, &Range<usize>)| {
+            let segments = all.first_of(registered.start)..all.first_of(registered.end);
+            Group {
+                index,
+                registered: registered.clone(),
+                spans: divide(segments.clone(), all.count(), max_layers),
+                segments,
+            }
+        };
+        Self {
+            groups: model
+                .groups()
+                .ranges()
+                .iter()
+                .enumerate()
+                .map(group)
+                .collect(),
+        }
+    }
+
+    /// Returns the groups in order.
+    #[must_use]
+    pub fn groups(&self) -> &[Group] {
+        &self.groups
+    }
+
+    /// Returns the spans of all groups in order.
+    pub fn spans(&self) -> impl Iterator<Item = Range<usize>> {
+        self.groups
+            .iter()
+            .flat_map(|group| group.spans.iter().cloned())
+    }
+}
+
+impl Group {
+    /// Returns the group's position in the model.
+    #[must_use]
+    pub const fn index(&self) -> usize {
+        self.index
+    }
+
+    /// Returns the segments of the registration whose weights the group reads.
+    #[must_use]
+    pub fn registered(&self) -> Range<usize> {
+        self.registered.clone()
+    }
+
+    /// Returns the group's segments of the proof, which include every pass of its layers.
+    #[must_use]
+    pub fn segments(&self) -> Range<usize> {
+        self.segments.clone()
+    }
+
+    /// Returns the spans, which cover [`Self::segments`] in order.
+    #[must_use]
+    pub fn spans(&self) -> &[Range<usize>] {
+        &self.spans
+    }
+}
+
+/// Divides a group of a proof with `segment_count` segments into the fewest spans of nearly equal
+/// length. The embedding and the head are spans of their own.
+pub(super) fn divide(
+    group: Range<usize>,
+    segment_count: usize,
+    max_layers: usize,
+) -> Vec<Range<usize>> {
+    let head = segment_count - 1;
+    let layers = group.start.max(1)..group.end.min(head);
+    let count = layers.len().div_ceil(max_layers);
+    let start =
+        |span: usize| layers.start + span * (layers.len() / count) + span.min(layers.len() % count);
+    let alone = |segment: usize| group.contains(&segment).then_some(segment..segment + 1);
+    let merged = (0..count).map(|span| start(span)..start(span + 1));
+    alone(0)
+        .into_iter()
+        .chain(merged)
+        .chain(alone(head))
+        .collect()
+}
+
+/// Returns the most layers that a span of a proof of `tokens` tokens may have. A text with passes
+/// has far too many activations to be merged.
+pub(super) fn max_span_layers(descriptor: &Descriptor, row_log: u8, tokens: usize) -> usize {
+    let Some(model) = descriptor.int16().filter(|model| !model.hidden_weights) else {
+        return 1;
+    };
+    let limits = model
+        .layers
+        .iter()
+        .map(|layer| copies_that_fit(model, layer, row_log, tokens));
+    limits.min().unwrap_or(1).clamp(1, MAX_SPAN_LAYERS) as usize
+}
+
+/// Returns how many layers of this size stay within the limits of a span. The descriptor may be
+/// untrusted, and no product of three 32-bit numbers overflows here.
+fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, tokens: usize) -> u64 {
+    let experts = layer.features().experts;
+    let [width, heads, head_dim, inner, active, stored] = [
+        model.width,
+        model.heads,
+        model.head_dim,
+        model.inner_width(layer),
+        experts.map_or(1, |experts| experts.active),
+        experts.map_or(1, |experts| experts.count),
+    ]
+    .map(u128::from);
+    let rows = TokenBlocks::blocks(tokens).rows() as u128;
+    let activations = rows * (width + active * inner + heads * (head_dim + rows));
+    let padding = 1 << row_log.min(32);
+    let weights = width * (4 * heads * head_dim + 3 * stored * inner) + padding;
+    let tiles = weights >> model.tile_k_log.min(32) >> model.tile_n_log.min(32);
+    let copies = |limit: u64, size: u128| (u128::from(limit) / size.max(1)) as u64;
+    copies(MAX_SPAN_ACTIVATIONS, activations)
+        .min(copies(MAX_SPAN_WEIGHTS, weights))
+        .min(copies(MAX_SPAN_TILES, tiles))
+}
+
+/// Returns the circuit of a span.
+///
+/// # Errors
+/// As [`StatementView::circuit`].
+pub fn span_circuit<'a>(
+    model: &Registered,
+    statement: &'a impl StatementView,
+    span: Range<usize>,
+) -> Result<Cow<'a, Circuit>, VerifyError> {
+    circuit_and_weight_rows(model, statement, span).map(|(circuit, _)| circuit)
+}
+
+/// Returns the circuit of a span, and the rows of weights of each segment that has any.
+pub(super) fn circuit_and_weight_rows<'a>(
+    model: &Registered,
+    statement: &'a impl StatementView,
+    span: Range<usize>,
+) -> Result<(Cow<'a, Circuit>, Vec<usize>), VerifyError> {
+    let row_log = usize::from(model.descriptor.row_log());
+    let circuits = span.clone().map(|index| statement.circuit(model, index));
+    let mut circuits = circuits.collect::<Result<Vec<_>, _>>()?;
+    let rows = circuits
+        .iter()
+        .filter_map(|c| registered_rows(c, row_log))
+        .collect();
+    if circuits.len() == 1 {
+        return Ok((circuits.remove(0), rows));
+    }
+    // The opening checks only the first layer's root. Merged layers have no passes.
+    for (index, circuit) in span.zip(&circuits) {
+        check_registered(model, index, circuit)?;
+    }
+    let merged = merge(circuits.into_iter().map(Cow::into_owned).collect(), row_log)?;
+    Ok((Cow::Owned(merged.circuit), rows))
+}

@@ -1,0 +1,21 @@
+//! Defines *layer groups*, proof format 4 (`docs/layer-groups.md`).
+//!
+//! A group is a range of segments with one joint tree of weights, one of values and one opening.
+//! Groups share only the seed and the values of their boundaries, so one machine can commit, prove
+//! and open a whole group, and its *piece* of the proof can be verified alone.
+
+mod choice;
+mod layout;
+mod piece;
+mod registration;
+mod verify;
+
+pub use choice::{GroupChoice, choose};
+pub use layout::{Group, ProofLayout, span_circuit};
+pub use piece::{AssembleError, GroupProof, assemble, assemble_bytes, read_boundaries};
+pub use registration::{Groups, GroupsError};
+pub(super) use verify::{GroupInstance, verify_parts};
+pub use verify::{VerifiedGroup, group_fork, verify_piece};
+
+/// The format number in the header of a proof with layer groups.
+pub const GROUPS_PROOF_VERSION: u32 = 4;
