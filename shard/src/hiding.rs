@@ -1,10 +1,9 @@
-//! Registers and proves models with hidden weights in a single process. These proofs send their
-//! values masked with one-time pads.
+//! Registers models with hidden weights, and proves their segments. These proofs send their values
+//! masked with one-time pads.
 //!
-//! This module is the counterpart of `registration`, `job` and `local` for models registered with
-//! an epoch, the id of one set of masked weight commitments. It rejects models without an epoch,
-//! and `job` rejects models that have an epoch. The verifier's `hiding` module describes what is
-//! proved.
+//! This module is the counterpart of `registration` and `job` for models registered with an epoch,
+//! the id of one set of masked weight commitments. [`crate::group`] puts its steps in order. The
+//! verifier's `hiding` module describes what is proved.
 //!
 //! Commitments are masked with tails (random coefficients appended to each row) and salts (random
 //! symbols in each Merkle leaf). Each segment is proved in a fork, its own Fiat-Shamir transcript.
@@ -12,31 +11,31 @@
 //! The caller must count the proofs made for each registration and generate a fresh random key for
 //! each proof.
 
-mod aggregated;
-mod commitments;
 mod keys;
 mod link;
 mod pad_capacity;
+mod paths;
 mod weights;
 mod witness;
 
-#[doc(hidden)]
-pub use aggregated::Recommit;
-#[doc(hidden)]
-pub use commitments::{Commitments, CommitmentsBuilder};
 pub use keys::{EdgeKeys, ProofKeys, Secret, SegmentKeys, SegmentSecret, SharedKeys};
 pub use link::link;
 pub use pad_capacity::row_log_for_pads;
-pub use weights::{commit_weights, register_hidden};
+pub(crate) use paths::OpenedOracles;
+pub(crate) use weights::missing_key;
+pub use weights::{
+    commit_weights, commit_weights_with, rebuild_group, register_hidden, uncommitted_registration,
+};
 
+use crate::group::Masking;
 use crate::job::{Backend, BackendGrinder, JobError, SegmentRun};
 use crate::kernels::layer::WitnessBuffers;
 use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
 use crate::kernels::{CodeShape, CommitKernels, Masks};
-use crate::local::{Phases, Progress, draw_seed, witness_cache_bytes};
+use crate::local::{Phases, Progress, prove_with_masking};
 use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedValues, Oracle};
-use crate::prover::masked::prove_masked;
+use crate::prover::masked::{MaskedPart, prove_masked};
 use crate::prover::opening::{OpeningInput, row_phase};
 use crate::prover::{line, segment};
 use crate::registration::{code_shape, matrix_rows};
@@ -48,22 +47,21 @@ use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, LazyStatement, SegmentBoundaries, SegmentInstance, StatementView, input_digest,
-    input_for_segment, next_start, read_proof, segment_before, segment_fork, verify_segment,
+    ForkSeeds, LazyStatement, SegmentBoundaries, StatementView, input_digest, input_for_segment,
+    segment_before, segment_fork,
 };
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::hiding::{
-    self, PadsProof, check_supported, shared_pads, with_mask_column,
+    self, BatchedPads, PadsProof, shared_pads, with_mask_column,
 };
 use obelysk_protocol::verifier::line as lines;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
-    Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningParams, OpeningProof,
+    BatchedSegment, Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningParams, OpeningProof,
 };
-use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
+use obelysk_protocol::verifier::proof::{Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
-use obelysk_protocol::verifier::text::TextOpening;
 use std::path::Path;
 
 #[doc(hidden)]
@@ -89,20 +87,20 @@ pub struct HidingProver<'a, B: Backend, K: Secret = Key> {
 pub type BoundaryValues = (Vec<QM31>, Vec<QM31>);
 
 /// A segment's fork, which ends with its own opening or with its batched claim.
-struct Fork<T> {
+pub(crate) struct Fork<T> {
     /// The segment's proof, with only the row step of its opening.
-    proof: SegmentProof,
-    boundary_values: BoundaryValues,
+    pub proof: SegmentProof,
+    pub boundary_values: BoundaryValues,
     /// The closing digest of the fork's transcript.
-    closing: Digest,
+    pub closing: Digest,
     /// The opening, or the batched claim.
-    result: T,
+    pub result: T,
 }
 
 /// A segment's witness, committed together with random rows.
 pub struct MaskedSegment<B: Backend> {
     columns: Vec<<B as ProofKernels>::Base>,
-    values: CommittedValues<B>,
+    pub(crate) values: CommittedValues<B>,
     /// The one-time pads in the pad row. Each pad occupies four cells.
     pub pads: Vec<QM31>,
     input_state: Vec<i32>,
@@ -343,23 +341,45 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         committed: MaskedSegment<B>,
     ) -> Result<(SegmentProof, BoundaryValues), JobError> {
         if !Mode::from_id(statement.mode()).is_some_and(|mode| self.registered.opens_each(mode)) {
-            let reason = "in mode 2 or with joint trees, hidden weights are proved in one process";
+            let reason = "in mode 2 or with joint trees, a segment has no opening of its own";
             return Err(VerifyError::Input(reason.to_owned()).into());
         }
-        self.prove_fork::<S>(statement, ForkSeeds::new(*seed), segment, &committed)
+        let fork = self.prove_fork::<S>(statement, ForkSeeds::new(*seed), segment, &committed)?;
+        Ok((fork.proof, fork.boundary_values))
     }
 
     /// Like [`Self::prove_segment`], for a transcript fork that need not start from the seed.
-    fn prove_fork<S: HashSuite>(
+    pub(crate) fn prove_fork<S: HashSuite>(
         &self,
         statement: &impl StatementView,
         seeds: ForkSeeds,
         segment: usize,
         committed: &MaskedSegment<B>,
-    ) -> Result<(SegmentProof, BoundaryValues), JobError> {
+    ) -> Result<Fork<()>, JobError> {
         let mut fork = self.run_fork::<S, _>(statement, seeds, segment, committed, prove_masked)?;
         fork.proof.opening.combined = Some(fork.result);
-        Ok((fork.proof, fork.boundary_values))
+        Ok(Fork {
+            proof: fork.proof,
+            boundary_values: fork.boundary_values,
+            closing: fork.closing,
+            result: (),
+        })
+    }
+
+    /// Runs the fork of a segment that shares its group's opening, up to its batched claim.
+    pub(crate) fn batch_fork<S: HashSuite>(
+        &self,
+        statement: &impl StatementView,
+        seeds: ForkSeeds,
+        segment: usize,
+        committed: &MaskedSegment<B>,
+    ) -> Result<Fork<(BatchedSegment, MaskedPart<B>)>, JobError> {
+        let mut fork =
+            self.run_fork::<S, _>(statement, seeds, segment, committed, MaskedPart::batch)?;
+        let (_, part) = &fork.result;
+        let with_sigma = |pads| BatchedPads::new(pads, part.sigma()).into_stored();
+        fork.proof.pads = fork.proof.pads.map(with_sigma);
+        Ok(fork)
     }
 
     /// Runs a segment's fork, and passes the claims that remain on its oracles to `open`.
@@ -598,136 +618,23 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         keys: &ProofKeys,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        let registered = self.registered;
-        let descriptor = &self.registered.descriptor;
-        check_supported(registered, mode as u8)?;
-        if registered.epoch.is_none() {
-            // Without an epoch the rows have no random tails, so the opened symbols would reveal
-            // the pads.
-            let reason = "the model is registered without an epoch, so its weights are not \
-                          hidden: prove it as an ordinary job";
-            return Err(VerifyError::Input(reason.to_owned()).into());
-        }
-        let statement = LazyStatement::new::<S>(registered, input.clone(), mode as u8)?;
-        let segments = segment_count(descriptor);
-        let commit = |segment: usize, input_state: &[i32]| {
-            self.commit_with_keys::<S>(input, segment, input_state, keys)
-        };
-        // A missing file is reported before any work is done.
-        self.weight_tree()?;
-        let mut phases = Phases::default();
-        let mut states = vec![Vec::new()];
-        let mut builder =
-            CommitmentsBuilder::new::<S>(registered, witness_cache_bytes(self.backend));
+        prove_with_masking::<S, B>(&self.masking(keys), input, mode, progress)
+    }
+
+    /// Returns the masking of one proof, for every segment that the secret covers.
+    #[must_use]
+    pub fn masking(&self, keys: &ProofKeys) -> Masking<'_, B> {
+        let segments = segment_count(&self.registered.descriptor);
+        let mut masking = Masking::new(self.backend, self.registered, self.model, self.dir);
         for segment in 0..segments {
-            let committed = phases.time("commit", || commit(segment, &states[segment]))?;
-            states.push(committed.output_state.clone());
-            phases.time("commit", || builder.push::<S>(self.backend, committed));
-            progress("commit", segment + 1, segments);
+            if let Some(key) = self.secret.of_rows(self.registered, segment) {
+                masking.add_segment(
+                    SegmentSecret { segment, key },
+                    keys.for_segment(segment, segments),
+                );
+            }
         }
-        let commitments = phases.time("commit", || builder.finish());
-        let text_root = keys.shared.text.as_ref().map(TextOpening::root);
-        let recommit = &|segment: usize| commit(segment, &states[segment]);
-        // Both paths verify before releasing the proof. If an invalid proof were released, a
-        // corrected second proof would reuse its pads.
-        let proof = if registered.opens_each(mode) {
-            self.prove_each::<S>(
-                &statement,
-                commitments,
-                text_root,
-                recommit,
-                progress,
-                &mut phases,
-            )?
-        } else {
-            let proof = self.prove_aggregated::<S>(
-                &statement,
-                commitments,
-                text_root,
-                recommit,
-                progress,
-                &mut phases,
-            )?;
-            phases.time("verify", || read_proof::<S>(registered, &proof.write()))?;
-            proof
-        };
-        Ok((proof, phases))
-    }
-
-    /// Proves and verifies committed segments, each with its own opening.
-    fn prove_each<S: HashSuite>(
-        &self,
-        statement: &LazyStatement,
-        commitments: Commitments<B>,
-        text_root: Option<Digest>,
-        recommit: Recommit<'_, B>,
-        progress: &Progress<'_>,
-        phases: &mut Phases,
-    ) -> Result<Proof, JobError> {
-        let registered = self.registered;
-        let Commitments {
-            cached, mut roots, ..
-        } = commitments;
-        roots.extend(text_root);
-        let (seed, seed_nonce) = draw_seed::<S, B>(self.backend, registered, statement, &roots);
-        let mut header = header::<S>(registered, statement, roots, seed_nonce);
-        let segments = cached.len();
-        let mut proofs = Vec::with_capacity(segments);
-        let mut fork_start = seed;
-        for (segment, cached) in cached.into_iter().enumerate() {
-            let committed = match cached {
-                Some(committed) => committed,
-                None => phases.time("commit again", || recommit(segment))?,
-            };
-            let seeds = ForkSeeds::new(seed).with_start(fork_start);
-            let (proof, (before, after)) = phases.time("prove", || {
-                self.prove_fork::<S>(statement, seeds, segment, &committed)
-            })?;
-            let circuit = statement.circuit(registered, segment)?;
-            let verify_proof = || {
-                verify_segment::<S>(
-                    registered,
-                    statement,
-                    seeds,
-                    SegmentInstance::new(segment, &circuit, header.roots[segment]),
-                    SegmentBoundaries::default()
-                        .with_incoming(&before)
-                        .with_outgoing(&after),
-                    &proof,
-                )
-            };
-            let closing = phases.time("verify", verify_proof)?.digest;
-            fork_start = next_start(statement.mode, fork_start, closing);
-            proofs.push(proof);
-            header.boundaries.extend(after);
-            progress("prove", segment + 1, segments);
-        }
-        Ok(Proof {
-            header,
-            segments: proofs,
-            opening: None,
-        })
-    }
-}
-
-/// Returns a proof's header without its boundary values.
-fn header<S: HashSuite>(
-    registered: &Registered,
-    statement: &LazyStatement,
-    roots: Vec<Digest>,
-    seed_nonce: u64,
-) -> Header {
-    Header {
-        version: registered.proof_version(),
-        suite: S::ID,
-        mode: statement.mode as u8,
-        model_id: statement.model_id,
-        ids: statement.input.ids.clone(),
-        sequences: statement.input.sequences.clone(),
-        output: statement.input.output.clone(),
-        roots,
-        seed_nonce,
-        boundaries: Vec::new(),
+        masking
     }
 }
 

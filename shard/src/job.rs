@@ -14,15 +14,18 @@ mod lists;
 mod opening;
 mod prefetch;
 mod run;
+mod span;
 mod values;
 
 pub use committed::{CachedSegment, Committed};
 pub use opening::{
     Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
 };
-pub(crate) use opening::{open_in_fork, reduce_in_fork, replay_fork};
+pub(crate) use opening::{answer_at, open_in_fork, reduce_in_fork, replay_fork};
 pub use run::forward_state;
 pub(crate) use run::{CpuWitness, SegmentRun};
+pub use span::{SpanWeights, merge_columns};
+pub(crate) use span::{registered_span, weight_rows};
 pub use values::hidden_after;
 
 use crate::hidden::state_len;
@@ -32,9 +35,10 @@ use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
 use crate::prover::aggregate::join::AggregateError;
 use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
+use crate::prover::group_tree::GroupTree;
 use crate::prover::joint_tree::JointTree;
 use crate::prover::segment;
-use crate::registration::{RegisterError, code_shape, matrix_rows, open_oracle, open_weight_tree};
+use crate::registration::{RegisterError, code_shape, open_group_tree, open_weight_tree};
 use crate::witness::WitnessError;
 use boundary::BoundaryValues;
 use circuits::PrebuiltCircuit;
@@ -56,15 +60,16 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, SegmentBoundaries, StatementView, input_for_segment, oracle_claims, segment_fork,
+    ForkSeeds, SegmentBoundaries, StatementView, input_for_span, oracle_claims, segment_fork,
 };
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::opening::OracleClaim;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use values::{SegmentWitness, compute_witness};
+use values::SegmentWitness;
 
 #[doc(hidden)]
 pub use crate::compat::job::*;
@@ -162,8 +167,8 @@ pub struct LoadedModel<S: HashSuite, B: Backend> {
     /// The source of the model's weights.
     pub model: Box<dyn WeightSource>,
     dir: PathBuf,
-    /// The cached weight oracle of each segment, or `None` for a segment without matrices.
-    oracles: BoundedCache<Option<RegisteredOracle<B>>, usize>,
+    /// The cached weight oracle of each span, or `None` for a segment without matrices.
+    oracles: BoundedCache<Option<RegisteredOracle<B>>, Range<usize>>,
     load_lock: Mutex<()>,
     prebuilt: Mutex<Option<PrebuiltCircuit>>,
     suite: std::marker::PhantomData<S>,
@@ -210,6 +215,14 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         open_weight_tree(&self.registered, &self.dir)
     }
 
+    /// Opens the tree of a layer group's weights, whose file is in the model's folder.
+    ///
+    /// # Errors
+    /// As [`open_group_tree`].
+    pub fn group_tree(&self, group: usize) -> Result<GroupTree, RegisterError> {
+        open_group_tree(&self.registered, &self.dir, group)
+    }
+
     /// Evicts all cached weight tiles. They are reloaded when a segment needs them.
     pub fn evict_tiles(&self) {
         self.oracles.clear();
@@ -222,7 +235,12 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
 
     /// Evicts the weight tiles of one segment, which also closes the segment's codeword file.
     pub fn evict_segment(&self, segment: usize) {
-        self.oracles.remove(&segment);
+        self.evict_span(segment..segment + 1);
+    }
+
+    /// Evicts the weight tiles of a span with these segments of the registration.
+    pub fn evict_span(&self, segments: Range<usize>) {
+        self.oracles.remove(&segments);
     }
 
     /// Returns the oracle of the model's function tables (lookup tables that are committed at
@@ -245,14 +263,22 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         backend: &B,
         segment: usize,
     ) -> Result<Arc<Option<RegisteredOracle<B>>>, JobError> {
+        self.span_oracle(backend, segment..segment + 1)
+    }
+
+    /// Like [`Self::oracle`], for the weights of these segments of the registration.
+    fn span_oracle(
+        &self,
+        backend: &B,
+        segments: Range<usize>,
+    ) -> Result<Arc<Option<RegisteredOracle<B>>>, JobError> {
         // Load one oracle at a time, so that two threads do not read the same weights twice.
         let _guard = self
             .load_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        self.oracles.get_or_compute(segment, || {
-            let oracle =
-                open_oracle::<S, B>(backend, &*self.model, &self.registered, &self.dir, segment)?;
+        self.oracles.get_or_compute(segments.clone(), || {
+            let oracle = self.load_oracle(backend, segments)?;
             // A plane is the number of bytes that one base-256 digit of every weight takes.
             let bytes = oracle.as_ref().map_or(0, |o| o.digits() * o.plane());
             Ok((oracle, bytes))
@@ -512,7 +538,7 @@ pub fn commit_with_callback<S: HashSuite, B: Backend>(
         backend,
         model,
         input,
-        segment,
+        segment..segment + 1,
         input_state,
         TreeSource::New {
             max_codeword_bytes: MAX_RETAINED_CODEWORD_BYTES,
@@ -537,13 +563,13 @@ pub(crate) enum TreeSource<B: Backend> {
     Existing(CommittedTree<B>),
 }
 
-/// Like [`commit_with_callback`], but with a choice of tree source. `on_output` also receives the
+/// Like [`commit_with_callback`], for a span and any tree source. `on_output` also receives the
 /// backend's copy of the state, if it has one.
 pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
     input: &PublicInput,
-    segment: usize,
+    span: Range<usize>,
     input_state: &[i32],
     tree_source: TreeSource<B>,
     on_output: impl FnOnce(Arc<Vec<i32>>, Option<DeviceState<B>>),
@@ -558,7 +584,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         extra_column_bytes,
         output_state,
         device_state: state,
-    } = compute_witness(backend, model, input, segment, input_state)?;
+    } = span::compute_witness(backend, model, input, span.clone(), input_state)?;
     let output_state = output_state.map(Arc::new);
     on_output(output_state.clone().unwrap_or_default(), state);
     let _span = tracing::info_span!("encode").entered();
@@ -598,7 +624,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     let mut uses_function_tables = false;
     if model.registered.tables.is_some() {
         uses_function_tables = claimed_functions(&for_opening(circuit)).next().is_some();
-    } else if has_own_memory {
+    } else if has_own_memory || span.len() > 1 {
         retained_circuit = Some(Box::new(circuit));
     }
     let input_state = (!has_own_memory).then(|| input_state.to_vec());
@@ -610,7 +636,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         bytes,
         codeword_bytes,
         extra_column_bytes,
-        weight_segment: model.registered.segments(input).registered(segment),
+        weight_segments: registered_span(model.registered.segments(input), &span),
         uses_function_tables,
         retained_circuit,
         tile_evaluations: Mutex::default(),
@@ -702,11 +728,11 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             backend, model, statement, seed, segment, &circuit, committed,
         )
     })?;
-    let input = input_for_segment::<S>(
+    let input = input_for_span::<S>(
         &model.registered,
         statement,
         seed,
-        segment,
+        committed.span(segment),
         &circuit,
         SegmentBoundaries::default()
             .with_incoming(&before)
@@ -718,7 +744,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     // If the backend supports it, fold the resident weights that will be opened later, instead of
     // copying them to the backend twice.
     let weight_oracle = if backend.folds_kept() {
-        Some(model.oracle(backend, committed.weight_segment)?)
+        Some(model.span_oracle(backend, committed.weight_segments.clone())?)
     } else {
         None
     };
@@ -739,8 +765,9 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             )?
         }
         None => {
-            let weights = model.model.segment(committed.weight_segment)?;
-            let matrices = matrix_rows(&circuit, &weights.matrices);
+            let weights =
+                span::SpanWeights::read(&*model.model, committed.weight_segments.clone())?;
+            let matrices = weights.matrix_rows(&circuit);
             segment::prove(
                 &mut transcript,
                 backend,
@@ -763,7 +790,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     let oracles = oracle_claims(
         &model.registered,
         &circuit,
-        committed.weight_segment,
+        committed.weight_segments.start,
         committed.root(),
         proved.claims,
     );

@@ -7,6 +7,7 @@
 pub mod ceilings;
 mod compat;
 pub mod element_bytes;
+pub mod group;
 pub mod hidden;
 pub mod hiding;
 pub mod job;

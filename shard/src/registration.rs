@@ -9,10 +9,12 @@
 //! weight.
 
 mod encoder;
+mod groups;
 mod joint;
 
 pub(crate) use encoder::OracleFile;
 pub use encoder::{EncodeTask, WeightEncoder};
+pub use groups::{GroupWeights, group_tree_path, open_group_tree, rebuild_group, register_groups};
 pub use joint::{
     JointRegistrar, WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes,
     weight_tree_path,
@@ -128,19 +130,31 @@ pub fn code_shape(descriptor: &Descriptor) -> CodeShape {
 /// matrices.
 #[must_use]
 pub fn weight_stack(descriptor: &Descriptor, matrices: &[Matrix]) -> ByteRows {
+    span_weight_stack(descriptor, &[matrices])
+}
+
+/// Like [`weight_stack`], for several segments, each of which starts a new row.
+pub(crate) fn span_weight_stack(descriptor: &Descriptor, segments: &[&[Matrix]]) -> ByteRows {
     let digits = descriptor.weight_digits();
-    let weight_count: usize = matrices.iter().map(|matrix| matrix.data.len()).sum();
-    let plane_len = weight_count.next_multiple_of(1 << descriptor.row_log());
+    let row_len = 1 << descriptor.row_log();
+    let padded_len = |matrices: &&[Matrix]| {
+        let weight_count: usize = matrices.iter().map(|matrix| matrix.data.len()).sum();
+        weight_count.next_multiple_of(row_len)
+    };
+    let plane_len: usize = segments.iter().map(padded_len).sum();
     let mut bytes = crate::zeroed::vec(digits * plane_len);
     for digit in 0..digits {
         let mut offset = digit * plane_len;
-        for matrix in matrices {
-            let data = if digit == 0 {
-                &matrix.data
-            } else {
-                &matrix.high
-            };
-            offset += write_tiles(descriptor, matrix, data, &mut bytes[offset..]);
+        for &matrices in segments {
+            for matrix in matrices {
+                let data = if digit == 0 {
+                    &matrix.data
+                } else {
+                    &matrix.high
+                };
+                offset += write_tiles(descriptor, matrix, data, &mut bytes[offset..]);
+            }
+            offset = offset.next_multiple_of(row_len);
         }
     }
     ByteRows {
@@ -175,6 +189,17 @@ fn write_tiles(descriptor: &Descriptor, matrix: &Matrix, data: &[i8], out: &mut 
 /// be split by blocks of outputs into several of the circuit's matrices.
 #[must_use]
 pub fn matrix_rows<'a>(circuit: &Circuit, matrices: &'a [Matrix]) -> Vec<&'a [i8]> {
+    split_matrices(
+        circuit,
+        matrices
+            .iter()
+            .map(|matrix| matrix.digits().collect())
+            .collect(),
+    )
+}
+
+/// Like [`matrix_rows`], from the digit planes of each stored matrix.
+pub(crate) fn split_matrices<'a>(circuit: &Circuit, matrices: Vec<Vec<&'a [i8]>>) -> Vec<&'a [i8]> {
     let mut out = Vec::with_capacity(circuit.matrices.len());
     let mut stored = matrices.iter().peekable();
     let mut from = 0;
@@ -183,10 +208,10 @@ pub fn matrix_rows<'a>(circuit: &Circuit, matrices: &'a [Matrix]) -> Vec<&'a [i8
         let to = from + block.inputs * block.outputs;
         out.extend(
             matrix
-                .digits()
-                .map(|digits| &digits[from.min(digits.len())..to.min(digits.len())]),
+                .iter()
+                .map(|&digits| &digits[from.min(digits.len())..to.min(digits.len())]),
         );
-        from = if to < matrix.data.len() { to } else { 0 };
+        from = if to < matrix[0].len() { to } else { 0 };
         if from == 0 {
             stored.next();
         }

@@ -75,6 +75,13 @@ impl Secret for SegmentSecret {
     }
 }
 
+impl Secret for Vec<SegmentSecret> {
+    fn of_rows(&self, registered: &Registered, segment: usize) -> Option<Key> {
+        self.iter()
+            .find_map(|secret| secret.of_rows(registered, segment))
+    }
+}
+
 /// The secrets that generate the pads of a proof's boundaries. They are enough to check the
 /// segments individually.
 #[derive(Clone, Debug, PartialEq, Eq)]

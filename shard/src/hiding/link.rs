@@ -2,14 +2,15 @@
 //! `verifier::link`. It opens every weight commitment of both registrations once.
 
 use super::pad_capacity::SPARE_PADS;
-use super::{HidingProver, random_rows};
+use super::{HidingProver, OpenedOracles, random_rows};
 use crate::job::Backend;
 use crate::job::JobError;
 use crate::prover::commitment::{Oracle, RegisteredOracle};
-use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
+use crate::prover::group_tree::{GroupTree, QueryPositions};
+use crate::prover::joint_tree::JointTreeBuilder;
 use crate::prover::masked::open_masked;
-use crate::prover::opening::grind;
-use crate::registration::code_shape;
+use crate::prover::opening::{grind, open_oracle};
+use crate::registration::{RegisterError, code_shape, open_group_tree, open_weight_tree};
 use obelysk_protocol::field::{M31, QM31, eq_vector, mle_eval};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
@@ -47,12 +48,13 @@ pub fn link<S: HashSuite, B: Backend>(
     let pads: Vec<QM31> = random[1].chunks_exact(4).map(qm31_from_cells).collect();
     let mut random_commitment =
         new.commit_rows::<S>(backend.base(random.concat()), 1 + FRESH_ROWS, &key);
-    let mut joint_trees: Vec<JointTree> = old.weight_tree()?.into_iter().collect();
-    joint_trees.extend(new.weight_tree()?);
+    let mut joint_trees = Vec::new();
     if new.registered.is_joint() {
+        joint_trees.extend(weight_trees(old)?);
+        joint_trees.extend(weight_trees(new)?);
         let mut builder = JointTreeBuilder::new::<S>(code.log_n(), 1);
         builder.push(random_commitment.leaf_parts::<S>(backend));
-        let fresh_tree = builder.finish();
+        let fresh_tree = GroupTree::prune(&builder.finish());
         random_commitment.set_joint_root(fresh_tree.root());
         joint_trees.push(fresh_tree);
     }
@@ -120,11 +122,24 @@ pub fn link<S: HashSuite, B: Backend>(
     };
     let (mut opening, positions) =
         open_masked(backend, &mut transcript, &params, &oracles, &claims).map_err(opening_error)?;
-    if new.registered.is_joint() {
-        let trees: Vec<&JointTree> = joint_trees.iter().collect();
-        let roots: Vec<_> = oracles.iter().map(|oracle| oracle.root()).collect();
-        new.attach_joint_paths::<S>(&trees, &roots, &positions, &mut opening.oracles)?;
-    }
+    let open_at = |positions: &[usize]| {
+        oracles
+            .iter()
+            .map(|oracle| open_oracle(backend, &params, *oracle, positions))
+            .collect()
+    };
+    opening.oracles = if new.registered.is_joint() {
+        let positions = &QueryPositions::for_group_trees(params.log_n(), &positions);
+        let opened = OpenedOracles {
+            registered: new.registered,
+            positions,
+            roots: oracles.iter().map(|oracle| oracle.root()).collect(),
+            openings: open_at(positions.wide()),
+        };
+        opened.in_group_trees::<S>(&joint_trees)?
+    } else {
+        open_at(&positions)
+    };
     let bytes = LinkProof {
         root: random_commitment.root(),
         nonces,
@@ -134,4 +149,17 @@ pub fn link<S: HashSuite, B: Backend>(
     .write();
     verify::<S>(old.registered, new.registered, &bytes)?;
     Ok(bytes)
+}
+
+/// Opens the tree of weights of every group of a joint registration.
+fn weight_trees<B: Backend>(prover: &HidingProver<'_, B>) -> Result<Vec<GroupTree>, RegisterError> {
+    let HidingProver {
+        registered, dir, ..
+    } = *prover;
+    if !registered.is_grouped() {
+        return Ok(vec![GroupTree::prune(&open_weight_tree(registered, dir)?)]);
+    }
+    (0..registered.groups().count())
+        .map(|group| open_group_tree(registered, dir, group))
+        .collect()
 }

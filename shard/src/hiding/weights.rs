@@ -6,10 +6,11 @@ use super::{HidingProver, Secret, pad_capacity};
 use crate::job::Backend;
 use crate::kernels::Masks;
 use crate::prover::commitment::{ByteRows, RegisteredOracle};
-use crate::prover::joint_tree::JointTreeBuilder;
+use crate::prover::group_tree::GroupTree;
+use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
 use crate::registration::{
-    EncodeTask, OracleFile, RegisterError, WeightEncoder, check_provable, code_shape, oracle_path,
-    weight_stack, weight_tree_path,
+    EncodeTask, OracleFile, RegisterError, WeightEncoder, check_provable, code_shape,
+    group_tree_path, oracle_path, weight_stack, weight_tree_path,
 };
 use obelysk_model::WeightSource;
 use obelysk_model::check::{Checker, check_segment_weights};
@@ -19,9 +20,11 @@ use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::groups::{Groups, GroupsError};
 use obelysk_protocol::verifier::hiding::check_supported;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use std::ops::Range;
 use std::path::Path;
 
 /// Registers a model with hidden weights and writes the masked weight commitments to files in
@@ -42,14 +45,20 @@ pub fn register_hidden<S: HashSuite, E: WeightEncoder>(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Registered, E::Error> {
-    let mut registered = registration_without_roots(model, security, manifest, secret)?;
-    registered.roots = commit_all::<S, E>(encoder, &registered, model, secret, dir, progress)?;
+    let mut registered = uncommitted_registration(model, None, security, manifest, secret)?;
+    registered.roots =
+        commit_weights_with::<S, E>(encoder, &registered, model, secret, dir, progress)?;
     Ok(registered)
 }
 
-/// Checks the model and derives its epoch.
-fn registration_without_roots(
+/// Checks the model and derives its epoch. The registration still needs its roots, from
+/// [`commit_weights_with`]. Without `groups`, `security` says whether the trees are joint.
+///
+/// # Errors
+/// As [`register_hidden`], or if the groups do not fit the model.
+pub fn uncommitted_registration(
     model: &dyn WeightSource,
+    groups: Option<&Groups>,
     security: SecurityParams,
     manifest: Digest,
     secret: &Key,
@@ -86,12 +95,21 @@ fn registration_without_roots(
         );
         weight_digests.push(transcript.digest());
     }
+    if let Some(groups) = groups {
+        // Every segment of an int16 decoder has weights.
+        registered.roots = vec![Some(Digest::default()); segments];
+        registered = registered.with_blank_groups(groups).map_err(groups_error)?;
+    }
     registered.epoch = Some(secret.epoch(&registered.digest_without_roots(), &weight_digests));
     Ok(registered)
 }
 
+fn groups_error(error: GroupsError) -> RegisterError {
+    RegisterError::Epoch(VerifyError::Input(error.to_string()))
+}
+
 /// Commits to the weights of every segment and returns [`Registered::roots`]. The registration
-/// must be complete except for those.
+/// must be complete except for those, which may be blank roots that name its groups.
 ///
 /// # Errors
 /// Fails if a segment's weights or key are unavailable, or its commitment file cannot be written.
@@ -106,11 +124,14 @@ pub fn commit_weights<S: HashSuite, B: Backend>(
         dir,
         secret,
     } = *prover;
-    commit_all::<S, B>(backend, registered, model, secret, dir, progress)
+    commit_weights_with::<S, B>(backend, registered, model, secret, dir, progress)
 }
 
-/// Implements [`commit_weights`] for any encoder.
-fn commit_all<S: HashSuite, E: WeightEncoder>(
+/// Like [`commit_weights`], with any encoder.
+///
+/// # Errors
+/// As [`commit_weights`], or the encoder's error.
+pub fn commit_weights_with<S: HashSuite, E: WeightEncoder>(
     encoder: &E,
     registered: &Registered,
     model: &dyn WeightSource,
@@ -137,7 +158,7 @@ fn commit_all<S: HashSuite, E: WeightEncoder>(
     Ok(roots)
 }
 
-/// Like [`commit_all`], with one tree over the salted leaves of all segments.
+/// Like [`commit_weights_with`], with one tree over the salted leaves of each group.
 fn commit_joint<S: HashSuite, E: WeightEncoder>(
     encoder: &E,
     registered: &Registered,
@@ -146,30 +167,126 @@ fn commit_joint<S: HashSuite, E: WeightEncoder>(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Vec<Option<Digest>>, E::Error> {
-    let descriptor = &registered.descriptor;
-    let code = code_shape(descriptor);
-    let segments = segment_count(descriptor);
-    let has_weights = |segment: &usize| !segment_shapes(descriptor, *segment).is_empty();
-    let part_count = (0..segments).filter(has_weights).count();
-    let mut builder = JointTreeBuilder::new::<S>(code.log_n(), part_count);
-    let mut digests = vec![None; segments];
-    for (segment, digest) in digests.iter_mut().enumerate() {
-        if let Some(rows) = masked_rows(registered, model, secret, segment)? {
-            let parts = encoder.weight_parts::<S>(EncodeTask::new(rows, code))?;
-            *digest = Some(parts.digest());
-            builder.push(parts);
-        }
-        progress(segment + 1);
+    let groups = registered.groups();
+    let mut roots = Vec::new();
+    let mut digests = Vec::new();
+    for (index, segments) in groups.ranges().iter().enumerate() {
+        let group = MaskedWeights::commit::<S, E>(
+            encoder,
+            registered,
+            model,
+            secret,
+            segments.clone(),
+            progress,
+        )?;
+        group.write(registered, dir, index)?;
+        roots.push(group.tree.root());
+        digests.extend(group.digests);
     }
-    let tree = builder.finish();
-    tree.write(&weight_tree_path(dir))
-        .map_err(|source| RegisterError::Oracle { segment: 0, source })?;
     let committed = Registered {
         roots: digests.clone(),
         ..registered.clone()
     };
-    let committed = committed.with_joint_root(tree.root());
+    let committed = committed
+        .with_group_roots(&groups, &roots)
+        .map_err(groups_error)?;
     Ok(committed.with_segment_digests(digests).roots)
+}
+
+/// Like [`crate::registration::rebuild_group`], for hidden weights. `secret` must cover the group's
+/// segments.
+///
+/// # Errors
+/// [`RegisterError::Weights`] for the first segment whose weights or key are not the registered
+/// ones, an error if a key or a file is unavailable, or the encoder's error.
+pub fn rebuild_group<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
+    model: &dyn WeightSource,
+    registered: &Registered,
+    secret: &impl Secret,
+    dir: &Path,
+    group: usize,
+) -> Result<(), E::Error> {
+    let segments = registered.groups().ranges().get(group).cloned();
+    let segments = segments.ok_or_else(|| groups_error(GroupsError::Roots))?;
+    for segment in segments.clone() {
+        let weights = model.segment(segment).map_err(RegisterError::from)?;
+        check_segment_weights(&registered.descriptor, segment, &weights)
+            .map_err(RegisterError::from)?;
+    }
+    let rebuilt = MaskedWeights::commit::<S, E>(
+        encoder,
+        registered,
+        model,
+        secret,
+        segments.clone(),
+        &|_| (),
+    )?;
+    if registered.group_roots().get(group) != Some(&rebuilt.tree.root()) {
+        let differs = |&segment: &usize| {
+            registered.segment_digest(segment) != rebuilt.digests[segment - segments.start]
+        };
+        let segment = segments.clone().find(differs).unwrap_or(segments.start);
+        return Err(RegisterError::Weights { segment }.into());
+    }
+    Ok(rebuilt.write(registered, dir, group)?)
+}
+
+/// The commitment to one group's masked weights.
+struct MaskedWeights {
+    first_segment: usize,
+    tree: JointTree,
+    /// The digest of each segment's parts, or `None` for a segment without weights.
+    digests: Vec<Option<Digest>>,
+}
+
+impl MaskedWeights {
+    fn commit<S: HashSuite, E: WeightEncoder>(
+        encoder: &E,
+        registered: &Registered,
+        model: &dyn WeightSource,
+        secret: &impl Secret,
+        segments: Range<usize>,
+        progress: &dyn Fn(usize),
+    ) -> Result<Self, E::Error> {
+        let descriptor = &registered.descriptor;
+        let code = code_shape(descriptor);
+        let has_weights = |segment: &usize| !segment_shapes(descriptor, *segment).is_empty();
+        let part_count = segments.clone().filter(has_weights).count();
+        let mut builder = JointTreeBuilder::new::<S>(code.log_n(), part_count);
+        let mut digests = vec![None; segments.len()];
+        for (segment, digest) in segments.clone().zip(&mut digests) {
+            if let Some(rows) = masked_rows(registered, model, secret, segment)? {
+                let parts = encoder.weight_parts::<S>(EncodeTask::new(rows, code))?;
+                *digest = Some(parts.digest());
+                builder.push(parts);
+            }
+            progress(segment + 1);
+        }
+        Ok(Self {
+            first_segment: segments.start,
+            tree: builder.finish(),
+            digests,
+        })
+    }
+
+    /// Writes the tree into a model's folder, as that of this group.
+    fn write(
+        &self,
+        registered: &Registered,
+        dir: &Path,
+        group: usize,
+    ) -> Result<(), RegisterError> {
+        let written = if registered.is_grouped() {
+            GroupTree::prune(&self.tree).write(&group_tree_path(dir, group))
+        } else {
+            self.tree.write(&weight_tree_path(dir))
+        };
+        written.map_err(|source| RegisterError::Oracle {
+            segment: self.first_segment,
+            source,
+        })
+    }
 }
 
 /// Returns the tails and salts that `key` generates, at this registration's lengths.
@@ -190,10 +307,14 @@ fn masked_rows(
     segment: usize,
 ) -> Result<Option<ByteRows>, RegisterError> {
     let stack = weight_stack(&registered.descriptor, &model.segment(segment)?.matrices);
-    let missing =
-        || RegisterError::Secret(format!("the key of segment {segment} is not available"));
-    let key = secret.of_rows(registered, segment).ok_or_else(missing)?;
+    let key = secret
+        .of_rows(registered, segment)
+        .ok_or_else(|| missing_key(segment))?;
     Ok((!stack.bytes.is_empty()).then(|| stack.masked(masks(registered, key))))
+}
+
+pub(crate) fn missing_key(segment: usize) -> RegisterError {
+    RegisterError::Secret(format!("the key of segment {segment} is not available"))
 }
 
 impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
@@ -203,7 +324,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     }
 
     /// Opens the commitment to a segment's weights. Returns `None` if the segment has no matrices.
-    pub(super) fn weight_oracle<S: HashSuite>(
+    pub(crate) fn weight_oracle<S: HashSuite>(
         &self,
         segment: usize,
     ) -> Result<Option<RegisteredOracle<B>>, RegisterError> {

@@ -38,6 +38,7 @@ pub(super) fn evaluate<S: HashSuite, B: Backend>(
     let tokens = statement.input().tokens();
     let point = |index| boundary_point::<S>(seed, statement, &model.registered, index);
     let previous = segment.checked_sub(1);
+    let last = committed.span(segment).end - 1;
     if let Some(input_state) = &committed.input_state {
         let of_state = |index, state: &[i32]| {
             hidden::boundary(descriptor, tokens, index, state, &point(index))
@@ -45,12 +46,12 @@ pub(super) fn evaluate<S: HashSuite, B: Backend>(
         let output_state = committed.output_state.as_ref();
         return Ok(BoundaryValues {
             before: previous.map_or_else(Vec::new, |index| of_state(index, input_state)),
-            after: output_state.map_or_else(Vec::new, |state| of_state(segment, state)),
+            after: output_state.map_or_else(Vec::new, |state| of_state(last, state)),
         });
     }
     let points = Points {
         boundary_in: previous.map_or_else(Vec::new, point),
-        boundary_out: point(segment),
+        boundary_out: point(last),
         ..Points::default()
     };
     let values = from_columns(backend, circuit, &committed.columns, &points)?;

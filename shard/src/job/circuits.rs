@@ -6,6 +6,7 @@ use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::StatementView;
+use obelysk_protocol::verifier::groups::span_circuit;
 use obelysk_protocol::verifier::registered::Registered;
 use std::borrow::Cow;
 use std::panic::resume_unwind;
@@ -72,7 +73,7 @@ impl<B: Backend> Committed<B> {
         segment: usize,
     ) -> Result<Cow<'a, Circuit>, VerifyError> {
         self.retained_circuit.as_deref().map_or_else(
-            || statement.circuit(registered, segment),
+            || span_circuit(registered, statement, self.span(segment)),
             |circuit| Ok(Cow::Borrowed(circuit)),
         )
     }

@@ -10,6 +10,7 @@ use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::field::{QM31, ZERO};
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::opening::Claim;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// A segment whose witness has been committed.
@@ -24,8 +25,8 @@ pub struct Committed<B: Backend> {
     /// The parts of `bytes` taken by the codewords and by the columns.
     pub(super) codeword_bytes: usize,
     pub(super) extra_column_bytes: usize,
-    /// The segment of the registration whose weights it reads.
-    pub(super) weight_segment: usize,
+    /// The segments of the registration whose weights it reads.
+    pub(super) weight_segments: Range<usize>,
     /// Whether the segment has claims on the model's committed function tables.
     pub(super) uses_function_tables: bool,
     /// The circuit from which the witness was computed, if the proof can reuse it.
@@ -58,6 +59,11 @@ impl<B: Backend> Committed<B> {
     /// Returns the memory use in bytes without the codewords.
     pub(crate) fn bytes_without_codewords(&self) -> usize {
         self.bytes - self.codeword_bytes
+    }
+
+    /// Returns the segments of the proof that the witness covers, given the first of them.
+    pub(super) fn span(&self, first: usize) -> Range<usize> {
+        first..first + self.weight_segments.len()
     }
 
     /// Returns the Merkle root of the witness commitment.
@@ -133,7 +139,7 @@ pub struct CompactSegment<B: Backend> {
     tree: CommittedTree<B>,
     input_state: Option<Vec<i32>>,
     output_state: Option<Arc<Vec<i32>>>,
-    weight_segment: usize,
+    weight_segments: Range<usize>,
     uses_function_tables: bool,
     tile_evaluations: Mutex<Option<(Vec<QM31>, Vec<QM31>)>>,
     bytes: usize,
@@ -173,7 +179,7 @@ impl<B: Backend> CachedSegment<B> {
             values,
             input_state: received,
             output_state,
-            weight_segment,
+            weight_segments,
             uses_function_tables,
             tile_evaluations: partials,
             ..
@@ -183,7 +189,7 @@ impl<B: Backend> CachedSegment<B> {
             tree: values.without_rows(),
             input_state: received,
             output_state,
-            weight_segment,
+            weight_segments,
             uses_function_tables,
             tile_evaluations: partials,
             bytes,
@@ -209,7 +215,7 @@ impl<B: Backend> CachedSegment<B> {
             tree,
             input_state: received,
             output_state,
-            weight_segment,
+            weight_segments,
             uses_function_tables,
             tile_evaluations: partials,
             ..
@@ -232,7 +238,7 @@ impl<B: Backend> CachedSegment<B> {
             bytes,
             codeword_bytes: 0,
             extra_column_bytes,
-            weight_segment,
+            weight_segments,
             uses_function_tables,
             retained_circuit: None,
             tile_evaluations: partials,

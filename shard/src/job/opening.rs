@@ -7,12 +7,13 @@ use super::{Backend, Committed, Fork, JobError, LoadedModel, SegmentClaims};
 use crate::prover::aggregate::Segment;
 use crate::prover::aggregate::part::{JointPart, answer as answer_trees};
 use crate::prover::commitment::{Oracle, RegisteredWords};
+use crate::prover::group_tree::QueryPositions;
 use crate::prover::opening::{self, OpeningInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::aggregate::ForkSeeds;
 use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, StatementView, input_for_segment, oracle_claims, segment_fork, verify_claims,
+    SegmentBoundaries, StatementView, input_for_span, oracle_claims, segment_fork, verify_claims,
 };
 use obelysk_protocol::verifier::merkle::proof_nodes;
 use obelysk_protocol::verifier::opening::{
@@ -143,7 +144,7 @@ pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
 ) -> Result<Reduction<B>, JobError> {
     let _span = tracing::info_span!("open").entered();
     let codewords = model
-        .oracle(backend, committed.weight_segment)?
+        .span_oracle(backend, committed.weight_segments.clone())?
         .as_ref()
         .as_ref()
         .map(|o| o.words().clone());
@@ -186,6 +187,23 @@ pub fn answer_queries<S: HashSuite, B: Backend>(
     codewords: Option<&RegisteredWords>,
     positions: &[usize],
 ) -> Result<Vec<TreeOpening<M31>>, JobError> {
+    answer_at(
+        backend,
+        model,
+        committed,
+        codewords,
+        &QueryPositions::exact(positions),
+    )
+}
+
+/// Like [`answer_queries`], but opens the weights and the witness at the wide positions.
+pub(crate) fn answer_at<S: HashSuite, B: Backend>(
+    backend: &B,
+    model: &LoadedModel<S, B>,
+    committed: &Committed<B>,
+    codewords: Option<&RegisteredWords>,
+    queries: &QueryPositions,
+) -> Result<Vec<TreeOpening<M31>>, JobError> {
     let _span = tracing::info_span!("open").entered();
     let params = model.registered.opening();
     let functions = model.function_tables(backend, committed)?;
@@ -193,10 +211,15 @@ pub fn answer_queries<S: HashSuite, B: Backend>(
         .iter()
         .filter_map(|o| o.as_ref().as_ref())
         .map(|o| o as &dyn Oracle<B>);
-    let other_openings: Vec<&dyn Oracle<B>> = functions
-        .chain([&committed.values as &dyn Oracle<B>])
-        .collect();
-    let other_openings = answer_trees(backend, &params, &other_openings, positions);
+    let functions: Vec<&dyn Oracle<B>> = functions.collect();
+    let mut other_openings = answer_trees(backend, &params, &functions, queries.queried());
+    let positions = queries.wide();
+    other_openings.extend(answer_trees(
+        backend,
+        &params,
+        &[&committed.values],
+        positions,
+    ));
     let weights = match codewords.and_then(|w| w.leaves(positions).map(|symbols| (symbols, w))) {
         Some((symbols, codewords)) => {
             vec![TreeOpening {
@@ -204,7 +227,10 @@ pub fn answer_queries<S: HashSuite, B: Backend>(
                 nodes: codewords.nodes(&proof_nodes(params.log_n(), positions)),
             }]
         }
-        None => match model.oracle(backend, committed.weight_segment)?.as_ref() {
+        None => match model
+            .span_oracle(backend, committed.weight_segments.clone())?
+            .as_ref()
+        {
             Some(oracle) => answer_trees(backend, &params, &[oracle as &dyn Oracle<B>], positions),
             None => Vec::new(),
         },
@@ -231,11 +257,11 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
     let boundary_values = SegmentBoundaries::default()
         .with_incoming(&claims.boundaries.0)
         .with_outgoing(&claims.boundaries.1);
-    let input = input_for_segment::<S>(
+    let input = input_for_span::<S>(
         &model.registered,
         statement,
         seed,
-        segment,
+        committed.span(segment),
         &circuit,
         boundary_values,
     );
@@ -245,7 +271,7 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
     let oracles = oracle_claims(
         &model.registered,
         input.circuit,
-        committed.weight_segment,
+        committed.weight_segments.start,
         committed.root(),
         open_claims,
     );
@@ -267,7 +293,7 @@ fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     }: Fork<S>,
     step: impl FnOnce(&mut Transcript<S>, &[OpeningInput<'_, B>]) -> Result<T, JobError>,
 ) -> Result<T, JobError> {
-    let weights = model.oracle(backend, committed.weight_segment)?;
+    let weights = model.span_oracle(backend, committed.weight_segments.clone())?;
     let functions = model.function_tables(backend, committed)?;
     // The registered oracles are in the same order as the tile claims.
     let mut registered = weights

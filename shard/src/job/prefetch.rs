@@ -5,16 +5,15 @@
 //! adds the weights to the cache after it. The work therefore sees the same free memory, and makes
 //! the same choices, however fast the second thread is.
 
-use super::{Backend, LoadedModel};
-use crate::registration::open_oracle;
-use obelysk_model::weights::segment_shapes;
+use super::{Backend, LoadedModel, registered_span, weight_rows};
 use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::transcript::HashSuite;
+use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 
 impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
-    /// Runs `work`, which may use the weights of segment `current`, and meanwhile loads those of
+    /// Runs `work`, which may use the weights of span `current`, and meanwhile loads those of
     /// segment `next`. Nothing is loaded ahead if the backend cannot do both at once, or if the two
     /// segments do not fit in the tile cache together.
     ///
@@ -24,47 +23,44 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         &self,
         backend: &B,
         segments: Segments,
-        current: usize,
-        next: Option<usize>,
+        current: &Range<usize>,
+        next: Option<&Range<usize>>,
         work: impl FnOnce() -> T,
     ) -> T {
-        let current = segments.registered(current);
-        let next = next.map(|next| segments.registered(next));
-        let Some(next) = next.filter(|&next| next != current) else {
+        let current = registered_span(segments, current);
+        let next = next.map(|next| registered_span(segments, next));
+        let Some(next) = next.filter(|next| *next != current) else {
             return work();
         };
-        let bytes = self.tile_bytes(next);
+        let bytes = self.tile_bytes(&next);
         let can_prefetch = bytes > 0
             && backend.overlaps_uploads()
             && self
                 .oracles
-                .make_space(&next, bytes + self.tile_bytes(current), &current);
+                .make_space(&next, bytes + self.tile_bytes(&current), &current);
         let Some(loader) = can_prefetch
             .then(|| backend.reserving_int8(bytes))
             .flatten()
         else {
             return work();
         };
-        let load = || open_oracle::<S, B>(&loader, &*self.model, &self.registered, &self.dir, next);
+        let load = || self.load_oracle(&loader, next.clone());
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, load);
             let result = work();
             if let Ok(thread) = thread
                 && let Ok(oracle) = thread.join().unwrap_or_else(|panic| resume_unwind(panic))
             {
-                self.oracles.insert(next, Arc::new(oracle), bytes);
+                self.oracles.insert(next.clone(), Arc::new(oracle), bytes);
             }
             result
         })
     }
 
-    /// Returns the size of a segment's weight tiles: whole rows for each base-256 digit.
-    fn tile_bytes(&self, segment: usize) -> usize {
+    /// Returns the size of a span's weight tiles: whole rows for each base-256 digit.
+    fn tile_bytes(&self, segments: &Range<usize>) -> usize {
         let descriptor = &self.registered.descriptor;
-        let weights: usize = segment_shapes(descriptor, segment)
-            .iter()
-            .map(|(_, inputs, outputs)| inputs * outputs)
-            .sum();
-        weights.next_multiple_of(1 << descriptor.row_log()) * descriptor.weight_digits()
+        let rows: usize = weight_rows(descriptor, segments.clone()).iter().sum();
+        (rows << descriptor.row_log()) * descriptor.weight_digits()
     }
 }

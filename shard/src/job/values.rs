@@ -66,13 +66,26 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
             Err(reason) => missed = Some(reason),
         }
     }
+    Ok(load_witness(
+        backend,
+        &model.registered.descriptor,
+        run.on_cpu(backend, missed)?,
+    ))
+}
+
+/// Moves a witness into the backend's memory, and stacks its columns.
+pub(super) fn load_witness<B: Backend>(
+    backend: &B,
+    descriptor: &Descriptor,
+    witness: CpuWitness,
+) -> SegmentWitness<B> {
     let CpuWitness {
         circuit,
         columns,
         output_state,
-    } = run.on_cpu(backend, missed)?;
+    } = witness;
     let _span = tracing::info_span!("encode").entered();
-    let row_log = usize::from(model.registered.descriptor.row_log());
+    let row_log = usize::from(descriptor.row_log());
     let WitnessBuffers {
         columns,
         rows: stacked,
@@ -82,14 +95,14 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         &circuit.stack().0,
         value_rows(&circuit, row_log) << row_log,
     );
-    Ok(SegmentWitness {
+    SegmentWitness {
         circuit,
         columns,
         stacked,
         extra_column_bytes,
         output_state,
         device_state: None,
-    })
+    }
 }
 
 /// Runs one segment of the integer model, using the backend where possible. Returns the hidden

@@ -35,6 +35,15 @@ impl HostTree {
         Self { depth, nodes }
     }
 
+    /// Wraps all nodes of a tree, leaves first.
+    pub(crate) fn from_flat(nodes: Vec<Digest>) -> Self {
+        debug_assert!((nodes.len() + 1).is_power_of_two());
+        Self {
+            depth: nodes.len().ilog2(),
+            nodes,
+        }
+    }
+
     /// Builds the inner levels by hashing one pair at a time.
     pub(crate) fn build_scalar<S: HashSuite>(leaves: Vec<Digest>) -> Self {
         Self::build(leaves, |below, parents| {

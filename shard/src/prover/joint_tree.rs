@@ -163,10 +163,24 @@ impl JointTree {
         })
     }
 
-    fn flat(&self) -> &[Digest] {
+    pub(super) fn flat(&self) -> &[Digest] {
         match &self.nodes {
             Nodes::InMemory(tree) => tree.flat(),
             Nodes::InFile(file) => file[HEADER_BYTES..].as_chunks().0,
+        }
+    }
+
+    /// Returns the number of levels above the leaves.
+    pub(super) fn depth(&self) -> u32 {
+        self.depth
+    }
+
+    /// Returns the tree whose leaves are the nodes of this level.
+    pub(super) fn above(&self, level: u32) -> Self {
+        let nodes = &self.flat()[flat_index(self.depth, level, 0)..];
+        Self {
+            depth: self.depth - level,
+            nodes: Nodes::InMemory(HostTree::from_flat(nodes.to_vec())),
         }
     }
 
@@ -199,6 +213,24 @@ impl JointTree {
     }
 }
 
+/// The nodes of a joint tree that an opening needs.
+pub trait TreePaths {
+    /// Returns the root.
+    fn root(&self) -> Digest;
+    /// Returns the multiproof of sorted, distinct positions.
+    fn paths(&self, positions: &[usize]) -> Vec<Digest>;
+}
+
+impl TreePaths for JointTree {
+    fn root(&self) -> Digest {
+        self.root()
+    }
+
+    fn paths(&self, positions: &[usize]) -> Vec<Digest> {
+        self.paths(positions)
+    }
+}
+
 /// An opening that does not match its tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -222,7 +254,7 @@ pub struct TreeMismatch {
 pub fn attach_paths<S: HashSuite>(
     params: &OpeningParams,
     layout: joint::TreeLayout,
-    trees: &[&JointTree],
+    trees: &[&impl TreePaths],
     roots: &[Digest],
     positions: &[usize],
     openings: &mut [TreeOpening<M31>],
@@ -257,9 +289,13 @@ pub fn attach_paths<S: HashSuite>(
             Some(tree) => {
                 let parts = |&oracle: &usize| {
                     let rows = leaf_width(oracle)? - params.salt as usize;
-                    Ok(joint::parts::<S>(params, rows, &openings[oracle].symbols))
+                    Ok(layout.oracle_parts::<S>(params, oracle, rows, &openings[oracle].symbols))
                 };
-                let parts: Vec<_> = members.iter().map(parts).collect::<Result<_, _>>()?;
+                let parts = members
+                    .iter()
+                    .map(parts)
+                    .collect::<Result<Vec<_>, _>>()?
+                    .concat();
                 for &oracle in &members {
                     openings[oracle].nodes.clear();
                 }

@@ -31,10 +31,16 @@ pub fn prove_masked<S: HashSuite, B: CommitKernels>(
     oracles: &[&dyn Oracle<B>],
     claims: &MaskedClaims<'_>,
 ) -> Result<CombinedProof, OpeningError> {
-    open_masked(backend, transcript, params, oracles, claims).map(|(proof, _)| proof)
+    let (mut proof, positions) = open_masked(backend, transcript, params, oracles, claims)?;
+    proof.oracles = oracles
+        .iter()
+        .map(|oracle| open_oracle(backend, params, *oracle, &positions))
+        .collect();
+    Ok(proof)
 }
 
-/// Like [`prove_masked`], but also returns the sorted query positions.
+/// Like [`prove_masked`], but leaves it to the caller to open the oracles, at the sorted query
+/// positions that it returns.
 pub(crate) fn open_masked<S: HashSuite, B: CommitKernels>(
     backend: &B,
     transcript: &mut Transcript<S>,
@@ -47,10 +53,6 @@ pub(crate) fn open_masked<S: HashSuite, B: CommitKernels>(
     let (mut proof, positions) =
         open_parts(backend, transcript, params, &[segment], vec![part], &[ONE]);
     proof.values.insert(0, sigma);
-    proof.oracles = oracles
-        .iter()
-        .map(|oracle| open_oracle(backend, params, *oracle, &positions))
-        .collect();
     Ok((proof, positions))
 }
 

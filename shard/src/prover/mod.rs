@@ -5,6 +5,7 @@ pub mod aggregate;
 pub mod blinder;
 pub mod commitment;
 pub mod final_sumcheck;
+pub mod group_tree;
 pub mod joint_tree;
 pub mod line;
 pub mod logup;

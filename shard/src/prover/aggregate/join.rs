@@ -16,7 +16,7 @@ use super::checks::{
 };
 use super::part::RoundPart;
 use crate::kernels::CommitKernels;
-use crate::prover::joint_tree::{JointTree, TreeMismatch, attach_paths};
+use crate::prover::joint_tree::{TreeMismatch, TreePaths, attach_paths};
 use crate::prover::opening::{Folds, draw_queries, fold_phase, grind_and_draw, open_layers};
 use obelysk_protocol::field::{M31, ONE, QM31, RoundPoly, ZERO, eq_vector, inner};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -655,7 +655,7 @@ impl<B: CommitKernels> JointQueries<B> {
         &mut self,
         backend: &B,
         layout: TreeLayout,
-        trees: &[&JointTree],
+        trees: &[&impl TreePaths],
         answers: Vec<Vec<TreeOpening<M31>>>,
     ) -> Result<CombinedProof, AggregateError> {
         check_count(answers.len(), self.segments(), "opened symbols")?;

@@ -15,6 +15,7 @@ pub mod part;
 pub mod rounds;
 
 use crate::kernels::CommitKernels;
+use crate::prover::group_tree::{GroupTree, QueryPositions};
 use crate::prover::joint_tree::JointTree;
 use join::{AggregateError, JointQueries, JointRounds};
 use obelysk_parallel::prelude::*;
@@ -70,6 +71,33 @@ pub fn open_all_joint<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
     let (mut joint, aggregator) = run_until_queries(transcript, params, segments)?;
     let answers = answers(joint.positions())?;
     Ok(joint.finish_joint::<S>(aggregator, layout, trees, answers)?)
+}
+
+/// Like [`open_all_joint`], for the spans of one layer group, in the group's fork. `answers` must
+/// open the oracles of `trees` at the [wide positions](QueryPositions::wide).
+///
+/// # Errors
+/// As [`open_all`].
+pub fn open_group<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
+    transcript: Transcript<S>,
+    params: &OpeningParams,
+    layout: TreeLayout,
+    spans: Vec<(&B, Segment<B>)>,
+    trees: &[&GroupTree],
+    answers: impl FnOnce(&QueryPositions) -> Result<Vec<Vec<TreeOpening<M31>>>, E>,
+) -> Result<CombinedProof, E> {
+    let oracles = spans.iter().flat_map(|(_, span)| &span.reduced);
+    let roots: Vec<_> = oracles.map(|oracle| oracle.root).collect();
+    let (mut joint, aggregator) = run_until_queries(transcript, params, spans)?;
+    let positions = QueryPositions::for_group_trees(params.log_n(), joint.positions());
+    let mut answers = answers(&positions)?;
+    let mut openings: Vec<_> = answers.iter_mut().flatten().collect();
+    let trees = trees
+        .iter()
+        .map(|tree| tree.restore::<S>(params, layout, &roots, &positions, &mut openings));
+    let trees: Vec<_> = trees.collect();
+    let trees: Vec<_> = trees.iter().collect();
+    Ok(joint.finish_joint::<S>(aggregator, layout, &trees, answers)?)
 }
 
 /// Runs steps 2 to 4 and draws the queries. Also returns the backend that aggregates.

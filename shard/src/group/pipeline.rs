@@ -5,27 +5,28 @@
 use super::phases::Phases;
 use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
-use super::{Progress, ProverDevice};
+use super::{GroupProver, HiddenState};
 use crate::job::{
-    self, Backend, CachedSegment, Committed, DeviceState, Fork, JobError, LoadedModel, Reduction,
-    SegmentClaims, TreeSource,
+    self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, Reduction, SegmentClaims,
+    TreeSource,
 };
 use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
+use crate::prover::group_tree::QueryPositions;
 use obelysk_model::validate::MAX_RETAINED_CODEWORD_BYTES;
 use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::{PublicInput, Segments};
-use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::aggregate::ForkSeeds;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, next_start};
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::opening::TreeOpening;
-use obelysk_protocol::verifier::proof::SegmentProof;
+use obelysk_protocol::verifier::opening::{OpeningProof, TreeOpening};
+
 use std::borrow::Cow;
+use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 /// Memory budget for cached witnesses on a backend that uses host memory.
@@ -50,26 +51,24 @@ pub(crate) fn witness_cache_bytes<B: Backend>(backend: &B) -> usize {
         })
 }
 
-/// One device and its assigned segments, which it processes in order.
+/// One device and its assigned spans, which it processes in order.
 pub(super) struct Pipeline<'a, S: HashSuite, B: Backend> {
     pub backend: &'a B,
     pub model: &'a LoadedModel<S, B>,
     pub phases: Phases,
+    prover: &'a GroupProver<'a, S, B>,
     /// The segments of the whole proof.
     layout: Segments,
-    segments: Vec<AssignedSegment<B>>,
-    /// Size in bytes of the largest segment so far, without its codewords.
-    max_segment_bytes: usize,
+    pub segments: Vec<AssignedSegment<B>>,
     /// The root of the joint tree of values, once it is known.
     pub joint_root: Option<Digest>,
 }
 
-/// A hidden state in host memory, with the copy on the backend that computed it, if there is one.
-type HiddenState<B> = (Arc<Vec<i32>>, Option<DeviceState<B>>);
-
-/// The state of one segment that is assigned to a device.
-struct AssignedSegment<B: Backend> {
-    segment: usize,
+/// The state of one span that is assigned to a device.
+pub(super) struct AssignedSegment<B: Backend> {
+    span: Range<usize>,
+    /// Size in bytes of the witness, without its codewords.
+    witness_bytes: usize,
     /// The segment's input hidden state.
     input_state: StoredState,
     /// A handle to the device's backend that has the input state in device memory.
@@ -84,9 +83,9 @@ struct AssignedSegment<B: Backend> {
 
 /// A segment's result in mode 2, before the joint opening of all segments.
 pub(super) struct ReducedSegment<B: Backend> {
-    pub proof: SegmentProof,
-    /// The evaluations of the segment's output hidden state.
-    pub boundary: Vec<QM31>,
+    pub claims: SegmentClaims,
+    /// The row step of the opening.
+    pub rows: OpeningProof,
     /// The final digest of the segment's fork.
     pub closing: Digest,
     /// The segment's reduced claims and folded rows. For each oracle, they are one linear
@@ -94,40 +93,61 @@ pub(super) struct ReducedSegment<B: Backend> {
     pub segment: Segment<B>,
 }
 
-/// Creates one pipeline per device and assigns the segments round-robin.
-pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
-    devices: &[ProverDevice<'a, S, B>],
-    layout: Segments,
-) -> Vec<Pipeline<'a, S, B>> {
-    let assign = |segment| AssignedSegment {
-        segment,
+/// Assigns spans to devices round-robin.
+pub(super) fn assign<B: Backend>(
+    spans: &[Range<usize>],
+    devices: usize,
+) -> Vec<Vec<AssignedSegment<B>>> {
+    let assign = |span: &Range<usize>| AssignedSegment {
+        span: span.clone(),
+        witness_bytes: 0,
         input_state: StoredState::Whole(Arc::default()),
         backend_with_input: None,
         cached: None,
         tree: None,
         weight_codewords: None,
     };
-    let pipeline = |(first_segment, device): (usize, &ProverDevice<'a, S, B>)| Pipeline {
-        backend: device.backend,
-        model: device.model,
-        phases: Phases::default(),
-        layout,
-        segments: (first_segment..layout.count())
-            .step_by(devices.len())
-            .map(assign)
-            .collect(),
-        max_segment_bytes: 0,
-        joint_root: None,
-    };
-    devices.iter().enumerate().map(pipeline).collect()
+    (0..devices)
+        .map(|device| {
+            spans
+                .iter()
+                .skip(device)
+                .step_by(devices)
+                .map(assign)
+                .collect()
+        })
+        .collect()
+}
+
+/// Creates one pipeline per device, for the spans that [`assign`] gave it.
+pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
+    prover: &'a GroupProver<'a, S, B>,
+    layout: Segments,
+    assigned: Vec<Vec<AssignedSegment<B>>>,
+    joint_root: Option<Digest>,
+) -> Vec<Pipeline<'a, S, B>> {
+    prover
+        .devices
+        .iter()
+        .zip(assigned)
+        .map(|(device, segments)| Pipeline {
+            backend: device.backend,
+            model: device.model,
+            phases: Phases::default(),
+            prover,
+            layout,
+            segments,
+            joint_root,
+        })
+        .collect()
 }
 
 /// A segment's channels: a receiver from the previous segment and a sender to the next segment.
-pub(super) type SegmentChannels<T> = (Receiver<T>, Sender<T>);
+pub(crate) type SegmentChannels<T> = (Receiver<T>, Sender<T>);
 
 /// Creates the channels of all segments, grouped by device. The first segment's receiver has no
 /// sender. If a device fails and drops its channels, the devices that wait on them stop too.
-pub(super) fn segment_channels<T>(
+pub(crate) fn segment_channels<T>(
     device_count: usize,
     segments: usize,
 ) -> Vec<Vec<SegmentChannels<T>>> {
@@ -147,7 +167,7 @@ pub(super) fn segment_channels<T>(
 /// # Errors
 /// Returns the error of the first failed pipeline. A panic in any pipeline is resumed on the
 /// calling thread.
-pub(super) fn run_in_parallel<L: Send, A: Send, R: Send>(
+pub(crate) fn run_in_parallel<L: Send, A: Send, R: Send>(
     pipelines: &mut [L],
     args: Vec<A>,
     work: impl Fn(&mut L, A) -> Result<R, JobError> + Sync,
@@ -169,7 +189,7 @@ pub(super) fn run_in_parallel<L: Send, A: Send, R: Send>(
 }
 
 /// Merges the per-device results into segment order.
-pub(super) fn in_segment_order<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
+pub(crate) fn in_segment_order<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
     let count = per_device.iter().map(Vec::len).sum();
     let device_count = per_device.len();
     let mut per_device: Vec<_> = per_device.into_iter().map(Vec::into_iter).collect();
@@ -178,140 +198,157 @@ pub(super) fn in_segment_order<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
         .collect()
 }
 
-/// Counts the completed segments of a phase and reports them to the progress callback.
-pub(super) struct PhaseProgress<'a> {
-    phase: &'static str,
-    segments: usize,
-    done: AtomicUsize,
-    progress: &'a Progress<'a>,
-}
-
-impl<'a> PhaseProgress<'a> {
-    pub fn new(phase: &'static str, segments: usize, progress: &'a Progress<'a>) -> Self {
-        Self {
-            phase,
-            segments,
-            done: AtomicUsize::new(0),
-            progress,
-        }
-    }
-
-    fn segment_done(&self) {
-        (self.progress)(
-            self.phase,
-            self.done.fetch_add(1, Ordering::Relaxed) + 1,
-            self.segments,
-        );
-    }
-}
-
 impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
-    /// Returns a segment's input hidden state, if the segment is assigned to this device.
-    pub fn input_state(&self, segment: usize) -> Option<Cow<'_, [i32]>> {
-        self.segments
-            .iter()
-            .find(|assigned| assigned.segment == segment)
-            .map(|assigned| assigned.input_state.values())
+    /// Returns the span that this device works on after the one at `index`.
+    fn span_after(&self, index: usize) -> Option<Range<usize>> {
+        self.segments.get(index + 1).map(|next| next.span.clone())
     }
 
-    /// Returns the segment that this device works on after the one at `index`.
-    fn segment_after(&self, index: usize) -> Option<usize> {
-        self.segments.get(index + 1).map(|next| next.segment)
-    }
-
-    /// Commits to the witnesses of this device's segments and returns their Merkle roots. With a
-    /// joint registration, it adds their parts to `value_tree` instead.
+    /// Commits to the witnesses of this device's spans and returns their Merkle roots. With joint trees,
+    /// it adds their parts to `value_tree` instead.
     pub fn commit(
         &mut self,
         input: &PublicInput,
         states: Vec<SegmentChannels<HiddenState<B>>>,
         mut value_tree: Option<ValueTreeRelay>,
-        progress: &PhaseProgress<'_>,
+        on_output: &(dyn Fn(HiddenState<B>) + Sync),
     ) -> Result<Vec<Digest>, JobError> {
+        // The next group waits for this group's output, so encoding is put off while the witnesses fit.
+        // Devices that share a group wait for each other's parts, and cannot do that.
+        let may_defer = self.prover.devices.len() == 1 && self.model.registered.is_grouped();
+        let group_end = self.prover.group.segments().end;
         let mut roots = Vec::new();
+        let mut encoded = 0;
         for (index, (previous, next)) in states.into_iter().enumerate() {
-            let next_segment = self.segment_after(index);
-            let assigned = &mut self.segments[index];
-            if assigned.segment > 0 {
-                let Ok((received, state)) = previous.recv() else {
-                    break;
-                };
-                assigned.input_state = StoredState::Whole(received);
-                assigned.backend_with_input =
-                    state.and_then(|state| self.backend.receiving(&state));
-            }
-            // Ignore send errors, because the last segment has no receiver.
-            let send_output = |hidden, state| drop(next.send((hidden, state)));
-            let backend = assigned.backend_with_input.as_ref().unwrap_or(self.backend);
-            let model = self.model;
-            let tree_source = TreeSource::New {
-                max_codeword_bytes: backend.own_memory().unwrap_or(MAX_RETAINED_CODEWORD_BYTES),
+            let Ok(state) = previous.recv() else {
+                break;
             };
-            let run_commit = || {
-                job::commit_with_tree(
-                    backend,
-                    model,
-                    input,
-                    assigned.segment,
-                    &assigned.input_state.values(),
-                    tree_source,
-                    send_output,
-                )
-            };
-            let run_commit = || model.prebuilding(backend, input, next_segment, run_commit);
-            let committed = self.phases.time("commit", || {
-                model.prefetching(
-                    self.backend,
-                    self.layout,
-                    assigned.segment,
-                    next_segment,
-                    run_commit,
-                )
+            let ends_group = self.segments[index].span.end == group_end;
+            self.compute_witness(index, input, state, |output| {
+                if ends_group {
+                    on_output(output);
+                } else {
+                    // The receiver is gone only if its device has failed, and that device reports why.
+                    let _ = next.send(output);
+                }
             })?;
-            self.max_segment_bytes = self
-                .max_segment_bytes
-                .max(committed.bytes_without_codewords());
-            if let Some(value_tree) = &mut value_tree {
-                let add_parts = || value_tree.add(committed.leaf_parts::<S>(self.backend));
-                if !self.phases.time("commit", add_parts) {
-                    break;
-                }
-            } else {
-                roots.push(committed.root());
+            if may_defer && !ends_group && self.cached_bytes() <= self.cache_budget() {
+                continue;
             }
-            assigned.cached = Some(CachedSegment::Ready(committed));
-            if self.layout.passes() > 1 {
-                // Every pass has the whole text's state, which would displace witnesses and trees.
-                assigned.backend_with_input = None;
-                if let [.., earlier, newest] = &mut self.segments[..=index] {
-                    newest.input_state.share_with(&earlier.input_state);
+            for assigned in &self.segments[encoded..=index] {
+                if let Some(CachedSegment::Ready(committed)) = &assigned.cached {
+                    match &mut value_tree {
+                        Some(tree) => {
+                            let add_parts = || tree.add(committed.leaf_parts::<S>(self.backend));
+                            if !self.phases.time("commit", add_parts) {
+                                return Ok(roots);
+                            }
+                        }
+                        None => roots.push(committed.root()),
+                    }
                 }
+                (self.prover.progress)(assigned.span.len());
             }
+            encoded = index + 1;
             self.evict_to_budget(index);
-            progress.segment_done();
         }
         Ok(roots)
     }
 
+    /// Computes and caches the witness of the span at `index`.
+    fn compute_witness(
+        &mut self,
+        index: usize,
+        input: &PublicInput,
+        state: HiddenState<B>,
+        on_output: impl FnOnce(HiddenState<B>),
+    ) -> Result<(), JobError> {
+        let next_span = self.span_after(index);
+        let assigned = &mut self.segments[index];
+        assigned.input_state = StoredState::Whole(state.values);
+        assigned.backend_with_input = state
+            .on_device
+            .and_then(|state| self.backend.receiving(&state));
+        let backend = assigned.backend_with_input.as_ref().unwrap_or(self.backend);
+        let model = self.model;
+        let tree_source = TreeSource::New {
+            max_codeword_bytes: backend.own_memory().unwrap_or(MAX_RETAINED_CODEWORD_BYTES),
+        };
+        let run_commit = || {
+            job::commit_with_tree(
+                backend,
+                model,
+                input,
+                assigned.span.clone(),
+                &assigned.input_state.values(),
+                tree_source,
+                |values, on_device| on_output(HiddenState { values, on_device }),
+            )
+        };
+        let next_segment = next_span.as_ref().map(|span| span.start);
+        let run_commit = || model.prebuilding(backend, input, next_segment, run_commit);
+        let committed = self.phases.time("commit", || {
+            model.prefetching(
+                self.backend,
+                self.layout,
+                &assigned.span,
+                next_span.as_ref(),
+                run_commit,
+            )
+        })?;
+        assigned.witness_bytes = committed.bytes_without_codewords();
+        assigned.cached = Some(CachedSegment::Ready(committed));
+        if self.layout.passes() > 1 {
+            // Every pass has the whole text's state, which would displace witnesses and trees.
+            assigned.backend_with_input = None;
+            if let [.., earlier, newest] = &mut self.segments[..=index] {
+                newest.input_state.share_with(&earlier.input_state);
+            }
+        }
+        Ok(())
+    }
+
+    fn cached_bytes(&self) -> usize {
+        self.segments.iter().map(AssignedSegment::bytes).sum()
+    }
+
+    /// Returns the memory that this group's witnesses may take.
+    fn cache_budget(&self) -> usize {
+        let limit = self
+            .prover
+            .cache_bytes
+            .unwrap_or_else(|| self.device_budget());
+        limit.saturating_sub(self.prover.reserved_bytes)
+    }
+
     /// Returns the memory budget for cached witnesses. On a device with dedicated memory, this is
     /// whatever remains after the weights and the working memory for one segment.
-    fn cache_budget(&self) -> usize {
+    fn device_budget(&self) -> usize {
         let base_budget = witness_cache_bytes(self.backend);
         let Some(device_bytes) = self.backend.own_memory() else {
             // Few of a long text's witnesses would fit, and each pass needs the memory itself.
             return base_budget / self.layout.passes();
         };
         let descriptor = &self.model.registered.descriptor;
-        let shapes = self.segments.iter().flat_map(|assigned| {
-            segment_shapes(descriptor, self.layout.registered(assigned.segment))
-        });
+        let segments = self
+            .segments
+            .iter()
+            .flat_map(|assigned| assigned.span.clone());
+        let shapes = segments
+            .flat_map(|segment| segment_shapes(descriptor, self.layout.registered(segment)));
+        let largest_witness = self
+            .segments
+            .iter()
+            .map(|assigned| assigned.witness_bytes)
+            .max()
+            .unwrap_or(0);
         let weight_bytes: usize = shapes
             .map(|(_, inputs, outputs)| inputs * outputs * descriptor.weight_digits())
             .sum();
         device_bytes
             .saturating_sub(
                 weight_bytes.min(base_budget)
-                    + (WORKING_MEMORY_FACTOR * self.max_segment_bytes).max(base_budget),
+                    + (WORKING_MEMORY_FACTOR * largest_witness).max(base_budget),
             )
             .max(base_budget)
     }
@@ -323,7 +360,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// witnesses before it drops any Merkle tree.
     fn evict_to_budget(&mut self, newest: usize) {
         let budget = self.cache_budget();
-        let mut bytes: usize = self.segments.iter().map(AssignedSegment::bytes).sum();
+        let mut bytes = self.cached_bytes();
         for compact in [false, true] {
             for assigned in &mut self.segments {
                 if bytes <= budget {
@@ -365,16 +402,21 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         seed: &Seed,
         mode: Mode,
         starts: Vec<SegmentChannels<Seed>>,
-        progress: &PhaseProgress<'_>,
-    ) -> Result<Vec<(SegmentProof, Vec<QM31>)>, JobError> {
+    ) -> Result<Vec<(SegmentClaims, OpeningProof)>, JobError> {
         let backend = self.backend;
         let model = self.model;
         let mut opened = Vec::new();
         for (index, (previous, next)) in starts.into_iter().enumerate() {
-            let next_segment = self.segment_after(index);
+            let next_span = self.span_after(index);
             let assigned = &mut self.segments[index];
-            let segment = assigned.segment;
-            let Some(start) = fork_start(mode, seed, segment, &previous) else {
+            let span = assigned.span.clone();
+            let segment = span.start;
+            let Some(start) = fork_start(
+                mode,
+                seed,
+                segment - self.prover.group.segments().start,
+                &previous,
+            ) else {
                 break;
             };
             let phases = &mut self.phases;
@@ -388,18 +430,16 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let run_open = || job::open_in_fork(backend, model, &committed, fork);
                 Ok((claims, phases.time("open", run_open)?))
             };
-            let (claims, (opening, closing)) =
-                model.prefetching(backend, self.layout, segment, next_segment, prove_and_open)?;
+            let (claims, (opening, closing)) = model.prefetching(
+                backend,
+                self.layout,
+                &span,
+                next_span.as_ref(),
+                prove_and_open,
+            )?;
             let _ = next.send(next_start(mode, start, closing));
-            progress.segment_done();
-            opened.push((
-                SegmentProof {
-                    claims: claims.proof,
-                    pads: None,
-                    opening,
-                },
-                claims.boundaries.1,
-            ));
+            (self.prover.progress)(span.len());
+            opened.push((claims, opening));
         }
         Ok(opened)
     }
@@ -411,7 +451,6 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         statement: &LazyStatement,
         seed: &Seed,
         starts: Vec<SegmentChannels<Seed>>,
-        progress: &PhaseProgress<'_>,
     ) -> Result<Vec<ReducedSegment<B>>, JobError> {
         let backend = self.backend;
         let model = self.model;
@@ -425,10 +464,16 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         order.rotate_right(moved);
         for (step, &index) in order.iter().enumerate() {
             let (previous, next) = &starts[index];
-            let next_segment = order.get(step + 1).map(|&i| self.segments[i].segment);
+            let next_span = order.get(step + 1).map(|&i| self.segments[i].span.clone());
             let assigned = &mut self.segments[index];
-            let current = assigned.segment;
-            let Some(start) = fork_start(mode, seed, current, previous) else {
+            let span = assigned.span.clone();
+            let current = span.start;
+            let Some(start) = fork_start(
+                mode,
+                seed,
+                current - self.prover.group.segments().start,
+                previous,
+            ) else {
                 break;
             };
             let phases = &mut self.phases;
@@ -449,12 +494,12 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let (mut committed, claims, reduction) = model.prefetching(
                 backend,
                 self.layout,
-                current,
-                next_segment,
+                &span,
+                next_span.as_ref(),
                 prove_and_reduce,
             )?;
             let Reduction {
-                rows: opening,
+                rows,
                 closing,
                 segment,
                 words: weight_codewords,
@@ -465,19 +510,14 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             // The folded rows take the place of the tiles, which are quick to lay out again for the
             // queries.
             if self.joint_root.is_some() && backend.own_memory().is_none() {
-                model.evict_segment(self.layout.registered(current));
+                model.evict_span(job::registered_span(self.layout, &span));
             }
             assigned.cached = Some(CachedSegment::Ready(committed));
             self.evict_to_budget(index);
-            progress.segment_done();
-            let proof = SegmentProof {
-                claims: claims.proof,
-                pads: None,
-                opening,
-            };
+            (self.prover.progress)(span.len());
             reduced.push(ReducedSegment {
-                proof,
-                boundary: claims.boundaries.1,
+                claims,
+                rows,
                 closing,
                 segment,
             });
@@ -491,25 +531,31 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     pub fn answer(
         &mut self,
         input: &PublicInput,
-        positions: &[usize],
+        positions: &QueryPositions,
     ) -> Result<Vec<Vec<TreeOpening<M31>>>, JobError> {
         let backend = self.backend;
         let model = self.model;
         let mut trees = Vec::new();
         for index in (0..self.segments.len()).rev() {
-            let next_segment = self.segments[..index]
+            let next_span = self.segments[..index]
                 .last()
                 .filter(|next| next.needs_weights_to_answer())
-                .map(|next| next.segment);
+                .map(|next| next.span.clone());
             let assigned = &mut self.segments[index];
-            let segment = assigned.segment;
+            let span = assigned.span.clone();
             let answer = || {
                 let committed =
                     assigned.take_or_recompute(backend, model, input, &mut self.phases)?;
                 let codewords = assigned.weight_codewords.as_ref();
-                job::answer_queries(backend, model, segment, &committed, codewords, positions)
+                job::answer_at(backend, model, &committed, codewords, positions)
             };
-            trees.push(model.prefetching(backend, self.layout, segment, next_segment, answer)?);
+            trees.push(model.prefetching(
+                backend,
+                self.layout,
+                &span,
+                next_span.as_ref(),
+                answer,
+            )?);
         }
         trees.reverse();
         Ok(trees)
@@ -518,8 +564,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
 
 /// Returns the digest from which a segment's fork starts. In mode 0 this waits for the previous
 /// segment, and returns `None` if that segment's device has failed.
-fn fork_start(mode: Mode, seed: &Seed, segment: usize, previous: &Receiver<Seed>) -> Option<Seed> {
-    if mode == Mode::Sequential && segment > 0 {
+fn fork_start(
+    mode: Mode,
+    seed: &Seed,
+    offset_in_group: usize,
+    previous: &Receiver<Seed>,
+) -> Option<Seed> {
+    if mode == Mode::Sequential && offset_in_group > 0 {
         previous.recv().ok()
     } else {
         Some(*seed)
@@ -541,7 +592,8 @@ fn prove_claims<S: HashSuite, B: Backend>(
     let (claims, mut fork) = phases.time("prove", || {
         job::prove_forked(backend, model, statement, seeds, segment, committed)
     })?;
-    if backend.own_memory().is_none() {
+    // A group's piece is verified as a whole by whoever receives it.
+    if backend.own_memory().is_none() && !model.registered.is_grouped() {
         fork = phases.time("open", || {
             job::replay_fork(model, statement, seeds, segment, committed, &claims)
         })?;
@@ -550,7 +602,12 @@ fn prove_claims<S: HashSuite, B: Backend>(
 }
 
 impl<B: Backend> AssignedSegment<B> {
-    fn bytes(&self) -> usize {
+    /// Returns the span's input hidden state, if the span starts at this segment.
+    pub fn state_before(&self, segment: usize) -> Option<Cow<'_, [i32]>> {
+        (self.span.start == segment).then(|| self.input_state.values())
+    }
+
+    pub fn bytes(&self) -> usize {
         let state_bytes = if self.backend_with_input.is_some() {
             size_of::<i32>() * self.input_state.len()
         } else {
@@ -568,7 +625,7 @@ impl<B: Backend> AssignedSegment<B> {
         self.cached.is_none() || !has_codewords
     }
 
-    fn evict_witness(&mut self) {
+    pub fn evict_witness(&mut self) {
         if let Some(cached) = self.cached.take() {
             self.tree = Some(cached.into_tree());
         }
@@ -602,7 +659,7 @@ impl<B: Backend> AssignedSegment<B> {
                 backend,
                 model,
                 input,
-                self.segment,
+                self.span.clone(),
                 &self.input_state.values(),
                 tree_source,
                 |_, _| (),

@@ -16,14 +16,22 @@ impl Phases {
         out
     }
 
-    pub(super) fn add(&mut self, name: &'static str, duration: Duration) {
+    pub(crate) fn add(&mut self, name: &'static str, duration: Duration) {
         match self.0.iter_mut().find(|p| p.0 == name) {
             Some(p) => p.1 += duration,
             None => self.0.push((name, duration)),
         }
     }
 
-    pub(super) fn duration(&self, name: &str) -> Duration {
+    /// Adds the phases of work that followed.
+    pub(crate) fn extend(&mut self, later: &Self) {
+        later
+            .0
+            .iter()
+            .for_each(|&(name, duration)| self.add(name, duration));
+    }
+
+    pub(crate) fn duration(&self, name: &str) -> Duration {
         self.0
             .iter()
             .find(|p| p.0 == name)
@@ -32,7 +40,7 @@ impl Phases {
     }
 
     /// Adds each phase that is not recorded yet, with its maximum time over all devices.
-    pub(super) fn merge_slowest<'a>(&mut self, devices: impl Iterator<Item = &'a Self> + Clone) {
+    pub(crate) fn merge_slowest<'a>(&mut self, devices: impl Iterator<Item = &'a Self> + Clone) {
         for &(name, _) in devices.clone().flat_map(|p| &p.0) {
             if !self.0.iter().any(|p| p.0 == name) {
                 self.0.push((

@@ -1,0 +1,274 @@
+//! Generates a complete proof in one process, by running the steps of [`crate::group`] for every
+//! group. The proof is byte-identical to a cluster's and does not depend on the number of devices.
+
+pub use crate::group::{Phases, ProverDevice};
+
+use crate::group::{
+    CommittedGroup, GroupProver, HiddenState, MaskedSteps, Masking, ProofSeed, SegmentChannels,
+    in_segment_order, run_in_parallel, segment_channels,
+};
+use crate::job::{Backend, JobError, LoadedModel};
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
+use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView};
+use obelysk_protocol::verifier::groups::{Group, GroupProof, ProofLayout, assemble};
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::proof::Proof;
+use obelysk_protocol::verifier::registered::Registered;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+#[doc(hidden)]
+pub use crate::compat::local::*;
+
+/// A progress callback. It receives the phase name, the number of completed segments and the total
+/// number of segments.
+pub type Progress<'a> = dyn Fn(&'static str, usize, usize) + Sync + 'a;
+
+/// Proves inference on a public input, one segment at a time, in the default mode of the
+/// registration. The input's `output` field is
+/// ignored, unless it has an int16 decoder's token lists.
+///
+/// # Errors
+/// [`JobError`] if the input is invalid for the model, the model does not generate the claimed
+/// tokens, or its weights cannot be loaded.
+pub fn prove<S: HashSuite, B: Backend>(
+    backend: &B,
+    model: &LoadedModel<S, B>,
+    input: &PublicInput,
+) -> Result<(Proof, Phases), JobError> {
+    let mode = model.registered.default_mode();
+    prove_with_mode(backend, model, input, mode, &|_, _, _| ())
+}
+
+/// Like [`prove`], in the given mode and with progress reports.
+///
+/// # Errors
+/// As [`prove`].
+pub fn prove_with_mode<S: HashSuite, B: Backend>(
+    backend: &B,
+    model: &LoadedModel<S, B>,
+    input: &PublicInput,
+    mode: Mode,
+    progress: &Progress<'_>,
+) -> Result<(Proof, Phases), JobError> {
+    prove_across_devices(&[ProverDevice { backend, model }], input, mode, progress)
+}
+
+/// Like [`prove_with_mode`], on several devices in parallel.
+///
+/// The devices take the groups in turn, or share them if there are more devices than groups. A device
+/// starts as soon as its input hidden state is available. The first runs on the calling thread.
+///
+/// # Errors
+/// Returns a [`JobError`], which is [`JobError::Place`] if `devices` is empty.
+pub fn prove_across_devices<S: HashSuite, B: Backend>(
+    devices: &[ProverDevice<'_, S, B>],
+    input: &PublicInput,
+    mode: Mode,
+    progress: &Progress<'_>,
+) -> Result<(Proof, Phases), JobError> {
+    let first_device = devices.first().ok_or(JobError::Place)?;
+    let provers = Provers {
+        backend: first_device.backend,
+        registered: &first_device.model.registered,
+        devices,
+        masking: None,
+        text_root: None,
+    };
+    prove_groups(&provers, input, mode, progress)
+}
+
+/// Like [`prove_with_mode`], for hidden weights. The masking must have the keys of all segments.
+pub(crate) fn prove_with_masking<S: HashSuite, B: Backend>(
+    masking: &Masking<'_, B>,
+    input: &PublicInput,
+    mode: Mode,
+    progress: &Progress<'_>,
+) -> Result<(Proof, Phases), JobError> {
+    // A segment's errors are redacted, so faults of the public statement are reported first.
+    masking.check_model()?;
+    LazyStatement::new::<S>(masking.registered, input.clone(), mode as u8)?;
+    let provers = Provers::<S, B> {
+        backend: masking.backend,
+        registered: masking.registered,
+        devices: &[],
+        masking: Some(masking),
+        text_root: masking.text_root(),
+    };
+    prove_groups(&provers, input, mode, progress)
+}
+
+/// What proves the groups: either devices with public weights, or a masking.
+struct Provers<'a, S: HashSuite, B: Backend> {
+    /// The backend that grinds for the seed.
+    backend: &'a B,
+    registered: &'a Registered,
+    devices: &'a [ProverDevice<'a, S, B>],
+    masking: Option<&'a dyn MaskedSteps<S, B>>,
+    /// The commitment to any hidden tokens, which follows the groups' roots.
+    text_root: Option<Digest>,
+}
+
+/// Commits the groups, draws the seed, proves the groups and assembles the proof.
+fn prove_groups<S: HashSuite, B: Backend>(
+    provers: &Provers<'_, S, B>,
+    input: &PublicInput,
+    mode: Mode,
+    progress: &Progress<'_>,
+) -> Result<(Proof, Phases), JobError> {
+    let registered = provers.registered;
+    let segments = registered.segments(input).count();
+    let layout = ProofLayout::new(registered, input);
+    let groups = layout.groups();
+    let mut workers = Worker::divide(provers, groups);
+
+    let states = segment_channels(workers.len(), groups.len());
+    let committing = counting("commit", segments, progress);
+    let roots = run_in_parallel(&mut workers, states, |worker, states| {
+        worker.commit(input, states, &committing)
+    })?;
+
+    let started = Instant::now();
+    let mut committed = workers.iter().flat_map(|worker| &worker.committed);
+    let output = committed
+        .find_map(CommittedGroup::output)
+        .unwrap_or(&input.output);
+    let input = PublicInput {
+        output: output.to_vec(),
+        ..input.clone()
+    };
+    let statement = LazyStatement::new::<S>(registered, input, mode as u8)?;
+    let mut roots = in_segment_order(roots).concat();
+    roots.extend(provers.text_root);
+    let seed = ProofSeed::<S>::draw(provers.backend, registered, &statement, &roots);
+    let mut phases = Phases::default();
+    phases.add("statement", started.elapsed());
+
+    let no_args = vec![(); workers.len()];
+    let proving = counting("prove", segments, progress);
+    let proofs = run_in_parallel(&mut workers, no_args, |worker, ()| {
+        worker.prove(&statement, &seed, &proving)
+    })?;
+    phases.merge_slowest(workers.iter().map(|worker| &worker.phases));
+    let proofs = in_segment_order(proofs);
+    // Masked groups have verified their own pieces, which leaves the boundaries between them.
+    let mut neighbours = proofs.iter().zip(proofs.iter().cycle().skip(1));
+    if provers.masking.is_some()
+        && neighbours.any(|(group, next)| group.boundaries.last() != next.boundaries.first())
+    {
+        return Err(JobError::Redacted(
+            "two groups disagree about their boundary",
+        ));
+    }
+    Ok((
+        assemble(seed.header(registered, &statement), proofs),
+        phases,
+    ))
+}
+
+/// Returns a callback that adds up finished segments, and reports each of them.
+fn counting(
+    phase: &'static str,
+    segments: usize,
+    progress: &Progress<'_>,
+) -> impl Fn(usize) + Sync {
+    let done = AtomicUsize::new(0);
+    move |finished| {
+        for _ in 0..finished {
+            progress(phase, done.fetch_add(1, Ordering::Relaxed) + 1, segments);
+        }
+    }
+}
+
+/// Some devices, and the groups that they prove together.
+struct Worker<'a, S: HashSuite, B: Backend> {
+    devices: &'a [ProverDevice<'a, S, B>],
+    masking: Option<&'a dyn MaskedSteps<S, B>>,
+    groups: Vec<&'a Group>,
+    /// The groups that are committed and not yet proved.
+    committed: VecDeque<CommittedGroup<B>>,
+    phases: Phases,
+}
+
+impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
+    fn divide(provers: &Provers<'a, S, B>, groups: &'a [Group]) -> Vec<Self> {
+        let devices = provers.devices;
+        let count = devices.len().clamp(1, groups.len());
+        let first_device = |worker: usize| worker * devices.len() / count;
+        let worker = |index: usize| Self {
+            devices: &devices[first_device(index)..first_device(index + 1)],
+            masking: provers.masking,
+            groups: groups.iter().skip(index).step_by(count).collect(),
+            committed: VecDeque::new(),
+            phases: Phases::default(),
+        };
+        (0..count).map(worker).collect()
+    }
+
+    fn prover<'b>(
+        &'b self,
+        group: &'b Group,
+        progress: &'b (dyn Fn(usize) + Sync),
+    ) -> GroupProver<'b, S, B> {
+        let waiting = self
+            .committed
+            .iter()
+            .map(CommittedGroup::witness_bytes)
+            .sum();
+        GroupProver::from_parts(self.devices, self.masking, group)
+            .with_reserved_bytes(waiting)
+            .with_progress(progress)
+    }
+
+    /// Commits the groups and returns their roots. It stops early if another worker has failed.
+    fn commit(
+        &mut self,
+        input: &PublicInput,
+        states: Vec<SegmentChannels<HiddenState<B>>>,
+        progress: &(dyn Fn(usize) + Sync),
+    ) -> Result<Vec<Vec<Digest>>, JobError> {
+        let mut roots = Vec::new();
+        for (group, (previous, next)) in self.groups.iter().zip(states) {
+            let state = match previous.recv() {
+                Ok(state) => state,
+                Err(_) if group.index() == 0 => HiddenState::new(Vec::new()),
+                Err(_) => break,
+            };
+            // The last group has no receiver.
+            let send = |output| drop(next.send(output));
+            let committed = self.prover(group, progress).commit(input, state, &send)?;
+            roots.push(committed.roots().to_vec());
+            self.committed.push_back(committed);
+        }
+        Ok(roots)
+    }
+
+    fn prove(
+        &mut self,
+        statement: &LazyStatement,
+        seed: &ProofSeed<S>,
+        progress: &(dyn Fn(usize) + Sync),
+    ) -> Result<Vec<GroupProof>, JobError> {
+        let mut proofs = Vec::new();
+        while let Some(committed) = self.committed.pop_front() {
+            let prover = self.prover(self.groups[proofs.len()], progress);
+            let (proof, phases) = prover.prove(statement, seed, committed)?;
+            self.phases.extend(&phases);
+            proofs.push(proof);
+        }
+        Ok(proofs)
+    }
+}
+
+/// Absorbs all roots, grinds the proof of work, and returns the proof seed and its nonce.
+pub fn draw_seed<S: HashSuite, B: Backend>(
+    backend: &B,
+    model: &Registered,
+    statement: &impl StatementView,
+    roots: &[Digest],
+) -> (Seed, u64) {
+    let drawn = ProofSeed::<S>::draw(backend, model, statement, roots);
+    (drawn.seed, drawn.nonce)
+}

@@ -1,0 +1,183 @@
+//! Holds a joint tree of a layer group without its lowest levels.
+//!
+//! A machine may hold the trees of many groups, and a proof reads few of their paths. An opening
+//! therefore encodes all leaves below each stored node that it reaches, and hashes them again.
+
+use super::commitment::RegistrationError;
+use super::joint_tree::{JointTree, TreePaths};
+use crate::kernels::{Hasher, PRUNED_LEVELS};
+use obelysk_protocol::field::M31;
+use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::joint::{self, TreeLayout};
+use obelysk_protocol::verifier::merkle::{flat_index, proof_nodes};
+use obelysk_protocol::verifier::opening::{OpeningParams, TreeOpening};
+use std::path::Path;
+
+/// Returns the number of levels that a group's tree of `2^log_n` leaves omits.
+#[must_use]
+pub fn pruned_levels(log_n: u32) -> u32 {
+    PRUNED_LEVELS.min(log_n)
+}
+
+/// The upper levels of a group's tree of weights or of values.
+pub struct GroupTree {
+    /// The stored levels, as a tree of their own.
+    upper: JointTree,
+}
+
+/// The positions at which an opening reads its oracles.
+#[derive(Clone, Debug)]
+pub struct QueryPositions {
+    queried: Vec<usize>,
+    wide: Vec<usize>,
+}
+
+impl QueryPositions {
+    /// Wraps sorted, distinct queries into trees that have all their nodes.
+    #[must_use]
+    pub fn exact(queried: &[usize]) -> Self {
+        Self {
+            queried: queried.to_vec(),
+            wide: queried.to_vec(),
+        }
+    }
+
+    /// Wraps sorted, distinct queries into a group's trees of `2^log_n` leaves.
+    #[must_use]
+    pub fn for_group_trees(log_n: u32, queried: &[usize]) -> Self {
+        let levels = pruned_levels(log_n);
+        let mut nodes: Vec<usize> = queried.iter().map(|position| position >> levels).collect();
+        nodes.dedup();
+        let leaves = |node: usize| node << levels..(node + 1) << levels;
+        Self {
+            queried: queried.to_vec(),
+            wide: nodes.into_iter().flat_map(leaves).collect(),
+        }
+    }
+
+    /// Returns the positions whose symbols the proof has.
+    #[must_use]
+    pub fn queried(&self) -> &[usize] {
+        &self.queried
+    }
+
+    /// Returns the positions whose symbols the trees of weights and values need, in order.
+    #[must_use]
+    pub fn wide(&self) -> &[usize] {
+        &self.wide
+    }
+
+    fn wide_index(&self, position: usize) -> usize {
+        self.wide.partition_point(|&other| other < position)
+    }
+}
+
+impl GroupTree {
+    /// Drops the lowest levels of a whole tree.
+    #[must_use]
+    pub fn prune(whole: &JointTree) -> Self {
+        Self::from_upper(whole.above(pruned_levels(whole.depth())))
+    }
+
+    /// Wraps the tree whose leaves are the nodes of level [`pruned_levels`].
+    #[must_use]
+    pub fn from_upper(upper: JointTree) -> Self {
+        Self { upper }
+    }
+
+    /// Returns the size in bytes of a tree with `2^log_n` leaves, in a file or in memory.
+    #[must_use]
+    pub fn bytes(log_n: u32) -> u64 {
+        JointTree::file_bytes(log_n - pruned_levels(log_n))
+    }
+
+    /// Maps a file that [`Self::write`] wrote.
+    ///
+    /// # Errors
+    /// As [`JointTree::open`].
+    pub fn open(path: &Path, log_n: u32, root: &Digest) -> Result<Self, RegistrationError> {
+        JointTree::open(path, log_n - pruned_levels(log_n), root).map(Self::from_upper)
+    }
+
+    /// Writes the stored levels in the format of a joint tree.
+    ///
+    /// # Errors
+    /// As [`JointTree::write`].
+    pub fn write(&self, path: &Path) -> Result<(), RegistrationError> {
+        self.upper.write(path)
+    }
+
+    /// Returns the root.
+    #[must_use]
+    pub fn root(&self) -> Digest {
+        self.upper.root()
+    }
+
+    /// Recomputes the omitted nodes above the queries. `roots` and `openings` have one entry per
+    /// oracle. This tree's oracles have symbols at the wide positions, and keep only the queried ones.
+    ///
+    /// # Panics
+    /// If one of them lacks symbols.
+    pub fn restore<'a, S: HashSuite>(
+        &'a self,
+        params: &OpeningParams,
+        layout: TreeLayout,
+        roots: &[Digest],
+        positions: &'a QueryPositions,
+        openings: &mut [&mut TreeOpening<M31>],
+    ) -> RestoredTree<'a> {
+        let mut parts = Vec::new();
+        for oracle in (0..roots.len()).filter(|&oracle| roots[oracle] == self.root()) {
+            let symbols = &mut openings[oracle].symbols;
+            let width = symbols.len() / positions.wide.len();
+            if layout.earlier_pass(oracle).is_none() {
+                let rows = width - params.salt as usize;
+                parts.extend(layout.oracle_parts::<S>(params, oracle, rows, symbols));
+            }
+            let leaf =
+                |&position: &usize| &symbols[positions.wide_index(position) * width..][..width];
+            *symbols = positions
+                .queried
+                .iter()
+                .map(leaf)
+                .collect::<Vec<_>>()
+                .concat();
+        }
+        let mut levels = vec![joint::leaves::<S>(&parts)];
+        for below in 0..pruned_levels(params.log_n()) as usize - 1 {
+            levels.push(Hasher::of::<S>().level(&levels[below]));
+        }
+        RestoredTree {
+            upper: &self.upper,
+            positions,
+            levels,
+        }
+    }
+}
+
+/// A group's tree with all nodes that one opening needs.
+pub struct RestoredTree<'a> {
+    upper: &'a JointTree,
+    positions: &'a QueryPositions,
+    /// The nodes above the wide positions, for each omitted level.
+    levels: Vec<Vec<Digest>>,
+}
+
+impl TreePaths for RestoredTree<'_> {
+    fn root(&self) -> Digest {
+        self.upper.root()
+    }
+
+    fn paths(&self, positions: &[usize]) -> Vec<Digest> {
+        let omitted = self.levels.len() as u32;
+        let depth = self.upper.depth();
+        let node = |(level, index): (u32, usize)| match level.checked_sub(omitted) {
+            Some(level) => self.upper.flat()[flat_index(depth, level, index)],
+            None => self.levels[level as usize][self.positions.wide_index(index << level) >> level],
+        };
+        proof_nodes(depth + omitted, positions)
+            .into_iter()
+            .map(node)
+            .collect()
+    }
+}
