@@ -10,6 +10,7 @@ use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite};
 use obelysk_protocol::verifier::aggregate::{read_proof, verify, verify_reduced};
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::hiding::BatchedPads;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::CombinedProof;
 use obelysk_protocol::verifier::proof::{Header, Proof};
@@ -147,7 +148,15 @@ fn changing_any_part_of_a_shared_masked_opening_invalidates_it() {
 /// The forks only record their equations, so it is the shared opening that must reject these.
 #[test]
 fn a_false_witness_in_any_segment_fails_the_shared_opening() {
-    let (registrar, _) = &PROVED[1];
+    assert_false_witnesses_fail(&PROVED[1].0);
+}
+
+#[test]
+fn a_false_witness_in_any_segment_fails_its_groups_opening() {
+    assert_false_witnesses_fail(&Registrar::new::<Blake2s>(model(0), key(1)).in_groups(&[1, 2]));
+}
+
+fn assert_false_witnesses_fail(registrar: &Registrar) {
     let prove = |witness: &Witness, memory_budget| {
         registrar.prove_aggregated(witness, &key(4), &CASE.text, memory_budget)
     };
@@ -175,7 +184,7 @@ fn a_fork_sends_only_what_it_would_send_with_its_own_opening() {
         [Mode::Forked, Mode::Aggregated].map(|mode| prove::<FixedChallenges>(&registrar, mode));
     for segment in &mut forked.segments {
         let sigma = segment.opening.combined.take().unwrap().values[0];
-        segment.pads.as_mut().unwrap().push_sigma(sigma);
+        segment.pads = Some(BatchedPads::new(segment.pads.take().unwrap(), sigma).into_stored());
     }
     assert!(forked.segments == aggregated.segments);
     assert_eq!(forked.header.boundaries, aggregated.header.boundaries);

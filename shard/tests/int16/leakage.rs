@@ -6,7 +6,7 @@ use super::padded_prover::{EMBED, HEAD, Registrar, Tamper, Witness, model};
 use super::toys::input;
 use crate::common::at_half_rate;
 use crate::view::FixedChallenges;
-use obelysk_protocol::field::signed;
+use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
@@ -26,14 +26,14 @@ fn key(number: u32) -> Key {
     Key::new([5; 32]).segment(number)
 }
 
-/// Counts how often each bit pair of a proof takes each value, over `proofs` proofs of one witness.
-/// `witness_seed` determines the weights and the text.
-fn histogram(
+/// Returns proofs of one witness, each under other keys. `witness_seed` determines the weights and
+/// the text.
+fn proofs_of(
     witness_seed: u32,
     proofs: u32,
     last_segment: usize,
     tamper: Tamper<'_>,
-) -> Vec<[u32; 4]> {
+) -> impl Iterator<Item = Vec<u8>> {
     let model = model(witness_seed.into());
     let row_log = model.descriptor.row_log();
     let model = at_half_rate(model, row_log);
@@ -48,18 +48,24 @@ fn histogram(
         key(0),
     );
     let witness = Witness::new(&model, &public_input, &input);
-    let mut counts = Vec::new();
-    for n in 0..proofs {
+    (0..proofs).map(move |n| {
         let [secret, proof_key, salt] =
             [0, 1, 2].map(|part| key(witness_seed).segment(n).segment(part));
         let text = TextOpening {
             salt,
             ..text.clone()
         };
-        let bytes = Registrar::new::<FixedChallenges>(model.clone(), secret)
+        Registrar::new::<FixedChallenges>(model.clone(), secret)
             .prove_up_to::<FixedChallenges>(last_segment, &witness, &proof_key, &text, tamper)
-            .write();
-        assert!(n == 0 || counts.len() == 4 * bytes.len());
+            .write()
+    })
+}
+
+/// Counts how often each bit pair of a proof takes each value.
+fn histogram(proofs: impl Iterator<Item = Vec<u8>>) -> Vec<[u32; 4]> {
+    let mut counts = Vec::new();
+    for bytes in proofs {
+        assert!(counts.is_empty() || counts.len() == 4 * bytes.len());
         counts.resize(4 * bytes.len(), [0; 4]);
         let pairs = bytes
             .iter()
@@ -74,8 +80,8 @@ fn histogram(
 
 /// Returns the largest χ² between the proofs of two witnesses, up to segment `last`.
 fn max_chi_squared(proofs: u32, last_segment: usize, tamper: Tamper<'_>) -> f64 {
-    let [a, b] =
-        [0, 1].map(|witness_seed| histogram(witness_seed, proofs / 2, last_segment, tamper));
+    let [a, b] = [0, 1]
+        .map(|witness_seed| histogram(proofs_of(witness_seed, proofs / 2, last_segment, tamper)));
     assert!(
         a.len() == b.len() && a.len() < 1_000_000,
         "{} and {} pairs of bits",
@@ -88,6 +94,30 @@ fn max_chi_squared(proofs: u32, last_segment: usize, tamper: Tamper<'_>) -> f64 
         .zip(&b)
         .map(|(a, b)| a.iter().zip(b).map(term).sum())
         .fold(0.0, f64::max)
+}
+
+/// Zeroes pad 100. Row 1 holds the pads, four cells each.
+fn remove_one_pad(_segment: usize, random_rows: &mut [Vec<M31>]) {
+    random_rows[1][400..404].fill(signed(0));
+}
+
+/// Returns whether a proof has a symbol that changes with the witness, but not with the keys. Two
+/// proofs of each witness suffice: three random bytes look like that with probability below 2^-46.
+fn has_unmasked_symbol(last_segment: usize, tamper: Tamper<'_>) -> bool {
+    let [a, b] = [0, 1].map(|seed| proofs_of(seed, 2, last_segment, tamper).collect::<Vec<_>>());
+    assert!(a.iter().chain(&b).all(|proof| proof.len() == a[0].len()));
+    let is_unmasked = |&i: &usize| a[0][i] == a[1][i] && b[0][i] == b[1][i] && a[0][i] != b[0][i];
+    let unmasked: Vec<usize> = (0..a[0].len()).filter(is_unmasked).collect();
+    unmasked
+        .windows(3)
+        .any(|bytes| bytes[2] - bytes[0] < size_of::<M31>())
+}
+
+/// This finds a missing mask. A biased one needs the many proofs of the next two tests.
+#[test]
+fn every_symbol_that_depends_on_the_witness_is_masked() {
+    assert!(!has_unmasked_symbol(HEAD, &|_, _| ()));
+    assert!(has_unmasked_symbol(EMBED, &remove_one_pad), "control");
 }
 
 /// All proofs use the same challenges, because with hash-derived challenges even unpadded values
@@ -105,12 +135,7 @@ fn proofs_of_two_witnesses_are_indistinguishable() {
 #[test]
 #[ignore = "long: a statistical test of many proofs"]
 fn proofs_are_distinguishable_without_one_of_their_pads() {
-    // Row 1 holds the pads, four cells each, so this zeroes pad 100.
-    assert!(
-        max_chi_squared(PROOFS.1, EMBED, &|_, random_rows| random_rows[1][400..404]
-            .fill(signed(0)))
-            > CHI_SQUARED_THRESHOLD
-    );
+    assert!(max_chi_squared(PROOFS.1, EMBED, &remove_one_pad) > CHI_SQUARED_THRESHOLD);
 }
 
 /// An attacker with a different key finds nothing. With the registrar's key, or if no key is used,

@@ -13,15 +13,17 @@ use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, segment_before};
+use obelysk_protocol::verifier::groups::{Groups, ProofLayout, assemble};
 use obelysk_protocol::verifier::mode::{MODE_AGGREGATED, MODE_FORKED};
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::TextOpening;
+use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed};
 use obelysk_shard::hiding::{
-    CommitmentsBuilder, HidingProver, MaskedSegment, SharedKeys, commit_weights, random_rows,
+    HidingProver, MaskedSegment, ProofKeys, SharedKeys, commit_weights, random_rows,
 };
 use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::local::{Phases, draw_seed};
+use obelysk_shard::local::draw_seed;
 use obelysk_shard::witness::int16::{Trace, columns_without_multiplicities};
 use obelysk_shard::witness::{centred, count};
 use tempfile::TempDir;
@@ -102,6 +104,14 @@ impl Registrar {
         registrar
     }
 
+    /// Commits the weights again, in layer groups with these numbers of segments.
+    pub fn in_groups(mut self, sizes: &[usize]) -> Self {
+        let groups = Groups::from_sizes(sizes.iter().copied()).unwrap();
+        self.registered = self.registered.with_blank_groups(&groups).unwrap();
+        self.registered.roots = commit_weights::<Blake2s, _>(&self.prover(), &|_| ()).unwrap();
+        self
+    }
+
     pub fn security(&self) -> SecurityParams {
         self.registered.security
     }
@@ -178,19 +188,38 @@ impl Registrar {
     ) -> Proof {
         let model = &self.registered;
         let commit = |l| self.commit::<Blake2s>(l, witness, key, text, &|_, _| ());
-        let mut builder = CommitmentsBuilder::new::<Blake2s>(model, memory_budget);
-        (EMBED..=HEAD).for_each(|l| builder.push::<Blake2s>(&self.backend, commit(l)));
+        let prover = self.prover();
+        let keys = ProofKeys::from_permit(
+            &self.secret,
+            SharedKeys {
+                key: key.clone(),
+                text: None,
+            },
+        );
+        let masking = prover.masking(&keys).with_forged_witnesses(&commit);
         let input = witness.public_input.clone();
         let statement = LazyStatement::new::<Blake2s>(model, input, MODE_AGGREGATED).unwrap();
-        let proof = self.prover().prove_aggregated::<Blake2s>(
-            &statement,
-            builder.finish(),
-            Some(text.root()),
-            &|l| Ok(commit(l)),
-            &|_, _, _| (),
-            &mut Phases::default(),
-        );
-        proof.unwrap()
+        let layout = ProofLayout::new(model, &statement.input);
+        let groups = || {
+            layout.groups().iter().map(|group| {
+                GroupProver::<Blake2s, _>::masked(&masking, group).with_cache_bytes(memory_budget)
+            })
+        };
+        let committed: Vec<_> = groups()
+            .map(|group| {
+                group
+                    .commit(&statement.input, HiddenState::new(Vec::new()), &drop)
+                    .unwrap()
+            })
+            .collect();
+        let roots = committed.iter().flat_map(|group| group.roots().to_vec());
+        let roots: Vec<_> = roots.chain([text.root()]).collect();
+        let seed = ProofSeed::draw(&self.backend, model, &statement, &roots);
+        let proofs = groups()
+            .zip(committed)
+            .map(|(group, committed)| group.prove(&statement, &seed, committed).unwrap().0)
+            .collect();
+        assemble(seed.header(model, &statement), proofs)
     }
 
     /// Like [`Self::prove`], without the segments after `last`.
