@@ -22,10 +22,11 @@ pub use opening::{
     Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
 };
 pub(crate) use opening::{answer_at, open_in_fork, reduce_in_fork, replay_fork};
+pub(crate) use prefetch::NextSpan;
 pub use run::forward_state;
 pub(crate) use run::{CpuWitness, SegmentRun};
 pub use span::{SpanWeights, merge_columns};
-pub(crate) use span::{registered_span, weight_rows};
+pub(crate) use span::{registered_span, span_output, weight_rows};
 pub use values::hidden_after;
 
 use crate::hidden::state_len;
@@ -41,7 +42,7 @@ use crate::prover::segment;
 use crate::registration::{RegisterError, code_shape, open_group_tree, open_weight_tree};
 use crate::witness::WitnessError;
 use boundary::BoundaryValues;
-use circuits::PrebuiltCircuit;
+use circuits::PrebuiltCircuits;
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_model::infer::decoder::{
     self as decode, DecoderLayerTrace, HeadTrace, TokenEmbedTrace,
@@ -68,6 +69,7 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use values::SegmentWitness;
 
@@ -169,8 +171,10 @@ pub struct LoadedModel<S: HashSuite, B: Backend> {
     dir: PathBuf,
     /// The cached weight oracle of each span, or `None` for a segment without matrices.
     oracles: BoundedCache<Option<RegisteredOracle<B>>, Range<usize>>,
+    /// The caller's limit for `oracles`. A span that needs the memory lowers the cache's own.
+    tile_limit: AtomicUsize,
     load_lock: Mutex<()>,
-    prebuilt: Mutex<Option<PrebuiltCircuit>>,
+    prebuilt: Mutex<Option<PrebuiltCircuits>>,
     suite: std::marker::PhantomData<S>,
 }
 
@@ -201,6 +205,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             model,
             dir,
             oracles,
+            tile_limit: AtomicUsize::new(bytes),
             load_lock: Mutex::new(()),
             prebuilt: Mutex::default(),
             suite,
@@ -230,7 +235,26 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
 
     /// Sets the size limit of the weight tile cache, in bytes.
     pub fn set_tile_limit(&self, bytes: usize) {
+        self.tile_limit.store(bytes, Ordering::Relaxed);
         self.oracles.set_limit(bytes);
+    }
+
+    pub(crate) fn tile_limit(&self) -> usize {
+        self.tile_limit.load(Ordering::Relaxed)
+    }
+
+    /// Keeps at most `bytes` of tiles until the next call, and returns the limit that applies.
+    pub(crate) fn restrict_tiles(&self, bytes: usize) -> usize {
+        let limit = bytes.min(self.tile_limit());
+        self.oracles.set_limit(limit);
+        limit
+    }
+
+    /// Returns the size of the cached weight tiles, in bytes.
+    pub fn cached_tile_bytes(&self) -> usize {
+        let cached = self.oracles.values();
+        let oracles = cached.iter().filter_map(|oracle| oracle.as_ref().as_ref());
+        oracles.map(|oracle| oracle.digits() * oracle.plane()).sum()
     }
 
     /// Evicts the weight tiles of one segment, which also closes the segment's codeword file.

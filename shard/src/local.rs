@@ -219,6 +219,12 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             .sum();
         GroupProver::from_parts(self.devices, self.masking, group)
             .with_reserved_bytes(waiting)
+            .with_next_group(
+                self.groups
+                    .iter()
+                    .copied()
+                    .find(|next| next.index() > group.index()),
+            )
             .with_progress(progress)
     }
 
@@ -231,7 +237,10 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
     ) -> Result<Vec<Vec<Digest>>, JobError> {
         let mut roots = Vec::new();
         for (group, (previous, next)) in self.groups.iter().zip(states) {
-            let state = match previous.recv() {
+            let state = match self
+                .prover(group, progress)
+                .wait_for_input(input, &previous)
+            {
                 Ok(state) => state,
                 Err(_) if group.index() == 0 => HiddenState::new(Vec::new()),
                 Err(_) => break,

@@ -8,13 +8,16 @@
 //! A registration of an earlier format is one group. Hidden weights take the same steps, with a
 //! [`Masking`].
 
+mod device_memory;
+mod handover;
 mod masking;
 mod phases;
 mod pipeline;
 mod seed;
 mod stored_state;
-mod value_tree;
+pub(crate) mod value_tree;
 
+pub use device_memory::weight_cache_bytes;
 pub(crate) use masking::MaskedSteps;
 pub use masking::Masking;
 pub use phases::Phases;
@@ -40,7 +43,7 @@ use pipeline::{AssignedSegment, Pipeline, create_pipelines};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Instant;
-use value_tree::ValueTreeRelay;
+use value_tree::{ValueTreeBuilder, ValueTreeRelay};
 
 /// A device that proves segments: a backend and the model loaded for it.
 pub struct ProverDevice<'a, S: HashSuite, B: Backend> {
@@ -54,7 +57,7 @@ pub struct ProverDevice<'a, S: HashSuite, B: Backend> {
 pub struct HiddenState<B: Backend> {
     values: Arc<Vec<i32>>,
     /// The copy on the backend that computed it, which another GPU can fetch directly.
-    on_device: Option<DeviceState<B>>,
+    on_device: Option<Arc<DeviceState<B>>>,
 }
 
 impl<B: Backend> HiddenState<B> {
@@ -85,6 +88,36 @@ enum SharedTrees {
         values: JointTree,
     },
     None,
+}
+
+impl SharedTrees {
+    /// Completes the tree of values, in the form that the tree of weights has.
+    fn finish<S: HashSuite, B: Backend>(
+        backend: &B,
+        values: Option<ValueTreeBuilder<B>>,
+        group_weights: Option<GroupTree>,
+        all_weights: Option<JointTree>,
+    ) -> Self {
+        match (values, group_weights, all_weights) {
+            (Some(builder), Some(weights), _) => Self::Group {
+                weights,
+                values: builder.finish_group::<S>(backend),
+            },
+            (Some(builder), _, Some(weights)) => Self::Joint {
+                weights,
+                values: builder.finish::<S>(backend),
+            },
+            _ => Self::None,
+        }
+    }
+
+    fn value_root(&self) -> Option<Digest> {
+        match self {
+            Self::Group { values, .. } => Some(values.root()),
+            Self::Joint { values, .. } => Some(values.root()),
+            Self::None => None,
+        }
+    }
 }
 
 /// A group between its two steps. It can recompute any witness that it does not hold.
@@ -139,6 +172,7 @@ pub struct GroupProver<'a, S: HashSuite, B: Backend> {
     devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
     group: &'a Group,
+    next_group: Option<&'a Group>,
     cache_bytes: Option<usize>,
     reserved_bytes: usize,
     progress: &'a (dyn Fn(usize) + Sync),
@@ -171,6 +205,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             devices,
             masking,
             group,
+            next_group: None,
             cache_bytes: None,
             reserved_bytes: 0,
             progress: &|_| (),
@@ -237,8 +272,9 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let (to_first, first) = channel();
         let _ = to_first.send(input_state);
         states[0][0].0 = first;
+        let last_backend = self.devices[(spans.len() - 1) % devices].backend;
         let (relays, filled_builder) =
-            ValueTreeRelay::for_devices::<S>(registered, spans.len(), devices);
+            ValueTreeRelay::for_devices::<S>(last_backend, registered, spans.len(), devices);
         let mut pipelines =
             create_pipelines(self, segments, pipeline::assign(spans, devices), None);
         let args = states.into_iter().zip(relays).collect();
@@ -248,22 +284,13 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
 
         let mut phases = Phases::default();
         phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
-        let values = filled_builder.try_recv().ok().map(|builder| {
-            phases.time("commit", || {
-                tracing::info_span!("encode").in_scope(|| builder.finish())
-            })
-        });
-        let roots = values
-            .as_ref()
-            .map_or_else(|| in_segment_order(roots), |tree| vec![tree.root()]);
-        let trees = match (values, group_weights, all_weights) {
-            (Some(values), Some(weights), _) => SharedTrees::Group {
-                weights,
-                values: GroupTree::prune(&values),
-            },
-            (Some(values), _, Some(weights)) => SharedTrees::Joint { weights, values },
-            _ => SharedTrees::None,
-        };
+        let values = filled_builder.try_recv().ok();
+        let finish_tree =
+            || SharedTrees::finish::<S, B>(last_backend, values, group_weights, all_weights);
+        let trees = phases.time("commit", finish_tree);
+        let roots = trees
+            .value_root()
+            .map_or_else(|| in_segment_order(roots), |root| vec![root]);
         let assigned: Vec<_> = pipelines
             .into_iter()
             .map(|pipeline| pipeline.segments)

@@ -2,13 +2,14 @@
 //! each segment's output to the device that has the next segment. Every segment is proved on a
 //! fork: its own Fiat-Shamir transcript, derived from the proof seed.
 
+use super::device_memory::{DEVICE_MEMORY_DIVISOR, SpanNeeds, WORKING_MEMORY_FACTOR};
 use super::phases::Phases;
 use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
 use super::{GroupProver, HiddenState};
 use crate::job::{
-    self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, Reduction, SegmentClaims,
-    TreeSource,
+    self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, NextSpan, Reduction,
+    SegmentClaims, TreeSource,
 };
 use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
@@ -31,12 +32,6 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 /// Memory budget for cached witnesses on a backend that uses host memory.
 const HOST_CACHE_BYTES: usize = 2 << 30;
-/// Divisor that gives a share of a device's dedicated memory. Cached witnesses and the working
-/// memory for one segment each get at least this share, and weights get at most this share.
-const DEVICE_MEMORY_DIVISOR: usize = 4;
-/// Working memory for one segment, as a multiple of its witness size. The LogUp tree alone takes
-/// nine times that size.
-const WORKING_MEMORY_FACTOR: usize = 12;
 /// Name of the phase that recomputes evicted witnesses.
 pub(super) const RECOMMIT_PHASE: &str = "commit again";
 
@@ -199,9 +194,122 @@ pub(crate) fn in_segment_order<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
 }
 
 impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
-    /// Returns the span that this device works on after the one at `index`.
-    fn span_after(&self, index: usize) -> Option<Range<usize>> {
-        self.segments.get(index + 1).map(|next| next.span.clone())
+    /// Describes the span at `index` as the one that follows the running span.
+    fn next_span(&self, index: usize) -> Option<NextSpan> {
+        self.segments.get(index).map(|next| NextSpan {
+            span: next.span.clone(),
+            needs_witness: next.cached.is_none(),
+        })
+    }
+
+    /// Returns this device's first span of its next group.
+    fn next_group_span(&self, needs_witness: bool) -> Option<NextSpan> {
+        let group = self
+            .prover
+            .next_group
+            .filter(|_| self.prover.devices.len() == 1)?;
+        let span = group.spans().first()?.clone();
+        Some(NextSpan {
+            span,
+            needs_witness,
+        })
+    }
+
+    /// Returns the device memory that is free or holds this model's weights. Only layer groups on
+    /// a GPU plan with it.
+    fn available_bytes(&self) -> Option<usize> {
+        let free = self
+            .backend
+            .free_memory()
+            .filter(|_| self.model.registered.is_grouped())?;
+        Some(free + self.model.cached_tile_bytes())
+    }
+
+    /// Returns the needs of the span at `index`, if this device plans its memory.
+    fn needs(&mut self, index: usize, input: &PublicInput) -> Option<SpanNeeds> {
+        self.available_bytes()?;
+        let mut weights: Vec<_> = (self.segments.iter())
+            .map(|assigned| job::registered_span(self.layout, &assigned.span))
+            .collect();
+        // The passes of a layer share its weights.
+        weights.dedup();
+        let weight_bytes: usize = weights.iter().map(|span| self.model.tile_bytes(span)).sum();
+        let assigned = &mut self.segments[index];
+        if assigned.witness_bytes == 0 {
+            assigned.witness_bytes = self.model.witness_bytes(input, &assigned.span);
+        }
+        Some(SpanNeeds {
+            witness_bytes: assigned.witness_bytes,
+            has_witness: assigned.cached.is_some(),
+            log_n: self.model.registered.opening().log_n(),
+            weight_bytes: weight_bytes.min(self.model.tile_limit()),
+        })
+    }
+
+    fn has_room(&self, needs: &SpanNeeds) -> bool {
+        self.available_bytes().is_none_or(|bytes| needs.fit(bytes))
+    }
+
+    /// Evicts other witnesses, and then weights, until the span at `index` fits. Returns the bytes
+    /// that weights may now take.
+    fn make_room(&mut self, index: usize, input: &PublicInput) -> Option<usize> {
+        let needs = self.needs(index, input)?;
+        // Earlier spans have one step less to go than later ones.
+        for other in (0..index)
+            .rev()
+            .chain((index + 1..self.segments.len()).rev())
+        {
+            if !self.has_room(&needs) {
+                self.segments[other].evict_witness();
+            }
+        }
+        self.restrict_weights(&needs)
+    }
+
+    fn restrict_weights(&self, needs: &SpanNeeds) -> Option<usize> {
+        Some(
+            self.model
+                .restrict_tiles(needs.weight_limit(self.available_bytes()?)),
+        )
+    }
+
+    /// Builds the first span's circuits and loads the weights that fit, while `is_idle`.
+    pub fn preload(&mut self, input: &PublicInput, is_idle: &mut dyn FnMut() -> bool) {
+        if self.segments.is_empty() || !is_idle() {
+            return;
+        }
+        if let Some(limit) = self.make_room(0, input) {
+            let spans = self.segments.iter().take_while(|_| is_idle());
+            let weights = spans.map(|assigned| job::registered_span(self.layout, &assigned.span));
+            self.model.preload(self.backend, weights, limit);
+        }
+    }
+
+    /// Runs this device's spans without committing to them, and returns the last one's output.
+    pub fn forward(
+        &mut self,
+        input: &PublicInput,
+        mut state: HiddenState<B>,
+    ) -> Result<HiddenState<B>, JobError> {
+        for index in 0..self.segments.len() {
+            self.make_room(index, input);
+            let span = &self.segments[index].span;
+            let with_input = state
+                .on_device
+                .and_then(|state| self.backend.receiving(&state));
+            let backend = with_input.as_ref().unwrap_or(self.backend);
+            let run = || job::span_output(backend, self.model, input, span.clone(), &state.values);
+            let next_span = self.next_span(index + 1);
+            let output = self
+                .model
+                .preparing(self.backend, input, span, next_span, run)?;
+            state = HiddenState {
+                values: Arc::new(output.values),
+                on_device: output.on_device.map(Arc::new),
+            };
+            (self.prover.progress)(span.len());
+        }
+        Ok(state)
     }
 
     /// Commits to the witnesses of this device's spans and returns their Merkle roots. With joint trees,
@@ -210,7 +318,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         &mut self,
         input: &PublicInput,
         states: Vec<SegmentChannels<HiddenState<B>>>,
-        mut value_tree: Option<ValueTreeRelay>,
+        mut value_tree: Option<ValueTreeRelay<B>>,
         on_output: &(dyn Fn(HiddenState<B>) + Sync),
     ) -> Result<Vec<Digest>, JobError> {
         // The next group waits for this group's output, so encoding is put off while the witnesses fit.
@@ -223,6 +331,11 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let Ok(state) = previous.recv() else {
                 break;
             };
+            if encoded == index {
+                self.make_room(index, input);
+            } else if let Some(needs) = self.needs(index, input) {
+                self.restrict_weights(&needs);
+            }
             let ends_group = self.segments[index].span.end == group_end;
             self.compute_witness(index, input, state, |output| {
                 if ends_group {
@@ -232,14 +345,22 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     let _ = next.send(output);
                 }
             })?;
-            if may_defer && !ends_group && self.cached_bytes() <= self.cache_budget() {
+            // No witness may be evicted before it is encoded.
+            if may_defer
+                && !ends_group
+                && self.cached_bytes() <= self.cache_budget()
+                && self
+                    .needs(index + 1, input)
+                    .is_none_or(|needs| self.has_room(&needs))
+            {
                 continue;
             }
             for assigned in &self.segments[encoded..=index] {
                 if let Some(CachedSegment::Ready(committed)) = &assigned.cached {
                     match &mut value_tree {
                         Some(tree) => {
-                            let add_parts = || tree.add(committed.leaf_parts::<S>(self.backend));
+                            let add_parts =
+                                || tree.add::<S>(self.backend, committed.committed_values());
                             if !self.phases.time("commit", add_parts) {
                                 return Ok(roots);
                             }
@@ -263,7 +384,9 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         state: HiddenState<B>,
         on_output: impl FnOnce(HiddenState<B>),
     ) -> Result<(), JobError> {
-        let next_span = self.span_after(index);
+        let next_span = self
+            .next_span(index + 1)
+            .or_else(|| self.next_group_span(true));
         let assigned = &mut self.segments[index];
         assigned.input_state = StoredState::Whole(state.values);
         assigned.backend_with_input = state
@@ -282,19 +405,16 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 assigned.span.clone(),
                 &assigned.input_state.values(),
                 tree_source,
-                |values, on_device| on_output(HiddenState { values, on_device }),
+                |values, on_device| {
+                    on_output(HiddenState {
+                        values,
+                        on_device: on_device.map(Arc::new),
+                    })
+                },
             )
         };
-        let next_segment = next_span.as_ref().map(|span| span.start);
-        let run_commit = || model.prebuilding(backend, input, next_segment, run_commit);
         let committed = self.phases.time("commit", || {
-            model.prefetching(
-                self.backend,
-                self.layout,
-                &assigned.span,
-                next_span.as_ref(),
-                run_commit,
-            )
+            model.preparing(self.backend, input, &assigned.span, next_span, run_commit)
         })?;
         assigned.witness_bytes = committed.bytes_without_codewords();
         assigned.cached = Some(CachedSegment::Ready(committed));
@@ -407,7 +527,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let model = self.model;
         let mut opened = Vec::new();
         for (index, (previous, next)) in starts.into_iter().enumerate() {
-            let next_span = self.span_after(index);
+            let next_span = self.next_span(index + 1);
             let assigned = &mut self.segments[index];
             let span = assigned.span.clone();
             let segment = span.start;
@@ -430,13 +550,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let run_open = || job::open_in_fork(backend, model, &committed, fork);
                 Ok((claims, phases.time("open", run_open)?))
             };
-            let (claims, (opening, closing)) = model.prefetching(
-                backend,
-                self.layout,
-                &span,
-                next_span.as_ref(),
-                prove_and_open,
-            )?;
+            let (claims, (opening, closing)) =
+                model.preparing(backend, &statement.input, &span, next_span, prove_and_open)?;
             let _ = next.send(next_start(mode, start, closing));
             (self.prover.progress)(span.len());
             opened.push((claims, opening));
@@ -457,14 +572,16 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let mut reduced = Vec::new();
         let mode = statement.mode;
         // Folded rows pile up, and those of joint trees are long. The head needs the most working
-        // memory, so it goes first if the mode allows.
+        // memory, so it goes first if the mode allows. A GPU makes room for it instead.
         let mut order: Vec<usize> = (0..self.segments.len()).collect();
-        let moved = usize::from(self.joint_root.is_some() && mode != Mode::Sequential);
+        let may_reorder = self.joint_root.is_some() && mode != Mode::Sequential;
+        let moved = usize::from(may_reorder && self.available_bytes().is_none());
         let moved = moved.min(order.len());
         order.rotate_right(moved);
         for (step, &index) in order.iter().enumerate() {
             let (previous, next) = &starts[index];
-            let next_span = order.get(step + 1).map(|&i| self.segments[i].span.clone());
+            self.make_room(index, &statement.input);
+            let next_span = order.get(step + 1).and_then(|&next| self.next_span(next));
             let assigned = &mut self.segments[index];
             let span = assigned.span.clone();
             let current = span.start;
@@ -491,11 +608,11 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let reduction = phases.time("open", run_reduce)?;
                 Ok((committed, claims, reduction))
             };
-            let (mut committed, claims, reduction) = model.prefetching(
+            let (mut committed, claims, reduction) = model.preparing(
                 backend,
-                self.layout,
+                &statement.input,
                 &span,
-                next_span.as_ref(),
+                next_span,
                 prove_and_reduce,
             )?;
             let Reduction {
@@ -537,10 +654,15 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let model = self.model;
         let mut trees = Vec::new();
         for index in (0..self.segments.len()).rev() {
-            let next_span = self.segments[..index]
-                .last()
-                .filter(|next| next.needs_weights_to_answer())
-                .map(|next| next.span.clone());
+            if self.segments[index].cached.is_none() {
+                self.make_room(index, input);
+            }
+            let next_span = match index.checked_sub(1) {
+                Some(next) => self
+                    .next_span(next)
+                    .filter(|_| self.segments[next].needs_weights_to_answer()),
+                None => self.next_group_span(false),
+            };
             let assigned = &mut self.segments[index];
             let span = assigned.span.clone();
             let answer = || {
@@ -549,13 +671,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let codewords = assigned.weight_codewords.as_ref();
                 job::answer_at(backend, model, &committed, codewords, positions)
             };
-            trees.push(model.prefetching(
-                backend,
-                self.layout,
-                &span,
-                next_span.as_ref(),
-                answer,
-            )?);
+            trees.push(model.preparing(backend, input, &span, next_span, answer)?);
         }
         trees.reverse();
         Ok(trees)

@@ -1,32 +1,121 @@
-//! Builds the joint tree of values on several devices. Its builder takes the segments in order, so
-//! it is passed from each segment's device to the next, like the hidden state.
+//! Builds a joint tree of values where the values are: on a GPU, or else on the CPU. The builder
+//! takes the spans in order, so it is passed from each span's device to the next, like the hidden
+//! state.
 
 use super::pipeline::{SegmentChannels, segment_channels};
-use crate::kernels::LeafParts;
-use crate::prover::joint_tree::JointTreeBuilder;
+use crate::kernels::{CommitKernels, LeafParts};
+use crate::prover::commitment::CommittedValues;
+use crate::prover::group_tree::{GroupTree, pruned_levels};
+use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::registered::Registered;
 use std::sync::mpsc::{Receiver, channel};
 
-/// One device's access to the builder: the channels of its remaining segments.
-pub(super) struct ValueTreeRelay {
-    channels: std::vec::IntoIter<SegmentChannels<JointTreeBuilder>>,
+/// One span's part of every leaf.
+pub(crate) enum SpanParts<B: CommitKernels> {
+    Host(LeafParts),
+    Device(B::Base),
 }
 
-impl ValueTreeRelay {
+impl<B: CommitKernels> SpanParts<B> {
+    /// Encodes a span's values.
+    pub fn of<S: HashSuite>(backend: &B, values: &CommittedValues<B>) -> Self {
+        let _span = tracing::info_span!("encode").entered();
+        let on_host = || Self::Host(values.leaf_parts::<S>(backend));
+        values
+            .resident_parts::<S>(backend)
+            .map_or_else(on_host, Self::Device)
+    }
+}
+
+/// An unfinished tree of values. All backends that add to it must have the same kernels.
+pub(crate) struct ValueTreeBuilder<B: CommitKernels> {
+    log_n: u32,
+    part_count: usize,
+    absorbed: usize,
+    /// The hash states, unless the backend hashes the tree.
+    on_host: Option<JointTreeBuilder>,
+    /// The backend's hash states, from the first part on.
+    on_device: Option<B::Base>,
+}
+
+impl<B: CommitKernels> ValueTreeBuilder<B> {
+    /// Starts a tree of `2^log_n` leaves over `part_count` spans.
+    pub fn new<S: HashSuite>(backend: &B, log_n: u32, part_count: usize) -> Self {
+        let is_on_host = backend.joint_tree_kernels::<S>().is_none();
+        Self {
+            log_n,
+            part_count,
+            absorbed: 0,
+            on_host: is_on_host.then(|| JointTreeBuilder::new::<S>(log_n, part_count)),
+            on_device: None,
+        }
+    }
+
+    /// Adds the next span, whose parts `backend` has computed.
+    pub fn push<S: HashSuite>(&mut self, backend: &B, parts: SpanParts<B>) {
+        let _span = tracing::info_span!("encode").entered();
+        match (parts, &mut self.on_host, backend.joint_tree_kernels::<S>()) {
+            (SpanParts::Host(parts), Some(builder), _) => builder.push(parts),
+            (SpanParts::Device(parts), None, Some(kernels)) => {
+                let states = self.on_device.take();
+                self.on_device =
+                    Some(kernels.absorb(states, parts, self.absorbed, self.part_count));
+            }
+            _ => unreachable!("the backends of one tree have the same kernels"),
+        }
+        self.absorbed += 1;
+    }
+
+    /// Returns the whole tree. `backend` should be the one that added the last span.
+    pub fn finish<S: HashSuite>(self, backend: &B) -> JointTree {
+        let _span = tracing::info_span!("encode").entered();
+        match self.on_host {
+            Some(builder) => builder.finish(),
+            None => self.download::<S>(backend, 0),
+        }
+    }
+
+    /// Like [`Self::finish`], without the lowest levels, which never leave a GPU.
+    pub fn finish_group<S: HashSuite>(self, backend: &B) -> GroupTree {
+        let _span = tracing::info_span!("encode").entered();
+        let level = pruned_levels(self.log_n);
+        match self.on_host {
+            Some(builder) => GroupTree::prune(&builder.finish()),
+            None => GroupTree::from_upper(self.download::<S>(backend, level)),
+        }
+    }
+
+    fn download<S: HashSuite>(self, backend: &B, level: u32) -> JointTree {
+        let states = self.on_device.filter(|_| self.absorbed == self.part_count);
+        states
+            .zip(backend.joint_tree_kernels::<S>())
+            .and_then(|(states, kernels)| JointTree::from_nodes(kernels.nodes_from(states, level)))
+            .expect("every span was added to the tree")
+    }
+}
+
+/// One device's access to the builder: the channels of its remaining segments.
+pub(super) struct ValueTreeRelay<B: CommitKernels> {
+    channels: std::vec::IntoIter<SegmentChannels<ValueTreeBuilder<B>>>,
+}
+
+impl<B: CommitKernels> ValueTreeRelay<B> {
     /// Creates the relay of every device, and the receiver that gets the builder after the last
     /// segment. If the registration is not joint, there are no relays and nothing arrives.
     pub fn for_devices<S: HashSuite>(
+        backend: &B,
         registered: &Registered,
         segments: usize,
         devices: usize,
-    ) -> (Vec<Option<Self>>, Receiver<JointTreeBuilder>) {
+    ) -> (Vec<Option<Self>>, Receiver<ValueTreeBuilder<B>>) {
         let (to_first, first) = channel();
         let (from_last, filled) = channel();
         if !registered.is_joint() {
             return ((0..devices).map(|_| None).collect(), filled);
         }
-        let _ = to_first.send(JointTreeBuilder::new::<S>(
+        let _ = to_first.send(ValueTreeBuilder::new::<S>(
+            backend,
             registered.opening().log_n(),
             segments,
         ));
@@ -44,14 +133,15 @@ impl ValueTreeRelay {
 
     /// Adds the parts of this device's next segment, once all earlier segments are in the tree.
     /// Returns `false` if the device of an earlier segment has failed.
-    pub fn add(&mut self, parts: LeafParts) -> bool {
+    pub fn add<S: HashSuite>(&mut self, backend: &B, values: &CommittedValues<B>) -> bool {
+        let parts = SpanParts::of::<S>(backend, values);
         let Some((previous, next)) = self.channels.next() else {
             return false;
         };
         let Ok(mut builder) = previous.recv() else {
             return false;
         };
-        tracing::info_span!("encode").in_scope(|| builder.push(parts));
+        builder.push::<S>(backend, parts);
         // The receiver is gone only if its device has failed, and that device reports why.
         let _ = next.send(builder);
         true

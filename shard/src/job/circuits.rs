@@ -3,62 +3,97 @@
 
 use super::{Backend, Committed, LoadedModel, run};
 use obelysk_protocol::circuit::{Circuit, PublicInput};
+use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::StatementView;
 use obelysk_protocol::verifier::groups::span_circuit;
 use obelysk_protocol::verifier::registered::Registered;
 use std::borrow::Cow;
+use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::{MutexGuard, PoisonError};
 
-/// A circuit that was built before its segment needed it.
-pub(super) struct PrebuiltCircuit {
+/// The circuits of a span's segments, built before the span needed them.
+pub(super) struct PrebuiltCircuits {
     input: PublicInput,
-    segment: usize,
-    circuit: Circuit,
+    span: Range<usize>,
+    circuits: Vec<Circuit>,
 }
 
 impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
-    /// Runs `work`, and meanwhile builds the circuit of segment `next` on a second thread. A CPU
+    /// Runs `work`, and meanwhile builds the circuits of span `next` on a second thread. A CPU
     /// backend has no idle core for that, so it only runs `work`.
     ///
     /// Errors are ignored here, because the next segment meets and reports them.
-    pub(crate) fn prebuilding<T>(
+    pub(super) fn prebuilding<T>(
         &self,
         backend: &B,
         input: &PublicInput,
-        next: Option<usize>,
+        next: Option<&Range<usize>>,
         work: impl FnOnce() -> T,
     ) -> T {
-        let Some(segment) = next.filter(|_| backend.own_memory().is_some()) else {
+        let Some(span) = next.filter(|_| backend.own_memory().is_some()) else {
             return work();
         };
-        let descriptor = &self.registered.descriptor;
-        let build = || run::build_if_valid(descriptor, input, segment);
+        let build = || self.build_circuits(input, span);
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, build);
             let result = work();
-            let circuit = thread
+            let circuits = thread
                 .ok()
                 .and_then(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)));
-            *self.lock_prebuilt() = circuit.map(|circuit| PrebuiltCircuit {
-                input: input.clone(),
-                segment,
-                circuit,
-            });
+            self.store_prebuilt(input, span, circuits);
             result
         })
     }
 
-    /// Takes the prebuilt circuit, if it is the one for this input and segment.
-    pub(super) fn take_prebuilt(&self, input: &PublicInput, segment: usize) -> Option<Circuit> {
-        self.lock_prebuilt()
-            .take_if(|prebuilt| prebuilt.segment == segment && prebuilt.input == *input)
-            .map(|prebuilt| prebuilt.circuit)
+    /// Returns the circuits of a span's segments, or `None` if the input is invalid.
+    pub(super) fn take_circuits(
+        &self,
+        input: &PublicInput,
+        span: &Range<usize>,
+    ) -> Option<Vec<Circuit>> {
+        let prebuilt = self
+            .lock_prebuilt()
+            .take_if(|prebuilt| prebuilt.span == *span && prebuilt.input == *input);
+        prebuilt
+            .map(|prebuilt| prebuilt.circuits)
+            .or_else(|| self.build_circuits(input, span))
     }
 
-    fn lock_prebuilt(&self) -> MutexGuard<'_, Option<PrebuiltCircuit>> {
+    /// Returns the size of a span's witness before it is computed, and keeps its circuits for that.
+    pub(crate) fn witness_bytes(&self, input: &PublicInput, span: &Range<usize>) -> usize {
+        let circuits = self.take_circuits(input, span);
+        let cells = |circuit: &Circuit| -> usize {
+            let columns = circuit.columns.iter().map(|column| column.log_size);
+            let sums = circuit.sums.iter().map(|sum| sum.log_size);
+            columns.chain(sums).map(|log_size| 1 << log_size).sum()
+        };
+        let cells: usize = circuits.iter().flatten().map(cells).sum();
+        self.store_prebuilt(input, span, circuits);
+        size_of::<M31>() * cells
+    }
+
+    fn build_circuits(&self, input: &PublicInput, span: &Range<usize>) -> Option<Vec<Circuit>> {
+        let build = |segment| run::build_if_valid(&self.registered.descriptor, input, segment);
+        span.clone().map(build).collect()
+    }
+
+    fn store_prebuilt(
+        &self,
+        input: &PublicInput,
+        span: &Range<usize>,
+        circuits: Option<Vec<Circuit>>,
+    ) {
+        *self.lock_prebuilt() = circuits.map(|circuits| PrebuiltCircuits {
+            input: input.clone(),
+            span: span.clone(),
+            circuits,
+        });
+    }
+
+    fn lock_prebuilt(&self) -> MutexGuard<'_, Option<PrebuiltCircuits>> {
         // A poisoned lock is harmless, because only complete circuits are stored.
         self.prebuilt.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -78,6 +78,10 @@ impl<B: Backend> Committed<B> {
         self.values.leaf_parts::<S>(backend)
     }
 
+    pub(crate) fn committed_values(&self) -> &CommittedValues<B> {
+        &self.values
+    }
+
     /// Sets the root of the proof's joint tree of values, which the segment's claims refer to.
     pub fn set_joint_root(&mut self, root: Digest) {
         self.values.set_joint_root(root);

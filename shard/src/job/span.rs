@@ -2,7 +2,9 @@
 
 use super::run::{CpuWitness, SegmentRun};
 use super::values::{self, SegmentWitness};
-use super::{Backend, JobError, LoadedModel};
+use super::{Backend, DeviceState, JobError, LoadedModel};
+use crate::kernels::groups::SpanKernels;
+use crate::kernels::layer::NoWitness;
 use crate::prover::commitment::{ByteRows, RegisteredOracle};
 use crate::registration::{
     RegisterError, code_shape, open_oracle, span_weight_stack, split_matrices,
@@ -47,26 +49,37 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     if span.len() == 1 {
         return values::compute_witness(backend, model, input, span.start, input_state);
     }
+    let first = SegmentRun {
+        model: &*model.model,
+        public_input: input,
+        input,
+        segment: span.start,
+        input_state,
+    };
+    let mut missed = None;
+    if let Some(kernels) = backend.span_kernels().filter(|_| first.runs_on(backend))
+        && let Some(circuits) = model.take_circuits(input, &span)
+    {
+        match compute_on_backend(backend, kernels, model, &first, circuits)? {
+            Ok(witness) => return Ok(witness),
+            Err(reason) => missed = Some(reason),
+        }
+    }
     let mut layers: Vec<CpuWitness> = Vec::new();
     for segment in span {
         let previous_output = layers
             .last()
             .and_then(|layer| layer.output_state.as_deref());
         let run = SegmentRun {
-            model: &*model.model,
-            public_input: input,
-            input,
             segment,
             input_state: previous_output.unwrap_or(input_state),
+            ..first
         };
-        layers.push(if run.runs_on(backend) {
-            download(
-                backend,
-                values::compute_witness(backend, model, input, segment, run.input_state)?,
-            )
-        } else {
-            run.on_cpu(backend, None)?
-        });
+        layers.push(run.on_cpu(backend, None)?);
+    }
+    // The backend is at fault only if every layer has a witness.
+    if let Some(reason) = missed {
+        backend.report_missed_witness(reason);
     }
     let descriptor = &model.registered.descriptor;
     Ok(values::load_witness(
@@ -76,23 +89,88 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     ))
 }
 
-fn download<B: Backend>(backend: &B, witness: SegmentWitness<B>) -> CpuWitness {
-    let circuit = witness.circuit;
-    let committed = circuit.columns.iter().map(|column| column.log_size);
-    let log_sizes = committed.chain(circuit.sums.iter().map(|sum| sum.log_size));
-    // A backend may represent zero as p.
-    let read = |(column, log_size): (_, usize)| {
-        let values = backend.read_column(column, 1 << log_size);
-        values
-            .iter()
-            .map(|value| M31::partial_reduce(value.0))
-            .collect()
-    };
-    CpuWitness {
-        columns: witness.columns.iter().zip(log_sizes).map(read).collect(),
-        circuit,
-        output_state: witness.output_state,
+/// Computes and merges the layers that start with `first`, from the span's resident weights. The
+/// outer error is not the backend's fault.
+fn compute_on_backend<S: HashSuite, B: Backend>(
+    backend: &B,
+    kernels: &dyn SpanKernels<B>,
+    model: &LoadedModel<S, B>,
+    first: &SegmentRun<'_>,
+    circuits: Vec<Circuit>,
+) -> Result<Result<SegmentWitness<B>, NoWitness>, JobError> {
+    let _span = tracing::info_span!("forward").entered();
+    let descriptor = &model.registered.descriptor;
+    let row_log = usize::from(descriptor.row_log());
+    let span = first.segment..first.segment + circuits.len();
+    let registered = registered_span(model.registered.segments(first.input), &span);
+    let oracle = model.span_oracle(backend, registered.clone())?;
+    let oracle = (*oracle).as_ref().ok_or(RegisterError::Weights {
+        segment: registered.start,
+    })?;
+    let layer_backend = kernels.layer_backend();
+    let mut layers = Vec::new();
+    let mut output_state: Option<Vec<i32>> = None;
+    let mut device_state: Option<DeviceState<B>> = None;
+    let mut range = 0..0;
+    for ((segment, circuit), rows) in span.zip(&circuits).zip(weight_rows(descriptor, registered)) {
+        range = range.end..range.end + (rows << row_log);
+        let weights = kernels.layer_weights(oracle.values(), oracle.digits(), range.clone());
+        let run = SegmentRun {
+            segment,
+            input_state: output_state.as_deref().unwrap_or(first.input_state),
+            ..*first
+        };
+        let with_input = device_state.and_then(|state| layer_backend.receiving(&state));
+        let backend = with_input.as_ref().unwrap_or(&layer_backend);
+        let layer = match run.on_backend(backend, circuit, Some(&weights), None) {
+            Ok(layer) => layer,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        layers.push(layer.columns);
+        output_state = layer.x;
+        device_state = layer.state;
     }
+    let merged = merge(circuits, row_log)?;
+    let witness = kernels.merge_witnesses(&merged, &layers, row_log);
+    Ok(Ok(SegmentWitness {
+        circuit: merged.circuit,
+        columns: witness.columns,
+        stacked: witness.rows,
+        extra_column_bytes: witness.beside,
+        output_state,
+        device_state,
+    }))
+}
+
+/// The hidden state after a span.
+pub(crate) struct SpanOutput<B: Backend> {
+    pub values: Vec<i32>,
+    pub on_device: Option<DeviceState<B>>,
+}
+
+/// Runs a span for its output alone.
+pub(crate) fn span_output<S: HashSuite, B: Backend>(
+    backend: &B,
+    model: &LoadedModel<S, B>,
+    input: &PublicInput,
+    mut span: Range<usize>,
+    input_state: &[i32],
+) -> Result<SpanOutput<B>, JobError> {
+    if backend.span_kernels().is_some() {
+        // These kernels write the witness in any case.
+        let witness = compute_witness(backend, model, input, span, input_state)?;
+        return Ok(SpanOutput {
+            values: witness.output_state.unwrap_or_default(),
+            on_device: witness.device_state,
+        });
+    }
+    let values = span.try_fold(input_state.to_vec(), |state, segment| {
+        values::hidden_after(backend, model, input, segment, &state).map(Option::unwrap_or_default)
+    })?;
+    Ok(SpanOutput {
+        values,
+        on_device: None,
+    })
 }
 
 fn merge_layers(

@@ -48,10 +48,10 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         input_state,
     };
     let mut missed = None;
-    let prebuilt = model
-        .take_prebuilt(input, segment)
-        .filter(|_| run.runs_on(backend));
-    if let Some(circuit) = prebuilt.or_else(|| run.circuit_for(backend)) {
+    if run.runs_on(backend)
+        && let Some(mut circuits) = model.take_circuits(input, &(segment..segment + 1))
+        && let Some(circuit) = circuits.pop()
+    {
         match compute_on_backend(backend, model, &run, &circuit)? {
             Ok(values) => {
                 return Ok(SegmentWitness {

@@ -1,7 +1,7 @@
 //! Hashes the leaves of a joint tree from the parts of one oracle at a time.
 //!
 //! Every position has a hash state that absorbs the parts as they arrive, so memory use does not
-//! depend on the number of oracles. This always runs on the CPU.
+//! depend on the number of oracles. This is the version for the CPU.
 
 use super::simd::{JointLeafStates, build_tree};
 use super::{Hasher, HostTree, LeafParts};

@@ -3,6 +3,7 @@
 
 use super::CommitKernels;
 use super::compact::CompactWitness;
+use super::groups::SpanKernels;
 use super::proof::ProofKernels;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::attention::ExpTables;
@@ -225,6 +226,14 @@ pub trait LayerKernels: CommitKernels + ProofKernels {
     /// instead of the host's copy. `state` was computed by this backend or by another of the same
     /// type. Returns `None` if the state must be transferred through the host.
     fn receiving(&self, _state: &<Self as CommitKernels>::Base) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
+    /// Returns the kernels that merge the witnesses of layers, if the backend has them.
+    fn span_kernels(&self) -> Option<&dyn SpanKernels<Self>>
     where
         Self: Sized,
     {

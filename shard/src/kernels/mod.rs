@@ -10,6 +10,7 @@
 //! leaf.
 
 pub mod compact;
+pub mod groups;
 pub mod layer;
 pub mod proof;
 pub mod reference;
@@ -70,6 +71,23 @@ fn digit_coefficients(digits: usize, coefficients: &[QM31]) -> Vec<QM31> {
         .collect()
 }
 
+/// Turns `leaves` leaves of rows of base-256 digits into those of the rows of their values.
+#[must_use]
+pub fn join_digit_symbols(all: &[M31], digits: usize, leaves: usize) -> Vec<M31> {
+    let leaf = |leaf: &[M31]| {
+        let count = leaf.len() / digits;
+        let join_digits = |row: usize| {
+            (0..digits)
+                .rev()
+                .fold(signed(0), |v, d| v * signed(256) + leaf[d * count + row])
+        };
+        (0..count).map(join_digits).collect::<Vec<M31>>()
+    };
+    all.chunks_exact((all.len() / leaves.max(1)).max(1))
+        .flat_map(leaf)
+        .collect()
+}
+
 /// The kernels of the polynomial commitment scheme.
 ///
 /// Buffers are opaque, so that they can be stored on a GPU. The caller must pass consistent
@@ -93,6 +111,18 @@ pub trait CommitKernels: Send + Sync {
     /// Returns the size in bytes of the backend's dedicated memory (such as GPU memory), or `None`
     /// if its buffers are in host memory.
     fn own_memory(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns how many bytes of [`Self::own_memory`] are free now, if the backend can tell.
+    fn free_memory(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns the kernels that build joint trees in this suite, if the backend has them.
+    fn joint_tree_kernels<S: HashSuite>(
+        &self,
+    ) -> Option<Box<dyn groups::JointTreeKernels<Self::Base> + '_>> {
         None
     }
 
@@ -238,19 +268,11 @@ pub trait CommitKernels: Send + Sync {
         code: CodeShape,
         positions: &[usize],
     ) -> Vec<M31> {
-        let all = self.symbols_int8(rows, code, positions);
-        let leaf = |leaf: &[M31]| {
-            let count = leaf.len() / digits;
-            let join_digits = |row: usize| {
-                (0..digits)
-                    .rev()
-                    .fold(signed(0), |v, d| v * signed(256) + leaf[d * count + row])
-            };
-            (0..count).map(join_digits).collect::<Vec<M31>>()
-        };
-        all.chunks_exact((all.len() / positions.len().max(1)).max(1))
-            .flat_map(leaf)
-            .collect()
+        join_digit_symbols(
+            &self.symbols_int8(rows, code, positions),
+            digits,
+            positions.len(),
+        )
     }
     /// Like [`Self::symbols_digits`], but with tails. Each leaf ends with its salt.
     fn masked_digits(

@@ -196,6 +196,12 @@ impl<B: CommitKernels> CommittedValues<B> {
         }
     }
 
+    /// Like [`Self::leaf_parts`], but leaves them in the backend's memory, if it can hash them there.
+    pub(crate) fn resident_parts<S: HashSuite>(&self, backend: &B) -> Option<B::Base> {
+        let kernels = backend.joint_tree_kernels::<S>()?;
+        Some(kernels.parts(&self.values, self.code, self.masks.as_ref()))
+    }
+
     /// Sets the root of the joint tree that contains these rows.
     pub fn set_joint_root(&mut self, root: Digest) {
         self.root = root;

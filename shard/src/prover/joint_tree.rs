@@ -118,6 +118,17 @@ impl JointTree {
         })
     }
 
+    /// Wraps all nodes of a tree, level by level from the leaves, without hashing them. Returns
+    /// `None` if no tree has that many.
+    #[must_use]
+    pub fn from_nodes(nodes: Vec<Digest>) -> Option<Self> {
+        let depth = nodes.len().checked_ilog2()?;
+        (nodes.len() + 1).is_power_of_two().then(|| Self {
+            depth,
+            nodes: Nodes::InMemory(HostTree::from_flat(nodes)),
+        })
+    }
+
     /// Returns the size in bytes of the file of a tree with `2^log_n` leaves.
     #[must_use]
     pub fn file_bytes(log_n: u32) -> u64 {

@@ -143,7 +143,7 @@ fn load_for_suite<S: HashSuite, B: Backend>(
     let cache_bytes = weight_bytes() / backends.len().max(1) / 2;
     let load_backend = |backend: B| {
         let tile_bytes = backend.own_memory().map_or(cache_bytes, |device_bytes| {
-            device_bytes / TILE_MEMORY_DIVISOR
+            obelysk_shard::group::weight_cache_bytes(device_bytes, &model.registered)
         });
         Ok((
             backend,

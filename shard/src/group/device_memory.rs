@@ -1,0 +1,62 @@
+//! Divides a GPU's memory between the running span, weights and waiting witnesses.
+//!
+//! A layer group plans from the memory that is really free before each span, because generation
+//! and other jobs share the GPU. The span comes first, then the group's weights, then its
+//! witnesses: recomputing a witness is quicker than uploading its weights again.
+
+use obelysk_protocol::verifier::registered::Registered;
+
+/// Divisor that gives a share of a device's dedicated memory. Cached witnesses and the working
+/// memory for one segment each get at least this share.
+pub(super) const DEVICE_MEMORY_DIVISOR: usize = 4;
+/// The share of weights with layer groups. Half of a 24 GB GPU holds the largest default group.
+const GROUP_WEIGHTS_DIVISOR: usize = 2;
+/// Working memory for one segment, as a multiple of its witness size. The LogUp tree alone takes
+/// nine times that size.
+pub(super) const WORKING_MEMORY_FACTOR: usize = 12;
+/// The same if the LogUp tree is computed in tiles. Binding a variable doubles a column's size.
+const MIN_WORKING_MEMORY_FACTOR: usize = 3;
+/// Working memory per leaf of a tree: a batch of 64 codewords, hash states and nodes.
+const ENCODING_BYTES_PER_LEAF: usize = 448;
+
+/// Returns the most bytes of a model's weights that a device of this size should keep.
+#[must_use]
+pub fn weight_cache_bytes(device_bytes: usize, registered: &Registered) -> usize {
+    if registered.is_grouped() {
+        device_bytes / GROUP_WEIGHTS_DIVISOR
+    } else {
+        device_bytes / DEVICE_MEMORY_DIVISOR
+    }
+}
+
+/// The device memory that the next step of a span needs.
+pub(super) struct SpanNeeds {
+    pub witness_bytes: usize,
+    /// Whether the witness is in memory already.
+    pub has_witness: bool,
+    /// log2 of the length of a codeword.
+    pub log_n: u32,
+    /// The weights of the group that this device should keep.
+    pub weight_bytes: usize,
+}
+
+impl SpanNeeds {
+    /// Returns what the step leaves of `available` bytes, with this factor of working memory.
+    fn remainder(&self, available: usize, factor: usize) -> usize {
+        let working = (factor * self.witness_bytes).max(ENCODING_BYTES_PER_LEAF << self.log_n);
+        available.saturating_sub(working + usize::from(!self.has_witness) * self.witness_bytes)
+    }
+
+    /// Returns whether the step and the weights fit. `available` counts free memory and weights.
+    pub fn fit(&self, available: usize) -> bool {
+        self.remainder(available, MIN_WORKING_MEMORY_FACTOR) >= self.weight_bytes
+    }
+
+    /// Returns the bytes of weights that may stay. Those of other groups stay only if the lookups
+    /// then need no tiles.
+    pub fn weight_limit(&self, available: usize) -> usize {
+        self.remainder(available, MIN_WORKING_MEMORY_FACTOR)
+            .min(self.weight_bytes)
+            .max(self.remainder(available, WORKING_MEMORY_FACTOR))
+    }
+}

@@ -1,0 +1,66 @@
+//! Passes the hidden state from group to group, and uses the time in which a GPU waits for it.
+
+use super::pipeline::{assign, create_pipelines};
+use super::{GroupProver, HiddenState};
+use crate::job::{Backend, JobError};
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::transcript::HashSuite;
+use obelysk_protocol::verifier::groups::Group;
+use std::sync::mpsc::{Receiver, RecvError, TryRecvError};
+
+impl<B: Backend> Clone for HiddenState<B> {
+    /// Returns another handle to the same memory.
+    fn clone(&self) -> Self {
+        Self {
+            values: self.values.clone(),
+            on_device: self.on_device.clone(),
+        }
+    }
+}
+
+impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
+    /// Names the group that the same devices take next. A GPU prepares its first span meanwhile.
+    #[must_use]
+    pub fn with_next_group(self, next_group: Option<&'a Group>) -> Self {
+        Self { next_group, ..self }
+    }
+
+    /// Returns the state after a group with public weights, without committing to anything. The
+    /// first device computes it, and another GPU can fetch it from there.
+    ///
+    /// # Errors
+    /// As [`Self::commit`].
+    pub fn forward(
+        &self,
+        input: &PublicInput,
+        state: HiddenState<B>,
+    ) -> Result<HiddenState<B>, JobError> {
+        let model = self.devices.first().ok_or(JobError::Place)?.model;
+        let segments = model.registered.segments(input);
+        create_pipelines(self, segments, assign(self.group.spans(), 1), None)[0]
+            .forward(input, state)
+    }
+
+    /// Waits for the group's input. Until it arrives, a GPU loads the weights that fit, so that
+    /// all GPUs of a machine load theirs at the same time.
+    pub(crate) fn wait_for_input(
+        &self,
+        input: &PublicInput,
+        previous: &Receiver<HiddenState<B>>,
+    ) -> Result<HiddenState<B>, RecvError> {
+        let mut received = Err(TryRecvError::Empty);
+        if let Some(device) = self.devices.first() {
+            let segments = device.model.registered.segments(input);
+            let assigned = assign(self.group.spans(), self.devices.len());
+            for mut pipeline in create_pipelines(self, segments, assigned, None) {
+                pipeline.preload(input, &mut || {
+                    if received.is_err() {
+                        received = previous.try_recv();
+                    }
+                    matches!(received, Err(TryRecvError::Empty))
+                });
+            }
+        }
+        received.or_else(|_| previous.recv())
+    }
+}

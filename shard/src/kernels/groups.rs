@@ -1,0 +1,42 @@
+//! Defines the optional kernels that keep a layer group's data in a backend's own memory. Without
+//! them, the CPU hashes joint trees and computes the witnesses of merged spans.
+
+use super::layer::{LayerKernels, WitnessBuffers};
+use super::proof::ProofKernels;
+use super::{CodeShape, CommitKernels, Masks};
+use obelysk_protocol::circuit::merge::MergedCircuit;
+use obelysk_protocol::transcript::Digest;
+use std::ops::Range;
+
+/// Builds a joint tree in one hash suite. The buffers of parts and of hash states are opaque, and
+/// the states may come from another backend of the same type.
+pub trait JointTreeKernels<Buffer> {
+    /// Encodes rows and returns their part of every leaf.
+    fn parts(&self, rows: &Buffer, code: CodeShape, masks: Option<&Masks>) -> Buffer;
+    /// Absorbs part number `index` of `count` into every leaf, and returns the new hash states.
+    /// There are no `states` before the first part.
+    fn absorb(&self, states: Option<Buffer>, parts: Buffer, index: usize, count: usize) -> Buffer;
+    /// Builds the tree after its last part, and returns its nodes from `level` up to the root.
+    fn nodes_from(&self, states: Buffer, level: u32) -> Vec<Digest>;
+}
+
+/// Computes the witness of a span from those of its layers.
+pub trait SpanKernels<K: LayerKernels> {
+    /// Returns the backend that computes the layers. It keeps each witness on one device.
+    fn layer_backend(&self) -> K;
+    /// Copies a range of a span's weights, with all their `digits`, to that backend.
+    fn layer_weights(
+        &self,
+        weights: &<K as CommitKernels>::Int8,
+        digits: usize,
+        range: Range<usize>,
+    ) -> <K as CommitKernels>::Int8;
+    /// Joins the layers' columns as [`merge_columns`](crate::job::merge_columns) does, and stacks
+    /// them in rows of `2^row_log`.
+    fn merge_witnesses(
+        &self,
+        merged: &MergedCircuit,
+        layers: &[Vec<<K as ProofKernels>::Base>],
+        row_log: usize,
+    ) -> WitnessBuffers<K>;
+}
