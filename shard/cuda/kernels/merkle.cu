@@ -39,11 +39,12 @@ __device__ __forceinline__ void hash_block(Hash& state, const Block& block, u64 
     for (u32 i = 0; i < 8; i++) state.h[i] ^= v[i] ^ v[i + 8];
 }
 
-// Personalisation words: "obk:leaf", "obk:node", and the transcript's "obk:t\0\0" with its grinding
-// domain.
+// Personalisation words: "obk:leaf", "obk:node", "obk:join", and the transcript's "obk:t\0\0" with
+// its grinding domain.
 #define LEAF_0 0x3a6b626fu
 #define LEAF_1 0x6661656cu
 #define NODE_1 0x65646f6eu
+#define JOINT_1 0x6e696f6au
 #define GRIND_1 0x05000074u
 
 // Absorbs `rows` more symbols into the leaf hash state of every position. `before` of the leaf's
@@ -62,6 +63,37 @@ extern "C" __global__ void absorb_rows(const u32* words, u32 rows, u64 n, u64 be
         }
         (last ? leaves : states)[i] = state;
     }
+}
+
+// Writes the parts that at most eight codewords have in the leaves of a joint tree.
+extern "C" __global__ void pack_parts(const u32* words, u32 rows, u64 n, Hash* parts) {
+    u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
+    if (i < n) parts[i] = symbols_at(words, rows, n, i);
+}
+
+// Absorbs part `index` of `count` into every leaf of a joint tree. The last call writes `leaves`.
+// Two parts fill a block, so n waiting parts follow the n states.
+extern "C" __global__ void absorb_parts(const Hash* parts, u32 index, u32 count, u64 n, Hash* states, Hash* leaves) {
+    u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
+    if (i >= n) return;
+    bool last = index + 1 == count;
+    Hash first = parts[i], second = {};
+    if (index % 2 == 1) {
+        second = first;
+        first = states[n + i];
+    } else if (!last) {
+        if (index == 0) states[i] = hash_start(LEAF_0, JOINT_1);
+        states[n + i] = first;
+        return;
+    }
+    Block block;
+    for (u32 k = 0; k < 8; k++) {
+        block.m[k] = first.h[k];
+        block.m[8 + k] = second.h[k];
+    }
+    Hash state = index == 0 ? hash_start(LEAF_0, JOINT_1) : states[i];
+    hash_block(state, block, 32 * (index + 1), last);
+    (last ? leaves : states)[i] = state;
 }
 
 // Hashes each run of `per_leaf` consecutive words into one leaf.

@@ -10,8 +10,9 @@
 #define ROUNDS 91
 // Symbols of 31 bits that are packed into one element.
 #define SYMBOLS_PER_FELT 8
-// The domain in the tag of a leaf.
+// The domains in the tags of a leaf, and of a leaf of a joint tree.
 #define LEAF_DOMAIN 16
+#define JOINT_LEAF_DOMAIN 17
 
 struct State { Felt a, b, c; };
 // The padding lets a thread load a round's constants 16 bytes at a time.
@@ -93,10 +94,18 @@ __device__ __forceinline__ State start_leaf(u32 symbols, const PoseidonConstants
     return State{from_digits<32>(tag, constants), {}, {}};
 }
 
+// Absorbs element e of a leaf. The sponge adds the tag, the elements and a final 1 alternately to
+// `a` and `b`, and permutes after each `b` and at the end. So even elements go to `b`.
+__device__ __forceinline__ void absorb_element(State& s, const Felt& element, u32 e, bool is_final_one, const PoseidonConstants* constants) {
+#pragma unroll
+    for (int i = 0; i < FELT_LIMBS; i++) {
+        s.a.limb[i] += e % 2 == 1 ? element.limb[i] : 0;
+        s.b.limb[i] += e % 2 == 0 ? element.limb[i] : 0;
+    }
+    if (e % 2 == 0 || is_final_one) permute(s, constants);
+}
+
 // Absorbs `count` symbols, `stride` words apart, into a leaf that has absorbed a multiple of 16.
-//
-// The sponge adds the tag, the packed symbols and a final 1 alternately to `a` and `b`, and
-// permutes after each `b` and at the end. The tag went to `a`, so even elements go to `b`.
 __device__ __forceinline__ void absorb_symbols(State& s, const u32* symbols, u64 stride, u32 count, bool last, const PoseidonConstants* constants) {
     u32 packed = (count + SYMBOLS_PER_FELT - 1) / SYMBOLS_PER_FELT;
 #pragma unroll 1
@@ -109,13 +118,7 @@ __device__ __forceinline__ void absorb_symbols(State& s, const u32* symbols, u64
         }
         bool is_final_one = e == packed;
         if (is_final_one) digits[0] = 1;
-        Felt element = from_digits<31>(digits, constants);
-#pragma unroll
-        for (int i = 0; i < FELT_LIMBS; i++) {
-            s.a.limb[i] += e % 2 == 1 ? element.limb[i] : 0;
-            s.b.limb[i] += e % 2 == 0 ? element.limb[i] : 0;
-        }
-        if (e % 2 == 0 || is_final_one) permute(s, constants);
+        absorb_element(s, from_digits<31>(digits, constants), e, is_final_one, constants);
     }
 }
 
@@ -129,6 +132,33 @@ extern "C" __global__ void poseidon_absorb_rows(const u32* words, u32 rows, u64 
         if (last) leaves[i] = to_digest(s.a);
         else states[i] = s;
     }
+}
+
+extern "C" __global__ void poseidon_pack_parts(const u32* words, u32 rows, u64 n, Hash* parts, const PoseidonConstants* constants) {
+    u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
+    if (i >= n) return;
+    u32 packed[8];
+    regroup<31, 32>(symbols_at(words, rows, n, i).h, packed);
+    Hash part;
+#pragma unroll
+    for (int k = 0; k < 8; k++) part.h[k] = reverse_bytes(packed[7 - k]);
+    parts[i] = part;
+}
+
+extern "C" __global__ void poseidon_absorb_parts(const Hash* parts, u32 index, u32 count, u64 n, State* states, Hash* leaves, const PoseidonConstants* constants) {
+    u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
+    if (i >= n) return;
+    bool last = index + 1 == count;
+    const u32 tag[2] = {count, JOINT_LEAF_DOMAIN};
+    State s = index == 0 ? State{from_digits<32>(tag, constants), {}, {}} : states[i];
+#pragma unroll 1
+    for (u32 e = index; e <= index + last; e++) {
+        Hash part = {{0, 0, 0, 0, 0, 0, 0, reverse_bytes(1)}};
+        if (e < count) part = parts[i];
+        absorb_element(s, from_digest(part, constants), e, e == count, constants);
+    }
+    if (last) leaves[i] = to_digest(s.a);
+    else states[i] = s;
 }
 
 extern "C" __global__ void poseidon_hash_blocks(const u32* words, u32 per_leaf, u64 n, Hash* out, const PoseidonConstants* constants) {

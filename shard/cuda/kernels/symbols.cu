@@ -76,6 +76,42 @@ extern "C" __global__ void join_symbols(const signed char* rows, const u32* sums
     }
 }
 
+// Sixteen neighbouring positions share all factors but the first four. A row is therefore split into
+// 16 subrows by the lowest four bits of the index, and each subrow is evaluated once for all 16.
+// Each of the `n` iterations moves 64 entries, so h must be at least 6.
+extern "C" __global__ void split_subrows(const Piece* rows, u32 h, u64 n, u32* subrows) {
+    u64 step = (u64)gridDim.x * blockDim.x, words = 1ull << (h - 6);
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        Piece a = rows[4 * i], b = rows[4 * i + 1], c = rows[4 * i + 2], d = rows[4 * i + 3];
+        u32* out = subrows + 16 * (i & ~(words - 1)) + (i & (words - 1));
+#pragma unroll
+        for (u32 k = 0; k < 16; k++) {
+            u32 pair = k % 4 < 2 ? 0x5140 : 0x7362;
+            out[k * words] = __byte_perm(__byte_perm(a.w[k / 4], b.w[k / 4], pair), __byte_perm(c.w[k / 4], d.w[k / 4], pair), k % 2 ? 0x7632 : 0x5410);
+        }
+    }
+}
+
+// Combines the symbols of the subrows of `row_count` rows into the rows' symbols at all 16 positions
+// of each run. `factors` has the first four of every position. The rows are base-256 digit number
+// `digit` of the weights, and are added to the lower digits in leaves of `leaf_width` symbols.
+extern "C" __global__ void join_subrows(const u32* symbols, const u32* factors, u32 row_count, u32 digit, u32 leaf_width, u32 n, u32* leaves) {
+    for (u32 i = blockIdx.x * blockDim.x + threadIdx.x; i < n; i += gridDim.x * blockDim.x) {
+        u32 position = i / row_count, row = i % row_count;
+        WordRun<16> v = ((const WordRun<16>*)symbols)[position / 16 * row_count + row];
+#pragma unroll
+        for (u32 bit = 0; bit < 4; bit++) {
+            u32 factor = factors[4 * position + bit];
+#pragma unroll
+            for (u32 k = 0; k < 8; k++)
+                if (k < 8 >> bit) v.w[k] = madd(v.w[2 * k], mmul(v.w[2 * k + 1], factor));
+        }
+        u32* out = leaves + (u64)position * leaf_width + row;
+        if (digit == 0) *out = v.w[0];
+        else *out = madd(*out, mmul(v.w[0], 1u << (8 * digit % 31)));
+    }
+}
+
 // Computes what the rows' tails add to their symbols, leaf by leaf. A tail has `tail` random
 // coefficients, which follow the row's 2^h entries.
 extern "C" __global__ void tail_symbols(const u32* tails, u32 tail, const u32* factors, u32 h, u64 row_count, u32 positions, u32* out) {

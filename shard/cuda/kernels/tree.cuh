@@ -3,6 +3,14 @@
 
 struct __align__(16) Hash { u32 h[8]; };
 
+// Reads position i of at most eight codewords of n symbols, and pads them with zeros.
+__device__ __forceinline__ Hash symbols_at(const u32* words, u32 rows, u64 n, u64 i) {
+    Hash symbols;
+#pragma unroll
+    for (u32 k = 0; k < 8; k++) symbols.h[k] = k < rows ? words[k * n + i] : 0;
+    return symbols;
+}
+
 // Computes `levels` levels above the 2^depth nodes at `nodes`. Each block builds the subtree over
 // 2^levels of these nodes, so it reads only what it wrote itself. `parent` hashes two nodes.
 template <typename Parent>

@@ -4,9 +4,11 @@
 use crate::CudaBackend;
 use crate::host::Host;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::merge::merge;
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
+use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::hidden::state_len;
 use obelysk_shard::job::{JobError, LoadedModel};
@@ -14,6 +16,7 @@ use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::code_shape;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
 #[doc(hidden)]
@@ -257,10 +260,13 @@ fn prove_and_count(
             segments,
         })
         .collect();
+    let layout = ProofLayout::new(&model.registered, input);
     let segment_total = |segment: usize| {
         let mut sum = Counts::default();
         gpus.iter().for_each(|gpu| sum.add(&gpu.segments[segment]));
-        compare_with_minimum(descriptor, input, segment, sum)
+        // A span's work is counted with its first segment.
+        let span = layout.spans().find(|span| span.start == segment);
+        compare_with_minimum(descriptor, input, span.unwrap_or(segment..segment + 1), sum)
     };
     Ok((
         proof,
@@ -271,14 +277,22 @@ fn prove_and_count(
     ))
 }
 
-/// Compares a segment's counts with the minimum that its circuit requires.
+/// Compares a span's counts with the minimum that its circuit requires.
 fn compare_with_minimum(
     descriptor: &Descriptor,
     input: &PublicInput,
-    segment: usize,
+    span: Range<usize>,
     counts: Counts,
 ) -> Result<SegmentCounts, JobError> {
-    let circuit = circuit::build(descriptor, &exp_tables(), input, segment)?;
+    let tables = exp_tables();
+    let build = |segment| circuit::build(descriptor, &tables, input, segment);
+    let circuit = match span.len() {
+        1 => build(span.start)?,
+        _ => {
+            let layers = span.clone().map(build).collect::<Result<_, _>>()?;
+            merge(layers, descriptor.row_log().into())?.circuit
+        }
+    };
     let code = code_shape(descriptor);
     // Each row has a codeword of `2^log_n` four-byte symbols; `code.h` is log2 of the row length.
     let codeword_bytes = (4 * value_rows(&circuit, code.h as usize)) << code.log_n();
@@ -288,7 +302,7 @@ fn compare_with_minimum(
         .map(|m| m.inputs * m.outputs * descriptor.weight_digits())
         .sum();
     let state_values =
-        state_len(descriptor, input, segment) + state_len(descriptor, input, segment + 1);
+        state_len(descriptor, input, span.start) + state_len(descriptor, input, span.end);
     Ok(SegmentCounts {
         counts,
         fewest_bytes: weight_bytes + size_of::<i32>() * state_values,

@@ -44,6 +44,7 @@ const FILES: &[&str] = &[
     include_str!("../kernels/key_stream.cu"),
     include_str!("../kernels/program.cuh"),
     include_str!("../kernels/count.cu"),
+    include_str!("../kernels/span.cu"),
     include_str!("../kernels/logup.cu"),
     include_str!("../kernels/gkr.cu"),
     include_str!("../kernels/chip.cu"),

@@ -8,14 +8,14 @@
 use super::CudaBackend;
 use super::encode::{BASE, EncodeKernels, INT8};
 use super::launch::{Buffer, Column};
-use super::tree::LeafHasher;
+use super::tree::{LeafHasher, ROWS_PER_HASH_BLOCK};
 use crate::device::{Arg, Device};
 use obelysk_protocol::field::M31;
 use obelysk_shard::kernels::{CodeShape, Masks};
 
-/// Number of rows encoded per batch before hashing. It is a multiple of the 16 symbols in a Blake2s
-/// block.
-const BATCH_ROWS: usize = 64;
+/// Maximum number of rows encoded per batch before hashing. It is a multiple of the 16 symbols in a
+/// Blake2s block.
+const MAX_ROWS_PER_BATCH: usize = 64;
 /// Codewords stay resident until they are opened if they take at most `1 / CODEWORD_MEMORY_DIVISOR`
 /// of the free memory. Larger ones are encoded again for the opening. Most of the remaining memory
 /// goes to lookups.
@@ -127,14 +127,15 @@ impl<D: Device> CudaBackend<D> {
         }
         // Query results are downloaded all at once. When a host-side tree needs every position,
         // they are downloaded batch by batch, because the codewords do not fit in device memory.
-        let rows_per_download = if query_count * count <= n * BATCH_ROWS {
-            count.next_multiple_of(BATCH_ROWS)
+        let batch_rows = self.batch_rows(code);
+        let rows_per_download = if query_count * count <= n * batch_rows {
+            count.next_multiple_of(batch_rows)
         } else {
-            BATCH_ROWS
+            batch_rows
         };
         let out = allocate(rows_per_download.min(count));
         let mut leaves = vec![M31::from_u32_unchecked(0); count * positions.len()];
-        self.for_each_batch(&words.rows(), code, |first, words, batch| {
+        self.for_each_batch_of(batch_rows, &words.rows(), code, |first, words, batch| {
             self.gather_symbols(
                 words,
                 n,
@@ -156,8 +157,8 @@ impl<D: Device> CudaBackend<D> {
             // The download holds one run per batch, each ordered by position. Copy every run to its
             // rows of the leaves.
             for (symbols, first) in symbols
-                .chunks(BATCH_ROWS * query_count)
-                .zip((first - first % rows_per_download..).step_by(BATCH_ROWS))
+                .chunks(batch_rows * query_count)
+                .zip((first - first % rows_per_download..).step_by(batch_rows))
             {
                 for (leaf, batch_symbols) in leaves
                     .chunks_exact_mut(count)
@@ -170,19 +171,36 @@ impl<D: Device> CudaBackend<D> {
         leaves
     }
 
-    /// Encodes rows `BATCH_ROWS` at a time. `on_batch` receives the index of each batch's first
+    /// Encodes rows a batch at a time. `on_batch` receives the index of each batch's first
     /// row, its codewords and their number.
     pub(super) fn for_each_batch(
         &self,
+        rows: &Rows<'_, D>,
+        code: CodeShape,
+        on_batch: impl FnMut(usize, &Buffer<D>, usize),
+    ) {
+        self.for_each_batch_of(self.batch_rows(code), rows, code, on_batch);
+    }
+
+    /// Returns the number of rows in a batch, which leaves at least half of the free memory to hash
+    /// states and nodes if it can.
+    fn batch_rows(&self, code: CodeShape) -> usize {
+        let fitting = (self.free_bytes() / 2 / size_of::<M31>()) >> code.log_n();
+        (fitting - fitting % ROWS_PER_HASH_BLOCK).clamp(ROWS_PER_HASH_BLOCK, MAX_ROWS_PER_BATCH)
+    }
+
+    fn for_each_batch_of(
+        &self,
+        batch_rows: usize,
         rows: &Rows<'_, D>,
         code: CodeShape,
         mut on_batch: impl FnMut(usize, &Buffer<D>, usize),
     ) {
         let codeword_len = 1usize << code.log_n();
         let codeword_count = rows.codeword_count(code);
-        let words = self.buffer(4 * BATCH_ROWS.min(codeword_count) * codeword_len);
-        for first in (0..codeword_count).step_by(BATCH_ROWS) {
-            let batch = BATCH_ROWS.min(codeword_count - first);
+        let words = self.buffer(4 * batch_rows.min(codeword_count) * codeword_len);
+        for first in (0..codeword_count).step_by(batch_rows) {
+            let batch = batch_rows.min(codeword_count - first);
             match rows {
                 Rows::Masked(data, masked) => {
                     self.encode_masked_batch(data, masked, code, first, batch, &words)
@@ -270,8 +288,11 @@ impl<D: Device> CudaBackend<D> {
         )
     }
 
-    /// Hashes all codewords, which are on this GPU.
+    /// Hashes all codewords, each on the GPU that stores it.
     pub(super) fn absorb_all(&self, words: &Words<D>, code: CodeShape, hasher: &mut LeafHasher<D>) {
+        if let Some(gpus) = self.group_if_sharded(words.data()) {
+            return gpus.absorb_all(self, &words.parts, code, hasher);
+        }
         match &words.resident_codewords {
             Some(resident) => hasher.absorb(self, resident, words.codeword_count(code)),
             None => self.for_each_batch(&words.rows(), code, |_, batch, count| {

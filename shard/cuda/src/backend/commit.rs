@@ -5,6 +5,7 @@ use super::CudaBackend;
 use super::codewords::Words;
 use super::encode::EXTENSION;
 use super::fold::{EntryType, Matrix};
+use super::joint_tree::JointHasher;
 use super::launch::{Column, Ext};
 use super::multi_gpu::GpuGroup;
 use super::tree::{DeviceSuite, LeafHasher, Tree};
@@ -14,7 +15,8 @@ use bytemuck::cast_slice;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, pow_ok};
-use obelysk_shard::kernels::{CodeShape, CommitKernels, Hasher, Masks};
+use obelysk_shard::kernels::groups::JointTreeKernels;
+use obelysk_shard::kernels::{CodeShape, CommitKernels, Hasher, Masks, join_digit_symbols};
 
 /// Largest grinding difficulty, in bits, that is searched on the host. A few hundred CPU hashes
 /// save a round its second wait for the device.
@@ -54,6 +56,23 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         self.devices()
             .map(|device| device.facts().budget.saturating_mul(self.gpus().len()))
             .min()
+    }
+
+    fn free_memory(&self) -> Option<usize> {
+        let gpus = self.gpus();
+        // The bound lets callers add sizes to that of an unlimited device.
+        let fewest = gpus.iter().map(Self::free_bytes).min()?;
+        Some(fewest.saturating_mul(gpus.len()).min(usize::MAX / 2))
+    }
+
+    fn joint_tree_kernels<S: HashSuite>(
+        &self,
+    ) -> Option<Box<dyn JointTreeKernels<Column<D>> + '_>> {
+        let suite = DeviceSuite::from_id(S::ID)?;
+        Some(Box::new(JointHasher {
+            backend: self,
+            suite,
+        }))
     }
 
     fn base(&self, values: Vec<M31>) -> Column<D> {
@@ -127,11 +146,13 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
             return Self::host_tree::<S>(&self.words_at(words, code, &positions), count);
         };
         let mut hasher = LeafHasher::new(suite, code.log_n(), count);
-        if let Some(gpus) = self.group_if_sharded(words.data()) {
-            return gpus.build_tree(self, &words.parts, code, hasher);
-        }
         self.absorb_all(words, code, &mut hasher);
-        hasher.finish(self)
+        // A tree stays resident until its segment is opened, so it goes to the GPU with the most
+        // free memory.
+        let emptiest = self
+            .group_if_sharded(words.data())
+            .and_then(|group| group.gpus.iter().max_by_key(|gpu| gpu.free_bytes()));
+        hasher.finish(emptiest.unwrap_or(self))
     }
 
     fn words_at(&self, words: &Words<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
@@ -152,7 +173,26 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         if let Some(gpus) = self.group_if_sharded(&rows.data) {
             return gpus.symbols_int8(self, rows, code, positions);
         }
-        self.local_symbols(rows, code, positions)
+        self.symbols_of_runs(rows, 1, code, positions)
+            .unwrap_or_else(|| self.local_symbols(rows, code, positions))
+            .to_host()
+    }
+
+    fn symbols_digits(
+        &self,
+        rows: &Column<D>,
+        digits: usize,
+        code: CodeShape,
+        positions: &[usize],
+    ) -> Vec<M31> {
+        match self.symbols_of_runs(rows, digits, code, positions) {
+            Some(symbols) => symbols.to_host(),
+            None => join_digit_symbols(
+                &self.symbols_int8(rows, code, positions),
+                digits,
+                positions.len(),
+            ),
+        }
     }
 
     fn masked_digits(

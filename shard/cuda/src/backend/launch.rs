@@ -205,8 +205,13 @@ impl<D: Device> Buffer<D> {
     /// Copies a buffer of another GPU to `offset` in this one, once that GPU has finished its work.
     /// Returns `false` if the two have no direct link.
     pub(super) fn fetch_from(&self, offset: usize, from: &Self) -> bool {
-        debug_assert!(offset + from.bytes <= self.bytes, "copy exceeds its buffer");
         from.synchronise();
+        self.fetch_now(offset, from)
+    }
+
+    /// Like [`Self::fetch_from`], for a buffer that no queued work writes.
+    fn fetch_now(&self, offset: usize, from: &Self) -> bool {
+        debug_assert!(offset + from.bytes <= self.bytes, "copy exceeds its buffer");
         let (memory, start) = self.location();
         let source = (&*from.device, &*from.block.memory);
         or_abort(self.device.fetch_to(
@@ -265,11 +270,7 @@ impl<D: Device> Column<D> {
     /// Downloads the column as base field elements.
     #[must_use]
     pub fn to_host(&self) -> Vec<M31> {
-        self.data
-            .read_words(0, self.len)
-            .into_iter()
-            .map(M31::from_u32_unchecked)
-            .collect()
+        bytemuck::cast_vec(self.data.read_words(0, self.len))
     }
 }
 
@@ -320,11 +321,19 @@ impl<D: Device> CudaBackend<D> {
     /// Returns `from` as a buffer on this device, or `None` if that would need a copy through the
     /// host.
     pub(super) fn fetch_direct(&self, from: &Buffer<D>) -> Option<Buffer<D>> {
+        if !self.is_local(from) {
+            from.synchronise();
+        }
+        self.fetch_finished(from)
+    }
+
+    /// Like [`Self::fetch_direct`], for a buffer that no queued work writes.
+    pub(super) fn fetch_finished(&self, from: &Buffer<D>) -> Option<Buffer<D>> {
         if Arc::ptr_eq(&self.device, &from.device) {
             return Some(from.clone());
         }
         let to = self.buffer(from.bytes);
-        to.fetch_from(0, from).then_some(to)
+        to.fetch_now(0, from).then_some(to)
     }
 
     /// Copies within the device.

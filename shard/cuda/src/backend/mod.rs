@@ -17,6 +17,7 @@ mod fractions;
 mod gkr;
 mod grind;
 mod jobs;
+mod joint_tree;
 mod key_stream;
 mod launch;
 mod layer;

@@ -15,7 +15,7 @@ use obelysk_shard::kernels::Hasher;
 /// its threads are idle only in the few narrow levels, and 4 million leaves take two launches.
 const MAX_LEVELS_PER_LAUNCH: u32 = 11;
 /// Size of a digest in bytes.
-const DIGEST_BYTES: usize = 32;
+pub(super) const DIGEST_BYTES: usize = 32;
 /// Number of rows whose symbols fill one block of a leaf's hash, in both suites.
 pub(super) const ROWS_PER_HASH_BLOCK: usize = 16;
 
@@ -83,6 +83,14 @@ impl HashKernel {
         blake2s: "tree_levels",
         poseidon252: "poseidon_tree_levels",
     };
+    pub(super) const PACK_PARTS: Self = Self {
+        blake2s: "pack_parts",
+        poseidon252: "poseidon_pack_parts",
+    };
+    pub(super) const ABSORB_PARTS: Self = Self {
+        blake2s: "absorb_parts",
+        poseidon252: "poseidon_absorb_parts",
+    };
     pub(super) const GRIND: Self = Self {
         blake2s: "grind",
         poseidon252: "poseidon_grind",
@@ -144,20 +152,20 @@ impl<D: Device> LeafHasher<D> {
         self.states = states.filter(|_| !is_last);
     }
 
-    /// Completes the tree on `gpu`.
-    pub(super) fn finish(self, gpu: &CudaBackend<D>) -> Tree<D> {
-        let Some(mut nodes) = self.nodes else {
+    /// Returns the tree's nodes, of which only the leaves are written.
+    pub(super) fn into_nodes(self) -> Buffer<D> {
+        self.nodes.unwrap_or_else(|| {
             abort_step(DeviceError::Kernel {
                 kernel: HashKernel::ABSORB_ROWS.blake2s.to_owned(),
                 reason: format!("it got {} of {} codewords", self.absorbed, self.total),
-            });
-        };
-        if !gpu.is_local(&nodes) {
-            let leaves = nodes.slice(0, DIGEST_BYTES << self.depth);
-            nodes = gpu.allocate_tree(self.depth);
-            gpu.copy_into(&leaves, &nodes, 0);
-        }
-        gpu.build_tree_levels(self.suite, nodes, self.depth)
+            })
+        })
+    }
+
+    /// Completes the tree on `gpu`.
+    pub(super) fn finish(self, gpu: &CudaBackend<D>) -> Tree<D> {
+        let Self { suite, depth, .. } = self;
+        gpu.build_tree_levels(suite, self.into_nodes(), depth)
     }
 }
 
@@ -180,7 +188,13 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Launches a kernel with one thread for each of `2^depth` leaves.
-    fn hash_leaves(&self, suite: DeviceSuite, kernel: HashKernel, depth: u32, args: &[Arg]) {
+    pub(super) fn hash_leaves(
+        &self,
+        suite: DeviceSuite,
+        kernel: HashKernel,
+        depth: u32,
+        args: &[Arg],
+    ) {
         let threads = threads_for(1 << depth);
         let blocks = (1u64 << depth).div_ceil(u64::from(threads));
         self.launch_hash(suite, kernel, blocks, threads, args);
@@ -206,12 +220,22 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Allocates the nodes of a tree with `2^depth` leaves.
-    fn allocate_tree(&self, depth: u32) -> Buffer<D> {
+    pub(super) fn allocate_tree(&self, depth: u32) -> Buffer<D> {
         self.buffer(DIGEST_BYTES * ((2 << depth) - 1))
     }
 
     /// Computes the levels above the leaves, divided evenly among as few launches as possible.
-    fn build_tree_levels(&self, suite: DeviceSuite, nodes: Buffer<D>, depth: u32) -> Tree<D> {
+    pub(super) fn build_tree_levels(
+        &self,
+        suite: DeviceSuite,
+        mut nodes: Buffer<D>,
+        depth: u32,
+    ) -> Tree<D> {
+        if !self.is_local(&nodes) {
+            let leaves = nodes.slice(0, DIGEST_BYTES << depth);
+            nodes = self.allocate_tree(depth);
+            self.copy_into(&leaves, &nodes, 0);
+        }
         let mut remaining = depth;
         for launches_left in (1..=depth.div_ceil(MAX_LEVELS_PER_LAUNCH)).rev() {
             let levels = remaining.div_ceil(launches_left);
@@ -278,9 +302,15 @@ impl<D: Device> CudaBackend<D> {
     }
 
     pub(super) fn read_all_nodes(&self, tree: &Tree<D>) -> Vec<Digest> {
+        self.read_levels(tree, 0)
+    }
+
+    /// Returns the nodes from this level up to the root.
+    pub(super) fn read_levels(&self, tree: &Tree<D>, level: u32) -> Vec<Digest> {
+        let first = flat_index(tree.depth, level, 0);
         match &tree.nodes {
-            Nodes::Host(nodes) => nodes.clone(),
-            Nodes::Device(nodes) => read_digests(nodes, 0, (2 << tree.depth) - 1),
+            Nodes::Host(nodes) => nodes[first..].to_vec(),
+            Nodes::Device(nodes) => read_digests(nodes, first, (2 << tree.depth) - 1 - first),
         }
     }
 
@@ -295,7 +325,7 @@ impl<D: Device> CudaBackend<D> {
 }
 
 fn read_digests<D: Device>(nodes: &Buffer<D>, from: usize, count: usize) -> Vec<Digest> {
-    let mut out = vec![[0u8; DIGEST_BYTES]; count];
+    let mut out: Vec<Digest> = bytemuck::zeroed_vec(count);
     nodes.read(DIGEST_BYTES * from, cast_slice_mut(&mut out));
     out
 }

@@ -1,4 +1,4 @@
-//! Estimates the proof of one layer of a decoder.
+//! Estimates the proof of one layer of a decoder with separate trees.
 
 use super::spec::GpuSpec;
 use super::timeline::{COPY_BYTES_PER_SECOND, Estimate};
@@ -6,6 +6,7 @@ use super::tracer::Tracer;
 use crate::host::Host;
 use crate::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::WeightSource;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::mode::Mode;
@@ -31,7 +32,7 @@ pub enum EstimateError {
     Job(String),
 }
 
-fn job_error(error: impl std::fmt::Display) -> EstimateError {
+pub(super) fn job_error(error: impl std::fmt::Display) -> EstimateError {
     EstimateError::Job(error.to_string())
 }
 
@@ -46,6 +47,28 @@ pub struct LayerEstimate {
     pub first_use: Estimate,
     /// Wall time if the weights are uploaded on a second stream, during an equal layer.
     pub overlapped_seconds: f64,
+}
+
+impl LayerEstimate {
+    pub(super) fn new(first_use: Estimate, resident: Estimate) -> Self {
+        let upload_seconds = first_use.uploaded_bytes as f64 / COPY_BYTES_PER_SECOND;
+        Self {
+            overlapped_seconds: resident.total.wall_seconds.max(upload_seconds),
+            resident,
+            first_use,
+        }
+    }
+}
+
+/// Returns a prompt and its completion. Each run starts with another token, so that nothing that
+/// depends on the prompt is cached. No kernel computes, so the head predicts token 0.
+pub(super) fn prompt(descriptor: &Descriptor, first_token: u32, tokens: u32) -> PublicInput {
+    let ids = (0..tokens).map(|i| (first_token + i) % descriptor.vocab());
+    PublicInput {
+        ids: ids.chain([0]).collect(),
+        sequences: vec![Sequence::greedy(tokens, 1)],
+        output: Vec::new(),
+    }
 }
 
 /// Proves `input` in mode 1. Calls `on_layer(true)` before each step of the first layer, whose
@@ -115,18 +138,8 @@ fn trace_layer(
 ) -> Result<LayerEstimate, EstimateError> {
     let backend = CudaBackend::new(tracer);
     let tracer = backend.device();
-    let vocabulary = model.registered.descriptor.vocab();
-    // The two prompts differ, so that nothing that depends on the prompt is cached. No kernel
-    // computes, so the head predicts token 0.
     let estimate = |first_token: u32| {
-        let input = PublicInput {
-            ids: (0..tokens)
-                .map(|i| (first_token + i) % vocabulary)
-                .chain([0])
-                .collect(),
-            sequences: vec![Sequence::greedy(tokens, 1)],
-            output: Vec::new(),
-        };
+        let input = prompt(&model.registered.descriptor, first_token, tokens);
         let prove = || {
             attempt(|| {
                 prove_around_layer(&backend, model, &input, &|is_layer| {
@@ -141,11 +154,5 @@ fn trace_layer(
         Ok::<_, EstimateError>(tracer.take_estimate())
     };
     let first_use = estimate(0)?;
-    let resident = estimate(1)?;
-    let upload_seconds = first_use.uploaded_bytes as f64 / COPY_BYTES_PER_SECOND;
-    Ok(LayerEstimate {
-        overlapped_seconds: resident.total.wall_seconds.max(upload_seconds),
-        resident,
-        first_use,
-    })
+    Ok(LayerEstimate::new(first_use, estimate(1)?))
 }

@@ -5,15 +5,21 @@
 //! replays launches, copies, waits and the host's measured CPU time as a GPU's queue would run
 //! them. [`assumptions`] lists what the result rests on.
 
+mod blank_model;
 mod cost;
+mod group;
 mod layer;
 mod phases;
 mod sample;
+mod sample_group;
 mod spec;
 mod timeline;
 mod tracer;
 
+pub use blank_model::BlankGroup;
+pub use group::{GroupEstimate, estimate_group};
 pub use layer::{EstimateError, LayerEstimate, estimate_layer, prove_around_layer};
+pub use sample_group::{GroupEvent, SampleGroup, prove_group_alone};
 pub use spec::GpuSpec;
 pub use timeline::{Estimate, KernelEstimate, PhaseEstimate};
 pub use tracer::{TracedMemory, Tracer};
@@ -67,8 +73,9 @@ pub fn assumptions(spec: &GpuSpec) -> Vec<String> {
             timeline::WAIT_SECONDS * 1e6,
             timeline::COPY_BYTES_PER_SECOND / 1e9,
         ),
-        "Host time is measured on one core of this machine. The model has not been compared with \
-         a real GPU: trust it to a factor of two."
+        "Host time is measured on one core of this machine; a second is taken to build the next \
+         layer's circuit in time. The model has not been compared with a real GPU: trust it to a \
+         factor of two."
             .to_owned(),
     ]
 }

@@ -36,6 +36,21 @@ pub struct PhaseEstimate {
     pub host_seconds: f64,
 }
 
+impl PhaseEstimate {
+    /// Returns what was added to an earlier total, as a phase with this name.
+    pub(super) fn since(&self, earlier: &Self, phase: &'static str) -> Self {
+        Self {
+            phase,
+            launches: self.launches - earlier.launches,
+            kernel_seconds: self.kernel_seconds - earlier.kernel_seconds,
+            copy_seconds: self.copy_seconds - earlier.copy_seconds,
+            idle_seconds: self.idle_seconds - earlier.idle_seconds,
+            wall_seconds: self.wall_seconds - earlier.wall_seconds,
+            host_seconds: self.host_seconds - earlier.host_seconds,
+        }
+    }
+}
+
 /// The estimated times of one kernel within one phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[non_exhaustive]
@@ -75,6 +90,40 @@ pub struct Estimate {
 }
 
 impl Estimate {
+    /// Returns the average over this many equal layers. Counts are rounded up.
+    pub(super) fn divided_by(mut self, layers: usize) -> Self {
+        let calls = &mut self.calls;
+        let mut counts = vec![
+            &mut self.uploaded_bytes,
+            &mut calls.allocations,
+            &mut calls.uploads,
+            &mut calls.downloads,
+        ];
+        counts.extend(calls.launches.values_mut());
+        let mut amounts = Vec::new();
+        for phase in self.phases.iter_mut().chain([&mut self.total]) {
+            counts.push(&mut phase.launches);
+            amounts.extend([
+                &mut phase.kernel_seconds,
+                &mut phase.copy_seconds,
+                &mut phase.idle_seconds,
+                &mut phase.wall_seconds,
+                &mut phase.host_seconds,
+            ]);
+        }
+        for kernel in &mut self.kernels {
+            counts.push(&mut kernel.launches);
+            amounts.extend([&mut kernel.seconds, &mut kernel.memory_bytes]);
+        }
+        for count in counts {
+            *count = count.div_ceil(layers);
+        }
+        for amount in amounts {
+            *amount /= layers as f64;
+        }
+        self
+    }
+
     /// Returns the share of the wall time in which the GPU waits for the host.
     #[must_use]
     pub fn idle_share(&self) -> f64 {
@@ -82,7 +131,7 @@ impl Estimate {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Timeline {
     /// How long the work that is queued now will keep the GPU busy.
     backlog_seconds: f64,

@@ -4,7 +4,7 @@
 use super::cost::{LaunchCost, launch_cost};
 use super::sample::sample_blocks;
 use super::spec::GpuSpec;
-use super::timeline::{Estimate, Timeline};
+use super::timeline::{Estimate, PhaseEstimate, Timeline};
 use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
 use crate::host::Kernels;
 use crate::source;
@@ -21,7 +21,7 @@ const MAX_STORED_BYTES: usize = 4 << 20;
 const NO_PHASE: &str = "other";
 
 /// Everything that determines the cost of a launch that reads no uploaded data.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct LaunchKey {
     kernel: &'static str,
     /// The shape, the scalar arguments, and whether each address is null.
@@ -44,6 +44,41 @@ impl LaunchKey {
     }
 }
 
+/// The costs of launches that read uploaded data. Equal layers upload equal tables, so the n-th
+/// launch of one kind in a phase costs the same in each of them.
+#[derive(Default)]
+struct RepeatedCosts {
+    by_phase: BTreeMap<&'static str, BTreeMap<LaunchKey, Vec<LaunchCost>>>,
+    /// The launches since the running phase began.
+    launched: BTreeMap<LaunchKey, usize>,
+    phase: &'static str,
+}
+
+impl RepeatedCosts {
+    /// Counts a launch, and returns its cost in an earlier layer.
+    fn next(&mut self, phase: &'static str, key: &LaunchKey) -> Option<LaunchCost> {
+        if std::mem::replace(&mut self.phase, phase) != phase {
+            self.launched.clear();
+        }
+        let launched = self.launched.entry(key.clone()).or_default();
+        *launched += 1;
+        self.by_phase
+            .get(self.phase)?
+            .get(key)?
+            .get(*launched - 1)
+            .copied()
+    }
+
+    fn push(&mut self, key: LaunchKey, cost: LaunchCost) {
+        self.by_phase
+            .entry(self.phase)
+            .or_default()
+            .entry(key)
+            .or_default()
+            .push(cost);
+    }
+}
+
 /// The CPU time of a thread when it last returned from the tracer.
 struct Departure {
     thread: ThreadId,
@@ -53,7 +88,9 @@ struct Departure {
 pub(super) struct State {
     memory: Memory,
     used_bytes: usize,
+    peak_bytes: usize,
     costs: BTreeMap<LaunchKey, LaunchCost>,
+    repeated_costs: Option<RepeatedCosts>,
     is_recording: bool,
     timeline: Timeline,
     /// The names of the spans that have been entered, outermost first.
@@ -157,7 +194,9 @@ impl Tracer {
         let state = State {
             memory: Memory::sparse(),
             used_bytes: 0,
+            peak_bytes: 0,
             costs: BTreeMap::new(),
+            repeated_costs: None,
             is_recording: false,
             timeline: Timeline::default(),
             spans: Vec::new(),
@@ -169,6 +208,22 @@ impl Tracer {
             kernels: Kernels::compile(folder, source::text(), spec.architecture)?,
             state: SharedState(Arc::new(Mutex::new(state))),
         })
+    }
+
+    /// Interprets the launches of only the first of several equal layers.
+    pub(super) fn with_equal_layers(self) -> Self {
+        self.state.lock().repeated_costs = Some(RepeatedCosts::default());
+        self
+    }
+
+    pub(super) fn peak_bytes(&self) -> usize {
+        self.state.lock().peak_bytes
+    }
+
+    /// Returns the total of the estimate so far.
+    pub(super) fn total(&self) -> PhaseEstimate {
+        self.state
+            .call(|state| state.timeline.clone().finish().total)
     }
 
     /// Starts or pauses recording.
@@ -235,6 +290,7 @@ impl Device for Tracer {
                 .allocate(0, bytes)
                 .map_err(|fault| failed("allocation", &fault))?;
             state.used_bytes += bytes;
+            state.peak_bytes = state.peak_bytes.max(state.used_bytes);
             state.record(Timeline::allocate);
             Ok(address)
         })?;
@@ -292,8 +348,14 @@ impl Device for Tracer {
                 return Ok(());
             }
             let key = LaunchKey::new(kernel, shape, args);
-            let cost = match state.costs.get(&key).filter(|_| module.is_none()) {
-                Some(&cost) => cost,
+            let phase = state.spans.first().copied().unwrap_or(NO_PHASE);
+            let repeated = state
+                .repeated_costs
+                .as_mut()
+                .and_then(|costs| costs.next(phase, &key));
+            let known = state.costs.get(&key).copied().or(repeated);
+            let cost = match known.filter(|_| module.is_none()) {
+                Some(cost) => cost,
                 None => {
                     let kernels = module.unwrap_or(&self.kernels);
                     let samples = sample_blocks(kernels, &mut state.memory, kernel, shape, args)?;
@@ -301,6 +363,8 @@ impl Device for Tracer {
                     // Kernels of different modules may have the same name, so those are not cached.
                     if module.is_none() && !samples.iter().any(|block| block.read_host_data) {
                         state.costs.insert(key, cost);
+                    } else if let Some(costs) = &mut state.repeated_costs {
+                        costs.push(key, cost);
                     }
                     cost
                 }

@@ -8,13 +8,14 @@ use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, MatrixShape, PublicColumn};
 use obelysk_protocol::field::{M31, P, QM31};
 use obelysk_protocol::masks::Key;
-use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite as _, Poseidon252};
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_shard::kernels::layer::LayerKernels as _;
 use obelysk_shard::kernels::proof::{Evals, ProofKernels};
 use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks};
 use obelysk_shard::prover::commitment::ByteRows;
+use obelysk_shard::prover::joint_tree::JointTreeBuilder;
 use obelysk_shard::registration::{EncodeTask, WeightEncoder as _};
 use std::sync::Arc;
 
@@ -291,6 +292,34 @@ fn poseidon_roots<K: CommitKernels>(backend: &K) -> [Digest; 2] {
         backend.root(&backend.words_tree::<Poseidon252>(&codewords, POSEIDON_CODE)),
         backend.root(&backend.blocks_tree::<Poseidon252>(&codeword, 1)),
     ]
+}
+
+/// Checks joint trees with packed and hashed parts, in both suites.
+pub(super) fn joint_trees<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    joint_tree::<Blake2s, D>(gpu, SHORT_CODE)?;
+    joint_tree::<Poseidon252, D>(gpu, POSEIDON_CODE)
+}
+
+fn joint_tree<S: HashSuite, D: Device>(
+    gpu: &CudaBackend<D>,
+    code: CodeShape,
+) -> Result<(), CheckError> {
+    let row_counts = [8, 9, 3];
+    let kernels = gpu
+        .joint_tree_kernels::<S>()
+        .ok_or_else(|| CheckError::stopped("the suite has no kernels"))?;
+    let cpu = Simd::default();
+    let mut inputs = Inputs::new();
+    let mut expected = JointTreeBuilder::new::<S>(code.log_n(), row_counts.len());
+    let mut states = None;
+    for (index, rows) in row_counts.into_iter().enumerate() {
+        let values = inputs.bases(rows << code.h);
+        expected.push(cpu.base_parts::<S>(&cpu.base(values.clone()), rows, code));
+        let parts = kernels.parts(&gpu.base(values), code, None);
+        states = Some(kernels.absorb(states, parts, index, row_counts.len()));
+    }
+    let root = states.map(|states| kernels.nodes_from(states, code.log_n()));
+    ensure_equal("a joint tree", root, Some(vec![expected.finish().root()]))
 }
 
 /// Checks the generation module. The first generator on a GPU compares it with the CPU.

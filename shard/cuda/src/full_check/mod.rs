@@ -120,6 +120,7 @@ pub fn check_device<D: Device>(
     runner.run("columns", kernels::columns);
     runner.run("registration", kernels::registration);
     runner.run("poseidon", kernels::poseidon);
+    runner.run("joint trees", kernels::joint_trees);
     runner.run("generation", kernels::generation);
     runner.run("int16 proof", proofs::int16);
     runner.run("layer features", proofs::layer_features);

@@ -9,6 +9,7 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
@@ -16,7 +17,7 @@ use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove_with_mode;
-use obelysk_shard::registration::{Codewords, register_with_codewords};
+use obelysk_shard::registration::{Codewords, register_groups, register_with_codewords};
 use std::path::Path;
 
 /// Few queries and proof-of-work bits. They are not secure, but these proofs are only compared.
@@ -54,7 +55,8 @@ pub(super) fn int16<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
 }
 
-/// Checks a layer that has most features, and two slices of experts that share a norm.
+/// Checks a layer that has most features, and two slices of experts that share a norm. The proof
+/// has layer groups, so the three are merged into one span.
 pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let shape = Int16Toy {
         layers: 3,
@@ -68,7 +70,26 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
         let layer = &mut model.layers[0];
         toy::clip_activation(layer, layer.activation[CLIPPED_ENTRY]);
     }
-    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
+    let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+    let groups = Groups::from_sizes([1 + shape.layers, 1])
+        .ok_or_else(|| CheckError::stopped("a group is empty"))?;
+    let registered = register_groups::<Blake2s, _>(
+        &Simd::default(),
+        &model,
+        &groups,
+        TOY_SECURITY,
+        MANIFEST,
+        folder.path(),
+        &|_| (),
+    )
+    .map_err(CheckError::stopped)?;
+    compare_proofs(
+        gpu,
+        &registered,
+        &model,
+        folder.path(),
+        &completed_prompt(&model)?,
+    )
 }
 
 /// Checks an int8 decoder with the options that need kernels of their own.
@@ -210,10 +231,20 @@ fn compare_public_proofs<D: Device>(
         &|_| (),
     )
     .map_err(CheckError::stopped)?;
+    compare_proofs(gpu, &registered, model, folder.path(), input)
+}
+
+fn compare_proofs<D: Device>(
+    gpu: &CudaBackend<D>,
+    registered: &Registered,
+    model: &IntegerModel,
+    folder: &Path,
+    input: &PublicInput,
+) -> Result<(), CheckError> {
     ensure_equal(
         "a proof",
-        public_proof(gpu, &registered, model, folder.path(), input)?,
-        public_proof(&cpu, &registered, model, folder.path(), input)?,
+        public_proof(gpu, registered, model, folder, input)?,
+        public_proof(&Simd::default(), registered, model, folder, input)?,
     )
 }
 

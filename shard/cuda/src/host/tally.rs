@@ -43,7 +43,10 @@ impl Tally {
         self.counts.waits += usize::from(bytes.len() > QUEUED_BYTES);
         // On a count-only device all hidden states are zero, so equal contents do not indicate a
         // repeated upload.
-        if bytes.len() < MIN_CACHED_BYTES || (!is_backed && bytes.iter().all(|&byte| byte == 0)) {
+        let is_zero = |chunk: &[u8]| [0; MIN_CACHED_BYTES].starts_with(chunk);
+        if bytes.len() < MIN_CACHED_BYTES
+            || (!is_backed && bytes.chunks(MIN_CACHED_BYTES).all(is_zero))
+        {
             return;
         }
         let mut hasher = DefaultHasher::new();

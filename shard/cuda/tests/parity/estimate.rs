@@ -2,11 +2,13 @@
 //! with `--nocapture` to see the estimates by phase and by kernel.
 
 use crate::devices::{cache_folder, host};
+use obelysk_cuda::CudaBackend;
 use obelysk_cuda::device::{Arg, Device as _, LaunchShape};
-use obelysk_cuda::estimate::{Estimate, GpuSpec, Tracer, estimate_layer};
+use obelysk_cuda::estimate::{Estimate, GpuSpec, SampleGroup, Tracer, estimate_group};
 use obelysk_model::preset;
 use obelysk_model::random_model::{RandomModel, Shape};
-use obelysk_shard::registration::Codewords;
+use obelysk_shard::kernels::{CodeShape, CommitKernels as _};
+use obelysk_shard::prover::group_tree::QueryPositions;
 
 /// Number of kernels printed, slowest first.
 const PRINTED_KERNELS: usize = 40;
@@ -14,22 +16,13 @@ const PRINTED_KERNELS: usize = 40;
 /// Estimates an int16 layer of a preset at 1,024 tokens on an H100, with resident weights.
 fn estimate(preset: &str) -> Option<Estimate> {
     host()?;
-    let shape = Shape {
-        layers: 1,
-        vocab: 64,
-        ..Shape::from(&preset::named(preset).unwrap())
-    };
+    let shape = Shape::from(&preset::named(preset).unwrap());
+    let sample = SampleGroup::new(&shape, 64, &|shape| RandomModel::int16(shape, 1)).unwrap();
     let scratch = tempfile::tempdir().unwrap();
     let spec = GpuSpec::named("h100").unwrap();
-    let layer = estimate_layer(
-        spec,
-        RandomModel::int16(&shape, 1),
-        1024,
-        Codewords::Recomputed,
-        cache_folder(),
-        scratch.path(),
-    )
-    .unwrap();
+    let group = estimate_group(spec, &sample, 1024, cache_folder(), scratch.path()).unwrap();
+    assert!(group.weights_resident);
+    let layer = group.layer;
     let estimate = layer.resident;
     println!("{preset}, ms: launches  kernels   copies GPU idle     wall     host");
     for phase in estimate.phases.iter().chain([&estimate.total]) {
@@ -104,6 +97,27 @@ fn layer_of_llama_3_70b_stays_within_its_kernel_time() {
     if let Some(estimate) = estimate("llama3-70b") {
         assert_within(&estimate, 185.0, 300_000);
     }
+}
+
+#[test]
+fn sixteen_neighbouring_leaves_of_weights_cost_less_than_two() {
+    let Some(_) = host() else { return };
+    let backend =
+        CudaBackend::new(Tracer::new(GpuSpec::named("h100").unwrap(), cache_folder()).unwrap());
+    let code = CodeShape {
+        h: 22,
+        blowup_log: 1,
+    };
+    let weights = backend.int8(vec![0; 256 << code.h]);
+    let queried: Vec<usize> = (0..195).map(|query| query * 40_001).collect();
+    let queries = QueryPositions::for_group_trees(code.log_n(), &queried);
+    backend.device().set_recording(true);
+    let [one, sixteen] = [queries.queried(), queries.wide()].map(|positions| {
+        backend.symbols_digits(&weights, 2, code, positions);
+        backend.device().take_estimate().total.kernel_seconds
+    });
+    println!("{one} s for one leaf a query, {sixteen} s for sixteen");
+    assert!(sixteen < 2.0 * one);
 }
 
 const SIMPLE_KERNELS: &str = r#"

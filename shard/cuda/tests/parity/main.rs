@@ -23,6 +23,7 @@ mod field;
 mod generation;
 mod hashing;
 mod hidden;
+mod layer_groups;
 mod layers;
 #[cfg(target_os = "linux")]
 mod nccl;
@@ -78,6 +79,7 @@ mod kernel_parity {
     checks!(batches: vectors, sums, claims, weights);
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);
+    checks!(layer_groups: joint_trees, neighbouring_symbols; long: merged_witness);
     checks!(weights: registration_trees);
     checks!(real_chips: llama_chips);
     checks!(ceilings: rates);

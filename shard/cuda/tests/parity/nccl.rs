@@ -6,6 +6,7 @@
 use crate::circuits::{default_decoder, default_input};
 use crate::devices::available_or_skip;
 use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
+use crate::layer_groups::GroupedJob;
 use crate::stand_in::{on_stand_in, open, real_or_stand_in};
 use obelysk_cuda::gpu::nccl::{Communicators, link, version};
 use obelysk_cuda::gpu::{Gpu, probe};
@@ -134,6 +135,21 @@ fn segments_on_two_gpus_pass_their_states_through_nccl() {
     assert_eq!(
         counts.get("bytes between GPUs"),
         (TEST_BYTES + bytes) as u64
+    );
+    assert_all_communicators_closed(&counts);
+}
+
+#[test]
+fn layer_groups_send_their_states_through_nccl_and_nothing_else() {
+    let job = GroupedJob::two_layers(&[1, 2, 1], false);
+    let counts = on_stand_in(&two_gpus(), || {
+        job.assert_matches_cpu::<Blake2s, _>(&open_linked([0, 1]).map(CudaBackend::new));
+    });
+    let Some(counts) = counts else { return };
+    let state_bytes = 4 * hidden_len(&job.registered.descriptor, &job.input);
+    assert_eq!(
+        counts.get("bytes between GPUs"),
+        (TEST_BYTES + 2 * state_bytes) as u64
     );
     assert_all_communicators_closed(&counts);
 }

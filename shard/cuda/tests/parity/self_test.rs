@@ -117,6 +117,9 @@ fn parity_tests_launch_every_kernel() {
         commit::int8_words,
         commit::combinations,
         crate::tiles::weight_symbols,
+        crate::layer_groups::joint_trees,
+        crate::layer_groups::neighbouring_symbols,
+        crate::layer_groups::merged_witness,
     ] {
         check(&backend);
     }

@@ -7,6 +7,7 @@ use super::super::launch::{Buffer, Column};
 use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::segment::{Circuit, Column as CircuitColumn};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
+use obelysk_shard::kernels::layer::WitnessBuffers;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A circuit's committed columns and its uncommitted sum columns, looked up by name. Tracks the
@@ -37,36 +38,15 @@ impl<D: Device> ColumnTargets<D> {
 }
 
 impl<'a, D: Device> ColumnStore<'a, D> {
-    /// Allocates zeroed rows of `2^row_log` elements each, and lays the circuit's columns out in
-    /// them. `spare_rows` more rows follow them.
+    /// Starts a witness as [`allocate_witness`] lays it out.
     pub(super) fn new(
         backend: &'a CudaBackend<D>,
         circuit: &'a Circuit,
         row_log: usize,
         spare_rows: usize,
     ) -> Self {
-        let len = (value_rows(circuit, row_log) + spare_rows) << row_log;
-        let stacked = Column {
-            data: backend.zeros(len),
-            len,
-        };
-        let column = |(column, offset): (&CircuitColumn, usize)| {
-            let len = 1 << column.log_size;
-            Column {
-                data: stacked.data.slice(4 * offset, 4 * len),
-                len,
-            }
-        };
-        let mut columns: Vec<Column<D>> = circuit
-            .columns
-            .iter()
-            .zip(circuit.stack().0)
-            .map(column)
-            .collect();
-        columns.extend(circuit.sums.iter().map(|sum| Column {
-            data: backend.buffer(4 << sum.log_size),
-            len: 1 << sum.log_size,
-        }));
+        let WitnessBuffers { columns, rows, .. } =
+            allocate_witness(backend, circuit, row_log, spare_rows);
         let names = circuit
             .columns
             .iter()
@@ -87,7 +67,7 @@ impl<'a, D: Device> ColumnStore<'a, D> {
             ids,
             unwritten,
             columns,
-            stacked_rows: stacked,
+            stacked_rows: rows,
         }
     }
 
@@ -132,6 +112,43 @@ impl<'a, D: Device> ColumnStore<'a, D> {
         self.unwritten
             .is_empty()
             .then_some((self.columns, self.stacked_rows))
+    }
+}
+
+/// Allocates zeroed rows of `2^row_log` elements each, and lays the circuit's columns out in
+/// them. `spare_rows` more rows follow them.
+pub(super) fn allocate_witness<D: Device>(
+    backend: &CudaBackend<D>,
+    circuit: &Circuit,
+    row_log: usize,
+    spare_rows: usize,
+) -> WitnessBuffers<CudaBackend<D>> {
+    let len = (value_rows(circuit, row_log) + spare_rows) << row_log;
+    let stacked = Column {
+        data: backend.zeros(len),
+        len,
+    };
+    let column = |(column, offset): (&CircuitColumn, usize)| {
+        let len = 1 << column.log_size;
+        Column {
+            data: stacked.data.slice(4 * offset, 4 * len),
+            len,
+        }
+    };
+    let mut columns: Vec<Column<D>> = circuit
+        .columns
+        .iter()
+        .zip(circuit.stack().0)
+        .map(column)
+        .collect();
+    columns.extend(circuit.sums.iter().map(|sum| Column {
+        data: backend.buffer(4 << sum.log_size),
+        len: 1 << sum.log_size,
+    }));
+    WitnessBuffers {
+        columns,
+        rows: stacked,
+        beside: circuit.sums.iter().map(|sum| 4 << sum.log_size).sum(),
     }
 }
 

@@ -18,6 +18,7 @@ mod int16;
 mod multiplicities;
 mod norm;
 mod segment;
+mod span;
 
 use super::CudaBackend;
 use super::launch::{Buffer, Column};
@@ -31,6 +32,7 @@ use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encode
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::shape::Blocks;
 use obelysk_protocol::field::{M31, signed};
+use obelysk_shard::kernels::groups::SpanKernels;
 use obelysk_shard::kernels::layer::{
     EncoderInput, HeadInput, Int16Input, LayerInput, LayerKernels, LayerValues, NoWitness,
     RandomRows, WitnessBuffers, WitnessInput,
@@ -173,10 +175,15 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
     // Returns a backend that reads its input hidden state from `state` instead of uploading it.
     fn receiving(&self, state: &Column<D>) -> Option<Self> {
         // The kernels that wrote the state have finished, because the host already has its copy.
+        // The other GPU may have queued more since, so this must not wait for it.
         Some(Self {
-            input_state: Some(self.fetch_direct(&state.data)?),
+            input_state: Some(self.fetch_finished(&state.data)?),
             ..self.clone()
         })
+    }
+
+    fn span_kernels(&self) -> Option<&dyn SpanKernels<Self>> {
+        Some(self)
     }
 
     fn segment_witness(

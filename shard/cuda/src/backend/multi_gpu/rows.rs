@@ -6,7 +6,7 @@ use super::super::CudaBackend;
 use super::super::codewords::Words;
 use super::super::launch::{Buffer, Column, Ext};
 use super::super::multiply::Matrices;
-use super::super::tree::{LeafHasher, ROWS_PER_HASH_BLOCK, Tree};
+use super::super::tree::{LeafHasher, ROWS_PER_HASH_BLOCK};
 use super::GpuGroup;
 use super::transfer::Part;
 use crate::device::Device;
@@ -92,31 +92,23 @@ impl<D: Device> GpuGroup<D> {
         )
     }
 
-    /// Builds the Merkle tree. All GPUs encode in parallel, provided they have the memory to store
+    /// Hashes the leaves. All GPUs encode in parallel, provided they have the memory to store
     /// their codewords until their turn to hash.
-    pub(in super::super) fn build_tree(
+    pub(in super::super) fn absorb_all(
         &self,
         backend: &CudaBackend<D>,
         parts: &[Words<D>],
         code: CodeShape,
-        mut hasher: LeafHasher<D>,
-    ) -> Tree<D> {
+        hasher: &mut LeafHasher<D>,
+    ) {
         let codewords = self.map_parts(parts, Words::data, |gpu, part| {
             gpu.temporarily_encoded(part, code)
         });
         for part in codewords {
             backend
                 .owner_of(part.data())
-                .absorb_all(&part, code, &mut hasher);
+                .absorb_all(&part, code, hasher);
         }
-        // A tree stays resident until its segment is opened, so it goes to the GPU with the most
-        // free memory.
-        let gpu = self
-            .gpus
-            .iter()
-            .max_by_key(|gpu| gpu.free_bytes())
-            .unwrap_or(backend);
-        hasher.finish(gpu)
     }
 
     /// Returns the symbols of all codewords at these positions, leaf by leaf.

@@ -1,0 +1,104 @@
+//! Estimates the proof of one layer group of a decoder's default registration.
+
+use super::blank_model::BlankGroup;
+use super::layer::{EstimateError, LayerEstimate, job_error, prompt};
+use super::sample_group::{GroupEvent, SampleGroup};
+use super::spec::GpuSpec;
+use super::timeline::PhaseEstimate;
+use super::tracer::Tracer;
+use crate::CudaBackend;
+use obelysk_model::WeightSource as _;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+/// The estimates for a group of layers, on a GPU that has proved the same group before.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct GroupEstimate {
+    /// Number of layers in the group.
+    pub layers: usize,
+    /// Number of groups in the model.
+    pub groups: usize,
+    /// log2 of the row length.
+    pub row_log: u8,
+    /// log2 of the inverse code rate.
+    pub blowup_log: u8,
+    /// From the input state to the root of the tree of values.
+    pub commit: PhaseEstimate,
+    /// The part of `commit` before the next group can start.
+    pub output_seconds: f64,
+    /// From the seed to the group's piece of the proof.
+    pub prove: PhaseEstimate,
+    /// The part of `prove` that opens the group.
+    pub opening_seconds: f64,
+    /// The most GPU memory in use.
+    pub peak_bytes: usize,
+    /// Whether the group's weights stay on the GPU. If not, the times include loading them.
+    pub weights_resident: bool,
+    /// The group's estimates divided by its number of layers.
+    #[serde(skip)]
+    pub layer: LayerEstimate,
+}
+
+/// Estimates a group for a prompt of `tokens` tokens. A tree is written into the folder `scratch`,
+/// and kernels are cached in `kernel_cache`.
+///
+/// # Errors
+/// See [`EstimateError`].
+pub fn estimate_group(
+    spec: &'static GpuSpec,
+    sample: &SampleGroup,
+    tokens: u32,
+    kernel_cache: &Path,
+    scratch: &Path,
+) -> Result<GroupEstimate, EstimateError> {
+    let descriptor = sample.descriptor();
+    let backend = CudaBackend::new(Tracer::new(spec, kernel_cache)?.with_equal_layers());
+    let tracer = backend.device();
+    let group = BlankGroup::new(
+        &backend,
+        descriptor,
+        sample.groups(),
+        SampleGroup::INDEX,
+        scratch,
+    )?;
+    let totals = Mutex::new(BTreeMap::new());
+    let on_event = |event: GroupEvent| {
+        if let Some(is_working) = event.starts_work() {
+            tracer.set_recording(is_working);
+        }
+        let mut totals = totals.lock().unwrap_or_else(PoisonError::into_inner);
+        totals.insert(event, tracer.total());
+    };
+    let estimate = |first_token| {
+        let input = prompt(descriptor, first_token, tokens);
+        tracer
+            .observe(|| group.prove(&input, &on_event))
+            .map_err(job_error)??;
+        Ok::<_, EstimateError>(tracer.take_estimate())
+    };
+    let first_use = estimate(0)?;
+    let repeated = estimate(1)?;
+    let totals = totals.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let between = |phase, start, end| totals[&end].since(&totals[&start], phase);
+    let layers = descriptor.layer_count();
+    Ok(GroupEstimate {
+        layers,
+        groups: sample.model_groups(),
+        row_log: descriptor.row_log(),
+        blowup_log: descriptor.blowup_log(),
+        commit: PhaseEstimate {
+            phase: "commit",
+            ..totals[&GroupEvent::Committed]
+        },
+        output_seconds: totals[&GroupEvent::Output].wall_seconds,
+        prove: between("prove", GroupEvent::Committed, GroupEvent::Proved),
+        opening_seconds: between("open", GroupEvent::Opening, GroupEvent::Proved).wall_seconds,
+        peak_bytes: tracer.peak_bytes(),
+        weights_resident: repeated.uploaded_bytes + group.weight_bytes()
+            <= first_use.uploaded_bytes,
+        layer: LayerEstimate::new(first_use.divided_by(layers), repeated.divided_by(layers)),
+    })
+}

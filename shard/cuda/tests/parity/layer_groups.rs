@@ -1,0 +1,319 @@
+//! Tests layer groups on a device: the CPU's bytes, what is copied, and what fits in memory.
+
+use crate::circuits::{default_input, with_long_rows};
+use crate::devices::{LINK_NEVER_FAILS, group, host};
+use crate::end_to_end::TOY_SECURITY;
+use crate::hidden::assert_no_cpu_columns;
+use crate::rng::Rng;
+use obelysk_cuda::estimate::{BlankGroup, GroupEvent, SampleGroup};
+use obelysk_cuda::host::Host;
+use obelysk_cuda::{CudaBackend, Device, attempt};
+use obelysk_model::random_model::{RandomModel, Shape};
+use obelysk_model::toy::{self, Int16Toy};
+use obelysk_model::{IntegerModel, WeightSource as _, preset};
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::field::M31;
+use obelysk_protocol::masks::Key;
+use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
+use obelysk_protocol::verifier::aggregate::verify_reduced;
+use obelysk_protocol::verifier::groups::{Groups, ProofLayout, choose};
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::group::{GroupProver, HiddenState};
+use obelysk_shard::job::{Backend, LoadedModel};
+use obelysk_shard::kernels::reference::Reference;
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::kernels::{CodeShape, CommitKernels as _, Masks};
+use obelysk_shard::local::{ProverDevice, prove_across_devices};
+use obelysk_shard::prover::commitment::CommittedValues;
+use obelysk_shard::prover::group_tree::{GroupTree, QueryPositions};
+use obelysk_shard::prover::joint_tree::JointTreeBuilder;
+use obelysk_shard::registration::register_groups;
+use tempfile::TempDir;
+
+fn assert_joint_tree<S: HashSuite, D: Device>(
+    backend: &CudaBackend<D>,
+    h: u32,
+    row_counts: &[usize],
+    masks: Option<&Masks>,
+) {
+    let code = CodeShape {
+        h,
+        blowup_log: 1 + u32::from(masks.is_some()),
+    };
+    let kernels = backend.joint_tree_kernels::<S>().unwrap();
+    let mut rng = Rng::new(h.into());
+    let mut expected = JointTreeBuilder::new::<S>(code.log_n(), row_counts.len());
+    let mut states = None;
+    for (index, &rows) in row_counts.iter().enumerate() {
+        let values: Vec<M31> = (0..rows << h)
+            .map(|_| M31::reduce(rng.next() >> 3))
+            .collect();
+        let on_cpu = CommittedValues::in_joint_tree(
+            code,
+            Reference.base(values.clone()),
+            rows,
+            masks.cloned(),
+        );
+        expected.push(on_cpu.leaf_parts::<S>(&Reference));
+        let parts = kernels.parts(&backend.base(values), code, masks);
+        states = Some(kernels.absorb(states, parts, index, row_counts.len()));
+    }
+    let nodes = kernels.nodes_from(states.unwrap(), 1);
+    assert_eq!(nodes.len(), (1 << code.log_n()) - 1);
+    assert_eq!(
+        nodes.last(),
+        Some(&expected.finish().root()),
+        "{row_counts:?}"
+    );
+}
+
+/// Covers odd and even numbers of parts, which are packed, hashed or salted.
+pub fn joint_trees<D: Device>(backend: &CudaBackend<D>) {
+    for row_counts in [&[1][..], &[40, 8], &[8, 9, 3], &[17, 33, 16, 1]] {
+        assert_joint_tree::<Blake2s, D>(backend, 5, row_counts, None);
+    }
+    let masks = Masks {
+        key: Key::new([1; 32]),
+        tail: 4,
+        salt: 3,
+    };
+    assert_joint_tree::<Blake2s, D>(backend, 7, &[2, 9], Some(&masks));
+    for row_counts in [&[8, 9][..], &[3]] {
+        assert_joint_tree::<Poseidon252, D>(backend, 2, row_counts, None);
+    }
+}
+
+/// Covers rows that are too short to split, subrows too short for a product, and batches of a row.
+pub fn neighbouring_symbols<D: Device>(backend: &CudaBackend<D>) {
+    for (h, digits, memory) in [
+        (5, 2, usize::MAX),
+        (6, 1, usize::MAX),
+        (8, 2, 0),
+        (11, 2, usize::MAX),
+    ] {
+        let backend = backend.with_memory_limit(memory);
+        let code = CodeShape { h, blowup_log: 1 };
+        let values = Rng::new(h.into()).bytes((3 * digits) << h);
+        let queries = QueryPositions::for_group_trees(code.log_n(), &[3, 9, 37, (2 << h) - 1]);
+        let expected = Reference.symbols_digits(&values, digits, code, queries.wide());
+        assert!(
+            backend.symbols_digits(&backend.int8(values), digits, code, queries.wide()) == expected,
+            "{h}"
+        );
+    }
+}
+
+fn set_code(descriptor: &mut Descriptor, row_log: u8, blowup_log: u8) {
+    let Descriptor::Language(model) = descriptor else {
+        unreachable!("the model is an int16 decoder")
+    };
+    model.row_log = row_log;
+    model.blowup_log = blowup_log;
+}
+
+/// A toy that is registered in groups, and what to prove with it.
+pub struct GroupedJob {
+    model: IntegerModel,
+    pub input: PublicInput,
+    pub registered: Registered,
+    folder: TempDir,
+}
+
+impl GroupedJob {
+    fn new<S: HashSuite>(model: IntegerModel, input: PublicInput, sizes: &[usize]) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let groups = Groups::from_sizes(sizes.iter().copied()).unwrap();
+        let registered = register_groups::<S, _>(
+            &Simd::default(),
+            &model,
+            &groups,
+            TOY_SECURITY,
+            [7; 32],
+            folder.path(),
+            &|_| (),
+        )
+        .unwrap();
+        Self {
+            model,
+            input,
+            registered,
+            folder,
+        }
+    }
+
+    /// Registers two layers at rate 1/2. Their weights end inside a row, so a span pads them.
+    pub fn two_layers(sizes: &[usize], has_experts: bool) -> Self {
+        let shape = Int16Toy {
+            layers: 2,
+            ..Int16Toy::default()
+        };
+        let mut model = if has_experts {
+            toy::int16_with_features(
+                &shape,
+                &[toy::all_features(&shape), toy::all_features(&shape)],
+            )
+        } else {
+            toy::int16(&shape)
+        };
+        set_code(&mut model.descriptor, 12, 1);
+        let matrices = &model.weights.segments[1].matrices;
+        assert_ne!(
+            matrices.iter().map(|m| m.data.len()).sum::<usize>() % (1 << 12),
+            0
+        );
+        let input = default_input(&model);
+        Self::new::<Blake2s>(model, input, sizes)
+    }
+
+    fn load<S: HashSuite, B: Backend>(&self) -> LoadedModel<S, B> {
+        LoadedModel::new(
+            self.registered.clone(),
+            self.model.clone(),
+            self.folder.path().to_owned(),
+        )
+    }
+
+    fn prove<S: HashSuite, B: Backend>(&self, backends: &[B]) -> Vec<u8> {
+        let loaded: Vec<_> = backends.iter().map(|_| self.load::<S, B>()).collect();
+        let devices = backends.iter().zip(&loaded);
+        let devices: Vec<_> = devices
+            .map(|(backend, model)| ProverDevice { backend, model })
+            .collect();
+        let mode = self.registered.default_mode();
+        let proved = attempt(|| prove_across_devices(&devices, &self.input, mode, &|_, _, _| ()));
+        proved.unwrap().unwrap().0.write()
+    }
+
+    pub fn assert_matches_cpu<S: HashSuite, D: Device>(&self, backends: &[CudaBackend<D>]) {
+        let expected = self.prove::<S, _>(&[Simd::default()]);
+        verify_reduced::<S>(&self.registered, &expected).unwrap();
+        assert!(self.prove::<S, _>(backends) == expected);
+    }
+}
+
+/// Compares the root and the output of a group whose two layers of experts are merged.
+pub fn merged_witness<D: Device>(backend: &CudaBackend<D>) {
+    fn commit<B: Backend>(backend: &B, job: &GroupedJob) -> (Vec<[u8; 32]>, Vec<i32>) {
+        let layout = ProofLayout::new(&job.registered, &job.input);
+        let group = &layout.groups()[0];
+        assert_eq!(group.spans(), [0..1, 1..3]);
+        let model = &job.load::<Blake2s, B>();
+        let devices = [ProverDevice { backend, model }];
+        let prover = GroupProver::new(&devices, group).unwrap();
+        let start = || HiddenState::new(Vec::new());
+        let committed = prover.commit(&job.input, start(), &drop).unwrap();
+        let output = prover.forward(&job.input, start()).unwrap();
+        (committed.roots().to_vec(), output.values().to_vec())
+    }
+    let job = GroupedJob::two_layers(&[3, 1], true);
+    assert!(commit(backend, &job) == commit(&Simd::default(), &job));
+}
+
+/// The second group's spans are shared by two backends, and each backend splits its own.
+#[test]
+#[ignore = "long: a grouped proof always runs on the stand-in driver"]
+fn grouped_proof_with_experts_on_split_devices_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let backends = [1, 2, 1].map(|count| group(&host, count, LINK_NEVER_FAILS));
+    GroupedJob::two_layers(&[1, 3], true).assert_matches_cpu::<Blake2s, _>(&backends);
+    assert!(backends[1].device().launched().contains("merge_columns"));
+    backends
+        .iter()
+        .flat_map(CudaBackend::devices)
+        .for_each(assert_no_cpu_columns);
+}
+
+#[test]
+#[ignore = "long: interprets a large proof"]
+fn grouped_poseidon_proof_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let mut model = with_long_rows(toy::int16(&Int16Toy {
+        layers: 1,
+        ..Int16Toy::default()
+    }));
+    set_code(&mut model.descriptor, 10, 1);
+    let input = default_input(&model);
+    GroupedJob::new::<Poseidon252>(model, input, &[2, 1])
+        .assert_matches_cpu::<Poseidon252, _>(&[CudaBackend::new(host)]);
+}
+
+/// Returns a text of zeros, which is what a counting device generates.
+fn zeros(prompt: u32, completion: u32) -> PublicInput {
+    PublicInput {
+        ids: vec![0; (prompt + completion) as usize],
+        sequences: vec![Sequence::greedy(prompt, completion)],
+        output: Vec::new(),
+    }
+}
+
+#[test]
+fn a_group_downloads_only_its_pruned_tree_and_streams_when_memory_is_short() {
+    let shape = Shape {
+        layers: 32,
+        .."64,2,1,32,128".parse().unwrap()
+    };
+    let mut descriptor = RandomModel::int16(&shape, 1).descriptor().clone();
+    set_code(&mut descriptor, 16, 1);
+    let groups = Groups::from_sizes([1, 32, 1]).unwrap();
+    let input = zeros(8, 1);
+    // Returns how often a witness was computed.
+    let prove = |occupied_bytes: usize| {
+        let backend = CudaBackend::new(Host::counting().with_budget(4 << 30));
+        let device = backend.device();
+        let _generation = device.allocate(occupied_bytes).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let group = BlankGroup::new(
+            &backend,
+            &descriptor,
+            &groups,
+            SampleGroup::INDEX,
+            scratch.path(),
+        );
+        let on_event = |event| {
+            if event == GroupEvent::Committed {
+                // The layers' outputs take less than the tree.
+                let counts = device.take_counts();
+                assert!(
+                    (counts.downloaded_bytes as u64) < 2 * GroupTree::bytes(17),
+                    "{counts:?}"
+                );
+            }
+        };
+        group.unwrap().prove(&input, &on_event).unwrap();
+        device.take_driver_calls().launches["merge_columns"]
+    };
+    assert_eq!(prove(16), 4);
+    assert!(prove((4 << 30) - (64 << 20)) > 4);
+}
+
+#[test]
+#[ignore = "long: lays out 40 GB of weights"]
+fn groups_of_llama_3_70b_fit_a_gpu_of_24_gb() {
+    let shape = Shape::from(&preset::named("llama3-70b").unwrap());
+    let mut descriptor = RandomModel::int16(&shape, 1)
+        .with_context(1025)
+        .descriptor()
+        .clone();
+    let choice = choose(&descriptor, shape.layers as usize, None).unwrap();
+    set_code(&mut descriptor, choice.row_log, choice.blowup_log);
+    let ranges = choice.groups.ranges();
+    let largest = (0..ranges.len()).max_by_key(|&index| ranges[index].len());
+    // The last group has the head. Beside generation's weights, it must stream its own.
+    for (index, occupied_bytes) in [(largest.unwrap(), 16), (ranges.len() - 1, 9 << 30)] {
+        let backend = CudaBackend::new(Host::counting().with_budget(21 << 30));
+        let _generation = backend.device().allocate(occupied_bytes).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let group =
+            BlankGroup::new(&backend, &descriptor, &choice.groups, index, scratch.path()).unwrap();
+        group.prove(&zeros(1, 1024), &drop).unwrap();
+        let counts = backend.device().take_counts();
+        println!(
+            "{} bytes of weights, {} at peak: {counts:?}",
+            group.weight_bytes(),
+            backend.device().peak_bytes()
+        );
+        let is_resident = counts.uploaded_bytes < group.weight_bytes() + (1 << 30);
+        assert_eq!(is_resident, occupied_bytes < 1 << 30);
+    }
+}
