@@ -251,11 +251,25 @@ fn bench_layer_estimates_a_named_gpu() {
         row["measured"].is_null() && result["gpu"]["multiprocessors"] == 132,
         "{result}"
     );
+    // This group has one layer, so its two steps are that layer's total.
+    let group = &row["group"];
+    let [commit, prove] = ["commit", "prove"].map(|step| number(&group[step]["wall_seconds"]));
+    assert!(
+        (commit + prove - number(&total["wall_seconds"])).abs() < 1e-9,
+        "{row}"
+    );
+    assert!(
+        (1e-6..commit).contains(&number(&group["output_seconds"]))
+            && (1e-6..prove).contains(&number(&group["opening_seconds"]))
+            && group["weights_resident"] == true,
+        "{group}"
+    );
     let text = estimate("H100", &[]).expect(0).stdout;
     for expected in [
         "estimate for NVIDIA H100",
         "logup",
         "waiting for the host",
+        "open the group",
         "132 SMs at 1.75 GHz",
     ] {
         assert!(text.contains(expected), "{text}");

@@ -1,5 +1,6 @@
 //! Implements `obelysk bench layer --estimate GPU`, which prints the cost model's estimate for one
-//! layer, and `bench layer --device cuda:N`, which prints a measurement beside it.
+//! layer group of the default registration, and `bench layer --device cuda:N`, which prints a
+//! measurement beside it. Stored codewords need separate trees, and are estimated with those.
 
 use super::super::device;
 use super::super::exit::{Code, ExitCodeExt as _, Failure};
@@ -10,11 +11,13 @@ use super::layer::random_model;
 use super::layer_on_gpu::{LayerOnGpu, Measurement};
 use obelysk_cuda::Device as _;
 use obelysk_cuda::estimate::{
-    Estimate, EstimateError, GpuSpec, LayerEstimate, assumptions, estimate_layer,
+    Estimate, EstimateError, GpuSpec, GroupEstimate, LayerEstimate, SampleGroup, assumptions,
+    estimate_group, estimate_layer,
 };
 use obelysk_cuda::gpu::Gpu;
 use obelysk_model::random_model::Shape;
 use obelysk_node::DeviceChoice;
+use obelysk_shard::registration::Codewords;
 use serde::Serialize;
 
 /// Number of kernels printed, slowest first. `--json` lists all of them.
@@ -26,6 +29,8 @@ struct Row {
     tokens: usize,
     #[serde(flatten)]
     estimate: LayerEstimate,
+    /// Null with separate trees.
+    group: Option<GroupEstimate>,
     /// Driver calls with resident weights, including the frees.
     driver_calls: usize,
     /// Share of the wall time, with resident weights, in which the GPU waits for the host.
@@ -106,20 +111,36 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
             .prefix(".bench-")
             .tempdir_in(home.root())
     };
+    let codewords: Codewords = args.codewords.into();
+    let sample = (codewords != Codewords::Kept)
+        .then(|| SampleGroup::new(shape, args.vocab, &|shape| random_model(shape, args)))
+        .transpose()
+        .code(Code::Input)?;
     let on_gpu = gpu
-        .map(|gpu| LayerOnGpu::register(gpu, &source, args.codewords.into(), scratch()?))
+        .map(|gpu| match &sample {
+            Some(sample) => LayerOnGpu::register_group(gpu, sample, scratch()?),
+            None => LayerOnGpu::register(gpu, &source, codewords, scratch()?),
+        })
         .transpose()?;
+    let kernel_cache = home.cache().join("shim");
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
         let spinner = out.spinner(format!("estimating {tokens} tokens"));
-        let estimate = estimate_layer(
-            spec,
-            source.clone(),
-            tokens as u32,
-            args.codewords.into(),
-            &home.cache().join("shim"),
-            scratch()?.path(),
-        );
+        let folder = scratch()?;
+        let length = tokens as u32;
+        let mut group = None;
+        let estimate = match &sample {
+            Some(sample) => estimate_group(spec, sample, length, &kernel_cache, folder.path())
+                .map(|estimate| group.insert(estimate).layer.clone()),
+            None => estimate_layer(
+                spec,
+                source.clone(),
+                length,
+                codewords,
+                &kernel_cache,
+                folder.path(),
+            ),
+        };
         spinner.finish_and_clear();
         let estimate = match estimate {
             Err(EstimateError::Device(error)) => return Err(error.into()),
@@ -130,12 +151,16 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
             driver_calls: estimate.resident.calls.total(),
             idle_share: estimate.resident.idle_share(),
             estimate,
+            group,
             measured: on_gpu
                 .as_ref()
                 .map(|layer| layer.measure(tokens))
                 .transpose()?,
         };
         print_row(out, spec, &row);
+        if let Some(group) = &row.group {
+            print_group(out, group);
+        }
         rows.push(row);
     }
     let assumptions = assumptions(spec);
@@ -195,8 +220,13 @@ fn print_row(out: &Out, spec: &GpuSpec, row: &Row) {
         first_use,
         ..
     } = &row.estimate;
+    let is_resident = row
+        .group
+        .as_ref()
+        .is_none_or(|group| group.weights_resident);
+    let weights = if is_resident { "resident" } else { "streamed" };
     out.heading(&format!(
-        "One layer, {} tokens: estimate for {}, with resident weights",
+        "One layer, {} tokens: estimate for {}, with {weights} weights",
         row.tokens, spec.device_name
     ));
     print_phases(out, resident, row.measured.as_ref());
@@ -234,5 +264,39 @@ fn print_row(out: &Out, spec: &GpuSpec, row: &Row) {
             format_size(first_use.uploaded_bytes as u64),
             milliseconds(first_use.total.wall_seconds),
         ),
+    );
+}
+
+fn print_group(out: &Out, group: &GroupEstimate) {
+    out.heading("The layer group, of which the above is the average");
+    out.field(
+        "layers",
+        format_args!(
+            "{} in one of {} groups; rows of 2^{} at rate 1/{}",
+            group.layers,
+            group.groups,
+            group.row_log,
+            1 << group.blowup_log
+        ),
+    );
+    out.field(
+        "commit",
+        format_args!(
+            "{}; the next group can start after {}",
+            milliseconds(group.commit.wall_seconds),
+            milliseconds(group.output_seconds)
+        ),
+    );
+    out.field(
+        "prove",
+        format_args!(
+            "{}, of which {} open the group",
+            milliseconds(group.prove.wall_seconds),
+            milliseconds(group.opening_seconds)
+        ),
+    );
+    out.field(
+        "GPU memory",
+        format_args!("{} at peak", format_size(group.peak_bytes as u64)),
     );
 }

@@ -120,7 +120,8 @@ fn measure<D: Device>(
     runs: u32,
     benchmark_size: BenchmarkSize,
 ) -> Result<(Ceilings, Vec<Row>), Failure> {
-    let tile_bytes = device.facts().budget / TILE_BUDGET_DIVISOR;
+    let tile_bytes =
+        obelysk_shard::group::weight_cache_bytes(device.facts().budget, &folder.registered);
     let backend = CudaBackend::new(Metered::new(device));
     let spinner = out.spinner("measuring the GPU's ceilings");
     let ceilings = backend.ceilings(benchmark_size, RandomState::new().hash_one(0))?;

@@ -3,7 +3,7 @@
 use super::super::exit::{Code, ExitCodeExt as _, Failure};
 use super::gpu::TILE_BUDGET_DIVISOR;
 use super::spans::{Spans, record};
-use obelysk_cuda::estimate::prove_around_layer;
+use obelysk_cuda::estimate::{GroupEvent, SampleGroup, prove_around_layer, prove_group_alone};
 use obelysk_cuda::metered::Metered;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::WeightSource as _;
@@ -12,8 +12,9 @@ use obelysk_model::random_model::RandomModel;
 use obelysk_node::NodeSuite;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::job::LoadedModel;
-use obelysk_shard::registration::{Codewords, register_with_codewords};
+use obelysk_shard::group::weight_cache_bytes;
+use obelysk_shard::job::{LoadedModel, forward_state};
+use obelysk_shard::registration::{Codewords, register_groups, register_with_codewords};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -51,6 +52,15 @@ impl Measurement {
             .or_default()
     }
 
+    /// Returns the average over this many layers.
+    fn divided_by(mut self, layers: usize) -> Self {
+        for times in self.phases.values_mut().chain([&mut self.total]) {
+            times.gpu_seconds /= layers as f64;
+            times.wall_seconds /= layers as f64;
+        }
+        self
+    }
+
     /// Adds the wall time of one step of the layer, and of the spans in it.
     fn add_step(&mut self, seconds: f64, spans: &Spans) {
         self.total.wall_seconds += seconds;
@@ -62,7 +72,7 @@ impl Measurement {
     }
 }
 
-/// A model of one layer that has been registered on a device.
+/// A model of one layer, or of one group of layers, that has been registered on a device.
 pub struct LayerOnGpu<D: Device> {
     backend: CudaBackend<Metered<D>>,
     model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
@@ -105,12 +115,48 @@ impl<D: Device> LayerOnGpu<D> {
         })
     }
 
+    pub fn register_group(
+        device: D,
+        sample: &SampleGroup,
+        folder: TempDir,
+    ) -> Result<Self, Failure> {
+        let device_bytes = device.facts().budget;
+        let backend = CudaBackend::new(Metered::new(device));
+        let security = SecurityParams::standard(sample.descriptor().blowup_log());
+        let dir = folder.path();
+        let register = || {
+            register_groups::<NodeSuite, _>(
+                &backend,
+                sample,
+                sample.groups(),
+                security,
+                [0; 32],
+                dir,
+                &|_| (),
+            )
+        };
+        let registered = attempt(register)?.code(Code::Input)?;
+        let tile_bytes = weight_cache_bytes(device_bytes, &registered);
+        let model =
+            LoadedModel::with_tile_limit(registered, sample.clone(), dir.to_owned(), tile_bytes);
+        Ok(Self {
+            backend,
+            model,
+            _folder: folder,
+        })
+    }
+
     /// Proves three times: to load the weights, to take the wall time, and to time each kernel,
     /// which slows the proof down.
     pub fn measure(&self, tokens: usize) -> Result<Measurement, Failure> {
         let descriptor = &self.model.registered.descriptor;
         let mut ids: Vec<u32> = (0..tokens as u32).map(|i| i % descriptor.vocab()).collect();
-        ids.extend(generate_batch(descriptor, &*self.model.model, &[&ids], 1, &[])?.concat());
+        if self.model.registered.is_grouped() {
+            // The head is not proved, so any token will do.
+            ids.push(0);
+        } else {
+            ids.extend(generate_batch(descriptor, &*self.model.model, &[&ids], 1, &[])?.concat());
+        }
         let input = PublicInput {
             ids,
             sequences: vec![Sequence::greedy(tokens as u32, 1)],
@@ -145,7 +191,7 @@ impl<D: Device> LayerOnGpu<D> {
                 Ok(())
             })
         });
-        outcome.map(|()| measurement)
+        outcome.map(|()| measurement.divided_by(descriptor.layer_count()))
     }
 
     /// Proves the input, and calls `on_layer` as `prove_around_layer` does, until it fails.
@@ -163,7 +209,16 @@ impl<D: Device> LayerOnGpu<D> {
                 *listener = Err(error);
             }
         };
-        attempt(|| prove_around_layer(&self.backend, &self.model, input, &notify))??;
+        let Self { backend, model, .. } = self;
+        if model.registered.is_grouped() {
+            let state = forward_state(&*model.model, input, 0, &[])?.unwrap_or_default();
+            let on_event = |event: GroupEvent| event.starts_work().into_iter().for_each(&notify);
+            attempt(|| {
+                prove_group_alone(backend, model, input, SampleGroup::INDEX, state, &on_event)
+            })??;
+        } else {
+            attempt(|| prove_around_layer(backend, model, input, &notify))??;
+        }
         listener
             .into_inner()
             .unwrap_or_else(PoisonError::into_inner)
@@ -187,14 +242,9 @@ mod tests {
             vocab: 16,
             .."32,2,1,16,32".parse().unwrap()
         };
-        let mut layer = LayerOnGpu::register(
-            device,
-            &RandomModel::int16(&shape, 1),
-            Codewords::Recomputed,
-            folder,
-        )
-        .unwrap();
-        layer.model.registered.security = TOY_SECURITY;
+        let sample = SampleGroup::new(&shape, 16, &|shape| RandomModel::int16(shape, 1)).unwrap();
+        let mut layer = LayerOnGpu::register_group(device, &sample, folder).unwrap();
+        layer.model.registered.security = TOY_SECURITY.joint();
         layer.model.id = layer.model.registered.id();
         let measured = layer.measure(2).unwrap();
         for phase in super::super::PHASES.map(|phase| measured.phase(phase)) {
