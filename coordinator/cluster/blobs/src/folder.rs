@@ -159,6 +159,20 @@ impl Folder {
         key: &str,
         mut source: HashingReader,
     ) -> Result<Arc<Outline>, Fault> {
+        if let Some(path) = &source.movable {
+            let outline = source.verify_file(path)?;
+            let target = self.root.join(key);
+            let synced = File::open(path).and_then(|file| self.disk.sync(&file));
+            // A file on another file system cannot be renamed, and is copied below.
+            if synced
+                .and_then(|()| self.disk.rename(path, &target))
+                .is_ok()
+            {
+                let folder = target.parent().unwrap_or(&self.root);
+                self.disk.sync_folder(folder).map_err(|e| io_fault(&e))?;
+                return Ok(outline);
+            }
+        }
         self.write(key, source.length(), move |file, reservation| {
             while let Some(buffer) = source.next()? {
                 self.disk.write(file, &buffer).map_err(|e| io_fault(&e))?;

@@ -287,7 +287,21 @@ impl Blobs {
         };
         let (_guard, _) = persistent.begin_put(blob).await;
         persistent.protect(blob);
-        persistent.put_file_local(blob, path).await
+        persistent.put_file_local(blob, path, false).await
+    }
+
+    /// Like [`Blobs::put_file`], for a file that the caller no longer needs. A folder on the same
+    /// file system renames it, so that its bytes are not written again. Unless the blob is
+    /// [touched](Blobs::touch), [`Blobs::discard`] can remove it.
+    ///
+    /// # Errors
+    /// Same as [`Blobs::put_file`]. The file may be gone nevertheless.
+    pub async fn move_file(&self, blob: BlobRef, path: &Path) -> Result<(), BlobError> {
+        let Inner::Persistent(persistent) = &*self.0 else {
+            return self.put_file(blob, path).await;
+        };
+        let (_guard, _) = persistent.begin_put(blob).await;
+        persistent.put_file_local(blob, path, true).await
     }
 
     /// Returns a presigned URL from which the blob can be downloaded for some minutes, or `None` if

@@ -130,6 +130,8 @@ pub(super) struct HashingReader {
     file: File,
     offset: u64,
     builder: OutlineBuilder,
+    /// The file's path, if a store may take the file instead of copying it.
+    pub(super) movable: Option<std::path::PathBuf>,
 }
 
 impl HashingReader {
@@ -140,7 +142,15 @@ impl HashingReader {
             file,
             offset: 0,
             builder: OutlineBuilder::new(blob.length),
+            movable: None,
         })
+    }
+
+    /// Reads the whole file at `path`, and returns its outline if it is the expected blob.
+    pub(super) fn verify_file(&self, path: &Path) -> Result<Arc<Outline>, Fault> {
+        let mut reader = Self::open(self.blob, path)?;
+        while reader.next()?.is_some() {}
+        reader.outline()
     }
 
     /// Returns the length of the expected blob in bytes.

@@ -79,6 +79,21 @@ impl Blobs {
         }
     }
 
+    /// Replicates a blob that is stored here. It is read into memory only if there are peers.
+    ///
+    /// # Errors
+    /// Same as [`Blobs::get`] and [`Blobs::put`].
+    pub async fn replicate(&self, blob: BlobRef) -> Result<(), BlobError> {
+        match &*self.0 {
+            Inner::Persistent(persistent) if persistent.peers.get().is_some() => {
+                persistent
+                    .replicate(blob, &self.get_local(blob).await?)
+                    .await
+            }
+            Inner::Persistent(_) | Inner::Memory(_) => Ok(()),
+        }
+    }
+
     /// Returns whether this store or any peer has the blob, and fetches it if only a peer does. For
     /// a shared store it returns `true` without a request; a missing blob is then detected when it
     /// is read.
@@ -214,13 +229,19 @@ impl PersistentStore {
     }
 
     /// Stores a file locally. The blob is created only if the file matches it.
-    pub(super) async fn put_file_local(&self, blob: BlobRef, path: &Path) -> Result<(), BlobError> {
+    pub(super) async fn put_file_local(
+        &self,
+        blob: BlobRef,
+        path: &Path,
+        may_move: bool,
+    ) -> Result<(), BlobError> {
         let to_error = |fault| match fault {
             Fault::Source(cause) => BlobError::file(path, &cause),
             other => self.store_error(other, blob.length),
         };
         let outline = loop {
-            let source = HashingReader::open(blob, path).map_err(to_error)?;
+            let mut source = HashingReader::open(blob, path).map_err(to_error)?;
+            source.movable = may_move.then(|| path.to_owned());
             let outline = self
                 .backend
                 .put_file(key_of(blob), source)
