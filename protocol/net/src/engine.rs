@@ -6,6 +6,9 @@
 //! the sumchecks) and open (open the commitments). In mode 2, joint items follow, in which all
 //! segments compute one opening together. A boundary is the hidden state between two segments.
 //!
+//! With layer groups, a group takes the place of a segment throughout. Its prove item returns its
+//! whole piece of the proof, and the result of its open item is empty.
+//!
 //! Both traits are deterministic: equal arguments give equal bytes on every machine. The cluster
 //! relies on this to rerun work after a failure, and to decide which of two disagreeing nodes was
 //! wrong.
@@ -191,6 +194,9 @@ pub trait Checker: Send + Sync + 'static {
     /// - Joint: the segment's part in the previous step, or in the first step the result of open. A
     ///   part that is inconsistent with this history is a [`Verdict::Dispute`]; any other fault is
     ///   blamed on the node that delivered the part.
+    ///
+    /// With layer groups, each input may be replaced by its BLAKE3 digest. A piece is then verified
+    /// without comparing its boundary values with the hidden states.
     fn check(
         &self,
         spec: &[u8],
@@ -200,6 +206,19 @@ pub trait Checker: Send + Sync + 'static {
         extra: &[u8],
         output: &[u8],
     ) -> Verdict;
+
+    /// Returns whether no valid result of an item has as many as `bytes` bytes, so that it can be
+    /// rejected unread.
+    fn is_oversized(&self, spec: &[u8], kind: WorkKind, segment: u32, bytes: u64) -> bool {
+        let _ = (spec, kind, segment, bytes);
+        false
+    }
+
+    /// Returns the first layer group whose accepted piece does not continue from the one before it.
+    fn contested_boundary(&self, spec: &[u8], pieces: Pieces<'_>) -> Option<u32> {
+        let _ = (spec, pieces);
+        None
+    }
 
     /// Checks that this coordinator is able to verify results of this job. A failure here is not
     /// the fault of any node.

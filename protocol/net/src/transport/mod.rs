@@ -36,7 +36,8 @@ pub use quinn;
 pub(crate) use resume::read_file_outline;
 pub use resume::{
     BlobSource, FileSource, MemorySource, ProgressCallback, TransferFuture, answer_fetch,
-    answer_offer, fetch_part, fetch_with_progress, offer, outline_of_file,
+    answer_offer, answer_offer_with_progress, fetch_part, fetch_with_progress, offer,
+    outline_of_file,
 };
 pub use rustls;
 pub use tcp::TcpPeer;

@@ -346,6 +346,25 @@ where
     W: AsyncWrite + Unpin,
     R: AsyncRead + Unpin + Send,
 {
+    answer_offer_with_progress(send, recv, parts, blob, admit, &|_| true).await
+}
+
+/// Like [`answer_offer`], but reports progress to a callback, which can cancel the transfer.
+///
+/// # Errors
+/// As [`answer_offer`]; [`TransportError::Unwanted`] if the callback cancelled the transfer.
+pub async fn answer_offer_with_progress<W, R>(
+    send: &mut W,
+    recv: &mut R,
+    parts: &Arc<PartialBlobs>,
+    blob: BlobRef,
+    admit: impl FnOnce(u64) -> Result<(), TransportError>,
+    on_progress: &ProgressCallback<'_>,
+) -> Result<CompleteBlob, TransportError>
+where
+    W: AsyncWrite + Unpin,
+    R: AsyncRead + Unpin + Send,
+{
     let part = take_partial(parts, blob).await?;
     let have = BlobHave {
         blob,
@@ -360,7 +379,7 @@ where
         parts.park(part);
         return Err(error);
     }
-    let (part, outcome) = receive_part(recv, part, &|_| true).await;
+    let (part, outcome) = receive_part(recv, part, on_progress).await;
     finish_or_park(parts, part, outcome).await
 }
 
