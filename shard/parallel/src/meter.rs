@@ -25,6 +25,12 @@ impl Drop for RestoreGuard {
 }
 
 impl WorkMeter {
+    /// Returns the meter that counts this thread's work, so that another thread can continue it.
+    #[must_use]
+    pub fn of_this_thread() -> Self {
+        current().unwrap_or_default()
+    }
+
     /// Runs `work`, counting every finished piece of the parallel loops in it, nested ones
     /// included. Other work on the same pool is not counted.
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
