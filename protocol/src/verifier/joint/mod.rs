@@ -13,7 +13,8 @@ mod tree;
 
 pub use compact::{read_compact_segment, write_compact_segment};
 pub use oracles::GroupOracles;
-pub(super) use registration::{JOINT_BIT, check_roots, check_sequential};
+pub use registration::check_sequential;
+pub(super) use registration::{JOINT_BIT, check_roots};
 pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};
 

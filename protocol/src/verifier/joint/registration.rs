@@ -190,7 +190,10 @@ pub(in crate::verifier) fn check_roots(
 /// Rejects a segment whose lookups would be the weakest link only because of mode 0. With joint
 /// trees, a fork ends in the nonce of a row challenge, so the next fork can be redrawn for less
 /// work than the seed.
-pub(in crate::verifier) fn check_sequential(
+///
+/// # Errors
+/// [`VerifyError::Input`] for such a segment.
+pub fn check_sequential(
     model: &Registered,
     mode: Mode,
     circuit: &Circuit,
