@@ -33,7 +33,9 @@ impl State {
             }
             let number = self.next_job_number;
             self.next_job_number += 1;
-            self.jobs.insert(job, Job::new(model, spec, segments));
+            let mut opened = Job::new(model, spec, segments);
+            opened.is_grouped = self.grouped_models.contains(&model);
+            self.jobs.insert(job, opened);
             self.queue.push(job);
             // The worker set holds the nodes that may work on this job.
             self.init_worker_set(job);
@@ -92,9 +94,16 @@ impl State {
         result: Result<BlobRef, String>,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(job) = self.jobs.get(&id).filter(|job| job.pending_join.is_some()) else {
+        let Some(job) = self
+            .jobs
+            .get_mut(&id)
+            .filter(|job| job.pending_join.is_some())
+        else {
             return;
         };
+        if result.is_err() && job.reopen_contested(id, effects) {
+            return;
+        }
         match result {
             Ok(proof) => {
                 let report = job.report();

@@ -166,7 +166,9 @@ impl State {
             let allowed = assigned.is_none()
                 || is_assigned_node
                 || (is_stealable(work.kind) && self.may_steal(id, job, work, node, assigned));
-            return allowed && self.has_memory_for(id, job, work, node);
+            return allowed
+                && self.has_memory_for(id, job, work, node)
+                && !self.yields_to_larger_node(id, job, work, node);
         }
         matches!(self.choose_node(id, work), Choice::Node(_))
     }
@@ -184,6 +186,7 @@ impl State {
             && self.is_suitable(context, node)
             && !(context.has_untried_node && context.has_failed_on(node))
             && context.item.failures_of(node) <= context.max_failures
+            && !self.yields_to_larger_node(context.id, context.job, context.work, node)
     }
 
     fn eligible_assigned_node(&self, context: &ChoiceContext<'_>) -> Option<NodeId> {
@@ -334,6 +337,7 @@ impl State {
         let is_avoided = |item: &Item| item.avoided_nodes.contains(&node);
         job.workers.trusts(node)
             && self.has_memory_for(id, job, work, node)
+            && !self.yields_to_larger_node(id, job, work, node)
             && !job.items.get(&work).is_some_and(is_avoided)
     }
 }

@@ -93,7 +93,9 @@ impl State {
         self.jobs.get(&lease.job).is_none_or(|job| {
             let has_failed_elsewhere =
                 |item: &Item| item.failures.iter().any(|(other, _)| *other != node);
-            !job.awaits_cross_check(lease.work)
+            // A node also fails if it cannot fetch an input that was lost.
+            job.has_inputs(lease.work)
+                && !job.awaits_cross_check(lease.work)
                 && !job.items.get(&lease.work).is_some_and(has_failed_elsewhere)
         })
     }

@@ -76,6 +76,8 @@ pub(super) struct Machine {
     /// is not calibrated.
     pub(super) calibration_us: u64,
     pub(super) memory_bytes: u64,
+    /// Memory of the node's GPUs, or 0 if it has none.
+    pub(super) gpu_bytes: u64,
     /// `calibration_us` and `memory_bytes` as last recorded in the log.
     pub(super) recorded: (u64, u64),
     /// Times of failures, latest last.

@@ -35,6 +35,8 @@ const LATE_LEASES: u64 = 4;
 /// Maximum number of times that the timeout doubles, which allows about a thousand times the
 /// expected duration.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 10;
+/// The limits above are this many times longer for a layer group, which has several layers.
+const GROUP_TIMEOUT_FACTOR: u64 = 8;
 
 impl State {
     /// Gives the stragglers of all jobs to nodes that would otherwise be idle. Returns whether any
@@ -79,7 +81,7 @@ impl State {
                 return false;
             };
             if lease.is_loading() {
-                return elapsed_ms > self.max_timeout_ms();
+                return elapsed_ms > self.max_timeout_ms(job);
             }
             let timeout_ms = self.straggler_timeout_ms(job, lease.work, self.speed(lease.node), 0);
             // The node may have taken over the segment, or evicted its committed values.
@@ -87,7 +89,7 @@ impl State {
             elapsed_ms
                 > timeout_ms
                     .saturating_add(redo_ms)
-                    .clamp(lease_ms, lease_ms.saturating_mul(LATE_LEASES))
+                    .clamp(lease_ms, self.lease_periods_ms(job, LATE_LEASES))
         };
         let late_epochs: Vec<u64> = self
             .leases
@@ -248,7 +250,7 @@ impl State {
         {
             0 => timeout_ms,
             _ if latest_lease.is_some_and(Lease::is_loading) => self
-                .max_timeout_ms()
+                .max_timeout_ms(job)
                 .saturating_mul(1 << item.hedge_count.min(MAX_TIMEOUT_DOUBLINGS)),
             fetch_ms => timeout_ms.saturating_add(fetch_ms),
         }
@@ -268,14 +270,14 @@ impl State {
             / u128::from(mean);
         u64::try_from(scaled_ms)
             .unwrap_or(u64::MAX)
-            .min(self.max_timeout_ms())
+            .min(self.max_timeout_ms(job))
             .saturating_mul(1 << hedges.min(MAX_TIMEOUT_DOUBLINGS))
     }
 
     /// Returns the straggler timeout for an item of this kind with no more than average cost.
     fn base_timeout_ms(&self, job: &Job, kind: WorkKind, speed: u64) -> u64 {
         let Some(quartile) = self.fleet.quartile(job.model, kind) else {
-            return self.policy.lease_ms.saturating_mul(DEFAULT_TIMEOUT_LEASES);
+            return self.lease_periods_ms(job, DEFAULT_TIMEOUT_LEASES);
         };
         // `quartile` is the third quartile of recent durations, scaled to one reference core. The
         // timeout is twice that duration at the given speed.
@@ -285,11 +287,20 @@ impl State {
             .saturating_mul(REFERENCE_CORE_SPEED)
             .checked_div(speed)
             .unwrap_or(u64::MAX);
-        timeout_ms.clamp(floor, self.max_timeout_ms())
+        timeout_ms.clamp(floor, self.max_timeout_ms(job))
     }
 
-    const fn max_timeout_ms(&self) -> u64 {
-        self.policy.lease_ms.saturating_mul(MAX_TIMEOUT_LEASES)
+    const fn max_timeout_ms(&self, job: &Job) -> u64 {
+        self.lease_periods_ms(job, MAX_TIMEOUT_LEASES)
+    }
+
+    const fn lease_periods_ms(&self, job: &Job, leases: u64) -> u64 {
+        let factor = if job.is_grouped {
+            GROUP_TIMEOUT_FACTOR
+        } else {
+            1
+        };
+        self.policy.lease_ms.saturating_mul(leases * factor)
     }
 }
 

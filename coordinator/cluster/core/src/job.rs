@@ -207,6 +207,12 @@ pub(super) struct Job {
     /// The blob that contains the job's specification.
     pub(super) spec: BlobRef,
     pub(super) segments: u32,
+    /// Whether each of the `segments` is known to be a layer group.
+    pub(super) is_grouped: bool,
+    /// The groups whose piece did not continue from the one before it.
+    pub(super) contested: BTreeSet<u32>,
+    /// Such a group, from its discovery until the pending join has failed.
+    pub(super) newly_contested: Option<u32>,
     /// Modify items only through [`Job::item_mut`] and the methods that record results, so that
     /// every change is tracked.
     pub(super) items: BTreeMap<Work, Item>,
@@ -268,6 +274,9 @@ impl Job {
             model,
             spec,
             segments,
+            is_grouped: false,
+            contested: BTreeSet::new(),
+            newly_contested: None,
             items: works().map(|work| (work, Item::default())).collect(),
             challenge: None,
             commits_in_challenge: 0,

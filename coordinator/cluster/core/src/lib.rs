@@ -38,6 +38,8 @@ pub mod demand;
 mod estimates;
 mod fact;
 mod fleet;
+mod gpu_memory;
+mod groups;
 mod hedge;
 mod inconsistency;
 mod job;

@@ -1,7 +1,7 @@
 //! Estimates the cost of moving a segment of a large model to another node, which must load the
 //! segment's weights and commit to it again.
 //!
-//! For small models an unnecessary move costs little, so the estimate is skipped.
+//! For short items the estimate is skipped: a segment moves freely, and a placed layer group stays.
 
 use obelysk_net::engine::WorkKind;
 
@@ -12,6 +12,9 @@ use crate::types::{JobId, NodeId, Work};
 
 /// A model counts as large if committing to a segment takes this many core-microseconds on average.
 const MIN_LARGE_COMMIT_US: u64 = 10_000_000;
+/// The time assumed for loading a placed layer group elsewhere, until a download has been timed.
+/// Nodes load their own groups outside leases, so usually none has.
+const UNTIMED_GROUP_LOAD_MS: u64 = 60_000;
 
 impl State {
     /// Returns whether `node`, even if it must download the weights, would finish the item before
@@ -90,7 +93,8 @@ impl State {
         assigned_node: NodeId,
     ) -> bool {
         if !job.is_costly_to_move {
-            return true;
+            // A GPU commits to a group in under a second, but takes far longer to load its weights.
+            return !self.has_placed_groups(job);
         }
         let total_us = self
             .expected_us(job, work)
@@ -101,12 +105,22 @@ impl State {
         moved_ms <= self.duration_ms(self.backlog_us(assigned_node), assigned_node)
     }
 
+    fn has_placed_groups(&self, job: &Job) -> bool {
+        job.is_grouped && self.placements.contains_key(&job.model)
+    }
+
     /// Returns the milliseconds until a node that has not worked on this segment of the job can
     /// start the item.
     fn move_ms(&self, job: &Job, work: Work, node: NodeId) -> u64 {
+        let untimed_ms = if self.has_placed_groups(job) {
+            UNTIMED_GROUP_LOAD_MS
+        } else {
+            0
+        };
         self.fleet
             .weights
             .likely_download_delay_ms(node, job.model, work.segment)
+            .unwrap_or(untimed_ms)
             .saturating_add(self.redo_ms(job, work, node))
     }
 

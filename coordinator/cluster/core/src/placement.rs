@@ -159,15 +159,18 @@ impl State {
                     output,
                 },
             );
-            effects.push(Effect::Record(Fact::Accepted {
-                job: id,
-                work,
-                node,
-                needs,
-                output,
-                core_us: 0,
-                peak_bytes: 0,
-            }));
+            // The states between groups stay on the nodes, so a new leader must not look for them.
+            if !job.is_grouped {
+                effects.push(Effect::Record(Fact::Accepted {
+                    job: id,
+                    work,
+                    node,
+                    needs,
+                    output,
+                    core_us: 0,
+                    peak_bytes: 0,
+                }));
+            }
             emit_event(
                 id,
                 JobEvent::Accepted {

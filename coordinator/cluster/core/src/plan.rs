@@ -51,11 +51,7 @@ impl State {
         let Some(job) = self.jobs.get(&id) else {
             return Vec::new();
         };
-        let machine = |node: &NodeId| Machine {
-            speed: self.speed(*node),
-            memory: self.fleet.memory(*node),
-        };
-        let machines: Vec<Machine> = nodes.iter().map(machine).collect();
+
         let load = |segment: &u32| {
             // `ALL` is forward, commit, prove and open. It omits the joint steps of mode 2.
             let work_items = WorkKind::ALL.map(|kind| Work::new(kind, *segment));
@@ -73,7 +69,20 @@ impl State {
             }
         };
         let loads: Vec<Load> = unassigned.iter().map(load).collect();
-        let assignments = partition(&loads, &machines);
+        let machines_with = |memory: &dyn Fn(NodeId) -> u64| -> Vec<Machine> {
+            let machine = |node: &NodeId| Machine {
+                speed: self.speed(*node),
+                memory: memory(*node),
+            };
+            nodes.iter().map(machine).collect()
+        };
+        let mut machines = machines_with(&|node| self.device_memory(node));
+        let mut assignments = partition(&loads, &machines);
+        if assignments.contains(&None) {
+            // A node whose GPU is too small may still compute on its CPU.
+            machines = machines_with(&|node| self.fleet.memory(node));
+            assignments = partition(&loads, &machines);
+        }
         // The placement names the node that holds each segment for distributed generation. Without
         // one, a segment's previous node is the one that last worked on it.
         let placement = self.placements.get(&job.model);
@@ -91,12 +100,12 @@ impl State {
             assignment.is_some_and(|i| fits_in_memory(machines[i], *load))
         });
         // Until costs are measured, all segments look alike here, whereas the placement is based on
-        // their sizes.
-        let unmeasured =
-            placement.is_some() && self.fleet.mean_cost(job.model, WorkKind::Open).is_none();
+        // their sizes. A placed group always stays with its weights and its input.
+        let follows_placement = placement.is_some()
+            && (job.is_grouped || self.fleet.mean_cost(job.model, WorkKind::Open).is_none());
         let fast_enough = makespan(&loads, &machines, &previous)
             <= makespan(&loads, &machines, &assignments).saturating_mul(5) / 4;
-        if previous_fits && (unmeasured || fast_enough) {
+        if previous_fits && (follows_placement || fast_enough) {
             previous
         } else {
             assignments

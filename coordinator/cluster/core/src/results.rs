@@ -255,9 +255,9 @@ impl State {
             .jobs
             .get(&lease.job)
             .is_some_and(|job| !job.workers.usable().is_subset(&failed_nodes));
-        if failure_count >= MAX_ATTEMPTS
-            || (failed_nodes.len() >= MAX_NODE_DEATHS && !has_untried_node)
-        {
+        let is_hopeless =
+            failed_nodes.len() >= MAX_NODE_DEATHS || self.exceeds_every_gpu(lease.job, lease.work);
+        if failure_count >= MAX_ATTEMPTS || (is_hopeless && !has_untried_node) {
             self.fail_job(
                 lease.job,
                 JobFailure::Failing {

@@ -54,6 +54,8 @@ pub struct State {
     pub(super) agenda_updates: Vec<(Work, Entry)>,
     /// The node that holds each segment, by model.
     pub(super) placements: BTreeMap<[u8; 32], Vec<NodeId>>,
+    /// The models that are known to have layer groups.
+    pub(super) grouped_models: BTreeSet<[u8; 32]>,
     /// Forward-pass results, saved during generation, for the job that is submitted next.
     pub(super) offered_forwards: Option<(JobId, Vec<(NodeId, BlobRef)>)>,
 }
@@ -82,6 +84,7 @@ impl State {
             just_restored: false,
             agenda_updates: Vec::new(),
             placements: BTreeMap::new(),
+            grouped_models: BTreeSet::new(),
             offered_forwards: None,
         }
     }

@@ -66,22 +66,29 @@ impl State {
             return;
         }
         job.drop_stale_dispute(work);
+        let is_grouped = job.is_grouped;
+        let is_inconsistent = job.contradicts_own_commit(work, &candidate.record);
         let is_outdated = job.predates_cross_check(work, node, candidate.epoch);
         if !self.may_settle(id, work, node) {
             return;
         }
         match verdict {
             Verdict::Accept if is_outdated => {}
+            Verdict::Accept if is_inconsistent => {
+                let reason = format!("{work} of job {id}: the node's commit named another state");
+                self.quarantine(node, reason, out);
+            }
             Verdict::Accept => self.accept_result(id, work, candidate, out),
             Verdict::Reject(reason) => {
                 // Only the author can be at fault for a hidden state of the wrong shape, a
                 // commitment that is invalid in itself, or a part of the joint opening (the single
                 // opening that all nodes compute together), whose author is responsible for all
-                // earlier steps.
-                let author_at_fault = matches!(
-                    work.kind,
-                    WorkKind::Forward | WorkKind::Commit | WorkKind::Joint
-                );
+                // earlier steps. The same holds for a group's piece, which stands alone.
+                let author_at_fault = is_grouped
+                    || matches!(
+                        work.kind,
+                        WorkKind::Forward | WorkKind::Commit | WorkKind::Joint
+                    );
                 if author_at_fault {
                     self.quarantine(node, format!("{work} of job {id}: {reason}"), out);
                 } else {
@@ -149,6 +156,9 @@ impl State {
         job.drop_stale_after(work, challenge)
             .into_iter()
             .for_each(|event| emit_event(id, event, out));
+        if job.is_grouped {
+            job.on_group_result(id, work, node, out);
+        }
         // Revoke all other leases of the item, whether live or expired.
         for epoch in self.leases.of_item(id, work) {
             if let Some(lease) = self.leases.remove(epoch) {

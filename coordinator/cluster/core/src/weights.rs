@@ -73,22 +73,22 @@ impl WeightLocations {
         }
     }
 
-    /// As [`Self::download_delay_ms`], but once any node had to fetch a segment, a node that never
-    /// worked on this one is assumed to lack it.
+    /// As [`Self::download_delay_ms`], but a node that never worked on the segment is assumed to
+    /// lack it. Returns `None` for such a node until some download has been timed.
     pub(super) fn likely_download_delay_ms(
         &self,
         node: NodeId,
         model: ModelId,
         segment: u32,
-    ) -> u64 {
+    ) -> Option<u64> {
         let is_resident = self
             .resident
             .get(&(node, model))
             .is_some_and(|segments| segments.contains(&segment));
         if is_resident {
-            0
+            Some(0)
         } else {
-            self.fetch_ms.get(&model).copied().unwrap_or(0)
+            self.fetch_ms.get(&model).copied()
         }
     }
 }
