@@ -48,7 +48,8 @@ pub struct Chunk<'a> {
     start: usize,
     input: &'a [i32],
     padding_after: Option<Prefix>,
-    token_requested: bool,
+    /// Number of rows, counted from the last, whose next token is requested.
+    token_rows: usize,
     noise_source: Option<NoiseSource>,
 }
 
@@ -62,7 +63,7 @@ impl<'a> Chunk<'a> {
             start,
             input,
             padding_after: None,
-            token_requested: false,
+            token_rows: 0,
             noise_source: None,
         }
     }
@@ -81,8 +82,15 @@ impl<'a> Chunk<'a> {
     /// `noise_source`, or greedy if that is `None`.
     #[must_use]
     pub const fn with_next_token(self, noise_source: Option<NoiseSource>) -> Self {
+        self.with_next_tokens(1, noise_source)
+    }
+
+    /// Requests the token that follows each of the last `count` rows, to verify a draft. The noise
+    /// depends on the position, so each token is the one that decoding row by row would give.
+    #[must_use]
+    pub const fn with_next_tokens(self, count: usize, noise_source: Option<NoiseSource>) -> Self {
         Self {
-            token_requested: true,
+            token_rows: count,
             noise_source,
             ..self
         }
@@ -103,7 +111,7 @@ struct SequenceState {
     /// The rows that precede row 0 in the KV cache, if the sequence is padding.
     padding_after: Option<Prefix>,
     /// The stage's input, followed by the output of each of its segments except the head. All are
-    /// stored row by row.
+    /// stored row by row. Those that the stage does not save stay empty.
     boundaries: Vec<Vec<i32>>,
     /// The KV cache on the CPU, indexed by layer and KV head.
     cache: Vec<Vec<KvHeadCache>>,
@@ -127,6 +135,8 @@ impl SequenceState {
 #[derive(Debug)]
 pub struct Stage {
     segments: Range<usize>,
+    /// The boundaries whose rows are not saved, counted from the stage's input.
+    unsaved_boundaries: Vec<usize>,
     sequences: BTreeMap<u64, SequenceState>,
     offload: Option<Offload<'static>>,
     /// Whether the CPU has taken over the current sequences from the accelerator.
@@ -144,6 +154,7 @@ impl Stage {
         }
         Ok(Self {
             segments,
+            unsaved_boundaries: Vec::new(),
             sequences: BTreeMap::new(),
             offload: None,
             has_fallen_back: false,
@@ -164,6 +175,32 @@ impl Stage {
             offload,
             ..Self::new(descriptor, segments)?
         })
+    }
+
+    /// Makes a new stage save only the rows that enter these segments, besides its input and the
+    /// output of its last layer, which replays and the head need.
+    #[must_use]
+    pub fn saving_only(mut self, descriptor: &Int16Model, segments: &[usize]) -> Self {
+        self.unsaved_boundaries = (self.segments.start + 1..self.layers(descriptor).end)
+            .filter(|segment| !segments.contains(segment))
+            .map(|segment| segment - self.segments.start)
+            .collect();
+        self
+    }
+
+    /// Returns these rows of a sequence as they enter `segment`, if the stage has saved them.
+    #[must_use]
+    pub fn rows_before(
+        &self,
+        descriptor: &Int16Model,
+        segment: usize,
+        sequence: u64,
+        rows: Range<usize>,
+    ) -> Option<&[i32]> {
+        let boundary = segment.checked_sub(self.segments.start)?;
+        let saved = self.sequences.get(&sequence)?.boundaries.get(boundary)?;
+        let width = row_width(descriptor, segment);
+        saved.get(rows.start.checked_mul(width)?..rows.end.checked_mul(width)?)
     }
 
     /// Returns the accelerator that holds the current sequences, if any does.
@@ -208,8 +245,8 @@ impl Stage {
     /// Runs chunks of distinct sequences through the stage, reading each segment's weights at most
     /// once.
     ///
-    /// Returns the output rows of all chunks in order. The last stage instead returns one token for
-    /// each chunk that requested one. `progress` is called after each layer.
+    /// Returns the output rows of all chunks in order. The last stage instead returns the tokens
+    /// that the chunks requested. `progress` is called after each layer.
     ///
     /// # Errors
     /// Fails if a chunk does not fit the model or leaves a gap in its sequence, or if weights
@@ -369,7 +406,8 @@ impl Stage {
     }
 
     /// Saves a chunk's new input rows and returns their number. A saved row that differs from the
-    /// chunk's row came from a faulty stage, so it is dropped together with all later rows.
+    /// chunk's row came from a rejected draft or a faulty stage, so it is dropped together with all
+    /// later rows.
     fn save_input(
         &self,
         descriptor: &Int16Model,
@@ -383,7 +421,7 @@ impl Stage {
             chunk.input.len(),
             rows.max(1) * width,
         )?;
-        if chunk.start > state.rows {
+        if chunk.start > state.rows || chunk.token_rows > rows {
             return Err(InferError::Sequence(chunk.sequence as usize));
         }
         if !state.is_padding() && chunk.start + rows > descriptor.positions as usize {
@@ -423,7 +461,10 @@ impl Stage {
         states: &mut [SequenceState],
         progress: &dyn Fn(),
     ) -> Result<(), GenerationError> {
-        let mut batch = Batch::default();
+        let mut batch = Batch {
+            unsaved_boundaries: self.unsaved_boundaries.clone(),
+            ..Batch::default()
+        };
         for (chunk, state) in chunks.iter().zip(states.iter_mut()) {
             let new_rows = self.save_input(descriptor, chunk, state)?;
             batch.push(state, new_rows, self.input_width(descriptor));
@@ -501,11 +542,14 @@ impl Stage {
             let last_boundary = state.boundaries.last().map_or(&[][..], Vec::as_slice);
             if !self.has_head(descriptor) {
                 x.extend_from_slice(&last_boundary[chunk.start * width..end * width]);
-            } else if chunk.token_requested {
-                x.extend_from_slice(&last_boundary[(end - 1) * width..end * width]);
-                noise.push(chunk.noise_source.zip(descriptor.head.fraction).and_then(
-                    |(noise_source, fraction)| noise_source.noise(fraction, end as u32 - 1),
-                ));
+            } else {
+                let rows = end - chunk.token_rows..end;
+                x.extend_from_slice(&last_boundary[rows.start * width..end * width]);
+                noise.extend(rows.map(|row| {
+                    chunk
+                        .noise_source?
+                        .noise(descriptor.head.fraction?, row as u32)
+                }));
             }
         }
         if noise.is_empty() {
@@ -607,6 +651,7 @@ struct Batch {
     input: Vec<i32>,
     /// Number of new rows in each chunk.
     rows_per_chunk: Vec<usize>,
+    unsaved_boundaries: Vec<usize>,
 }
 
 impl Batch {
@@ -673,6 +718,9 @@ impl Batch {
 
     /// Appends the rows of `x` to one boundary of their sequences.
     fn save(&self, x: &[i32], boundary: usize, states: &mut [SequenceState]) {
+        if self.unsaved_boundaries.contains(&boundary) {
+            return;
+        }
         let width = x.len() / self.tokens.len();
         let mut remaining_rows = x;
         for (state, row_count) in states.iter_mut().zip(&self.rows_per_chunk) {
@@ -722,7 +770,7 @@ pub struct SavedRows {
 
 impl SavedRows {
     /// Returns the hidden state that enters `segment`, in the channel-major layout that proofs use.
-    /// It is empty before the embedding, after the head, and at the boundaries of other stages.
+    /// It is empty before the embedding, after the head, and where the stage saved no rows.
     #[must_use]
     pub fn hidden_state_before(&self, segment: usize) -> Vec<i32> {
         let Some(boundary) = segment
@@ -744,10 +792,16 @@ impl SavedRows {
             .filter_map(prefix_rows)
             .flat_map(|x| x.chunks_exact(width))
             .collect();
-        (0..width)
-            .flat_map(|channel| rows.iter().map(move |row| row[channel]))
-            .collect()
+        channel_major(&rows)
     }
+}
+
+/// Transposes rows of equal length into the layout of a proof's hidden state.
+#[must_use]
+pub fn channel_major(rows: &[&[i32]]) -> Vec<i32> {
+    (0..rows.first().map_or(0, |row| row.len()))
+        .flat_map(|channel| rows.iter().map(move |row| row[channel]))
+        .collect()
 }
 
 #[cfg(test)]

@@ -292,3 +292,35 @@ fn stage_matches_the_prover_on_arbitrary_rows() {
         );
     }
 }
+
+#[test]
+fn a_stage_saves_only_the_requested_states_and_drops_rejected_drafts() {
+    let model = toy::int16(&toys()[0]);
+    let descriptor = toy::int16_of(&model);
+    let mut plain = Chain::new(&model, &[0, 5]);
+    let ids = plain.complete(0, &[1, 2], 4, None);
+    let mut sparse = Chain::new(&model, &[0, 5]);
+    sparse.stages[0] = Stage::new(descriptor, 0..5)
+        .unwrap()
+        .saving_only(descriptor, &[2]);
+    let first = sparse.feed(&[1, 2, ids[2], ids[3] ^ 1], |x| {
+        Chunk::new(0, 0, x).with_next_tokens(3, None)
+    });
+    let second = sparse.feed(&ids[3..5], |x| {
+        Chunk::new(0, 3, x).with_next_tokens(2, None)
+    });
+    let tokens = first[..2]
+        .iter()
+        .chain(&second)
+        .map(|id| id.cast_unsigned());
+    assert_eq!(tokens.collect::<Vec<_>>(), ids[2..]);
+    for (segment, is_saved) in [(1, false), (2, true), (3, false), (4, true)] {
+        let expected = plain.stages[0]
+            .rows_before(descriptor, segment, 0, 0..5)
+            .unwrap();
+        assert_eq!(
+            sparse.stages[0].rows_before(descriptor, segment, 0, 0..5),
+            is_saved.then_some(expected)
+        );
+    }
+}
