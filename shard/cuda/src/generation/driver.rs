@@ -3,6 +3,8 @@
 
 use super::kernels;
 use crate::device::{Arg, Device, DeviceError, LaunchShape};
+use std::any::Any;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 /// The calls that generation makes on a device.
@@ -25,10 +27,18 @@ pub(super) trait Driver: Send + Sync {
 }
 
 /// Device memory, which is freed on drop.
-pub(super) trait Allocation: Send + Sync {
+pub(super) trait Allocation: Any + Send + Sync {
     fn address(&self) -> u64;
     fn upload(&self, offset: usize, bytes: &[u8]) -> Result<(), DeviceError>;
     fn download(&self, offset: usize, out: &mut [u8]) -> Result<(), DeviceError>;
+    /// Copies a range of another GPU's memory to `offset`, if the GPUs have a working link. Returns
+    /// whether they do.
+    fn fetch(
+        &self,
+        offset: usize,
+        from: &dyn Any,
+        range: Range<usize>,
+    ) -> Result<bool, DeviceError>;
 }
 
 /// A device with the generation kernels.
@@ -94,5 +104,23 @@ impl<D: Device> Allocation for DeviceAllocation<D> {
 
     fn download(&self, offset: usize, out: &mut [u8]) -> Result<(), DeviceError> {
         self.device.download(&self.memory, offset, out)
+    }
+
+    fn fetch(
+        &self,
+        offset: usize,
+        from: &dyn Any,
+        range: Range<usize>,
+    ) -> Result<bool, DeviceError> {
+        let from = from.downcast_ref::<Self>();
+        let Some(from) = from.filter(|from| self.device.reaches(&from.device)) else {
+            return Ok(false);
+        };
+        self.device.fetch_to(
+            (&self.memory, offset),
+            (&*from.device, &from.memory),
+            range.start,
+            range.len(),
+        )
     }
 }

@@ -4,7 +4,7 @@ use super::check::ensure_checked;
 use super::device_error;
 use super::gpu::GenerationGpu;
 use super::part::{Part, weight_bytes};
-use super::workspace::PartialPass;
+use super::workspace::{Input, PartialPass};
 use crate::DeviceError;
 use obelysk_model::infer::decoder::Source;
 use obelysk_model::infer::int16::accelerator::{
@@ -182,9 +182,10 @@ impl Generator {
                 .all(|row| row.rotary_position < model.positions)
     }
 
-    /// Passes the rows from GPU to GPU. They go through the host, because a row is only a few KiB.
+    /// Passes the rows from GPU to GPU.
     fn run_parts(&self, parts: &mut [Part], pass: &Pass<'_>) -> Result<Vec<i32>, GenerationError> {
         let mut outputs: Vec<i32> = Vec::new();
+        let mut state = None;
         for part in parts {
             let segments = part.segments.start.max(pass.segments.start)
                 ..part.segments.end.min(pass.segments.end);
@@ -193,12 +194,7 @@ impl Generator {
             }
             let partial = PartialPass {
                 rows: pass.rows,
-                input: if segments.start == pass.segments.start {
-                    pass.input
-                } else {
-                    let width = self.model.state_width(segments.start - 1);
-                    &outputs[outputs.len() - pass.rows.len() * width..]
-                },
+                input: state.take().map_or(Input::Host(pass.input), Input::Gpu),
                 requests: match pass.output {
                     PassOutput::Tokens(requests) if segments.end == pass.segments.end => requests,
                     _ => &[],
@@ -207,11 +203,8 @@ impl Generator {
                 segments,
             };
             let output = part.run(&self.model, pass.source, &partial, pass.progress)?;
-            if partial.saves_rows && !outputs.is_empty() {
-                outputs.extend(output);
-            } else {
-                outputs = output;
-            }
+            outputs.extend(output.values);
+            state = output.state;
         }
         let is_foreign = |id: &i32| id.cast_unsigned() >= self.model.vocab;
         if matches!(pass.output, PassOutput::Tokens(_)) && outputs.iter().any(is_foreign) {

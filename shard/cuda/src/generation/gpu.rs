@@ -7,6 +7,7 @@ use crate::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
 use crate::source::check_args;
 use bytemuck::Pod;
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -193,6 +194,23 @@ impl Buffer {
 
     pub fn upload<T: Pod>(&self, offset: usize, values: &[T]) -> Result<(), DeviceError> {
         self.allocation.upload(offset, bytemuck::cast_slice(values))
+    }
+
+    /// Copies bytes from another GPU, whose work must have finished: with NCCL if that links the
+    /// two, and otherwise through the host.
+    pub fn copy_from(
+        &self,
+        offset: usize,
+        from: &Self,
+        range: Range<usize>,
+    ) -> Result<(), DeviceError> {
+        if self
+            .allocation
+            .fetch(offset, &*from.allocation, range.clone())?
+        {
+            return Ok(());
+        }
+        self.upload(offset, &from.download::<u8>(range.start, range.len())?)
     }
 
     /// Waits for all earlier work, and returns `count` values from byte `offset`.

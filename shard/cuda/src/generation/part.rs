@@ -9,7 +9,7 @@ use super::kernels::{PAGE_POSITIONS, VECTOR_BYTES};
 use super::layout::{Dimensions, Upload, layers_of};
 use super::pass::{Launcher, Stream};
 use super::weights::{SegmentArrays, SegmentLayout, Tables};
-use super::workspace::{PartialPass, Workspace};
+use super::workspace::{DeviceState, PartialPass, Workspace};
 use crate::DeviceError;
 use obelysk_model::infer::decoder::Source;
 use obelysk_model::infer::int16::accelerator::{CacheId, GenerationError, checked_segment};
@@ -68,6 +68,14 @@ impl ResidentWeights {
         }
         Ok(&self.segments[&segment])
     }
+}
+
+/// The result of a pass on one GPU.
+pub(super) struct PartOutput<'a> {
+    /// The tokens if the pass ends with the head, and otherwise the hidden states that it saves.
+    pub values: Vec<i32>,
+    /// The input of the next GPU, unless the pass ends with the head.
+    pub state: Option<DeviceState<'a>>,
 }
 
 /// Consecutive segments of a model on one GPU.
@@ -180,15 +188,14 @@ impl Part {
         }
     }
 
-    /// Runs a pass whose indices have been checked. Returns the tokens if it ends with the head,
-    /// and otherwise the hidden states.
+    /// Runs a pass whose indices have been checked.
     pub fn run(
         &mut self,
         model: &Int16Model,
         source: &dyn Source,
         pass: &PartialPass<'_>,
         progress: &dyn Fn(),
-    ) -> Result<Vec<i32>, GenerationError> {
+    ) -> Result<PartOutput<'_>, GenerationError> {
         for row in pass.rows {
             self.grow_cache(row.cache, row.position as usize + 1)?;
         }
@@ -205,7 +212,13 @@ impl Part {
             )?,
         };
         let buffer = &*self.workspace.insert(buffer);
-        buffer.upload(0, &workspace.upload.bytes)?;
+        workspace.write_inputs(buffer, pass)?;
+        let tokens = || {
+            Ok(PartOutput {
+                values: workspace.download_tokens(model, buffer)?,
+                state: None,
+            })
+        };
         let launcher = Launcher {
             gpu: &self.gpu,
             model,
@@ -226,7 +239,7 @@ impl Part {
             let arrays = SegmentLayout::new(model, segment).arrays;
             // A prefill chunk that completes no prompt needs no head.
             if matches!(arrays, SegmentArrays::Head(_)) && pass.requests.is_empty() {
-                return Ok(workspace.download_tokens(model, buffer)?);
+                return tokens();
             }
             let weights = self.weights.get(model, source, segment)?;
             match arrays {
@@ -242,12 +255,15 @@ impl Part {
                 }
                 SegmentArrays::Head(layout) => {
                     launcher.head(weights, &layout, x)?;
-                    return Ok(workspace.download_tokens(model, buffer)?);
+                    return tokens();
                 }
             }
             x = stream.after;
         }
-        Ok(workspace.download_states(model, buffer, pass)?)
+        Ok(PartOutput {
+            values: workspace.download_states(model, buffer, pass)?,
+            state: Some(workspace.last_state(model, buffer, pass)),
+        })
     }
 }
 

@@ -12,21 +12,35 @@ use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+/// The input of a pass on one GPU.
+pub(super) enum Input<'a> {
+    /// Token ids if the segments begin with the embedding, and otherwise the hidden state.
+    Host(&'a [i32]),
+    /// The hidden state on the previous GPU.
+    Gpu(DeviceState<'a>),
+}
+
+/// The bytes of a hidden state in a GPU's workspace.
+pub(super) struct DeviceState<'a> {
+    buffer: &'a Buffer,
+    stream: Range<usize>,
+    shared_norm: Option<Range<usize>>,
+}
+
 /// The part of a pass that runs on one GPU.
 pub(super) struct PartialPass<'a> {
     pub segments: Range<usize>,
     pub rows: &'a [Row],
-    /// Token ids if the segments begin with the embedding, and otherwise the hidden state.
-    pub input: &'a [i32],
+    pub input: Input<'a>,
     /// The tokens to choose, if the segments end with the head.
     pub requests: &'a [TokenRequest],
-    /// Whether the state after every segment is returned, instead of only the last.
+    /// Whether the state after every segment is returned to the host.
     pub saves_rows: bool,
 }
 
 impl PartialPass<'_> {
-    /// Returns the segments whose output is returned, if the pass does not end with the head.
-    fn returned_segments(&self) -> Range<usize> {
+    /// Returns the segments whose output is retained, if the pass does not end with the head.
+    fn retained_segments(&self) -> Range<usize> {
         if self.saves_rows {
             self.segments.clone()
         } else {
@@ -168,11 +182,13 @@ impl Workspace {
         let mut upload = Upload::default();
         let layers = layers_of(model, &pass.segments);
         let row_sizes = RowSizes::new(model, &model.layers[layers.clone()]);
-        let (input, input_norm) = if model.shares_norm(layers.start) {
-            let (stream, norm) = state::split(pass.input, size.width);
-            (upload.add(&stream), norm)
-        } else {
-            (upload.add(pass.input), Vec::new())
+        let (input, input_norm) = match pass.input {
+            Input::Host(state) if model.shares_norm(layers.start) => {
+                let (stream, norm) = state::split(state, size.width);
+                (Some(upload.add(&stream)), Some(norm))
+            }
+            Input::Host(input) => (Some(upload.add(input)), None),
+            Input::Gpu(_) => (None, None),
         };
         let rows = upload.add(&rows);
         let pages = upload.add(&page_table);
@@ -190,12 +206,12 @@ impl Workspace {
         let noise = upload.add(&noise);
         let overflows = upload.add(&[0u32; overflow::KINDS.len()]);
         let best_tokens = upload.add(&vec![u64::MAX; request_count]);
-        let input_norm = upload.add(&input_norm);
+        let input_norm = input_norm.map(|norm| upload.add(&norm));
 
         let mut offsets = Offsets {
             bytes: upload.bytes.len(),
         };
-        let stream_count = pass.returned_segments().len();
+        let stream_count = pass.retained_segments().len();
         let shared_norms = place_shared_norms(model, pass, input_norm, &mut offsets);
         let digits = (row_count * row_sizes.digits).max(request_count * stride(size.width));
         let query_values = row_count * size.query_heads * size.padded_dim;
@@ -215,12 +231,12 @@ impl Workspace {
                 batches: offsets.add::<[u32; 2]>(row_count * row_sizes.routes),
                 accumulators: offsets.add::<i32>(row_count * row_sizes.routed_accumulators),
             },
+            input: input.unwrap_or_else(|| offsets.add::<i32>(row_count * size.width)),
             bytes: offsets.bytes,
             upload,
             row_count,
             request_count,
             longest_context: contexts.max().unwrap_or(0),
-            input,
             rows,
             pages,
             rotations,
@@ -229,6 +245,44 @@ impl Workspace {
             overflows,
             best_tokens,
             shared_norms,
+        }
+    }
+
+    /// Writes the pass's inputs into `buffer`.
+    pub fn write_inputs(&self, buffer: &Buffer, pass: &PartialPass<'_>) -> Result<(), DeviceError> {
+        buffer.upload(0, &self.upload.bytes)?;
+        let Input::Gpu(state) = &pass.input else {
+            return Ok(());
+        };
+        if let Some(norm) = state.shared_norm.clone() {
+            buffer.copy_from(
+                self.shared_norms[&(pass.segments.start - 1)],
+                state.buffer,
+                norm,
+            )?;
+        }
+        buffer.copy_from(self.input, state.buffer, state.stream.clone())
+    }
+
+    /// Returns the location of the state after a pass that does not end with the head.
+    pub fn last_state<'a>(
+        &self,
+        model: &Int16Model,
+        buffer: &'a Buffer,
+        pass: &PartialPass<'_>,
+    ) -> DeviceState<'a> {
+        let width = model.width as usize;
+        let stream_bytes = self.row_count * width * size_of::<i32>();
+        let end = self.streams + pass.retained_segments().len() * stream_bytes;
+        let next_layer = pass.segments.end - 1;
+        let shared_norm = model.shares_norm(next_layer).then(|| {
+            let start = self.shared_norms[&next_layer];
+            start..start + self.row_count * stride(width) * size_of::<i16>()
+        });
+        DeviceState {
+            buffer,
+            stream: end - stream_bytes..end,
+            shared_norm,
         }
     }
 
@@ -244,16 +298,23 @@ impl Workspace {
         Ok(words.into_iter().skip(first).step_by(2).collect())
     }
 
-    /// Waits for any other pass, and returns its hidden states.
+    /// Waits for any other pass, and returns its hidden states if it saves rows.
     pub fn download_states(
         &self,
         model: &Int16Model,
         buffer: &Buffer,
         pass: &PartialPass<'_>,
     ) -> Result<Vec<i32>, DeviceError> {
+        if !pass.saves_rows {
+            overflow::warn(
+                model,
+                &buffer.download(self.overflows, overflow::KINDS.len())?,
+            );
+            return Ok(Vec::new());
+        }
         let width = model.width as usize;
         let values = self.row_count * width;
-        let segments = pass.returned_segments();
+        let segments = pass.retained_segments();
         let first = self.output_word(self.streams);
         let words = buffer.download(self.overflows, first + segments.len() * values)?;
         overflow::warn(model, &words);
@@ -280,14 +341,17 @@ impl Workspace {
 fn place_shared_norms(
     model: &Int16Model,
     pass: &PartialPass<'_>,
-    input_norm: usize,
+    input_norm: Option<usize>,
     offsets: &mut Offsets,
 ) -> BTreeMap<usize, usize> {
     let layers = layers_of(model, &pass.segments);
     let digits = pass.rows.len() * stride(model.width as usize);
     let mut norms = BTreeMap::new();
     if model.shares_norm(layers.start) {
-        norms.insert(layers.start, input_norm);
+        norms.insert(
+            layers.start,
+            input_norm.unwrap_or_else(|| offsets.add::<i16>(digits)),
+        );
     }
     for layer in layers.filter(|layer| model.shares_norm(layer + 1)) {
         let offset = match norms.last_key_value() {

@@ -58,6 +58,36 @@ fn layers_that_do_not_fit_go_to_further_gpus_or_are_streamed() {
 }
 
 #[test]
+fn states_pass_directly_between_gpus_until_their_link_fails() {
+    let Some(host) = devices::host() else { return };
+    let model = toy::int16(&Int16Toy {
+        layers: 3,
+        ..gpt2()
+    });
+    let [linked, failed] = [usize::MAX, 2].map(|failing_copy| {
+        let hosts = host
+            .with_budget(TWO_LAYERS_BYTES)
+            .linked_devices(2, failing_copy);
+        let hosts: Vec<_> = hosts.into_iter().map(Arc::new).collect();
+        let gpus = [0, 1].map(|i| GenerationGpu::new(hosts[i].clone()).without_check());
+        let offload = Offload::required(whole_model(&gpus, &model));
+        assert_eq!(
+            batch_results(&model, Some(offload)),
+            batch_results(&model, None)
+        );
+        hosts[0].take_counts()
+    });
+    assert!(
+        failed.sends == 1 && linked.sends > 1,
+        "{linked:?} {failed:?}"
+    );
+    assert_eq!(
+        failed.downloaded_bytes - linked.downloaded_bytes,
+        linked.sent_bytes - failed.sent_bytes
+    );
+}
+
+#[test]
 fn caches_grow_and_are_released_and_a_full_gpu_is_an_error() {
     let Some(host) = devices::host() else { return };
     let model = toy::int16(&llama());

@@ -92,8 +92,9 @@ fn slices_match_the_cpu_across_stages_and_gpus() {
     assert_pipeline_matches(&gpus, &model, &[10], 2);
     assert_pipeline_matches(&gpus, &model, &[2, 3, 8, 10], 2);
     assert_batch_matches(&gpus, &model);
-    // Each of these holds two feed-forward slices, so shared norms pass between them.
-    let small = host.with_budget(800 << 10).linked_devices(3, 0);
+    // Each of these holds two feed-forward slices, so shared norms pass between them: first
+    // directly, and after the link has failed through the host.
+    let small = host.with_budget(800 << 10).linked_devices(3, 9);
     let gpus: Vec<_> = small.into_iter().map(unchecked).collect();
     assert!(!Generator::fits(&gpus[..2], toy::int16_of(&model), 0..10));
     assert_pipeline_matches(&gpus, &model, &[10], 2);
