@@ -20,13 +20,13 @@ use obelysk_shard::registration::{
 use obelysk_test_support::sample;
 use tempfile::TempDir;
 
-const MODES: [Mode; 3] = [Mode::Sequential, Mode::Forked, Mode::Aggregated];
+pub const MODES: [Mode; 3] = [Mode::Sequential, Mode::Forked, Mode::Aggregated];
 
 /// A model with a joint registration, and the folder of its tree.
-struct JointModel {
-    model: IntegerModel,
-    registered: Registered,
-    dir: TempDir,
+pub struct JointModel {
+    pub model: IntegerModel,
+    pub registered: Registered,
+    pub dir: TempDir,
 }
 
 impl JointModel {
@@ -42,13 +42,13 @@ impl JointModel {
     }
 
     /// Loads the model with a cache of one segment.
-    fn load<S: HashSuite, B: Backend>(&self) -> LoadedModel<S, B> {
+    pub fn load<S: HashSuite, B: Backend>(&self) -> LoadedModel<S, B> {
         let dir = self.dir.path().to_owned();
         LoadedModel::with_tile_limit(self.registered.clone(), self.model.clone(), dir, 0)
     }
 
     /// Proves on all backends together, verifies the proof and returns its bytes.
-    fn proof<S: HashSuite, B: Backend>(
+    pub fn proof<S: HashSuite, B: Backend>(
         &self,
         backends: &[B],
         input: &PublicInput,
@@ -60,7 +60,7 @@ impl JointModel {
             .map(|(backend, model)| ProverDevice { backend, model })
             .collect();
         let (proof, _) = prove_across_devices(&devices, input, mode, &|_, _, _| ()).unwrap();
-        assert_eq!(proof.header.roots.len(), 1);
+        assert_eq!(proof.header.roots.len(), self.registered.groups().count());
         let bytes = proof.write();
         let accepted = verify_reduced::<S>(&self.registered, &bytes).unwrap();
         assert_eq!((&accepted.ids, accepted.mode), (&input.ids, mode));
@@ -69,7 +69,7 @@ impl JointModel {
 }
 
 /// Returns an encoder with rows of `2^row_log` cells, and its input. Its head has no weights.
-fn encoder(row_log: u8) -> (IntegerModel, PublicInput) {
+pub fn encoder(row_log: u8) -> (IntegerModel, PublicInput) {
     let shape = toy::Shape {
         layers: 1,
         row_log,

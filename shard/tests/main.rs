@@ -8,6 +8,7 @@ mod end_to_end;
 mod equations;
 mod families;
 mod golden;
+mod groups;
 mod int16;
 mod joint;
 mod segment;

@@ -39,7 +39,7 @@ use std::sync::OnceLock;
 
 /// Disables grinding, so that a diverging transcript is rejected by an equation and not by an
 /// invalid nonce.
-const NO_GRINDING: SecurityParams = SecurityParams {
+pub const NO_GRINDING: SecurityParams = SecurityParams {
     g_seed: 0,
     g_fold: 0,
     g_query: 0,
@@ -292,7 +292,7 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
 }
 
 /// Proves the joint opening of all oracles. `joint_trees` is empty for a separate registration.
-fn prove_joint_opening(
+pub fn prove_joint_opening(
     transcript: &mut Transcript<Blake2s>,
     params: &OpeningParams,
     closing_digests: &[Digest],

@@ -329,11 +329,19 @@ fn a_registration_has_one_root_of_weights_that_no_other_tree_shares() {
 
     let mut two_roots = registered.clone();
     two_roots.roots[1] = registered.segment_digest(1);
-    assert!(Registered::read(&two_roots.write()).is_err());
+    // Several roots mean layer groups, which have another trailer and another format.
+    let bytes = two_roots.write();
+    assert!(Registered::read(&[bytes.strip_suffix(b"GRP1").unwrap(), b"JNT1"].concat()).is_err());
     let mut proof = honest_proof().clone();
     proof.header.model_id = two_roots.id();
     let outcome = verify::<Blake2s>(&two_roots, &proof);
-    assert!(matches!(outcome, Err(VerifyError::Input(_))));
+    assert!(matches!(
+        outcome,
+        Err(VerifyError::Statement {
+            field: "protocol version",
+            ..
+        })
+    ));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests the row lengths that joint registrations of well-known shapes get, and the size and
 //! security of their proofs.
 
-use obelysk_model::import::Config;
+use obelysk_model::import::ModelConfig;
 use obelysk_model::{preset, validate};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
@@ -15,7 +15,7 @@ use obelysk_protocol::verifier::statement::{LazyStatement, StatementView as _};
 fn registration(name: &str) -> Registered {
     let config = validate::preset_config(&preset::named(name).unwrap());
     let layers = config.layers;
-    let mut descriptor = validate::default_outline(&Config::Decoder(config)).unwrap();
+    let mut descriptor = validate::default_outline(&ModelConfig::Decoder(config)).unwrap();
     let row_log = choose_row_log(&descriptor, layers).unwrap();
     let Descriptor::Language(model) = &mut descriptor else {
         panic!("{name} is not an int16 decoder");

@@ -27,6 +27,8 @@ mod forged_lookups;
 mod forged_norm;
 mod forged_statement;
 mod forged_wiring;
+mod groups;
+mod groups_forger;
 mod harness;
 mod int16_enumerate;
 mod int16_extremes;

@@ -13,7 +13,7 @@ mod hiding;
 mod leakage;
 mod link;
 mod logit_cap;
-mod long;
+pub mod long;
 mod opening_budget;
 mod padded_prover;
 mod segments;
