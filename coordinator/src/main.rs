@@ -1,6 +1,7 @@
 //! `obelysk`: prove, verify, and run clusters from the command line.
 #![deny(unsafe_code)]
 
+mod allocator;
 mod cli;
 
 use obelysk_cuda::gpu::nccl;
@@ -9,7 +10,7 @@ use obelysk_cuda::gpu::nccl;
 // buffer to the kernel and then incurs the page faults again, and its peak memory use is higher
 // (docs/performance.md).
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::ReportingAllocator = allocator::ReportingAllocator;
 
 /// `mi_option_purge_delay` of mimalloc.h: milliseconds before freed memory goes back to the kernel;
 /// 10 by default.

@@ -22,6 +22,10 @@ use obelysk_starknet::submit::Submission;
 pub use obelysk_coordinator_server::SubmitSettings;
 use obelysk_coordinator_server::{Delivery, Destination};
 
+/// The reason why a model with layer groups is proved, but not submitted.
+const NO_GROUPS: &str =
+    "the contract cannot verify layer groups: register the model with --trees joint";
+
 /// Submits proofs to one contract.
 pub struct Submitter {
     args: SubmitArgs,
@@ -49,7 +53,13 @@ impl Submitter {
         args.account()?;
         let models = models
             .into_iter()
-            .filter(|model| model.suite() == Poseidon252::ID);
+            .filter(|model| model.suite() == Poseidon252::ID)
+            .filter(|model| {
+                if model.is_grouped() {
+                    tracing::warn!(model = hex::encode(model.id()), "{NO_GROUPS}");
+                }
+                !model.is_grouped()
+            });
         Ok(Self {
             args,
             models: Mutex::new(models.map(|model| (model.id(), Arc::new(model))).collect()),
@@ -108,6 +118,9 @@ impl Destination for Submitter {
             return Err(
                 "the contract needs a model registered with --suite poseidon252".to_owned(),
             );
+        }
+        if registered.is_grouped() {
+            return Err(NO_GROUPS.to_owned());
         }
         let mut models = self.models.lock().unwrap_or_else(PoisonError::into_inner);
         models.insert(*model, Arc::new(registered));

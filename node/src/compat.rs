@@ -1,7 +1,10 @@
 //! Former names of renamed public items, so that programs written against earlier releases keep
 //! compiling. Do not use them in new code.
 
+pub(crate) mod config;
+
 pub(crate) mod root {
+    pub use super::config::NodeConfig;
     pub use crate::JoinOutcome as Joined;
     pub use crate::local_prover as whole;
     pub use crate::model_cache as library;
@@ -34,13 +37,9 @@ pub(crate) mod preempt {
 }
 
 pub(crate) mod worker {
-    pub use crate::worker::shutdown_signal as told;
-}
-
-impl crate::NodeConfig {
     #[doc(hidden)]
-    pub fn shared_out(&self, count: usize) -> Vec<Self> {
-        Self::split(self, count)
+    pub fn told(config: &crate::NodeConfig) -> impl Future<Output = crate::Leave> + Send + use<> {
+        crate::worker::shutdown_signal(&config.into())
     }
 }
 

@@ -1,6 +1,7 @@
 //! The node's configuration, read from `node.toml`. Every field has a default.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -8,10 +9,14 @@ use serde::Deserialize;
 use crate::device::DeviceChoice;
 use crate::error::NodeError;
 
+#[doc(hidden)]
+pub use crate::compat::config::NodeConfig;
+
 /// Settings of a node process.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NodeConfig {
+#[non_exhaustive]
+pub struct NodeSettings {
     /// Human-readable name of the node, up to 63 bytes.
     #[serde(default = "default_name")]
     pub name: String,
@@ -32,10 +37,14 @@ pub struct NodeConfig {
     /// Whether work that fails on the GPU is reported as failed instead of falling back to the CPU.
     #[serde(default)]
     pub gpu_only: bool,
+    /// The minimum number of GPUs that join as one node, and share each segment.
+    #[serde(default = "default_split")]
+    pub split: NonZeroU32,
     /// Memory for caching a model's weights, half of it for their tiles (blocks of a matrix that
-    /// are processed at once). One segment stays cached even if it exceeds this limit.
-    #[serde(default = "default_weight_bytes")]
-    pub weight_bytes: u64,
+    /// are processed at once). One segment stays cached even if it exceeds this limit. If unset, it
+    /// follows from the machine's memory.
+    #[serde(default)]
+    pub weight_bytes: Option<u64>,
     /// Memory for caching input blobs between work items.
     #[serde(default = "default_cache_bytes")]
     pub cache_bytes: u64,
@@ -62,7 +71,7 @@ pub struct NodeConfig {
     /// returned to the coordinator immediately.
     #[serde(default = "default_preempt_grace_s")]
     pub preempt_grace_s: u64,
-    /// Number of nodes that share this machine's memory, see [`NodeConfig::split`]. It cannot be
+    /// Number of nodes that share this machine's memory, see [`NodeSettings::divide`]. It cannot be
     /// set in the file.
     #[serde(skip, default = "alone")]
     pub sharers: u32,
@@ -81,8 +90,8 @@ fn default_device() -> String {
     "cpu".to_owned()
 }
 
-const fn default_weight_bytes() -> u64 {
-    obelysk_model::source::WEIGHT_BYTES as u64
+const fn default_split() -> NonZeroU32 {
+    NonZeroU32::MIN
 }
 
 /// 1 GiB holds the boundary activations of a long prompt in a model of hidden size 8192.
@@ -107,7 +116,7 @@ const fn default_preempt_grace_s() -> u64 {
     20
 }
 
-impl NodeConfig {
+impl NodeSettings {
     /// Returns the default configuration with this name.
     #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
@@ -118,7 +127,8 @@ impl NodeConfig {
             threads: 0,
             device: default_device(),
             gpu_only: false,
-            weight_bytes: default_weight_bytes(),
+            split: default_split(),
+            weight_bytes: None,
             cache_bytes: default_cache_bytes(),
             max_blob_bytes: default_max_blob_bytes(),
             fetch_models_bytes: default_fetch_models_bytes(),
@@ -145,10 +155,10 @@ impl NodeConfig {
         }
     }
 
-    /// Splits this configuration among `count` nodes on the same machine. They get equal shares of
+    /// Divides this configuration among `count` nodes on the same machine. They get equal shares of
     /// threads, memory and disk, and distinct names and metrics ports.
     #[must_use]
-    pub fn split(&self, count: usize) -> Vec<Self> {
+    pub fn divide(&self, count: usize) -> Vec<Self> {
         let node_count = count.max(1) as u64;
         let node_config = |index: usize| {
             let suffix = if index == 0 {
@@ -171,7 +181,7 @@ impl NodeConfig {
             Self {
                 name: name + &suffix,
                 threads: (self.cores() / node_count as u32).max(1),
-                weight_bytes: self.weight_bytes / node_count,
+                weight_bytes: self.weight_bytes.map(|bytes| bytes / node_count),
                 cache_bytes: (self.cache_bytes / node_count).max(self.max_blob_bytes),
                 fetch_models_bytes: self.fetch_models_bytes / node_count,
                 sharers: node_count as u32,
@@ -259,16 +269,23 @@ mod tests {
 
     #[test]
     fn shipped_file_is_the_default() {
-        let shipped: NodeConfig =
+        let shipped: NodeSettings =
             toml::from_str(include_str!("../../configs/node.toml")).expect("configs/node.toml");
-        assert_eq!(shipped, NodeConfig::new("node"));
+        let weight_bytes = Some(obelysk_model::source::WEIGHT_BYTES as u64);
+        assert_eq!(
+            shipped,
+            NodeSettings {
+                weight_bytes,
+                ..NodeSettings::new("node")
+            }
+        );
         shipped.validate().expect("valid");
     }
 
     #[test]
     fn file_for_kubernetes_is_valid() {
         let text = include_str!("../../deploy/kubernetes/base/node.toml");
-        toml::from_str::<NodeConfig>(text)
+        toml::from_str::<NodeSettings>(text)
             .expect("settings")
             .validate()
             .expect("valid");
@@ -276,13 +293,13 @@ mod tests {
 
     #[test]
     fn nodes_on_one_machine_split_its_resources() {
-        let machine = NodeConfig {
+        let machine = NodeSettings {
             threads: 9,
             metrics_listen: "127.0.0.1:7452".to_owned(),
-            ..NodeConfig::new("é".repeat(31))
+            ..NodeSettings::new("é".repeat(31))
         };
-        assert_eq!(machine.split(1), std::slice::from_ref(&machine));
-        let nodes = machine.split(4);
+        assert_eq!(machine.divide(1), std::slice::from_ref(&machine));
+        let nodes = machine.divide(4);
         nodes
             .iter()
             .for_each(|node| node.validate().expect("valid"));
@@ -298,9 +315,21 @@ mod tests {
     }
 
     #[test]
+    fn split_is_a_positive_number() {
+        let read = |text| toml::from_str::<NodeSettings>(text).map(|settings| settings.split.get());
+        assert_eq!((read(""), read("split = 4")), (Ok(1), Ok(4)));
+        for text in ["split = 0", "split = 'two'"] {
+            let error = read(text).expect_err("invalid").to_string();
+            assert!(error.contains("line 1") && error.contains(text), "{error}");
+        }
+        // The released type has no such field, and must not drop it silently.
+        assert!(toml::from_str::<NodeConfig>("split = 4").is_err());
+    }
+
+    #[test]
     fn unknown_fields_are_refused() {
         let error =
-            toml::from_str::<NodeConfig>("name = 'x'\nspeed = 3").expect_err("unknown field");
+            toml::from_str::<NodeSettings>("name = 'x'\nspeed = 3").expect_err("unknown field");
         assert!(error.to_string().contains("speed"), "{error}");
     }
 }

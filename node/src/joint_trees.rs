@@ -88,6 +88,17 @@ impl<'a> SegmentValues<'a> {
         out
     }
 
+    /// Returns the length of the encoded values of a segment with this many rows.
+    #[must_use]
+    pub fn encoded_len(params: &OpeningParams, rows: usize) -> usize {
+        let data = if joint::is_packed(params, rows) {
+            (size_of::<u32>() * rows) << params.h
+        } else {
+            size_of::<Digest>() << params.log_n()
+        };
+        size_of::<u32>() + data
+    }
+
     /// Checks the encoding, without copying it.
     ///
     /// # Errors
@@ -98,11 +109,7 @@ impl<'a> SegmentValues<'a> {
         let mut reader = Reader::new(bytes);
         let rows = reader.u32().map_err(&to_error)? as usize;
         let is_uncoded = joint::is_packed(params, rows);
-        let length = if is_uncoded {
-            (size_of::<u32>() * rows) << params.h
-        } else {
-            size_of::<Digest>() << params.log_n()
-        };
+        let length = Self::encoded_len(params, rows) - size_of::<u32>();
         let data = reader.take(length).map_err(&to_error)?;
         expect_end(what, &reader)?;
         if rows == 0 || (is_uncoded && !element_bytes::are_canonical(data)) {
@@ -159,7 +166,9 @@ pub fn split_commit<'a>(
     channels: usize,
 ) -> Result<(CommitBlob, &'a [u8]), JobBytesError> {
     let length = 2 * size_of::<Digest>() + channels * size_of::<i64>();
-    let split = blob.split_at_checked(length).filter(|_| model.is_joint());
+    let split = blob
+        .split_at_checked(length)
+        .filter(|_| model.joint_root().is_some());
     let (commit, values) = split.unwrap_or((blob, &[]));
     Ok((CommitBlob::decode(commit, channels)?, values))
 }
@@ -198,7 +207,7 @@ impl JobChallenge {
         model: &Registered,
         segments: usize,
     ) -> Result<Self, JobBytesError> {
-        let digests = usize::from(model.is_joint()) * segments;
+        let digests = usize::from(model.joint_root().is_some()) * segments;
         let (challenge, digests) =
             bytes.split_at(bytes.len().saturating_sub(digests * size_of::<Digest>()));
         Ok(Self::new(

@@ -12,12 +12,14 @@ pub mod calibration;
 mod compat;
 pub mod config;
 pub mod device;
+pub mod group_memory;
 mod heartbeat;
 mod joint;
 pub mod joint_bytes;
 pub mod joint_trees;
 pub mod metrics;
 pub mod model_cache;
+pub mod out_of_memory;
 pub mod preempt;
 pub mod prover_engine;
 #[doc(hidden)]
@@ -26,7 +28,7 @@ mod stages;
 pub mod suites;
 pub mod worker;
 
-pub use config::NodeConfig;
+pub use config::NodeSettings;
 pub use device::{DeviceChoice, DeviceEngine};
 pub use model_folder::{ModelFolder, ModelFolderError};
 pub use obelysk_net::engine::{

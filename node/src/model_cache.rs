@@ -8,11 +8,14 @@
 //! (the data from which the weights' Merkle commitment is opened) are computed locally instead of
 //! being downloaded, which performs that last check. A segment is complete once they exist. With
 //! joint trees, the weights must match the segment's registered digest, and a marker records that.
+//! With layer groups, the check is made when the group's tree is built.
 
 mod files;
+mod groups;
 mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
@@ -146,6 +149,9 @@ impl PinnedSegment {
         let mut state = self.cache.state();
         state.verified_segments.remove(&self.key);
         if let Some(cached_model) = state.models.get(&self.key.0) {
+            if let Some(group) = cached_model.group_of(self.key.1) {
+                let _ = std::fs::remove_file(cached_model.tree_path(group));
+            }
             let _ = std::fs::remove_file(
                 cached_model
                     .committed_file(self.key.1, self.cache.codewords)
@@ -255,8 +261,8 @@ impl ModelCache {
                 Ok(Some(cached_model)) => cached_model,
                 Ok(None) => {
                     let why = if available_bytes == self.storage.limit() {
-                        "a segment of this model does not fit in the model cache: raise \
-                         `fetch_models_bytes`, or copy the model here"
+                        "a segment or layer group of this model does not fit in the model cache: \
+                         raise `fetch_models_bytes`, or copy the model here"
                     } else {
                         "not enough disk space for a segment of this model: free some, and the \
                          node will offer the model"
@@ -360,19 +366,57 @@ impl ModelCache {
         key: ([u8; 32], u32),
         progress: &FetchProgress<'_>,
     ) -> Result<Option<PinnedSegment>, TransportError> {
+        let (model, segment) = key;
+        let segments = segment..segment.saturating_add(1);
+        Ok(self
+            .acquire_range(connection, model, segments, progress)
+            .await?
+            .pop())
+    }
+
+    /// Like [`Self::acquire`], for several segments that must be on disk together.
+    pub(crate) async fn acquire_range(
+        self: &Arc<Self>,
+        connection: &Connection,
+        model: [u8; 32],
+        segments: Range<u32>,
+        progress: &FetchProgress<'_>,
+    ) -> Result<Vec<PinnedSegment>, TransportError> {
         // A heartbeat cannot stop a commitment, so it ignores whether the segment is still wanted.
         let report = |permille| _ = progress(permille);
         let heartbeat = Heartbeat::new(self.work_meter.clone(), &report);
-        let report_and_tick = |permille| {
-            self.work_meter.tick();
-            progress(heartbeat.record(permille))
+        let load = async {
+            // Fetching one segment must not evict a later one.
+            let _reserved: Vec<_> = segments
+                .clone()
+                .map(|segment| PinnedSegment::new(self, (model, segment)))
+                .collect();
+            let mut pinned = Vec::new();
+            for segment in segments.clone() {
+                let report_and_tick = |permille: u32| {
+                    self.work_meter.tick();
+                    let earlier = (segment - segments.start) * DOWNLOAD_PERMILLE as u32;
+                    progress(heartbeat.record((earlier + permille).div_ceil(segments.len() as u32)))
+                };
+                pinned.extend(
+                    self.load_and_pin(connection, (model, segment), &report_and_tick)
+                        .await?,
+                );
+            }
+            Ok(pinned)
         };
-        heartbeat
-            .during_async(
-                DEFAULT_INTERVAL,
-                self.load_and_pin(connection, key, &report_and_tick),
-            )
-            .await
+        heartbeat.during_async(DEFAULT_INTERVAL, load).await
+    }
+
+    /// Returns whether a segment's files are on disk, and this process has verified them.
+    fn is_ready(&self, cached_model: &CachedModel, segment: u32) -> bool {
+        let manifest = &cached_model.manifest;
+        self.state()
+            .verified_segments
+            .contains(&(manifest.model, segment))
+            && manifest
+                .weights(segment)
+                .is_some_and(|file| cached_model.is_complete(file, segment, self.codewords))
     }
 
     /// Implements [`Self::acquire`], without the heartbeat that keeps the lease alive.
@@ -393,10 +437,7 @@ impl ModelCache {
             .clone();
         let pinned = PinnedSegment::new(self, key);
         let weights = cached_model.folder.path.join(&file.name);
-        let is_ready = || {
-            self.state().verified_segments.contains(&key)
-                && cached_model.is_complete(&file, segment, self.codewords)
-        };
+        let is_ready = || self.is_ready(&cached_model, segment);
         // A cached segment does not wait for the download of another.
         if !is_ready() {
             let _download_guard = self.download_lock.lock().await;
@@ -406,6 +447,8 @@ impl ModelCache {
                 self.state().verified_segments.insert(key);
             }
         }
+        self.complete_group(&cached_model, segment, progress)
+            .await?;
         // The modification time records the last use, so that the eviction order survives a
         // restart.
         let touch_result =
@@ -508,8 +551,8 @@ impl ModelCache {
         .await
     }
 
-    /// Returns whether `limit` bytes suffice for the model's largest segment plus the shared files
-    /// of all models.
+    /// Returns whether `limit` bytes suffice for the model's largest segment or layer group, plus
+    /// the shared files of all models.
     fn model_fits(&self, cached_model: &CachedModel, limit: u64) -> bool {
         let codewords = self.codewords;
         let segments = cached_model
@@ -517,15 +560,18 @@ impl ModelCache {
             .files
             .iter()
             .filter_map(|file| Some((file.blob.length, file.segment()?)));
-        let largest_segment_bytes = segments
-            .map(|(weights, segment)| {
-                weights.saturating_add(cached_model.bytes_beside_weights(segment, codewords))
-            })
-            .max();
+        let mut item_bytes = BTreeMap::<usize, u64>::new();
+        for (weights, segment) in segments {
+            let item = cached_model.group_of(segment).unwrap_or(segment as usize);
+            let bytes = item_bytes.entry(item).or_default();
+            *bytes = bytes
+                .saturating_add(weights)
+                .saturating_add(cached_model.bytes_beside_weights(segment, codewords));
+        }
         let all_shared_bytes = self
             .shared_bytes_except(&cached_model.manifest.model)
             .saturating_add(shared_file_bytes(&cached_model.manifest));
-        all_shared_bytes.saturating_add(largest_segment_bytes.unwrap_or(0)) <= limit
+        all_shared_bytes.saturating_add(item_bytes.into_values().max().unwrap_or(0)) <= limit
     }
 
     /// Returns the size of the shared (non-segment) files of all models other than `except`.

@@ -6,15 +6,20 @@
 //! open shows that the resulting claims match the commitments. In mode 2 and with joint trees,
 //! joint items follow, in which all segments compute one shared opening.
 //!
+//! With layer groups, an item covers a whole group, and its prove item includes the opening.
+//!
 //! Every work item is self-contained. Committed values are cached until they are opened, so the
 //! node that committed to a segment can prove it without committing again. Values that were
 //! evicted, or committed on another node, are recomputed with identical results.
 
+mod gpu_states;
+mod group_cache;
+mod groups;
 mod hidden_weights;
 mod joint_trees;
 mod limits;
 
-pub use limits::CacheLimits;
+pub use limits::{CacheLimits, largest_item_of};
 
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::hidden::Share;
@@ -28,12 +33,15 @@ use crate::joint_trees::{JobChallenge, Tree};
 use crate::local_prover::TILE_MEMORY_DIVISOR;
 use crate::model_folder::ModelFolder;
 use crate::usage;
+use group_cache::GroupCache;
 use hidden_weights::CommittedSlot;
+use limits::WitnessBudget;
 use obelysk_model::bounded_cache::{BoundedCache, Key};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::aggregate::{StatementView as _, check_input};
-use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
+use obelysk_protocol::verifier::proof::{MODE_AGGREGATED, MODE_FORKED};
+use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::hidden;
 use obelysk_shard::job::{self, Backend, Committed, JobError, LoadedModel, SegmentClaims};
 use obelysk_shard::prover::commitment::RegisteredWords;
@@ -53,6 +61,8 @@ const MAX_VALUE_DIGESTS: usize = 4096;
 const COMMITTED_MEMORY_DIVISOR: usize = 3;
 /// Device memory divided by this number caches the state between joint steps.
 const JOINT_MEMORY_DIVISOR: usize = 8;
+/// Memory for finished pieces of layer groups: those of a whole proof of a large model.
+const PIECE_CACHE_BYTES: usize = 32 << 20;
 
 /// Values cached for later work items. The keys include the model, so engines of different suites
 /// share the caches and their limits.
@@ -69,6 +79,10 @@ struct Caches<B: Backend> {
     item_bytes: BoundedCache<usize, (Digest, usize)>,
     /// Each segment's state between the steps of the joint opening.
     joint: JointCache<B>,
+    groups: GroupCache<B>,
+    gpu_states: gpu_states::GpuStates<B>,
+    /// The latest results of prove items of layer groups.
+    pieces: BoundedCache<Vec<u8>>,
     /// Number of times that a segment's values were computed and committed to.
     commit_count: AtomicU64,
 }
@@ -82,6 +96,9 @@ impl<B: Backend> Caches<B> {
             statements: BoundedCache::new(MAX_STATEMENTS),
             item_bytes: BoundedCache::new(MAX_STATEMENTS),
             joint: JointCache::new(limits.joint_bytes, limits.spill_folder.clone()),
+            groups: GroupCache::new(),
+            gpu_states: gpu_states::GpuStates::default(),
+            pieces: BoundedCache::new(PIECE_CACHE_BYTES),
             commit_count: AtomicU64::new(0),
         })
     }
@@ -154,8 +171,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     }
 
     /// Returns how often this engine, and those created by [`for_suite`](Self::for_suite),
-    /// committed to a segment of public weights. With enough memory that is once for each segment
-    /// of a job.
+    /// committed to a layer group, or to a segment of public weights. With enough memory that is
+    /// once for each in a job.
     #[must_use]
     pub fn commit_count(&self) -> u64 {
         self.caches.commit_count.load(Ordering::Relaxed)
@@ -205,6 +222,9 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         self.caches.value_digests.clear();
         self.caches.committed_hidden.clear();
         self.caches.joint.clear();
+        self.caches.groups.clear();
+        self.caches.gpu_states.clear();
+        self.caches.pieces.clear();
         self.loaded_models
             .values()
             .iter()
@@ -286,32 +306,50 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 
 impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Shrinks the caches so that the items of a job fit in the remaining memory.
-    fn fit_caches(&self, model: &LoadedModel<S, B>, tokens: usize) {
+    fn fit_caches(&self, model: &LoadedModel<S, B>, tokens: usize) -> WitnessBudget {
+        let item_bytes = self.item_bytes(model, tokens);
         // With a GPU, items, values and tiles are in device memory, and only the weights are in
         // host memory.
-        let on_gpu = self.tile_bytes.is_some();
-        let effective_limits = self.limits.limits_during_item(if on_gpu {
-            0
-        } else {
-            self.item_bytes(model, tokens)
+        let gpu = self.tile_bytes.map(|tile_bytes| {
+            let gpu_bytes = tile_bytes * TILE_MEMORY_DIVISOR;
+            let mut limits = self.limits.limits_on_gpu(gpu_bytes, tile_bytes, item_bytes);
+            if model.registered.is_grouped() {
+                // A group's prover evicts tiles itself when a span needs the room.
+                limits.weight_bytes = weight_cache_bytes(gpu_bytes, &model.registered);
+            }
+            limits
         });
-        let is_tight = effective_limits.weight_bytes < self.limits.weight_bytes;
+        let host_item_bytes = if gpu.is_some() { 0 } else { item_bytes };
+        let host = self
+            .limits
+            .limits_during_item(host_item_bytes.saturating_add(self.caches.groups.base_bytes()));
+        let is_tight = host.weight_bytes < self.limits.weight_bytes;
         for loaded in self.loaded_models.values() {
-            let half_weight_bytes = if is_tight && loaded.id != model.id {
+            let is_other = loaded.id != model.id;
+            let half_weight_bytes = if is_tight && is_other {
                 0
             } else {
-                effective_limits.weight_bytes / 2
+                host.weight_bytes / 2
             };
             loaded.model.set_cache_limit(half_weight_bytes);
-            loaded.set_tile_limit(self.tile_bytes.unwrap_or(half_weight_bytes));
+            loaded.set_tile_limit(match gpu {
+                Some(gpu) if is_other && Some(gpu.weight_bytes) != self.tile_bytes => 0,
+                Some(gpu) => gpu.weight_bytes,
+                None => half_weight_bytes,
+            });
         }
-        if !on_gpu {
-            self.caches
-                .committed
-                .set_limit(effective_limits.committed_bytes);
-            self.caches
-                .committed_hidden
-                .set_limit(effective_limits.committed_bytes);
+        let limit_bytes = gpu.unwrap_or(host).committed_bytes;
+        // Waiting groups leave half to the running item, because their jobs may have ended.
+        let waiting_bytes = self.caches.groups.limit_witnesses(limit_bytes / 2);
+        let free_bytes = limit_bytes.saturating_sub(waiting_bytes);
+        self.caches.committed.set_limit(free_bytes);
+        let first_gpu_bytes = self.hidden_backend.own_memory().unwrap_or(usize::MAX);
+        self.caches
+            .committed_hidden
+            .set_limit(free_bytes.min(first_gpu_bytes / COMMITTED_MEMORY_DIVISOR));
+        WitnessBudget {
+            limit_bytes,
+            waiting_bytes,
         }
     }
 
@@ -322,8 +360,11 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         if let Some(bytes) = self.caches.item_bytes.get(&key) {
             return *bytes;
         }
-        let needed_bytes = limits::largest_item_bytes(&model.registered.descriptor, tokens);
-        let available_bytes = self.limits.proving_bytes();
+        let needed_bytes = limits::largest_item_of(&model.registered, tokens);
+        let available_bytes = self
+            .backend
+            .own_memory()
+            .unwrap_or_else(|| self.limits.proving_bytes());
         if needed_bytes > available_bytes {
             let remedy = "use nodes with more memory, more nodes, or fewer tokens";
             tracing::warn!(
@@ -369,69 +410,10 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
         let model = self.get_or_load_model(&request.model, progress)?;
         // Progress is in permille, and the first 100 are for loading the model.
         progress(100);
-        let item = DecodedItem::decode(&model, request, inputs)?;
-        self.fit_caches(&model, item.input.tokens());
-        let blob = match request.kind {
-            // Only a registration with hidden weights has an epoch.
-            kind if model.registered.epoch.is_some() => {
-                self.run_with_hidden_weights(&item, kind, &request.extra, progress)?
-            }
-            WorkKind::Forward => {
-                let output_state = job::hidden_after(
-                    self.backend(),
-                    &model,
-                    &item.input,
-                    item.segment,
-                    &item.input_state,
-                )
-                .map_err(job_error)?;
-                hidden_to_bytes(
-                    &model.registered.descriptor,
-                    &output_state.unwrap_or_default(),
-                )
-            }
-            WorkKind::Commit => {
-                let committed = self.get_or_commit(&item)?;
-                let (values, root) = if model.registered.is_joint() {
-                    self.encode_values(&item, &committed)
-                } else {
-                    (Vec::new(), committed.root())
-                };
-                let commit = commit_blob(&item, root, &committed.hidden().unwrap_or_default());
-                [commit.encode(), values].concat()
-            }
-            WorkKind::Prove => {
-                let (job, committed) = self.statement_and_values(&item, &request.extra)?;
-                progress(500);
-                let statement = &job.statement;
-                let seed = &job.seed;
-                let claims = job::prove(
-                    self.backend(),
-                    &model,
-                    statement,
-                    seed,
-                    item.segment,
-                    &committed,
-                )
-                .map_err(job_error)?;
-                claims_to_bytes(&claims.boundaries, &claims.proof)
-            }
-            WorkKind::Open => {
-                let claims_blob = inputs.last().map_or(&[][..], Vec::as_slice);
-                if item.has_joint_opening() {
-                    let (state, encoded_sumchecks) =
-                        self.reduce_segment(&item, &request.extra, claims_blob, progress)?;
-                    self.caches.joint.insert(
-                        self.backend(),
-                        item.joint_key(&request.extra, claims_blob),
-                        state,
-                    );
-                    encoded_sumchecks
-                } else {
-                    self.open_segment(&item, &request.extra, claims_blob, progress)?
-                }
-            }
-            WorkKind::Joint => self.run_joint_step(&item, &request.extra, inputs, progress)?,
+        let blob = if model.registered.is_grouped() {
+            self.run_group(&model, request, inputs, progress)?
+        } else {
+            self.run_segment(&model, request, inputs, progress)?
         };
         let core_us = u64::try_from(cpu_timer.spent().as_micros()).unwrap_or(u64::MAX);
         Ok(WorkOutput {
@@ -511,6 +493,11 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
             |share| Ok(share.job.clone()),
         );
         let spec = spec.map_err(malformed)?;
+        if !matches!(spec.mode, MODE_FORKED | MODE_AGGREGATED) {
+            return Err(EngineError::Malformed(
+                "only layer groups are proved on nodes in mode 0".to_owned(),
+            ));
+        }
         let share = share.or_else(|| Share::for_segment(&spec, request.segment));
         let descriptor = &model.registered.descriptor;
         let segment = request.segment as usize;
@@ -561,6 +548,80 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
 }
 
 impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
+    /// Runs a work item of a model without layer groups, and returns its result.
+    fn run_segment(
+        &self,
+        model: &LoadedModel<S, B>,
+        request: &WorkRequest,
+        inputs: &[Vec<u8>],
+        progress: &dyn Fn(u32),
+    ) -> Result<Vec<u8>, EngineError> {
+        let item = DecodedItem::decode(model, request, inputs)?;
+        self.fit_caches(model, item.input.tokens());
+        Ok(match request.kind {
+            // Only a registration with hidden weights has an epoch.
+            kind if model.registered.epoch.is_some() => {
+                self.run_with_hidden_weights(&item, kind, &request.extra, progress)?
+            }
+            WorkKind::Forward => {
+                let output_state = job::hidden_after(
+                    self.backend(),
+                    model,
+                    &item.input,
+                    item.segment,
+                    &item.input_state,
+                )
+                .map_err(job_error)?;
+                hidden_to_bytes(
+                    &model.registered.descriptor,
+                    &output_state.unwrap_or_default(),
+                )
+            }
+            WorkKind::Commit => {
+                let committed = self.get_or_commit(&item)?;
+                let (values, root) = if model.registered.is_joint() {
+                    self.encode_values(&item, &committed)
+                } else {
+                    (Vec::new(), committed.root())
+                };
+                let commit = commit_blob(&item, root, &committed.hidden().unwrap_or_default());
+                [commit.encode(), values].concat()
+            }
+            WorkKind::Prove => {
+                let (job, committed) = self.statement_and_values(&item, &request.extra)?;
+                progress(500);
+                let statement = &job.statement;
+                let seed = &job.seed;
+                let claims = job::prove(
+                    self.backend(),
+                    model,
+                    statement,
+                    seed,
+                    item.segment,
+                    &committed,
+                )
+                .map_err(job_error)?;
+                claims_to_bytes(&claims.boundaries, &claims.proof)
+            }
+            WorkKind::Open => {
+                let claims_blob = inputs.last().map_or(&[][..], Vec::as_slice);
+                if item.has_joint_opening() {
+                    let (state, encoded_sumchecks) =
+                        self.reduce_segment(&item, &request.extra, claims_blob, progress)?;
+                    self.caches.joint.insert(
+                        self.backend(),
+                        item.joint_key(&request.extra, claims_blob),
+                        state,
+                    );
+                    encoded_sumchecks
+                } else {
+                    self.open_segment(&item, &request.extra, claims_blob, progress)?
+                }
+            }
+            WorkKind::Joint => self.run_joint_step(&item, &request.extra, inputs, progress)?,
+        })
+    }
+
     /// Computes the segment's opening in mode 1.
     fn open_segment(
         &self,

@@ -12,7 +12,7 @@ pub use joint_tree::{RANGES, TreeStep};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use obelysk_model::SegmentWeights;
+use obelysk_model::check::check_segment_weights;
 use obelysk_model::fetch::Hub;
 use obelysk_model::fetch::remote::{
     FileDigests, Links, RemoteError, RemoteTensors, TensorCache, WeightsFile, digest_file,
@@ -21,10 +21,14 @@ use obelysk_model::import::TensorStore;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, StepError, Steps};
 use obelysk_model::store::{load_segment, segment_file, write_segment};
+use obelysk_model::{SegmentWeights, StoredModel, WeightSource as _};
 use obelysk_net::identity::Id;
 use obelysk_net::service::tasks::{Cause, TaskFailure};
 use obelysk_protocol::circuit::descriptor::Sections;
-use obelysk_shard::registration::{Codewords, Committer};
+use obelysk_protocol::circuit::encode::decode;
+use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
+use obelysk_sdk::internal::register::GroupDigests;
+use obelysk_shard::registration::{Codewords, Committer, GroupWeights, RegisterError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +67,14 @@ pub enum TaskSpec {
         /// The part to build.
         step: TreeStep,
     },
+    /// Builds a layer group's tree of weights. Inputs: the descriptor, the files of the group's
+    /// segments. Output: its [`GroupDigests`].
+    GroupTree {
+        /// The hash suite of the tree.
+        suite: u8,
+        /// Index of the group's first segment.
+        first_segment: usize,
+    },
 }
 
 /// A step of [`Steps`].
@@ -79,7 +91,7 @@ pub enum Step {
         /// The hash suite of the root.
         suite: u8,
     },
-    /// Like [`Self::Quantise`], without the root: a joint tree is built afterwards.
+    /// Like [`Self::Quantise`], without the root: shared trees are built afterwards.
     QuantiseOnly,
     /// Measures how closely the quantised segment follows the float one. Inputs: the description,
     /// the segment's file, the float and integer residual streams. Outputs: the next residual
@@ -143,6 +155,15 @@ impl Executor {
                 tracing::info!(?step, "building the tree of a model's weights");
                 step.run(suite, &self.encoder, inputs, scratch)
             }
+            TaskSpec::GroupTree {
+                suite,
+                first_segment,
+            } => {
+                tracing::info!(first_segment, "building the tree of a group's weights");
+                let digests =
+                    self.commit_group(suite, first_input, first_segment, later_inputs, scratch)?;
+                Ok(vec![write_file(scratch, "digests", &digests.encode())?])
+            }
             TaskSpec::Digest { .. } => {
                 let file: WeightsFile = read_json(first_input)?;
                 tracing::info!(file = file.name, "hashing a file of a checkpoint");
@@ -199,6 +220,35 @@ impl Executor {
                 outputs.map_err(|failure| remote.take_failure().map_or(failure, remote_failure))
             }
         }
+    }
+
+    /// Commits the group whose segments are in `files`, with one segment in memory at a time.
+    fn commit_group(
+        &self,
+        suite: u8,
+        descriptor: &Path,
+        first_segment: usize,
+        files: &[PathBuf],
+        scratch: &Path,
+    ) -> Result<GroupDigests, TaskFailure> {
+        let descriptor = decode(&read_file(descriptor)?).map_err(node_failure)?;
+        let model = StoredModel::with_descriptor(scratch, descriptor, 0);
+        let segments = first_segment..first_segment.saturating_add(files.len());
+        let commit = match suite {
+            _ if segments.end > model.segments() => return Err(release_mismatch()),
+            Blake2s::ID => GroupWeights::commit::<Blake2s, Encoder<'static>>,
+            Poseidon252::ID => GroupWeights::commit::<Poseidon252, Encoder<'static>>,
+            _ => return Err(release_mismatch()),
+        };
+        for (segment, file) in segments.clone().zip(files) {
+            link_weights(file, segment, scratch)?;
+        }
+        let mut check = |segment: usize, weights: &SegmentWeights| {
+            release_memory();
+            check_segment_weights(model.descriptor(), segment, weights).map_err(RegisterError::from)
+        };
+        let group = commit(&self.encoder, &model, segments, &mut check).map_err(node_failure)?;
+        Ok(GroupDigests::of(&group))
     }
 
     /// Returns the plan of the checkpoint whose small files `names` are at `paths`. They are copied
@@ -299,11 +349,16 @@ fn load_weights(
     segment: usize,
     scratch: &Path,
 ) -> Result<SegmentWeights, TaskFailure> {
+    link_weights(file, segment, scratch)?;
+    load_segment(scratch, segment).map_err(node_failure)
+}
+
+/// Makes an input of a task appear in `scratch` under the name of a segment's file.
+fn link_weights(file: &Path, segment: usize, scratch: &Path) -> Result<(), TaskFailure> {
     let link = scratch.join(segment_file(segment));
     std::path::absolute(file)
         .and_then(|file| std::os::unix::fs::symlink(file, &link))
-        .map_err(|error| disk_failure(&link, &error))?;
-    load_segment(scratch, segment).map_err(node_failure)
+        .map_err(|error| disk_failure(&link, &error))
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TaskFailure> {

@@ -5,7 +5,7 @@
 use crate::programs::weightless_registration;
 use obelysk_model::calibrate::{builtin_sentences, calibrate};
 use obelysk_model::graph::Graph;
-use obelysk_model::import::import;
+use obelysk_model::import::import_model;
 use obelysk_model::quantise::{QuantiseOptions, quantise};
 use obelysk_protocol::chain::calls::MAX_CARRIED;
 use obelysk_protocol::chain::{Shape, programs};
@@ -24,8 +24,8 @@ fn a_published_encoder_fits_a_session() {
         eprintln!("SKIPPED: set OBELYSK_MINILM to a folder with all-MiniLM-L6-v2");
         return;
     };
-    let imported = import(&folder).unwrap();
-    let graph = Graph::build(&imported).unwrap();
+    let imported = import_model(&folder).unwrap();
+    let graph = Graph::from_imported(&imported).unwrap();
     let sentences = builtin_sentences().take(CALIBRATION_SENTENCES);
     let ranges = calibrate(
         &graph,

@@ -394,12 +394,16 @@ pub enum ModelCommand {
         security: super::register::Security,
         /// Merkle trees of the weights and of proofs. They are part of the model id. A registered
         /// name keeps its trees unless you pass `--replace`, as does a source that is a registered
-        /// model [default: joint; separate with `--hidden`, `--suite poseidon252` or `--codewords
-        /// cached`].
+        /// model. New home folders use groups [default: joint; groups with the defaults of 0.2.0;
+        /// separate with `--suite poseidon252` or `--codewords cached`].
         #[arg(long, value_enum)]
         trees: Option<super::register::Trees>,
-        /// Give joint trees rows of 2^N cells. Longer rows make the proofs of large models smaller,
-        /// and take more memory [default: chosen from the model's shape, at most 22].
+        /// Divide the layers into N groups. One proof uses at most one node per group, and each
+        /// group makes it larger [default: 2 to 4; above a billion weights, one per 3 to 5 layers].
+        #[arg(long, value_name = "N")]
+        groups: Option<std::num::NonZeroUsize>,
+        /// Give shared trees rows of 2^N cells. Longer rows make the proofs of large models smaller,
+        /// and take more memory [default: chosen from the model's shape, at most 23].
         #[arg(long, value_name = "N", conflicts_with = "coordinator", value_parser = clap::value_parser!(u8).range(2..=24))]
         row_log: Option<u8>,
         /// The device that encodes and hashes the weights.
@@ -550,6 +554,9 @@ pub struct ProveArgs {
         requires = "coordinator"
     )]
     pub generate_on: super::remote::GenerateOn,
+    /// Options of speculative decoding.
+    #[command(flatten)]
+    pub draft: super::generation_device::DraftArgs,
     /// Proof mode. 1: each segment opens its own commitments. 2: one opening covers all segments,
     /// which gives a smaller proof. 0: like 1, but with the segments chained in order (for
     /// compatibility; single process only). A model with joint trees has one opening in every mode
@@ -605,6 +612,9 @@ pub struct GenerateArgs {
     /// machine then needs no weights, unless they are int8.
     #[arg(long, value_name = "ADDRESS", conflicts_with = "device")]
     pub coordinator: Option<String>,
+    /// Options of speculative decoding.
+    #[command(flatten)]
+    pub draft: super::generation_device::DraftArgs,
     /// Credential file for the cluster [default: as for `prove`].
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     pub client: Option<PathBuf>,

@@ -399,6 +399,10 @@ pub struct JoinArgs {
     /// equal share.
     #[arg(long, value_name = "PROCESSES", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub share_memory: u32,
+    /// Most bytes of weights in this node's generation stages, unless the cluster cannot hold the
+    /// model otherwise [default: as many as fit].
+    #[arg(long, value_name = "BYTES")]
+    pub stage_bytes: Option<usize>,
     /// For nodes started by a parent process: exit when standard input closes, and do not store an
     /// identity.
     #[arg(long, hide = true)]

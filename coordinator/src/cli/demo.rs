@@ -13,7 +13,7 @@ use super::prove::{self, ProofWithCost};
 use super::texts::TextDecoder;
 use super::{register, verify};
 use obelysk_model::graph::{Graph, evaluate};
-use obelysk_model::import::import;
+use obelysk_model::import::import_model;
 use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::verifier::mode::Mode;
@@ -42,7 +42,9 @@ const EARLIER_MINILM_SOURCES: [&str; 2] = [
 
 /// Runs the demo.
 pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
-    prove::mode(args.mode, args.nodes.is_some())?;
+    if prove::mode(args.mode)? == Some(Mode::Sequential) && args.nodes.is_some() {
+        return Err(obelysk_sdk::error::RequestError::SequentialOnCluster.into());
+    }
     let model = match (args.model.as_str(), &args.source) {
         (POCKET, Some(_)) => {
             return Err(Failure::input(
@@ -292,7 +294,7 @@ fn prepare_minilm(
 
 /// Returns the cosine similarity between `embedding` and the float model's embedding of `ids`.
 fn float_cosine(folder: &std::path::Path, ids: &[u32], embedding: &[f32]) -> Result<f64, Failure> {
-    let values = evaluate(&Graph::build(&import(folder)?)?, ids)?;
+    let values = evaluate(&Graph::from_imported(&import_model(folder)?)?, ids)?;
     let dot = |a: &[f32], b: &[f32]| {
         a.iter()
             .zip(b)

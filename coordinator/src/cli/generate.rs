@@ -80,7 +80,8 @@ pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
         args.coordinator.as_deref(),
         args.client.as_deref(),
         GenerateOn::Cluster,
-    )?;
+    )?
+    .map(|remote| remote.with_draft(args.draft.source.clone()));
     let first_use = args.device.register_options()?;
     let model = remote::open_model(out, home, remote.as_ref(), &args.model, first_use)?;
     if remote.is_some() && !remote::runs_on_stages(&model) && remote::has_weights(&model) {

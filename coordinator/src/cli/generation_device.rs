@@ -1,4 +1,5 @@
 //! Defines the options that select the device of a command that only generates, and opens it.
+//! Also defines the options of generation on a cluster.
 
 use super::args::DeviceArgs;
 use super::device;
@@ -7,7 +8,23 @@ use super::home::Home;
 use super::output::Out;
 use super::register::{self, RegisterOptions};
 use clap::Args;
+use obelysk_node::service::generate::DraftSource;
 use obelysk_sdk::internal::generation_devices::GenerationDevices;
+
+/// Options of speculative decoding.
+#[derive(Debug, Args)]
+pub struct DraftArgs {
+    /// Drafts for speculative decoding on the cluster's nodes: prompt, none, or a smaller published
+    /// model with the same tokenizer. The tokens are the same with each.
+    #[arg(
+        long = "draft",
+        id = "draft",
+        value_name = "SOURCE",
+        default_value = "prompt",
+        requires = "coordinator"
+    )]
+    pub source: DraftSource,
+}
 
 /// Options that select the device that generates tokens.
 #[derive(Debug, Args)]
@@ -25,8 +42,9 @@ impl GenerationDeviceArgs {
     /// Opens and prints the selected GPUs, if any.
     pub fn open(&self, out: &Out, home: &Home) -> Result<GenerationDevices, Failure> {
         let choice = device::parse_choice(&self.selection())?;
-        let gpus = device::open(home, &choice)?;
+        let mut gpus = device::open(home, &choice)?;
         device::print_gpus(out, &gpus);
+        device::connect_gpus(out, &mut gpus);
         Ok(GenerationDevices::dedicated(gpus, self.gpu_only))
     }
 

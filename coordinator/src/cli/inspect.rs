@@ -1,6 +1,7 @@
 //! Implements `obelysk inspect`, which prints a proof file's header and the sizes of its parts
 //! without verifying the proof. Each segment has claims and a commitment opening, except that in
-//! mode 2, and with joint trees, one *joint opening* covers all segments.
+//! mode 2, and with joint trees, one *joint opening* covers all segments. With layer groups, each
+//! group has one, and its spans are listed as segments.
 
 use super::args::InspectArgs;
 use super::exit::Failure;
@@ -10,10 +11,10 @@ use super::home::{Home, read_bounded};
 use super::output::{Out, format_size, hex};
 use super::verify::{MAX_PROOF_BYTES, model_of_proof};
 use obelysk_node::ModelFolder;
-use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
-use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::joint::read_compact_segment;
 use obelysk_protocol::verifier::opening::{CombinedProof, read_masked_all};
 use obelysk_protocol::verifier::proof::{
@@ -29,6 +30,25 @@ struct SegmentSizes {
     claims: usize,
     opening: usize,
     columns: usize,
+}
+
+/// The sizes of one layer group. A proof of an earlier format counts as one group.
+#[derive(Debug)]
+struct GroupSizes {
+    spans: Vec<SegmentSizes>,
+    /// The bytes of the joint opening, if the proof's mode has one.
+    opening: Option<usize>,
+}
+
+impl GroupSizes {
+    fn to_json(&self) -> serde_json::Value {
+        let spans: usize = self
+            .spans
+            .iter()
+            .map(|span| span.claims + span.opening)
+            .sum();
+        json!({ "spans": self.spans.len(), "bytes": spans + self.opening.unwrap_or(0), "opening_bytes": self.opening })
+    }
 }
 
 /// What the token lists of one sequence claim.
@@ -74,19 +94,11 @@ fn list_sizes(header: &Header) -> Result<Vec<ListSizes>, Failure> {
             top_p: lists.truncation.map(|truncation| truncation.top_p()),
         })
     };
-    Ok(lists::decode(&public_input(header))?
+    Ok(lists::decode(&header.input())?
         .into_iter()
         .enumerate()
         .filter_map(sizes)
         .collect())
-}
-
-fn public_input(header: &Header) -> PublicInput {
-    PublicInput {
-        ids: header.ids.clone(),
-        sequences: header.sequences.clone(),
-        output: header.output.clone(),
-    }
 }
 
 /// Runs `inspect`.
@@ -108,14 +120,18 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         );
         return Err(Failure::input(message));
     }
-    let parts = model
+    let groups = model
         .as_ref()
-        .map(|model| segment_sizes(model, &header, &mut reader))
+        .map(|model| read_groups(model, &header, &mut reader))
         .transpose()?;
-    let (segments, joint_opening_bytes) = parts
-        .map_or((None, None), |(segments, joint_opening_bytes)| {
-            (Some(segments), joint_opening_bytes)
-        });
+    let groups = groups.as_deref();
+    let segments: Option<Vec<_>> =
+        groups.map(|groups| groups.iter().flat_map(|group| &group.spans).collect());
+    let joint_opening_bytes: Option<usize> =
+        groups.and_then(|groups| groups.iter().map(|group| group.opening).sum());
+    let layer_groups: Option<Vec<_>> = groups
+        .filter(|_| header.is_grouped())
+        .map(|groups| groups.iter().map(GroupSizes::to_json).collect());
     let sequences: Vec<_> = header
         .sequences
         .iter()
@@ -128,7 +144,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         "version": header.version, "suite": header.suite, "mode": header.mode, "model_id": hex(&header.model_id),
         "ids": hidden_text::json_ids(&header.ids), "sequences": sequences, "sampling": sampling_params(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
         "proof_bytes": bytes.len(), "header_bytes": header_bytes, "segments": segments,
-        "joint_opening_bytes": joint_opening_bytes, "verified": false,
+        "joint_opening_bytes": joint_opening_bytes, "groups": layer_groups, "verified": false,
     }));
     out.heading(&format!(
         "{} ({}), not verified",
@@ -160,11 +176,21 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
             .iter()
             .for_each(|sizes| out.field("token lists", sizes));
     }
+    if header.is_grouped() {
+        // The commitment to hidden tokens follows the groups' roots.
+        out.field(
+            "groups",
+            header
+                .roots
+                .len()
+                .saturating_sub(header.input().text_values()),
+        );
+    }
     if !out.verbose() {
         match &segments {
             Some(segments) => out.field("segments", segments.len()),
-            // One root commits to all segments, so only the model tells their number.
-            None if header.is_joint() => {}
+            // One root commits to many segments, so only the model tells their number.
+            None if header.is_joint() || header.is_grouped() => {}
             None => out.field("segments", header.roots.len()),
         }
         out.line("Use --verbose to see the token ids and the size of each part.");
@@ -173,15 +199,8 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     // This is the grinding nonce before the proof's Fiat-Shamir seed, not a sampling seed.
     out.field("seed nonce", header.seed_nonce);
     out.field("header", format_args!("{header_bytes} bytes"));
-    match &segments {
-        Some(segments) => segments.iter().enumerate().for_each(|(index, segment)| {
-            let root = hex(&header.value_root(index).unwrap_or_default());
-            let text = format!(
-                "claims {:>8}  opening {:>10}  {} columns  root {root}",
-                segment.claims, segment.opening, segment.columns
-            );
-            out.field(&segment.name, text);
-        }),
+    match groups {
+        Some(groups) => print_groups(out, &header, groups),
         None => {
             roots.iter().for_each(|root| out.field("root", root));
             out.line(
@@ -190,26 +209,69 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
             );
         }
     }
-    if let Some(bytes) = joint_opening_bytes {
-        out.field("all segments", format_args!("opening {bytes:>10}"));
-    }
     Ok(())
 }
 
-/// Returns the size of each segment's proof, and the size of the joint opening if the proof's mode
-/// has one.
-fn segment_sizes(
+fn print_groups(out: &Out, header: &Header, groups: &[GroupSizes]) {
+    for (group_index, group) in groups.iter().enumerate() {
+        for (index, span) in group.spans.iter().enumerate() {
+            let root = if header.is_grouped() {
+                header.roots.get(group_index).copied()
+            } else {
+                header.value_root(index)
+            };
+            let text = format!(
+                "claims {:>8}  opening {:>10}  {} columns  root {}",
+                span.claims,
+                span.opening,
+                span.columns,
+                hex(&root.unwrap_or_default())
+            );
+            out.field(&span.name, text);
+        }
+        if let Some(bytes) = group.opening {
+            let name = if header.is_grouped() {
+                format!("group {group_index}")
+            } else {
+                "all segments".to_owned()
+            };
+            out.field(&name, format_args!("opening {bytes:>10}"));
+        }
+    }
+}
+
+/// Reads the proof after its header, and returns the sizes of its parts.
+fn read_groups(
     model: &ModelFolder,
     header: &Header,
     reader: &mut Reader<'_>,
-) -> Result<(Vec<SegmentSizes>, Option<usize>), Failure> {
-    let input = public_input(header);
-    let statement = LazyStatement::for_registered_suite(&model.registered, input, header.mode)?;
+) -> Result<Vec<GroupSizes>, Failure> {
+    let statement =
+        LazyStatement::for_registered_suite(&model.registered, header.input(), header.mode)?;
+    let groups = ProofLayout::new(&model.registered, &statement.input)
+        .groups()
+        .iter()
+        .map(|group| read_group(model, &statement, group, reader))
+        .collect::<Result<_, _>>()?;
+    match reader.remaining() {
+        0 => Ok(groups),
+        n => Err(Failure::input(format!(
+            "{n} unexpected bytes follow the end of the proof"
+        ))),
+    }
+}
+
+fn read_group(
+    model: &ModelFolder,
+    statement: &LazyStatement,
+    group: &Group,
+    reader: &mut Reader<'_>,
+) -> Result<GroupSizes, Failure> {
     let params = model.registered.opening();
     let mut sizes = Vec::new();
     let mut row_counts = Vec::new();
-    for segment in 0..model.registered.segments(&statement.input).count() {
-        let circuit = &*statement.circuit(&model.registered, segment)?;
+    for span in group.spans() {
+        let circuit = &*span_circuit(&model.registered, statement, span.clone())?;
         let remaining_before = reader.remaining();
         let proof = if model.registered.is_joint() {
             read_compact_segment(reader, circuit, &params)?
@@ -237,10 +299,8 @@ fn segment_sizes(
             None => CombinedProof::read(reader, &params, &row_counts.concat()),
         })
         .transpose()?;
-    match reader.remaining() {
-        0 => Ok((sizes, joint_opening.map(|_| remaining_after_segments))),
-        n => Err(Failure::input(format!(
-            "{n} unexpected bytes follow the end of the proof"
-        ))),
-    }
+    Ok(GroupSizes {
+        spans: sizes,
+        opening: joint_opening.map(|_| remaining_after_segments - reader.remaining()),
+    })
 }

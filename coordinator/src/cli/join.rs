@@ -9,7 +9,7 @@ use super::doctor::low_memory_warning;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::{Home, name_of};
 use super::join_token;
-use super::node_settings::NodeSettings;
+use super::node_settings;
 use super::output::{Out, hex};
 use obelysk_cuda::CudaBackend;
 use obelysk_cuda::gpu::Gpu;
@@ -20,7 +20,7 @@ use obelysk_node::suites::ModelEngine;
 use obelysk_node::watch::WatchExt as _;
 use obelysk_node::worker::shutdown_signal;
 use obelysk_node::{
-    CacheLimits, Encoder, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeConfig,
+    CacheLimits, Encoder, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeSettings,
     StageHost, SuiteEngine, Token, calibration, hidden, machine,
 };
 use obelysk_sdk::error::RequestError;
@@ -44,9 +44,8 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     {
         tracing::warn!(%error, "cannot lower this node's CPU priority; it will compete with other processes");
     }
-    let settings = NodeSettings::read(args.config.as_deref())?;
-    let split = args.split.unwrap_or(settings.split) as usize;
-    let mut config = settings.config;
+    let mut config = node_settings::read(args.config.as_deref())?;
+    let split = args.split.unwrap_or(config.split.get()) as usize;
     config.name = args.name.unwrap_or(config.name);
     config.threads = args.threads.unwrap_or(config.threads);
     config.state = args.state.unwrap_or(config.state);
@@ -62,10 +61,6 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     config.validate()?;
     machine::share_among_processes(args.share_memory);
     crate::fit_allocator_to(machine::MemoryBudget::of_node(1).total_bytes());
-    // Unless the settings file sets the size of the weight cache, derive it from the memory.
-    if !settings.has_weight_bytes {
-        config.weight_bytes = machine::MemoryBudget::of_node(1).weight_bytes() as u64;
-    }
     let token_file =
         (!config.token_file.as_os_str().is_empty()).then_some(config.token_file.as_path());
     // The token is needed only for the first join, so an enrolled node's token file may have been
@@ -114,7 +109,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     if args.tied {
         exit_with_parent();
     }
-    let gpus = device::open(home, &config.device()?)?;
+    let mut gpus = device::open(home, &config.device()?)?;
     let count = gpus.len();
     if split > count.max(1) {
         return Err(RequestError::TooFewGpus {
@@ -123,8 +118,12 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         }
         .into());
     }
+    if split <= 1 {
+        // The nodes pass the states between layer groups over one link.
+        device::connect_gpus(out, &mut gpus);
+    }
     let mut groups = partition(gpus, split);
-    let configs = config.split(groups.len());
+    let configs = config.divide(groups.len());
     out.field(
         "node",
         configs
@@ -166,7 +165,15 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     let nodes = configs.into_iter().zip(stores).zip(gpus);
     let nodes = nodes
         .map(|((node_config, store), gpu)| {
-            LocalNode::new(node_config, store, token.clone(), gpu, &models, may_fetch)
+            LocalNode::new(
+                node_config,
+                store,
+                token.clone(),
+                gpu,
+                &models,
+                may_fetch,
+                args.stage_bytes,
+            )
         })
         .collect();
     // Report a node's failure in preference to the exit reasons of nodes that were merely stopped.
@@ -182,7 +189,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
 
 /// One node in this process, running on the CPU, on one GPU or on a group of GPUs.
 struct LocalNode {
-    config: NodeConfig,
+    config: NodeSettings,
     store: IdentityStore,
     token: Option<Token>,
     engine: Arc<dyn ModelEngine>,
@@ -193,17 +200,22 @@ struct LocalNode {
 
 impl LocalNode {
     fn new(
-        config: NodeConfig,
+        config: NodeSettings,
         store: IdentityStore,
         token: Option<Token>,
         gpu: Option<CudaBackend<Gpu>>,
         models: &[ModelFolder],
         may_fetch: bool,
+        stage_bytes: Option<usize>,
     ) -> Self {
-        let weight_bytes = usize::try_from(config.weight_bytes).unwrap_or(usize::MAX);
+        let weight_bytes = match config.weight_bytes {
+            Some(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
+            None => machine::MemoryBudget::of_node(config.sharers).weight_bytes(),
+        };
         // `sharers` is the number of nodes that share this machine's memory.
         let budget = machine::MemoryBudget::of_node(config.sharers);
-        let stages = StageHost::new(models, budget);
+        let stages =
+            StageHost::new(models, budget).with_max_stage_bytes(stage_bytes.unwrap_or(usize::MAX));
         let mut limits = CacheLimits::from_budget(budget)
             .with_weight_bytes(weight_bytes)
             .with_resident(stages.resident_bytes());

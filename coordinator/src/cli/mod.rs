@@ -136,9 +136,30 @@ fn reports_progress(command: &Command) -> bool {
     }
 }
 
+/// Returns whether a command stores files in the home folder long before it ends, if it ever does.
+fn fills_home_while_running(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
+            | Command::Node(NodeCommand::Join(_))
+            | Command::Relay(RelayCommand::Serve { .. })
+            | Command::Model(args::ModelCommand::Fetch { out: None, .. })
+            | Command::Serve(_)
+            | Command::Demo(_)
+            | Command::Bench(_)
+            | Command::Run(_)
+    )
+}
+
 fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
     transport::select(cli.transport)?;
     let home = Home::find(cli.home)?;
+    // A server with its own state folder also runs where the home folder is read-only.
+    if fills_home_while_running(&cli.command)
+        && let Err(error) = home.create()
+    {
+        tracing::debug!(%error, "cannot create the home folder");
+    }
     let outcome = run_command(out, &home, cli.command);
     // A home folder that never gets a model, such as a wallet's, keeps its defaults too.
     if let Err(error) = home.record_defaults() {

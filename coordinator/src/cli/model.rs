@@ -6,10 +6,11 @@
 use super::args::{ModelCommand, SourceArgs};
 use super::exit::{Code, Failure};
 use super::home::{Home, UNFINISHED_PREFIX, name_of, read_bounded};
+use super::model_check::span_circuits;
 use super::model_files::ModelFiles;
 use super::output::{Out, format_size, hex};
 use super::pocket::POCKET;
-use super::register::{QuantiseRequest, Quantiser, RegisterOptions};
+use super::register::{QuantiseRequest, Quantiser, RegisterOptions, Trees};
 use super::register_cluster::{self, Options};
 use super::verify::MAX_PROOF_BYTES;
 use super::{admin, existing_output, register, validate};
@@ -86,6 +87,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             format,
             security,
             trees,
+            groups,
             row_log,
             encoder,
             cluster,
@@ -95,6 +97,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     register::default_name(&source).filter(|_| !Path::new(&source).exists())
                 })
                 .ok_or_else(|| Failure::input("give the model a name with --name"))?;
+            let groups = groups.map(usize::from);
             if let Some(address) = &cluster.coordinator {
                 let defaults = home.defaults();
                 let recipe = defaults.recipe;
@@ -114,6 +117,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     recipe,
                     security,
                     trees,
+                    groups,
                 };
                 return register_cluster::run(out, home, address, &cluster, options);
             }
@@ -132,6 +136,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .format(format)
                 .security(security)
                 .trees(trees)
+                .groups(groups)
                 .row_log(row_log);
             let model = register::fetch_and_register(out, home, &source, &name, &options)?;
             print_registered(out, &name, &model);
@@ -440,18 +445,28 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     // `Forked` is mode 1 and `Aggregated` is mode 2, which is also limited by its joint opening.
     let statement =
         Statement::for_registered_suite(registered, blank_input(descriptor, tokens), MODE_FORKED)?;
-    let budget = soundness::budget(registered, Mode::Forked, &statement.circuits);
+    let circuits = span_circuits(registered, &statement)?;
+    let budget = soundness::budget(registered, Mode::Forked, &circuits);
     let joint_budget =
         soundness::joint_budget_for(registered, registered.segments(&statement.input));
-    let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &statement.circuits);
+    let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &circuits);
     let joint_bits =
         soundness::minimum(&joint_budget).min(soundness::minimum(&mode2_segment_budget));
-    // With joint trees, every mode has the joint opening.
-    let (trees, bits) = if registered.is_joint() {
-        ("joint", joint_bits)
+    // With shared trees, every mode has the joint opening.
+    let bits = if registered.is_joint() {
+        joint_bits
     } else {
-        ("separate", soundness::minimum(&budget))
+        soundness::minimum(&budget)
     };
+    let trees = Trees::of(registered).name();
+    let group_sizes: Option<Vec<usize>> = registered.is_grouped().then(|| {
+        registered
+            .groups()
+            .ranges()
+            .iter()
+            .map(|group| group.len())
+            .collect()
+    });
     let seed_grinding = stretching::seed_grinding(registered, &statement)?;
     let fidelity = fidelity_report(out, model);
     let roots: Vec<Option<String>> = registered
@@ -480,7 +495,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         "queries": registered.security.queries, "grinding": { "seed": seed_grinding, "fold": registered.security.g_fold, "query": registered.security.g_query },
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
         "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": joint_bits, "joint_security": table(&joint_budget), "fidelity": fidelity,
-        "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees,
+        "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees, "groups": group_sizes,
         "experts": experts.map(|experts| json!({ "count": experts.count, "active": experts.active })),
     }));
     out.heading(&format!("{name} ({})", model.path.display()));
@@ -538,6 +553,13 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         ),
     );
     out.field("trees", trees);
+    if let Some(sizes) = &group_sizes {
+        let count = sizes.len();
+        out.field(
+            "groups",
+            format_args!("{sizes:?} segments; one proof uses at most {count} nodes"),
+        );
+    }
     if let Some(max_proofs) = registered.max_proofs() {
         let left = proofs_left.map_or_else(String::new, |left| {
             format!(", {left} of {max_proofs} proofs are left")
@@ -552,9 +574,12 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     }
     out.heading(&format!("Security at {tokens} tokens: {bits:.1} bits"));
     print_security(out, &budget);
-    out.heading(&format!(
-        "In mode 2 (one joint opening of all segments): {joint_bits:.1} bits"
-    ));
+    let opening = if registered.is_grouped() {
+        "With each group's opening"
+    } else {
+        "In mode 2 (one joint opening of all segments)"
+    };
+    out.heading(&format!("{opening}: {joint_bits:.1} bits"));
     print_security(out, &joint_budget);
     match &fidelity {
         Some(report) => print_fidelity(out, report),

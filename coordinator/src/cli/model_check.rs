@@ -14,15 +14,18 @@ use super::output::{Out, hex};
 use super::register::{self, BasisGuess, LocalSource, RecomputedRegistration, TestTextGuess};
 use obelysk_model::import::TextTokenizer;
 use obelysk_node::ModelFolder;
+use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::aggregate::MINIMUM_SECURITY_BITS;
+use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::soundness;
 use obelysk_protocol::verifier::statement::Statement;
+use obelysk_protocol::verifier::{VerifyError, soundness};
 use obelysk_shard::registration::{Codewords, Committer, RegisterError, blank_input};
 use serde::Serialize;
+use std::borrow::Cow;
 use std::path::Path;
 
 /// The check result for a tokenizer file that equals the published file, although the source's
@@ -143,13 +146,11 @@ fn check_parameters(registered: &Registered) -> Check {
             "it has the epoch of hidden weights, but its weights are not hidden",
         );
     }
-    match Statement::for_registered_suite(
-        registered,
-        blank_input(&registered.descriptor, 1),
-        MODE_FORKED,
-    ) {
-        Ok(statement) => {
-            let budget = soundness::budget(registered, Mode::Forked, &statement.circuits);
+    let input = blank_input(&registered.descriptor, 1);
+    let statement = Statement::for_registered_suite(registered, input, MODE_FORKED);
+    match statement.and_then(|statement| span_circuits(registered, &statement)) {
+        Ok(circuits) => {
+            let budget = soundness::budget(registered, Mode::Forked, &circuits);
             let bits = soundness::minimum(&budget);
             let outcome = if soundness::is_sufficient(bits) {
                 Outcome::Passed
@@ -171,6 +172,17 @@ fn check_parameters(registered: &Registered) -> Check {
             format!("no proof can be made: {error}"),
         ),
     }
+}
+
+/// Returns the circuits that a proof of this statement has, and that determine its security.
+pub fn span_circuits(
+    model: &Registered,
+    statement: &Statement,
+) -> Result<Vec<Circuit>, VerifyError> {
+    ProofLayout::new(model, &statement.input)
+        .spans()
+        .map(|span| span_circuit(model, statement, span).map(Cow::into_owned))
+        .collect()
 }
 
 fn all_passed(checks: &[Check]) -> bool {

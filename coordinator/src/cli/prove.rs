@@ -34,7 +34,7 @@ pub const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, no
 /// Runs `prove`.
 pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     let in_process = args.nodes == 0 && args.coordinator.is_none();
-    let requested_mode = mode(args.mode, !in_process)?;
+    let requested_mode = mode(args.mode)?;
     if args.device.device.is_some() && !in_process {
         return Err(Failure::input(DEVICE_ON_CLUSTER));
     }
@@ -53,7 +53,8 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         args.coordinator.as_deref(),
         args.client.as_deref(),
         args.generate_on,
-    )?;
+    )?
+    .map(|remote| remote.with_draft(args.draft.source.clone()));
     let first_use = register::options_on(&args.device)?;
     let model = remote::open_model(out, home, remote.as_ref(), &args.model, first_use)?;
     let mode = requested_mode.unwrap_or(model.registered.default_mode());
@@ -71,6 +72,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     if remote.is_none() && !model.registered.descriptor.generates() {
         remote::require_weights(out, &model, usize::MAX)?;
     }
+    device::connect_gpus(out, &mut gpus);
     let Completions {
         batch: generated,
         lists,
@@ -131,8 +133,9 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
             at_coordinator(out, home, &model, &spec, address, credential, args.priority)?
         }
         None if in_process => {
+            print_split(out, &gpus, split);
             let devices = DevicePlan {
-                gpus: link_gpus(out, gpus, split),
+                gpus,
                 gpus_per_segment: split,
                 gpu_only: args.device.gpu_only,
             };
@@ -223,17 +226,14 @@ pub fn check_provable_on_nodes(model: &ModelFolder) -> Result<(), Failure> {
     )?)
 }
 
-/// Returns the mode with this number, if the user gave one. A cluster cannot prove in mode 0, where
-/// each segment waits for the previous one.
-pub fn mode(number: Option<u8>, on_cluster: bool) -> Result<Option<Mode>, Failure> {
+/// Returns the mode with this number, if the user gave one.
+pub fn mode(number: Option<u8>) -> Result<Option<Mode>, Failure> {
     let Some(number) = number else {
         return Ok(None);
     };
     let mode = Mode::from_id(number)
         .ok_or_else(|| Failure::input(format!("there is no mode {number}: give 0, 1 or 2")))?;
-    if on_cluster && mode == Mode::Sequential {
-        return Err(RequestError::SequentialOnCluster.into());
-    }
+
     Ok(Some(mode))
 }
 
@@ -317,16 +317,14 @@ fn encoder_input(out: &Out, model: &ModelFolder, args: &ProveArgs) -> Result<Vec
     Ok(ids)
 }
 
-/// Links the GPUs of a proof to each other, and prints how they divide it.
-fn link_gpus(out: &Out, mut gpus: Vec<Gpu>, split: usize) -> Vec<Gpu> {
-    device::connect_gpus(out, &mut gpus);
+/// Prints how the GPUs divide a proof.
+fn print_split(out: &Out, gpus: &[Gpu], split: usize) {
     if !gpus.is_empty() && split > 1 {
         out.field(
             "each segment",
             format_args!("split over {split} GPUs or more"),
         );
     }
-    gpus
 }
 
 /// Proves on the CPU in this process, in any mode.
@@ -365,7 +363,8 @@ pub fn at_coordinator(
 ) -> Result<ProofWithCost, Failure> {
     let address = address.parse()?;
     let identity = client::find_credential(home, &address, credential)?;
-    let segments = model.registered.segments(&spec.input()).count();
+    let segments =
+        obelysk_node::job_bytes::items_per_kind(&model.registered, spec.input().tokens());
     let result = cluster::submit(out, &address, identity.as_ref(), spec, segments, priority)?;
     Ok(prove::accept_from_cluster(model, spec, result)?)
 }

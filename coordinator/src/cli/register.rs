@@ -11,10 +11,10 @@ use obelysk_model::preset::{self, Preset};
 use obelysk_node::ModelFolder;
 pub use obelysk_sdk::internal::local_source::LocalSource;
 pub use obelysk_sdk::internal::register::{
-    Basis, BasisGuess, FeaturePolicy, Format, Plans, Precision, QuantiseRequest, Quantiser, Recipe,
-    RecomputedRegistration, RegisterOptions, SAMPLE_NOT_CONCLUSIVE, Security, TestText,
-    TestTextGuess, Trees, folder_bytes, old_registration_path, open_encoder, recompute,
-    register as register_with, renew,
+    Basis, BasisGuess, FeaturePolicy, Format, GroupDigests, Layout, LayoutRequest, Plans,
+    Precision, QuantiseRequest, Quantiser, Recipe, RecomputedRegistration, RegisterOptions,
+    SAMPLE_NOT_CONCLUSIVE, Security, TestText, TestTextGuess, Trees, folder_bytes,
+    old_registration_path, open_encoder, recompute, register as register_with, renew,
 };
 pub use obelysk_sdk::internal::resolve::{
     cache_folder, default_name, fetch_and_register, fetch_into, find_preset,

@@ -74,7 +74,7 @@ pub struct ScoreArgs {
 /// Runs `score`.
 pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
     let remote = args.cluster.open(home)?;
-    let mode = prove::mode(args.mode, remote.is_some())?;
+    let mode = prove::mode(args.mode)?;
     if remote.is_some() && args.device.device.is_some() {
         return Err(Failure::input(prove::DEVICE_ON_CLUSTER));
     }

@@ -1,11 +1,14 @@
 //! `obelysk model validate`: checks that a model is complete and can be proved, and estimates the
 //! resources that this needs. It never downloads a preset or an `hf:` model.
 
+mod layout;
+
 use super::args::SourceArgs;
 use super::exit::{Code, Failure};
 use super::home::Home;
 use super::output::{Out, format_size};
 use super::register::{self, LocalSource};
+use layout::LayoutSummary;
 use obelysk_model::fetch::{Source, space};
 use obelysk_model::preset::Preset;
 use obelysk_model::validate::{
@@ -69,8 +72,26 @@ pub fn run(
             }
             _ => Costs::for_folder(&folder, estimate),
         });
+    let mut layout = None;
     if let Some((estimate, costs)) = validation.needs.as_mut().zip(costs.as_mut()) {
         reconcile_proving_time(estimate, costs, rate.is_some());
+        let recipe = home.defaults().recipe;
+        match layout::registration(&folder, preset.as_ref(), estimate.tokens as usize, recipe)
+            .and_then(|model| layout::apply(&model, estimate, costs))
+        {
+            Ok(summary) => {
+                layout = Some(summary);
+                // That check sized the largest segment before the layout was known.
+                for check in validation
+                    .checks
+                    .iter_mut()
+                    .filter(|check| check.name == "circuits")
+                {
+                    check.detail = "built successfully".to_owned();
+                }
+            }
+            Err(failure) => validation.add("layout", Err(failure.error)),
+        }
     }
     // A model that is already registered needs no more disk space.
     if let Some(costs) = costs
@@ -96,7 +117,14 @@ pub fn run(
         Some(_) => format!("file {}", path.file_name().unwrap_or_default().display()),
         None => source.label(),
     };
-    print_report(out, &label, path, &validation, costs.as_ref());
+    print_report(
+        out,
+        &label,
+        path,
+        &validation,
+        costs.as_ref(),
+        layout.as_ref(),
+    );
     if validation.passed() {
         return Ok(());
     }
@@ -202,10 +230,11 @@ fn print_report(
     folder: &Path,
     validation: &Validation,
     costs: Option<&Costs>,
+    layout: Option<&LayoutSummary>,
 ) {
     out.json(&json!({
         "source": label, "folder": folder, "passed": validation.passed(), "checks": validation.checks, "estimates": validation.needs,
-        "costs": costs,
+        "costs": costs, "layout": layout,
     }));
     out.heading(&format!(
         "{label}: {}",
@@ -228,6 +257,20 @@ fn print_report(
     }
     if let Some(estimate) = &validation.needs {
         print_estimates(out, estimate, costs);
+    }
+    if let Some(layout) = layout {
+        let trees = layout.groups.map_or_else(
+            || layout.trees.to_owned(),
+            |count| format!("{count} groups, so one proof uses at most {count} nodes"),
+        );
+        out.field(
+            "trees",
+            format_args!(
+                "{trees}; rows of 2^{}, rate 1/{}",
+                layout.row_log,
+                1u32 << layout.blowup_log
+            ),
+        );
     }
 }
 
@@ -268,14 +311,13 @@ fn print_estimates(out: &Out, estimate: &ResourceEstimate, costs: Option<&Costs>
             .for_each(|cost| print_cost(out, "generate", cost, " over all machines"));
         print_cost(out, "prove", &costs.prove, " per node");
     }
-    let largest_segment = format!(
-        "{} for the largest segment, `{}`",
-        format_size(estimate.memory_bytes),
-        estimate.largest
-    );
     out.field(
-        "memory per node",
-        format_args!("{largest_segment}; one process with all segments takes more"),
+        "largest segment",
+        format_args!(
+            "`{}`, {} of memory",
+            estimate.largest,
+            format_size(estimate.memory_bytes)
+        ),
     );
     let weights = format!(
         "{} int{} weights",
@@ -297,11 +339,7 @@ fn print_estimates(out: &Out, estimate: &ResourceEstimate, costs: Option<&Costs>
         "proving rate",
         format_args!("{rate} (pass the rate that `bench` measures with --rate)"),
     );
-    out.field(
-        "joint trees",
-        "not counted: their longer rows take more memory, about 1 GB at 135M weights and 14 GB at \
-         70B",
-    );
+
     for segment in estimate.segments.iter().filter(|_| out.verbose()) {
         let text = format!(
             "{:>3} x {:>11} memory, {:>11} weights, {:>11} encoded, 2^{} leaves",

@@ -16,9 +16,8 @@ use std::time::{Duration, Instant};
 
 const HUB_SOURCE: &str = "hf:org/tiny";
 /// Number of tasks for the checkpoint: two files are hashed, three segments are calibrated, and
-/// four segments are quantised, measured and encoded. Then 16 ranges of the joint tree's leaves are
-/// hashed, and its inner nodes.
-const TASK_COUNT: u64 = 2 + 3 + 3 * 4 + 16 + 1;
+/// four segments are quantised and measured. Then two groups are committed.
+const TASK_COUNT: u64 = 2 + 3 + 2 * 4 + 2;
 /// Number of tensor requests after which two nodes have calibrated the embedding and the first
 /// layer.
 const REQUESTS_FOR_TWO_SEGMENTS: usize = 2 * (1 + 9);
@@ -264,8 +263,8 @@ fn assert_stderr_contains(output: &RunOutput, phrases: &[&str]) {
 fn nodes_register_in_either_format() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);
-    for (format, trees) in [("2", "separate"), ("3", "joint")] {
-        let flags = ["--format", format, "--trees", trees];
+    for (format, trees) in [("2", "--trees=separate"), ("3", "--groups=3")] {
+        let flags = ["--format", format, trees];
         let result = cluster
             .register(
                 &cluster.folder_url(),

@@ -206,7 +206,9 @@ fn all_modes_work_locally_and_clusters_refuse_mode_0() {
         let result = sandbox.run(&["inspect", &out, "--json"]).expect(0).json();
         assert_eq!(result["joint_opening_bytes"].is_null(), mode != "2");
     }
-    for extra_args in [["--nodes", "1"], ["--coordinator", "localhost:1"]] {
+    let (_coordinator, address) =
+        crate::nodes::coordinator_with(&sandbox, &["--metrics-listen", "none"]);
+    for extra_args in [["--nodes", "1"], ["--coordinator", &address]] {
         let args = [
             &[
                 "prove", "--model", "toy", "--ids", "1", "--out", "x.obk", "--mode", "0",
@@ -451,7 +453,9 @@ fn control_traffic_is_small_compared_with_bulk_data() {
 #[ignore = "long: runs a benchmark"]
 fn the_scheduler_keeps_a_simulated_fleet_busy() {
     let result = TestHome::empty()
-        .run(&["bench", "fleet", "--nodes", "81", "--jobs", "4", "--json"])
+        .run(&[
+            "bench", "fleet", "--trees", "separate", "--nodes", "81", "--jobs", "4", "--json",
+        ])
         .expect(0)
         .json();
     // Each row is one simulated scenario, and `busy` is its utilisation of the nodes. "Saved rows"
@@ -461,8 +465,9 @@ fn the_scheduler_keeps_a_simulated_fleet_busy() {
     // The limit is the highest utilisation that one job can reach, because a segment is not split
     // among nodes.
     let limit = result["busy_limit"].as_f64().expect("a number");
+    // The nodes also wait 12 s while the coordinator admits the job and verifies its proof.
     assert!(
-        (0.7..=limit).contains(&busy_fraction(0)),
+        (0.65..=limit).contains(&busy_fraction(0)),
         "one job with saved rows: {result}"
     );
     assert!(

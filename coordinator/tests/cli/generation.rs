@@ -4,6 +4,7 @@
 
 mod every_command;
 mod on_gpu;
+mod replicas;
 
 use crate::endpoint::{Server, chat_request};
 use crate::faults::wait_until;
@@ -17,6 +18,7 @@ use obelysk_node::service::Dialer;
 use obelysk_node::service::generate::{self, Prompt, Request, Update};
 use obelysk_node::service::score::{self, Scoring};
 use serde_json::{Value, json};
+use std::process::Stdio;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -26,11 +28,13 @@ const SETTINGS: &[u8] = b"retry_pause_ms = 10\n";
 const FAILOVER_SETTINGS: &[u8] = b"idle_timeout_ms = 3000\nretry_pause_ms = 10\n";
 /// Segments of the test model: the embedding, four layers and the head.
 const SEGMENTS: u64 = 6;
+/// With this flag no node can hold the model, so that every node becomes a stage.
+const SMALL_STAGE: &str = "--stage-bytes=1";
 /// Each query of the placement starts a process, which takes CPU time from the nodes.
 const PLACEMENT_POLL: Duration = Duration::from_millis(100);
 
-/// Creates a home folder with a four-layer decoder registered as `tiny`. All tests share one
-/// registration.
+/// Creates a home folder with a decoder of four layers in three groups, registered as `tiny`. All
+/// tests share one registration.
 fn registrar_home() -> TestHome {
     static SHARED: LazyLock<Snapshot> = LazyLock::new(|| Snapshot::of(&register_decoder(3)));
     SHARED.restore()
@@ -45,13 +49,17 @@ fn register_decoder(seed: u64) -> TestHome {
         ..Options::for_family(Family::Llama)
     };
     tiny::write(Family::Llama, &sandbox.path("source"), seed, &options).unwrap();
-    register_source(sandbox)
+    register_source_with(sandbox, &["--groups", "3"])
 }
 
 fn register_source(sandbox: TestHome) -> TestHome {
+    register_source_with(sandbox, &[])
+}
+
+fn register_source_with(sandbox: TestHome, args: &[&str]) -> TestHome {
     sandbox.write_short_texts("source");
     sandbox
-        .run(&["model", "register", "source", "--name", "tiny"])
+        .run(&[&["model", "register", "source", "--name", "tiny"], args].concat())
         .expect(0);
     sandbox
 }
@@ -95,7 +103,7 @@ impl Cluster {
     }
 
     fn add_node(&mut self, sandbox: TestHome) {
-        self.add_node_with(sandbox, &[]);
+        self.add_node_with(sandbox, &[SMALL_STAGE]);
     }
 
     fn add_node_with(&mut self, sandbox: TestHome, args: &[&str]) {
@@ -111,25 +119,19 @@ impl Cluster {
     }
 
     fn push_model(&self, registrar: &TestHome) {
+        self.push(registrar, "tiny");
+    }
+
+    fn push(&self, registrar: &TestHome, name: &str) {
         let admin = self.coordinator_home.path("home/coordinator/admin.toml");
         registrar
-            .run(&["model", "push", "tiny", "--admin", admin.to_str().unwrap()])
+            .run(&["model", "push", name, "--admin", admin.to_str().unwrap()])
             .expect(0);
     }
 
     /// Waits until `nodes` nodes have loaded their shares, and returns the shares.
     fn wait_for_placement(&self, nodes: usize) -> Vec<Value> {
-        let mut shares = Vec::new();
-        wait_until("the nodes load their layers", || {
-            std::thread::sleep(PLACEMENT_POLL);
-            shares = self
-                .coordinator_home
-                .run(&["top", "--count", "1", "--json"])
-                .expect(0)
-                .json()["placement"]
-                .as_array()
-                .unwrap()
-                .clone();
+        self.wait_for_shares(|shares| {
             let loaded: u64 = shares
                 .iter()
                 .map(|share| share["loaded"].as_u64().unwrap())
@@ -137,8 +139,29 @@ impl Cluster {
             shares.len() == nodes
                 && loaded == SEGMENTS
                 && shares.iter().all(|share| share["segments"] != 0)
+        })
+    }
+
+    fn wait_for_shares(&self, is_ready: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+        let mut shares = Vec::new();
+        wait_until("the nodes load their layers", || {
+            std::thread::sleep(PLACEMENT_POLL);
+            let top = self
+                .coordinator_home
+                .run(&["top", "--count", "1", "--json"]);
+            shares = top.expect(0).json()["placement"]
+                .as_array()
+                .unwrap()
+                .clone();
+            is_ready(&shares)
         });
         shares
+    }
+
+    fn dialer(&self) -> Dialer {
+        let text = String::from_utf8(self.client.read("home/client.toml")).unwrap();
+        let identity = Credential::from_text(&text).unwrap().client_identity();
+        Dialer::new([self.address.parse().unwrap()], Some(identity))
     }
 
     fn run(&self, args: &[&str]) -> RunOutput {
@@ -182,6 +205,7 @@ impl Cluster {
             .collect()
     }
 
+    /// Restarts the coordinator, which from then on writes the file `log`.
     fn restart_coordinator(&mut self) {
         self.coordinator.kill();
         self.coordinator.exit_code();
@@ -196,8 +220,9 @@ impl Cluster {
         ]);
         serve
             .args(["--listen", listen])
-            .stdout(std::process::Stdio::null())
-            .stderr(std::process::Stdio::null());
+            .env("OBELYSK_LOG", "info")
+            .stdout(Stdio::null())
+            .stderr(std::fs::File::create(self.coordinator_home.path("log")).unwrap());
         self.coordinator = Running::new(serve.spawn().unwrap());
     }
 }
@@ -340,7 +365,7 @@ fn prove_batch(registrar: &TestHome, cluster: &Cluster, sequences: usize, tokens
             format!("{line}\n").repeat(sequences).as_bytes(),
         );
     }
-    cluster.prove_like(
+    let proved = cluster.prove_like(
         registrar,
         &[
             "prove",
@@ -351,6 +376,7 @@ fn prove_batch(registrar: &TestHome, cluster: &Cluster, sequences: usize, tokens
             "2",
         ],
     );
+    assert!(!used_forward_items(&proved), "{proved}");
 }
 
 #[test]
@@ -360,10 +386,10 @@ fn slices_of_a_mixture_generate_and_score_as_a_local_run_does() {
 }
 
 #[test]
-#[ignore = "long: proves 4,608 tokens twice"]
+#[ignore = "long: proves 4,509 tokens twice"]
 fn passes_of_a_long_batch_give_the_local_proof() {
     let (registrar, cluster) = mixture_on_cluster();
-    prove_batch(&registrar, &cluster, 9, 511);
+    prove_batch(&registrar, &cluster, 9, 500);
     let shown = registrar.run(&["model", "show", "tiny", "--tokens", "4608", "--json"]);
     assert!(shown.expect(0).json()["security_bits"].as_f64().unwrap() >= 100.0);
 }
@@ -379,17 +405,12 @@ fn generation_and_scoring_survive_a_killed_stage_and_a_restarted_coordinator() {
     let mut cluster = Cluster::start(FAILOVER_SETTINGS);
     cluster.push_model(&registrar);
     // Over TCP, the loss of a peer is noticed at once.
-    (0..2).for_each(|_| cluster.add_node_with(TestHome::empty(), &["--transport", "tcp"]));
+    (0..2).for_each(|_| {
+        cluster.add_node_with(TestHome::empty(), &["--transport", "tcp", SMALL_STAGE])
+    });
     cluster.wait_for_placement(2);
 
-    let credential = Credential::from_text(
-        std::str::from_utf8(&cluster.client.read("home/client.toml")).unwrap(),
-    )
-    .unwrap();
-    let mut dialer = Dialer::new(
-        [cluster.address.parse().unwrap()],
-        Some(credential.client_identity()),
-    );
+    let mut dialer = cluster.dialer();
     let model: obelysk_node::identity::Id<32> =
         expected["model_id"].as_str().unwrap().parse().unwrap();
     let mut request = Request::new(

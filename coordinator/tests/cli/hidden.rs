@@ -13,6 +13,7 @@ use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::verify_sampled;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::registration::group_tree_path;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -29,12 +30,12 @@ fn write_checkpoint(sandbox: &TestHome, name: &str, family: Family) {
     sandbox.write_short_texts(name);
 }
 
-fn register_hidden_model() -> TestHome {
+fn register_hidden_model(trees: &str) -> TestHome {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, "source", Family::Llama);
     let result = sandbox
         .run(&[
-            "model", "register", "source", "--name", "mine", "--hidden", "--json",
+            "model", "register", "source", "--name", "mine", "--hidden", "--trees", trees, "--json",
         ])
         .expect(0)
         .json();
@@ -47,7 +48,7 @@ fn register_hidden_model() -> TestHome {
 
 #[test]
 fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
-    let sandbox = register_hidden_model();
+    let sandbox = register_hidden_model("separate");
     let prove = |extra_args: &[&str]| {
         sandbox.run(
             &[
@@ -236,7 +237,13 @@ fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
 #[test]
 #[ignore = "long: the journeys cover its main path"]
 fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
-    let sandbox = register_hidden_model();
+    ["groups", "separate"]
+        .into_iter()
+        .for_each(assert_pushed_weights_are_proved);
+}
+
+fn assert_pushed_weights_are_proved(trees: &str) {
+    let sandbox = register_hidden_model(trees);
     let (_coordinator, address) = coordinator_with(&sandbox, &["--model", "mine"]);
     // Remove the key files, to match a folder written by an earlier release.
     (0..3).for_each(|segment| {
@@ -349,11 +356,35 @@ fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
     assert!(refused.stderr.contains("copied"), "{}", refused.stderr);
 }
 
+#[test]
+fn renewal_keeps_the_layer_groups_and_links_them() {
+    let sandbox = register_hidden_model("groups");
+    let run = |command: &str| {
+        sandbox
+            .run(&command.split(' ').collect::<Vec<_>>())
+            .expect(0)
+    };
+    let remove_tree =
+        || std::fs::remove_file(group_tree_path(&sandbox.path("home/models/mine"), 1)).unwrap();
+    // A group's tree is rebuilt whenever it is missing.
+    remove_tree();
+    run("model renew mine --out link.obl");
+    run("model same link.old.obr home/models/mine/registered.obr link.obl");
+    let [old, new] = ["link.old.obr", "home/models/mine/registered.obr"]
+        .map(|file| Registered::read(&sandbox.read(file)).unwrap());
+    assert!(new.is_grouped() && new.groups() == old.groups());
+    remove_tree();
+    let proved =
+        run("prove --model mine --prompt Hi --max-tokens 1 --mode 0 --out p.obk --json").json();
+    assert_eq!(proved["proofs_left"], new.max_proofs().unwrap() - 1);
+    run("verify p.obk --model mine");
+}
+
 const SECRET_PROMPT: &str = "The code is zebra";
 
 #[test]
 fn a_hidden_text_is_revealed_only_with_its_opening() {
-    let sandbox = register_hidden_model();
+    let sandbox = register_hidden_model("groups");
     let prove = |extra_args: &[&str]| {
         let mut command = sandbox.command(&[
             "prove",
@@ -530,7 +561,17 @@ fn set_proof_counter(sandbox: &TestHome, proofs: u64) {
 
 #[test]
 fn the_last_permit_gives_the_same_bytes_in_a_cluster_that_loses_a_node() {
-    let sandbox = register_hidden_model();
+    assert_same_bytes_after_losing_a_node("groups");
+}
+
+#[test]
+#[ignore = "long: the same test runs with layer groups"]
+fn separate_trees_give_the_same_bytes_in_a_cluster_that_loses_a_node() {
+    assert_same_bytes_after_losing_a_node("separate");
+}
+
+fn assert_same_bytes_after_losing_a_node(trees: &str) {
+    let sandbox = register_hidden_model(trees);
     let last_permit = sandbox
         .run(&["model", "show", "mine", "--json"])
         .expect(0)
@@ -591,7 +632,7 @@ fn the_last_permit_gives_the_same_bytes_in_a_cluster_that_loses_a_node() {
 
 #[test]
 fn a_hidden_registration_does_not_identify_the_weights() {
-    let sandbox = register_hidden_model();
+    let sandbox = register_hidden_model("groups");
     let folder = sandbox.path("home/models/mine");
     let manifest: Value =
         serde_json::from_slice(&std::fs::read(folder.join("manifest.json")).unwrap()).unwrap();
@@ -614,7 +655,9 @@ fn a_hidden_registration_does_not_identify_the_weights() {
     // Registering the same weights again gives different roots, so the two registrations cannot be
     // linked.
     sandbox
-        .run(&["model", "register", "source", "--name", "again", "--hidden"])
+        .run(&[
+            "model", "register", "source", "--name", "again", "--hidden", "--trees", "groups",
+        ])
         .expect(0);
     let again = std::fs::read(sandbox.path("home/models/again/registered.obr")).unwrap();
     assert_ne!(std::fs::read(folder.join("registered.obr")).unwrap(), again);

@@ -4,6 +4,7 @@
 mod adapter;
 mod audits;
 mod batches;
+mod benchmarks;
 mod bucket;
 #[expect(dead_code, reason = "tests of the cluster use the rest")]
 #[path = "../support/bucket_server.rs"]
@@ -30,6 +31,7 @@ mod generation;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;
 mod gpu_faults;
+mod gpu_nodes;
 mod gpu_only;
 mod gpu_registration;
 mod gpus;

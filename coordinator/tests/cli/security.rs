@@ -3,7 +3,7 @@
 
 use crate::nodes::{coordinator_with, node, token};
 use crate::toy::TestHome;
-use obelysk_model::import::Config;
+use obelysk_model::import::ModelConfig;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{preset, validate};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -17,6 +17,7 @@ use obelysk_protocol::verifier::aggregate::{
     verify_segment,
 };
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::groups::{Groups, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
     CombinedProof, OpeningError, absorb_all, label, row_vars,
@@ -123,7 +124,7 @@ fn hidden_weights_are_stretched_in_proofs_and_links() {
 
 fn outline(name: &str) -> Descriptor {
     let config = validate::preset_config(&preset::named(name).unwrap());
-    validate::default_outline(&Config::Decoder(config)).unwrap()
+    validate::default_outline(&ModelConfig::Decoder(config)).unwrap()
 }
 
 #[test]
@@ -141,7 +142,7 @@ fn a_level_out_of_reach_is_refused_with_the_possible_one() {
     wide.heads *= 2;
     wide.width *= 2;
     let check =
-        |config, level: Security, suite| level.check_config(&Config::Decoder(config), suite);
+        |config, level: Security, suite| level.check_config(&ModelConfig::Decoder(config), suite);
     check(config.clone(), Security::Bits128, Blake2s::ID).unwrap();
     check(config, Security::Bits110, Poseidon252::ID).unwrap();
     let refused = check(wide, Security::Bits128, Blake2s::ID)
@@ -203,6 +204,39 @@ fn any_division_into_sequences_reaches_the_level() {
         }
         for mode in [Mode::Forked, Mode::Aggregated] {
             assert_eq!(verifier_bits(&models[1], mode, &circuits), 128.0);
+        }
+    }
+}
+
+/// Merged layers of a short statement can have a larger circuit than any layer of the longest.
+#[test]
+fn merged_layers_reach_the_level() {
+    let mut descriptor = toy::int16(&Int16Toy {
+        layers: 8,
+        ..Int16Toy::default()
+    })
+    .descriptor;
+    if let Descriptor::Language(model) = &mut descriptor {
+        model.row_log = 12;
+    }
+    let groups = Groups::from_sizes([9, 1]).unwrap();
+    let mut model = registration(&descriptor, Security::Bits100, 10)
+        .with_blank_groups(&groups)
+        .unwrap();
+    for (level, bits) in [(Security::Bits110, 110.0), (Security::Bits128, 128.0)] {
+        model.security = level.parameters_for(&model).unwrap().joint();
+        for tokens in [1, 64, 192, 320] {
+            let input = blank_input(&descriptor, tokens);
+            let statement = Statement::for_registered_suite(&model, input, 2).unwrap();
+            let layout = ProofLayout::new(&model, &statement.input);
+            assert!(layout.spans().count() < 10, "{tokens}");
+            for span in layout.spans() {
+                let circuit = span_circuit(&model, &statement, span).unwrap().into_owned();
+                assert!(
+                    verifier_bits(&model, Mode::Aggregated, &[circuit]) >= bits,
+                    "{tokens}"
+                );
+            }
         }
     }
 }

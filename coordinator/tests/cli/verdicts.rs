@@ -60,11 +60,7 @@ fn copy_model_folder(from: &TestHome, name: &str) -> TestHome {
     for entry in std::fs::read_dir(from.path(MODEL_FOLDER)).unwrap() {
         let entry = entry.unwrap();
         let to = home.path(name).join(entry.file_name());
-        // Hard-link the tree of weights, which these tests never modify.
-        match entry.file_name().to_string_lossy().ends_with(".obt") {
-            true => std::fs::hard_link(entry.path(), to).unwrap(),
-            false => drop(std::fs::copy(entry.path(), to).unwrap()),
-        }
+        std::fs::copy(entry.path(), to).unwrap();
     }
     home
 }

@@ -34,7 +34,7 @@ pub struct Fixture {
     pub folder: ModelFolder,
     pub spec: JobSpec,
     pub local_proof: Vec<u8>,
-    _dir: TempDir,
+    pub _dir: TempDir,
 }
 
 static FIXTURE: LazyLock<Fixture> =

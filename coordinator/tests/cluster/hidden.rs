@@ -13,7 +13,7 @@ use obelysk_coordinator::{Coordinator, CoordinatorConfig, CoordinatorState, Hand
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_node::engine::{Engine, WorkKind, WorkRequest};
-use obelysk_node::hidden::{self, Share};
+use obelysk_node::hidden::{self, GroupPermit, GroupShare, HiddenError, Share};
 use obelysk_node::identity::send_request;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::models::ModelManifest;
@@ -21,13 +21,25 @@ use obelysk_node::transport::{MemorySource, connect, offer};
 use obelysk_node::{ModelFolder, SuiteEngine, local_prover};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
+use obelysk_protocol::transcript::Seed;
+use obelysk_protocol::verifier::groups::{Groups, ProofLayout};
+use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::verifier::text::HiddenParts;
 use obelysk_protocol::wire::{BlobRef, Message, ModelPublish, ModelsAfter};
+use obelysk_shard::kernels::simd::Simd;
 use tempfile::TempDir;
 
 /// A registered model with hidden weights, and the token ids of a prompt and its completion.
-static FIXTURE: LazyLock<(ModelFolder, Vec<u32>, TempDir)> = LazyLock::new(|| {
+struct Fixture {
+    model: ModelFolder,
+    ids: Vec<u32>,
+    _dir: TempDir,
+}
+
+static SEPARATE: LazyLock<Fixture> = LazyLock::new(|| register(None));
+static GROUPED: LazyLock<Fixture> = LazyLock::new(|| register(Groups::from_sizes([2, 1])));
+
+fn register(groups: Option<Groups>) -> Fixture {
     let mut model = toy::int16(&Int16Toy {
         layers: 1,
         biases: true,
@@ -39,9 +51,17 @@ static FIXTURE: LazyLock<(ModelFolder, Vec<u32>, TempDir)> = LazyLock::new(|| {
     }
     let dir = tempfile::tempdir().expect("folder");
     model.save(dir.path(), None).expect("saved");
-    let registered = hidden::register(&model, [7; 32], dir.path(), &|_| ())
-        .expect("written")
-        .expect("registered");
+    let registered = hidden::register_with(
+        &Simd::default(),
+        &model,
+        groups.as_ref(),
+        SecurityParams::with_tails(model.descriptor.blowup_log()),
+        [7; 32],
+        dir.path(),
+        &|_| (),
+    )
+    .expect("written")
+    .expect("registered");
     std::fs::write(dir.path().join("registered.obr"), registered.write()).expect("written");
     let mut ids = vec![3, 14, 15];
     ids.extend(
@@ -49,15 +69,19 @@ static FIXTURE: LazyLock<(ModelFolder, Vec<u32>, TempDir)> = LazyLock::new(|| {
             .expect("answers")
             .concat(),
     );
-    (ModelFolder::open_any(dir.path()).expect("opens"), ids, dir)
-});
+    Fixture {
+        model: ModelFolder::open_any(dir.path()).expect("opens"),
+        ids,
+        _dir: dir,
+    }
+}
 
-fn job_with_permit() -> JobSpec {
-    let (model, ids, _) = &*FIXTURE;
+fn job_with_permit(fixture: &Fixture) -> JobSpec {
+    let Fixture { model, ids, .. } = fixture;
     let sequences = vec![Sequence::greedy(3, 1)];
     let mut job = JobSpec {
         model: model.id,
-        mode: MODE_FORKED,
+        mode: model.registered.default_mode() as u8,
         ids: ids.clone(),
         sequences,
         permit: None,
@@ -86,9 +110,9 @@ struct RecordingEngine {
 }
 
 impl RecordingEngine {
-    fn new(corrupted_kind: Option<WorkKind>) -> Arc<Self> {
+    fn new(fixture: &Fixture, corrupted_kind: Option<WorkKind>) -> Arc<Self> {
         let dir = tempfile::tempdir().expect("folder");
-        for file in std::fs::read_dir(&FIXTURE.0.path)
+        for file in std::fs::read_dir(&fixture.model.path)
             .expect("folder")
             .flatten()
         {
@@ -133,8 +157,8 @@ impl Engine for RecordingEngine {
     }
 }
 
-async fn start(state: CoordinatorState) -> Handle {
-    let checker = SuiteChecker::new([FIXTURE.0.registered.clone()]);
+async fn start(fixture: &Fixture, state: CoordinatorState) -> Handle {
+    let checker = SuiteChecker::new([fixture.model.registered.clone()]);
     let config = CoordinatorConfig {
         lease_ms: 30_000,
         ..config()
@@ -174,14 +198,29 @@ fn contains_bytes(haystack: &[u8], needle: &[u8]) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_get_their_shares_and_a_coordinator_keeps_no_key() {
-    let job = job_with_permit();
+    assert_secrets_are_confined(&SEPARATE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_get_their_groups_shares_and_a_coordinator_keeps_no_key() {
+    assert_secrets_are_confined(&GROUPED).await;
+}
+
+async fn assert_secrets_are_confined(fixture: &Fixture) {
+    let registered = &fixture.model.registered;
+    let job = job_with_permit(fixture);
     let state = tempfile::tempdir().expect("folder");
-    let local_proof = local_prover::load(&FIXTURE.0, Vec::new())
+    let local_proof = local_prover::load(&fixture.model, Vec::new())
         .expect("loads")
-        .prove_job(&job, Mode::Forked, &|_, _, _| ())
+        .prove_job(&job, registered.default_mode(), &|_, _, _| ())
         .expect("proved");
-    let handle = start(CoordinatorState::open(state.path()).expect("opens")).await;
-    let [liar, honest] = [Some(WorkKind::Prove), None].map(RecordingEngine::new);
+    let handle = start(
+        fixture,
+        CoordinatorState::open(state.path()).expect("opens"),
+    )
+    .await;
+    let [liar, honest] =
+        [Some(WorkKind::Prove), None].map(|kind| RecordingEngine::new(fixture, kind));
     let _nodes = [
         node(&handle, "liar", liar.clone()),
         node(&handle, "honest", honest.clone()),
@@ -193,14 +232,15 @@ async fn nodes_get_their_shares_and_a_coordinator_keeps_no_key() {
         "the proof differs from the single-process proof: {events:?}"
     );
     handle.shutdown().await;
-    // Each node must receive only its segment's share: the job with that segment's keys.
+    // Each node must receive only its share: the job with the keys of that segment or group.
     for request in [liar.requests(), honest.requests()].concat() {
-        assert!(
-            Share::for_segment(&job, request.segment)
-                .is_some_and(|share| share.encode() == request.spec),
-            "{}",
-            request.segment
-        );
+        let share = if registered.is_grouped() {
+            let segments = registered.groups().ranges()[request.segment as usize].clone();
+            GroupShare::for_group(&job, segments).map(|share| share.encode())
+        } else {
+            Share::for_segment(&job, request.segment).map(|share| share.encode())
+        };
+        assert!(share == Some(request.spec), "{}", request.segment);
     }
 
     let cases = Evidence::of_coordinator(state.path())
@@ -257,8 +297,9 @@ async fn nodes_get_their_shares_and_a_coordinator_keeps_no_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_permit_without_grants_is_refused_where_nodes_have_no_secret() {
-    let mut job = job_with_permit();
-    let handle = start(CoordinatorState::in_memory()).await;
+    let fixture = &*SEPARATE;
+    let mut job = job_with_permit(fixture);
+    let handle = start(fixture, CoordinatorState::in_memory()).await;
     // Grants are the encrypted keys, one per segment, that let nodes prove without the model's
     // secret.
     job.permit
@@ -286,7 +327,7 @@ async fn a_permit_without_grants_is_refused_where_nodes_have_no_secret() {
     )
     .await
     .expect("answers");
-    let (manifest, files) = ModelManifest::from_folder(&FIXTURE.0).expect("listed");
+    let (manifest, files) = ModelManifest::from_folder(&fixture.model).expect("listed");
     assert!(
         manifest
             .files
@@ -326,11 +367,24 @@ async fn a_permit_without_grants_is_refused_where_nodes_have_no_secret() {
 /// to draw a second one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_coordinator_refuses_a_second_proof_seed_for_a_permit() {
-    let job = job_with_permit();
+    assert_second_seed_is_refused(&SEPARATE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_seed_for_layer_groups_needs_a_new_permit() {
+    assert_second_seed_is_refused(&GROUPED).await;
+}
+
+async fn assert_second_seed_is_refused(fixture: &Fixture) {
+    let job = job_with_permit(fixture);
     let state = tempfile::tempdir().expect("folder");
     let state_copy = tempfile::tempdir().expect("folder");
-    let handle = start(CoordinatorState::open(state.path()).expect("opens")).await;
-    let liar = RecordingEngine::new(Some(WorkKind::Commit));
+    let handle = start(
+        fixture,
+        CoordinatorState::open(state.path()).expect("opens"),
+    )
+    .await;
+    let liar = RecordingEngine::new(fixture, Some(WorkKind::Commit));
     let liar_node = node(&handle, "liar", liar.clone());
     let mut first_job = handle
         .submit(job.encode(), job.model)
@@ -356,8 +410,12 @@ async fn a_restarted_coordinator_refuses_a_second_proof_seed_for_a_permit() {
         std::fs::copy(state.path().join(name), state_copy.path().join(name)).expect("copied");
     }
 
-    let handle = start(CoordinatorState::open(state_copy.path()).expect("opens")).await;
-    let honest = RecordingEngine::new(None);
+    let handle = start(
+        fixture,
+        CoordinatorState::open(state_copy.path()).expect("opens"),
+    )
+    .await;
+    let honest = RecordingEngine::new(fixture, None);
     let _node = node(&handle, "honest", honest.clone());
     let refused = prove_on(&handle, job.encode(), job.model)
         .await
@@ -373,4 +431,48 @@ async fn a_restarted_coordinator_refuses_a_second_proof_seed_for_a_permit() {
             .all(|request| request.kind < WorkKind::Prove)
     );
     handle.shutdown().await;
+}
+
+#[test]
+fn a_node_opens_only_a_whole_groups_share_of_one_permit_for_one_seed() {
+    let ModelFolder {
+        path, registered, ..
+    } = &GROUPED.model;
+    let [job, other_job] = [(); 2].map(|()| job_with_permit(&GROUPED));
+    let layout = ProofLayout::new(registered, &job.input());
+    let share = |job, segments| GroupShare::for_group(job, segments).expect("granted");
+    let open = |share: &GroupShare, group: usize| {
+        GroupPermit::new(path, registered, share, &layout.groups()[group])
+    };
+    let mut mixed = job.clone();
+    mixed.permit.as_mut().expect("permitted").grants[1] =
+        other_job.permit.as_ref().expect("permitted").grants[1].clone();
+    for share in [
+        share(&job, 0..1),
+        share(&job, 0..3),
+        share(&job, 1..3),
+        share(&mixed, 0..2),
+    ] {
+        assert!(matches!(open(&share, 0), Err(HiddenError::Forbidden)));
+    }
+    let bytes = share(&job, 0..2).encode();
+    for position in 0..bytes.len() {
+        let mut changed = bytes.clone();
+        changed[position] ^= 1;
+        let decoded = GroupShare::decode(&changed).ok().flatten();
+        assert!(
+            decoded.is_none_or(|share| open(&share, 0).is_err()),
+            "byte {position}"
+        );
+    }
+
+    // The seed is bound to the permit, whichever group comes first.
+    let bind = |job, group: usize, seed| {
+        let permit = open(&share(job, layout.groups()[group].registered()), group)?;
+        permit.bind_seed(&Seed([seed; 32]))
+    };
+    bind(&job, 0, 1).expect("the first seed");
+    assert!(matches!(bind(&job, 1, 2), Err(HiddenError::SecondSeed)));
+    bind(&job, 1, 1).expect("the same seed");
+    bind(&other_job, 1, 2).expect("a new permit");
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use crate::aggregated::{Fixture, prove_locally};
 use crate::loopback::{Outcome, node, prove_on, wait_for_nodes};
+use obelysk_coordinator::ProofChecker;
 use obelysk_model::toy::{SMALL, Shape};
 use obelysk_node::job_bytes::{CommitBlob, JobSpec, decode_claims};
 use obelysk_node::joint_bytes::{JointRecord, JointStep, Payload, read_part};
 use obelysk_node::joint_trees::{JobChallenge, Tree, WeightPaths};
 use obelysk_node::{
-    Checker as _, Engine, JoinOutcome, NodeSuite, Pieces, SuiteEngine, Verdict, WorkKind,
-    WorkRequest,
+    Checker as _, Engine, JoinOutcome, NodeBackend, NodeSuite, Pieces, SuiteEngine, Verdict,
+    WorkKind, WorkRequest,
 };
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::field::{M31, QM31};
@@ -29,7 +30,7 @@ use obelysk_protocol::verifier::proof::{SegmentProof, opening_shape};
 use obelysk_protocol::verifier::registered::SecurityParams;
 
 /// More queries replace grinding, which would dominate the time of these small proofs.
-const SECURITY: SecurityParams = SecurityParams {
+pub const SECURITY: SecurityParams = SecurityParams {
     queries: 150,
     g_seed: 0,
     g_fold: 0,
@@ -44,9 +45,9 @@ static FIXTURE: LazyLock<Fixture> =
     LazyLock::new(|| Fixture::with_suite::<NodeSuite>(ONE_LAYER, SECURITY));
 
 /// An engine whose items pass through a function, which also has an honest engine.
-struct Intercepted<F> {
-    honest: SuiteEngine,
-    intercept: F,
+pub struct Intercepted<F> {
+    pub honest: SuiteEngine,
+    pub intercept: F,
 }
 
 impl<F> Engine for Intercepted<F>
@@ -384,4 +385,19 @@ async fn a_node_that_sends_false_paths_is_named() {
         Ok(output)
     });
     assert_liar_is_named(liar, "the paths in the tree of weights").await;
+}
+
+#[test]
+fn a_job_whose_tree_exceeds_the_coordinators_memory_is_refused() {
+    let admit = |memory_bytes| {
+        ProofChecker::<NodeSuite, _>::new(
+            NodeBackend::default(),
+            [FIXTURE.folder.registered.clone()],
+        )
+        .with_memory_bytes(memory_bytes)
+        .segments(&FIXTURE.spec.encode())
+    };
+    let refusal = admit(1 << 10).expect_err("refused").to_string();
+    assert!(refusal.contains("--trees groups"), "{refusal}");
+    assert_eq!(admit(1 << 30), Ok(3));
 }

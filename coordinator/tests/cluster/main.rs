@@ -5,7 +5,10 @@ mod aggregated;
 #[path = "../support/bucket_server.rs"]
 mod bucket_server;
 mod fleet;
+mod group_scheduling;
+mod groups;
 mod hidden;
+mod hidden_groups;
 mod joining;
 mod joint_trees;
 mod leadership;

@@ -1,6 +1,7 @@
 //! Tests the transfer of large blobs over a failing network: interrupted transfers resume, and
 //! oversized blobs are refused.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,9 +12,10 @@ use crate::loopback::{
 };
 use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
 use obelysk_coordinator::netem::{Faults, UdpRelay};
-use obelysk_coordinator::{Coordinator, CoordinatorConfig, submit_remote};
+use obelysk_coordinator::{Blobs, Coordinator, CoordinatorConfig, submit_remote};
 use obelysk_node::engine::WorkRequest;
 use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeConfig};
+use obelysk_protocol::wire::BlobRef;
 
 const MIB: u64 = 1 << 20;
 
@@ -68,6 +70,62 @@ async fn an_interrupted_upload_resumes() {
     );
     handle.shutdown().await;
     let _ = tokio::time::timeout(TIMEOUT, node).await;
+}
+
+/// The upload takes two lease periods.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_advancing_upload_renews_its_lease() {
+    let toy = Arc::new(Toy { size: 10 << 20 });
+    let config = CoordinatorConfig {
+        lease_ms: 2500,
+        idle_timeout_ms: 10_000,
+        ..config()
+    };
+    let handle = Coordinator::start(config, admissions(), toy.clone(), None)
+        .await
+        .expect("starts");
+    let faults = Faults {
+        rate: 2 << 20,
+        ..Faults::default()
+    };
+    let relay = UdpRelay::start(handle.local_address(), faults).expect("starts");
+    let mut token = handle.invite(TIMEOUT, 1).expect("created");
+    token.addresses = vec![relay.address().to_string()];
+    let node = tokio::spawn(Node::run_until(
+        NodeConfig::new("far"),
+        (IdentityStore::Memory, Some(token)),
+        toy,
+        std::future::pending(),
+    ));
+    wait_for_nodes(&handle, 1).await;
+    let mut job = handle.submit(spec(1, 5), MODEL).await.expect("submitted");
+    let first = job.next().await.expect("an event");
+    assert!(
+        first.done == 1 && first.elapsed > Duration::from_secs(4),
+        "{first:?}"
+    );
+    handle.shutdown().await;
+    let _ = tokio::time::timeout(TIMEOUT, node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_received_file_is_checked_and_then_renamed_into_the_store() {
+    let dir = tempfile::tempdir().expect("folder");
+    let blobs = Blobs::local(&dir.path().join("store"), 0).expect("opens");
+    let path = dir.path().join("received");
+    std::fs::write(&path, b"a result").expect("written");
+    let file = std::fs::File::open(&path).expect("opens");
+    assert!(
+        blobs
+            .move_file(BlobRef::of(b"a_result"), &path)
+            .await
+            .is_err()
+    );
+    let blob = BlobRef::of(b"a result");
+    blobs.move_file(blob, &path).await.expect("stored");
+    assert!(!path.exists());
+    assert_eq!(file.metadata().expect("open").nlink(), 1, "the same file");
+    assert_eq!(*blobs.get(blob).await.expect("stored"), b"a result");
 }
 
 /// A result above the coordinator's size limit is refused with an error that names the limit. Only

@@ -1,6 +1,7 @@
 //! Manages the files of a downloaded model: locates and verifies them, and locally computes the
 //! committed weights (the data from which the weights' Merkle commitment is opened).
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use obelysk_model::StoredModel;
@@ -36,6 +37,8 @@ pub(super) struct CachedModel {
     pub(super) manifest: ModelManifest,
     /// The digest and length of the manifest.
     pub(super) manifest_blob: BlobRef,
+    /// The segments of each layer group. It is empty for a registration without groups.
+    pub(super) groups: Vec<Range<u32>>,
 }
 
 /// The file with a segment's committed weights.
@@ -97,7 +100,12 @@ impl CachedModel {
         // Run the checks that need no weights. The others were run when the model was registered.
         Checker::new(&folder.registered.descriptor)
             .map_err(|e| invalid_model(&manifest.model, &e.to_string()))?;
+        let groups = folder.registered.groups();
+        let ranges = groups.ranges().iter().filter(|_| groups.count() > 1);
         Ok(Self {
+            groups: ranges
+                .map(|group| group.start as u32..group.end as u32)
+                .collect(),
             folder: folder.into_partial(),
             manifest,
             manifest_blob: BlobRef::of(&manifest_bytes),
@@ -114,7 +122,10 @@ impl CachedModel {
         } else {
             codewords
         };
-        let bytes = if registered.is_joint() {
+        let bytes = if !self.groups.is_empty() {
+            // The group's tree takes the place of this file.
+            0
+        } else if registered.is_joint() {
             CHECKED_MARKER.len() as u64
         } else {
             committed_bytes(&registered.descriptor, codewords, segment as usize)
@@ -127,7 +138,10 @@ impl CachedModel {
 
     /// Returns the size of a segment's files other than its weights.
     pub(super) fn bytes_beside_weights(&self, segment: u32, codewords: Codewords) -> u64 {
-        let committed_bytes = self.committed_file(segment, codewords).bytes;
+        let tree_bytes = self
+            .group_starting_at(segment)
+            .map_or(0, |_| self.tree_bytes());
+        let committed_bytes = self.committed_file(segment, codewords).bytes + tree_bytes;
         self.manifest
             .companions(segment)
             .fold(committed_bytes, |sum, file| {
@@ -149,6 +163,10 @@ impl CachedModel {
         ]
         .into_iter()
         .chain(companions.map(|file| folder.join(&file.name)))
+        .chain(
+            self.group_starting_at(segment)
+                .map(|group| self.tree_path(group)),
+        )
     }
 
     /// Returns whether both files of a segment exist with the expected sizes.
@@ -198,7 +216,7 @@ impl CachedModel {
 
 /// Blames a failed commitment on the disk, on the GPU, or else on the model. Only the last makes
 /// the cache delete a download.
-fn commit_error(path: &Path, model: &[u8; 32], error: Error) -> TransportError {
+pub(super) fn commit_error(path: &Path, model: &[u8; 32], error: Error) -> TransportError {
     match error {
         Error::Commit(RegisterError::Oracle {
             source: RegistrationError::Io(error),

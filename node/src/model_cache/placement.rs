@@ -11,16 +11,26 @@ use crate::model_folder::ModelFolder;
 use crate::models::ModelFile;
 
 impl ModelCache {
-    /// Returns the segment whose weights a work item reads, which in a long text is not its own.
-    pub(crate) fn weights_for(&self, request: &WorkRequest) -> u32 {
+    /// Returns the segments whose weights a work item reads: those of its layer group, or else one,
+    /// which in a long text is not its own.
+    pub(crate) fn weights_for(&self, request: &WorkRequest) -> Range<u32> {
         let model = self.state().models.get(&request.model).cloned();
+        if let Some(model) = model.as_ref().filter(|model| !model.groups.is_empty()) {
+            return model
+                .groups
+                .get(request.segment as usize)
+                .cloned()
+                .unwrap_or_default();
+        }
         // Jobs with hidden weights may arrive in another form, but they have no passes.
-        model
-            .zip(JobSpec::decode(&request.spec).ok())
-            .map_or(request.segment, |(model, spec)| {
+        let segment = model.zip(JobSpec::decode(&request.spec).ok()).map_or(
+            request.segment,
+            |(model, spec)| {
                 let segments = model.folder.registered.segments(&spec.input());
                 segments.registered(request.segment as usize) as u32
-            })
+            },
+        );
+        segment..segment.saturating_add(1)
     }
 
     /// Returns the folder of a downloaded model.

@@ -4,21 +4,50 @@
 
 use super::{DecodedItem, ProverEngine, check_root, commit_blob, job_error};
 use crate::engine::{EngineError, WorkKind};
-use crate::hidden::{HiddenError, SegmentPermit, bind_seed};
+use crate::hidden::{GroupPermit, GroupShare, HiddenError, SegmentPermit, bind_seed};
 use crate::job_bytes::segment_to_bytes;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _, verify_segment,
 };
+use obelysk_protocol::verifier::groups::Group;
 use obelysk_shard::hiding::{HidingProver, MaskedSegment};
-use obelysk_shard::job::Backend;
+use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::registration::code_shape;
+use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 /// A cached committed segment. Proving consumes it, which leaves `None`.
 pub type CommittedSlot<B> = Mutex<Option<MaskedSegment<B>>>;
 
 impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
+    fn folder_of(&self, model: &LoadedModel<S, B>) -> PathBuf {
+        self.folders()
+            .get(&model.id)
+            .map(|folder| folder.path.clone())
+            .unwrap_or_default()
+    }
+
+    /// Returns the keys for a layer group, or `None` if its weights are public. Every item needs
+    /// them: a client that can have layers computed freely could solve for their weights.
+    pub(super) fn group_permit(
+        &self,
+        model: &LoadedModel<S, B>,
+        share: Option<&GroupShare>,
+        group: &Group,
+    ) -> Result<Option<GroupPermit>, EngineError> {
+        let open = |_| {
+            let share = share.ok_or(HiddenError::Forbidden)?;
+            GroupPermit::new(&self.folder_of(model), &model.registered, share, group)
+        };
+        model
+            .registered
+            .epoch
+            .map(open)
+            .transpose()
+            .map_err(engine_error)
+    }
+
     /// Runs a work item with hidden weights, and returns its result.
     pub(super) fn run_with_hidden_weights(
         &self,
@@ -28,11 +57,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         progress: &dyn Fn(u32),
     ) -> Result<Vec<u8>, EngineError> {
         let model = item.model;
-        let model_folder = self
-            .folders()
-            .get(&item.spec.model)
-            .map(|folder| folder.path.clone())
-            .unwrap_or_default();
+        let model_folder = self.folder_of(model);
         // Forward items need a permit too: a client that can have layers computed freely could
         // solve for their weights.
         let permit = SegmentPermit::new(
@@ -134,7 +159,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 }
 
 /// Attributes an error either to the job or to this node's copy of the model.
-fn engine_error(error: HiddenError) -> EngineError {
+pub(super) fn engine_error(error: HiddenError) -> EngineError {
     match error {
         HiddenError::Forbidden | HiddenError::Ungranted | HiddenError::SecondSeed => {
             EngineError::Malformed(error.to_string())

@@ -2,10 +2,12 @@
 //! caches hold model weights, committed activations, and the state between the steps of mode 2's
 //! joint opening.
 
+use crate::group_memory;
 use crate::machine::{MemoryBudget, ResidentBytes};
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
 use obelysk_net::service::stages::WORKING_MEMORY_FACTOR;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::verifier::registered::Registered;
 use std::path::PathBuf;
 
 /// Estimates the memory of the largest work item of a job. Returns 0 if the model has no circuit
@@ -21,6 +23,24 @@ pub(super) fn largest_item_bytes(descriptor: &Descriptor, tokens: usize) -> usiz
         .map(|estimate| estimate.memory_bytes + (WORKING_MEMORY_FACTOR - 1) * estimate.weight_bytes)
         .max();
     usize::try_from(largest.unwrap_or(0)).unwrap_or(usize::MAX)
+}
+
+/// Estimates the memory of the largest work item of a job, for a registration that may have layer
+/// groups.
+pub fn largest_item_of(model: &Registered, tokens: usize) -> usize {
+    let segment_bytes = largest_item_bytes(&model.descriptor, tokens);
+    if !model.is_grouped() {
+        return segment_bytes;
+    }
+    let groups = group_memory::peak_bytes(model, tokens, &|_| segment_bytes as u64);
+    usize::try_from(groups.into_iter().max().unwrap_or(0)).unwrap_or(usize::MAX)
+}
+
+/// The memory for witnesses while an item runs.
+pub(super) struct WitnessBudget {
+    pub(super) limit_bytes: usize,
+    /// The part of it that other layer groups take.
+    pub(super) waiting_bytes: usize,
 }
 
 /// The cache limits after leaving memory for a running item.
@@ -96,6 +116,29 @@ impl CacheLimits {
         }
     }
 
+    /// Like [`Self::limits_during_item`], for a GPU's caches. Its weights are tiles, of which it
+    /// would like to keep `tile_bytes`.
+    pub(super) fn limits_on_gpu(
+        &self,
+        gpu_bytes: usize,
+        tile_bytes: usize,
+        item_bytes: usize,
+    ) -> EffectiveLimits {
+        let free_bytes = gpu_bytes
+            .saturating_sub(item_bytes)
+            .saturating_sub(self.joint_bytes);
+        let committed_bytes = self.committed_bytes.min(free_bytes);
+        EffectiveLimits {
+            weight_bytes: tile_bytes.min(free_bytes - committed_bytes),
+            committed_bytes,
+        }
+    }
+
+    /// Returns the host memory for committed layer groups, without their witnesses.
+    pub(super) const fn waiting_group_bytes(&self) -> usize {
+        self.budget.committed_bytes()
+    }
+
     /// Sets the limit for one model's weights and their tiles together.
     #[must_use]
     pub fn with_weight_bytes(self, weight_bytes: usize) -> Self {
@@ -138,6 +181,24 @@ impl CacheLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_gpus_caches_leave_room_for_the_item() {
+        let limits = CacheLimits::default()
+            .with_committed_bytes(8)
+            .with_joint_bytes(3);
+        for (item_bytes, weight_bytes, committed_bytes) in
+            [(7, 6, 8), (10, 3, 8), (16, 0, 5), (30, 0, 0)]
+        {
+            assert_eq!(
+                limits.limits_on_gpu(24, 6, item_bytes),
+                EffectiveLimits {
+                    weight_bytes,
+                    committed_bytes
+                }
+            );
+        }
+    }
 
     #[test]
     fn caches_shrink_for_resident_weights_and_the_running_item_weight_cache_first() {

@@ -33,6 +33,8 @@ pub(super) struct StageGpus {
     devices: GenerationDevices,
     /// The GPU memory for weights, or `None` without a GPU.
     weight_limit: Option<usize>,
+    /// The memory of all the GPUs, with the part for proving.
+    pub(super) total_bytes: Option<u64>,
     placements: Mutex<BTreeMap<ModelId, Placement>>,
 }
 
@@ -40,6 +42,11 @@ impl StageGpus {
     /// Takes a share of the GPUs on which `engine` proves. Generation cannot wait, so the engine's
     /// caches give way when they fill that share.
     pub(super) fn new(engine: &Arc<dyn ModelEngine>, gpu_only: bool) -> Self {
+        let budgets = engine
+            .generation_gpus()
+            .into_iter()
+            .map(|gpu| gpu.info().budget as u64);
+        let total_bytes = budgets.reduce(u64::saturating_add);
         let share = |gpu: GenerationGpu| {
             let engine = engine.clone();
             let bytes = gpu.info().budget / GENERATION_MEMORY_DIVISOR;
@@ -48,6 +55,7 @@ impl StageGpus {
         let gpus = engine.generation_gpus().into_iter().map(share).collect();
         let devices = GenerationDevices::new(gpus, gpu_only);
         Self {
+            total_bytes,
             weight_limit: (!devices.gpus().is_empty()).then(|| devices.free_weight_bytes()),
             devices,
             placements: Mutex::default(),

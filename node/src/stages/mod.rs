@@ -4,8 +4,10 @@
 //! Resident weights outlive a connection. Sequences do not, because the coordinator assigns their
 //! numbers.
 
+mod drain;
 mod error;
 mod gpus;
+mod group_states;
 mod loader;
 mod runner;
 mod weights;
@@ -14,8 +16,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, SERVICE, ToNode};
+use obelysk_net::service::stages::{
+    FromNode, MAX_PASS_BYTES, SERVICE, ToNode, UPLOAD_SERVICE, Upload,
+};
 use obelysk_net::service::{self, ServiceError};
+use obelysk_protocol::wire::BlobRef;
 use quinn::Connection;
 use tokio::sync::{Notify, mpsc};
 
@@ -26,6 +31,8 @@ use crate::model_cache::{ModelCache, PinnedSegment};
 use crate::model_folder::ModelFolder;
 use crate::suites::ModelEngine;
 use crate::worker::Activity;
+use crate::worker::cache::BlobCache;
+pub(crate) use drain::StageDrain;
 use error::StageError;
 use gpus::StageGpus;
 use weights::WeightCache;
@@ -51,6 +58,8 @@ pub struct StageHost {
     memory_bytes: u64,
     /// Memory for KV caches and saved activations.
     sequence_bytes: usize,
+    /// The operator's limit on the weights of a stage.
+    max_stage_bytes: usize,
 }
 
 impl StageHost {
@@ -72,6 +81,16 @@ impl StageHost {
             gpus: StageGpus::default(),
             memory_bytes: budget.total_bytes() as u64,
             sequence_bytes,
+            max_stage_bytes: usize::MAX,
+        }
+    }
+
+    /// Offers the coordinator at most this much memory for the weights of stages.
+    #[must_use]
+    pub fn with_max_stage_bytes(self, max_stage_bytes: usize) -> Self {
+        Self {
+            max_stage_bytes,
+            ..self
         }
     }
 
@@ -88,7 +107,10 @@ impl StageHost {
     /// Returns the memory for weights that the coordinator should plan with: that of the GPUs if
     /// there are any, because a stage that exceeds it is much slower.
     fn offered_weight_bytes(&self) -> usize {
-        self.gpus.weight_limit().unwrap_or(self.weights.limit())
+        self.gpus
+            .weight_limit()
+            .unwrap_or(self.weights.limit())
+            .min(self.max_stage_bytes)
     }
 
     /// Returns a live view of the host memory used by resident weights, for
@@ -105,6 +127,9 @@ pub(crate) struct StageContext {
     pub(crate) connection: Connection,
     pub(crate) model_cache: Option<Arc<ModelCache>>,
     pub(crate) activity: Activity,
+    /// The inputs of the node's work items.
+    pub(crate) blob_cache: Arc<Mutex<BlobCache>>,
+    pub(crate) drain: StageDrain,
 }
 
 /// The queue of frames for the coordinator. Its length is bounded by the coordinator's requests and
@@ -181,12 +206,21 @@ impl StageContext {
             .await
     }
 
+    async fn upload(&self, header: &Upload, bytes: &[u8]) -> Result<(), ServiceError> {
+        let (mut send, mut recv) = service::open(&self.connection, UPLOAD_SERVICE).await?;
+        service::send(&mut send, header, bytes).await?;
+        // The coordinator ends the stream when it is done with the upload.
+        service::receive::<()>(&mut recv, 0).await.map(drop)
+    }
+
     /// Serves the coordinator as long as the connection lasts. `models_changed` is notified when
     /// the node should look for new models.
     pub(crate) async fn serve(self, models: Vec<ModelId>, models_changed: Arc<Notify>) {
         let context = Arc::new(self);
         loop {
-            match context.clone().serve_stream(&models, &models_changed).await {
+            let outcome = context.clone().serve_stream(&models, &models_changed).await;
+            context.drain.set_serving(false);
+            match outcome {
                 _ if context.connection.close_reason().is_some() => return,
                 Err(error @ ServiceError::Unsupported(_)) => {
                     return tracing::warn!(%error, "this node proves, but does not generate");
@@ -194,7 +228,10 @@ impl StageContext {
                 Err(error) => tracing::warn!(%error, "the stage stream failed; it is opened again"),
                 Ok(()) => {}
             }
-            tokio::time::sleep(REOPEN_PAUSE).await;
+            tokio::select! {
+                () = tokio::time::sleep(REOPEN_PAUSE) => {}
+                () = context.drain.requested() => return,
+            }
         }
     }
 
@@ -222,6 +259,10 @@ impl StageContext {
             weight_bytes: self.host.offered_weight_bytes() as u64,
             sequence_bytes: self.host.sequence_bytes as u64,
             can_score: true,
+            can_prove_groups: true,
+            gpu_bytes: self.host.gpus.total_bytes,
+            can_verify_drafts: true,
+            has_gpu: self.host.gpus.weight_limit().is_some(),
         };
         service::send(&mut send, &offer, &[]).await?;
         let (frames, mut outgoing) = mpsc::unbounded_channel();
@@ -231,7 +272,12 @@ impl StageContext {
             last_heartbeat: Mutex::new(Instant::now()),
         });
         let orders = loader::start(self.clone(), outbox.clone());
-        let commands = runner::start(self, outbox);
+        let commands = runner::start(self.clone(), outbox.clone());
+        let drain_deadline = async {
+            self.drain.requested().await;
+            outbox.send(FromNode::Draining, Vec::new());
+            tokio::time::sleep(drain::DRAIN_TIMEOUT).await;
+        };
         let writer = async {
             while let Some((frame, payload)) = outgoing.recv().await {
                 service::send(&mut send, &frame, &payload).await?;
@@ -253,7 +299,25 @@ impl StageContext {
                         let _ =
                             orders.send(loader::LoadOrder::new(model, order, segments, resident));
                     }
-                    frame => _ = commands.send((frame, payload)),
+                    ToNode::Fetch {
+                        model,
+                        export,
+                        digest,
+                        length,
+                    } => {
+                        let blob = BlobRef {
+                            digest: digest.0,
+                            length,
+                        };
+                        tokio::spawn(self.clone().upload_cached(model, export, blob));
+                    }
+                    ToNode::Drained => break,
+                    frame => {
+                        if matches!(frame, ToNode::Run { .. }) {
+                            self.drain.set_serving(true);
+                        }
+                        let _ = commands.send((frame, payload));
+                    }
                 }
             }
             Ok(())
@@ -261,6 +325,7 @@ impl StageContext {
         tokio::select! {
             outcome = writer => outcome,
             outcome = reader => outcome,
+            () = drain_deadline => Ok(()),
         }
     }
 }

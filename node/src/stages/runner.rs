@@ -3,7 +3,7 @@
 //!
 //! The stage saves the hidden state of every row (token position). When the coordinator requests an
 //! export, these states are uploaded, so that a proof of the generated text need not recompute them
-//! in forward work items.
+//! in forward work items. With layer groups, they [stay on the node](super::group_states).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,17 +20,20 @@ use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
 use obelysk_net::service::score::{ScoredTokens, TooFar};
 use obelysk_net::service::stages::{
-    Chunk, ChunkKind, FromNode, Prefix, ToNode, UPLOAD_SERVICE, Upload, from_payload, to_payload,
+    Chunk, ChunkKind, FromNode, Prefix, ToNode, Upload, from_payload, to_payload,
 };
-use obelysk_net::service::{self, ServiceError};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use tokio::runtime::Handle;
 
+use super::group_states::{MirroredRows, RowsKey, group_starts};
 use super::weights::{Weights, read_unpacked};
 use super::{Outbox, StageContext, StageError};
 use crate::identity::Id;
 use crate::model_folder::ModelFolder;
+
+/// Mirrored rows take at most the memory for sequences, divided by this number.
+const MIRROR_MEMORY_DIVISOR: usize = 4;
 
 /// Starts the runner thread, which ends after the sender is dropped.
 pub(super) fn start(
@@ -39,6 +42,7 @@ pub(super) fn start(
 ) -> mpsc::Sender<(ToNode, Vec<u8>)> {
     let (sender, commands) = mpsc::channel::<(ToNode, Vec<u8>)>();
     let mut runner = Runner {
+        mirrored: MirroredRows::new(context.host.sequence_bytes / MIRROR_MEMORY_DIVISOR),
         context,
         outbox,
         runtime: Handle::current(),
@@ -48,6 +52,8 @@ pub(super) fn start(
         for (frame, payload) in commands {
             let (ToNode::Run { model, .. }
             | ToNode::Release { model, .. }
+            | ToNode::Rows { model, .. }
+            | ToNode::Cache { model, .. }
             | ToNode::Export { model, .. }) = frame
             else {
                 continue;
@@ -71,6 +77,7 @@ struct Runner {
     outbox: Arc<Outbox>,
     runtime: Handle,
     stages: BTreeMap<Id<32>, Stage>,
+    mirrored: MirroredRows,
 }
 
 /// The result of one pass.
@@ -95,9 +102,21 @@ impl Runner {
                 pass,
                 segments,
                 chunks,
+                mirrored,
             } => {
                 let PassOutput { values, scored } =
                     self.run_pass(model, segments, &chunks, &from_payload(payload))?;
+                for segment in mirrored {
+                    let rows = self.rows_before(model, segment as usize, &chunks)?;
+                    self.outbox.send(
+                        FromNode::Rows {
+                            model,
+                            pass,
+                            segment,
+                        },
+                        rows,
+                    );
+                }
                 self.outbox.send(
                     FromNode::Output {
                         model,
@@ -107,7 +126,43 @@ impl Runner {
                     to_payload(&values),
                 );
             }
+            ToNode::Rows {
+                model,
+                segment,
+                sequence,
+                start,
+            } => {
+                let folder = self.context.folder(&model)?;
+                let segment = segment as usize;
+                let width = int16_model(&folder)?.state_width(segment.saturating_sub(1));
+                let key = RowsKey {
+                    sequence,
+                    model,
+                    segment,
+                };
+                self.mirrored
+                    .write(key, start.saturating_mul(width), &from_payload(payload));
+            }
+            ToNode::Cache {
+                model,
+                export,
+                prefixes,
+                is_stage,
+            } => {
+                let states = self.cache_states(model, &prefixes, is_stage)?;
+                self.outbox.send(
+                    FromNode::Cached {
+                        model,
+                        export,
+                        states,
+                    },
+                    Vec::new(),
+                );
+            }
             ToNode::Release { model, sequences } => {
+                for sequence in &sequences {
+                    self.mirrored.release(model, *sequence);
+                }
                 if let Some(stage) = self.stages.get_mut(&model) {
                     sequences
                         .into_iter()
@@ -136,6 +191,56 @@ impl Runner {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Returns the payload of the chunks' rows as they enter a segment of the stage.
+    fn rows_before(
+        &self,
+        model: Id<32>,
+        segment: usize,
+        chunks: &[Chunk],
+    ) -> Result<Vec<u8>, StageError> {
+        let folder = self.context.folder(&model)?;
+        let descriptor = int16_model(&folder)?;
+        let stage = self.stages.get(&model).ok_or(StageError::NoRows)?;
+        let mut payload = Vec::new();
+        for chunk in chunks {
+            let rows = stage.rows_before(descriptor, segment, chunk.sequence, chunk.rows.clone());
+            payload.extend(to_payload(rows.ok_or(StageError::NoRows)?));
+        }
+        Ok(payload)
+    }
+
+    /// Caches each state between layer groups whose rows this node has, and returns their digests.
+    fn cache_states(
+        &mut self,
+        model: Id<32>,
+        prefixes: &[Prefix],
+        is_stage: bool,
+    ) -> Result<BTreeMap<u32, Id<32>>, StageError> {
+        let folder = self.context.folder(&model)?;
+        let descriptor = int16_model(&folder)?;
+        let saved = if is_stage {
+            let stage = self.stages.get_mut(&model).ok_or(StageError::NoRows)?;
+            let prefixes: Vec<stage::Prefix> = prefixes.iter().copied().map(prefix).collect();
+            Some(stage.take_rows(descriptor, &prefixes)?)
+        } else {
+            None
+        };
+        let cache = |segment: usize| {
+            let width = descriptor.state_width(segment - 1);
+            let state = saved
+                .as_ref()
+                .map(|rows| rows.hidden_state_before(segment))
+                .filter(|state| !state.is_empty())
+                .or_else(|| self.mirrored.state_before(model, segment, width, prefixes))?;
+            self.outbox.send_heartbeat();
+            Some((segment as u32, self.context.cache_state(&state)))
+        };
+        Ok(group_starts(&folder)
+            .into_iter()
+            .filter_map(cache)
+            .collect())
     }
 
     /// Drops a model's stage if it has no sequences left, so that other models can evict its
@@ -188,6 +293,15 @@ impl Runner {
                 ChunkKind::Sampled(params, prompt_tokens) => {
                     let prompt = take_ids(&mut input, *prompt_tokens)?;
                     stage_chunk.with_next_token(Some(Sampling::from(*params).for_prompt(&prompt)))
+                }
+                ChunkKind::Drafted {
+                    draft_tokens,
+                    prompt_tokens,
+                    sampling,
+                } => {
+                    let prompt = take_ids(&mut input, sampling.map_or(0, |_| *prompt_tokens))?;
+                    let noise = sampling.map(|params| Sampling::from(params).for_prompt(&prompt));
+                    stage_chunk.with_next_tokens(draft_tokens.saturating_add(1), noise)
                 }
                 ChunkKind::Padding(preceding_rows) => stage_chunk.padding(prefix(*preceding_rows)),
                 ChunkKind::Scored {
@@ -253,7 +367,12 @@ impl Runner {
         let generator =
             gpus.generator(folder.id, &folder.registered.descriptor, segments.clone())?;
         let offload = generator.map(|generator| gpus.offload(generator));
-        Ok(Stage::with_offload(descriptor, segments, offload)?)
+        let stage = Stage::with_offload(descriptor, segments, offload)?;
+        Ok(if folder.registered.is_grouped() {
+            stage.saving_only(descriptor, &group_starts(folder))
+        } else {
+            stage
+        })
     }
 }
 
@@ -357,7 +476,7 @@ impl ExportUploader {
                 input,
                 output,
             };
-            if let Err(error) = self.send(&header, &bytes).await {
+            if let Err(error) = self.context.upload(&header, &bytes).await {
                 tracing::warn!(segment, %error, "saved rows were not uploaded");
             }
             input = output;
@@ -374,12 +493,5 @@ impl ExportUploader {
         });
         // If encoding panicked, send a wrong digest, which the coordinator refuses.
         encoded.await.unwrap_or((Id([0; 32]), Vec::new()))
-    }
-
-    async fn send(&self, header: &Upload, bytes: &[u8]) -> Result<(), ServiceError> {
-        let (mut send, mut recv) = service::open(&self.context.connection, UPLOAD_SERVICE).await?;
-        service::send(&mut send, header, bytes).await?;
-        // The coordinator ends the stream when it is done with the upload.
-        service::receive::<()>(&mut recv, 0).await.map(drop)
     }
 }

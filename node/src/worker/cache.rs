@@ -11,7 +11,7 @@ const MAX_BLOBS: u64 = 4096;
 
 /// A least-recently-used cache of blobs.
 #[derive(Debug)]
-pub(super) struct BlobCache {
+pub(crate) struct BlobCache {
     limit: u64,
     blobs: BoundedCache<Vec<u8>, BlobRef>,
 }
@@ -26,13 +26,13 @@ impl BlobCache {
     }
 
     /// Returns the blob if it is cached.
-    pub(super) fn get(&mut self, blob: BlobRef) -> Option<Arc<Vec<u8>>> {
+    pub(crate) fn get(&mut self, blob: BlobRef) -> Option<Arc<Vec<u8>>> {
         self.blobs.get(&blob)
     }
 
     /// Caches a blob, evicting others if necessary. A blob larger than the whole cache is not
     /// stored.
-    pub(super) fn put(&mut self, blob: BlobRef, bytes: Arc<Vec<u8>>) {
+    pub(crate) fn put(&mut self, blob: BlobRef, bytes: Arc<Vec<u8>>) {
         if blob.length <= self.limit {
             // Lookups scan all entries, so each blob is charged a minimum size, which bounds the
             // number of tiny blobs.

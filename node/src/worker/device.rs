@@ -34,8 +34,8 @@ pub(super) struct Task {
     pub(super) epoch: u64,
     pub(super) request: WorkRequest,
     pub(super) inputs: Vec<Vec<u8>>,
-    /// Keeps the segment's files from being evicted, if they are in the model cache.
-    pub(super) pinned_segment: Option<PinnedSegment>,
+    /// Keeps the item's weights from being evicted, if they are in the model cache.
+    pub(super) pinned_segments: Vec<PinnedSegment>,
 }
 
 /// The unwind payload that aborts an engine in the middle of a cancelled item.
@@ -100,9 +100,10 @@ impl Device {
                 });
                 drop(span);
                 let epoch = task.epoch;
-                if let (Err(EngineError::Model(_)), Some(pinned)) = (&outcome, &task.pinned_segment)
-                {
-                    pinned.invalidate();
+                if matches!(outcome, Err(EngineError::Model(_))) {
+                    task.pinned_segments
+                        .iter()
+                        .for_each(PinnedSegment::invalidate);
                 }
                 // Release the task before reporting its result, because the next item may need its
                 // space.
@@ -236,7 +237,7 @@ mod tests {
                 epoch,
                 request: request.clone(),
                 inputs: Vec::new(),
-                pinned_segment: None
+                pinned_segments: Vec::new()
             }));
             let first = device.events.blocking_recv();
             assert!(
@@ -305,7 +306,7 @@ mod tests {
             epoch: 1,
             request,
             inputs: Vec::new(),
-            pinned_segment: None
+            pinned_segments: Vec::new()
         }));
         for expected in 1..=3 {
             let event = device.events.blocking_recv();

@@ -63,7 +63,7 @@ pub(super) async fn gather_inputs(
         epoch: assignment.epoch,
         request,
         inputs,
-        pinned_segment: None,
+        pinned_segments: Vec::new(),
     })
 }
 

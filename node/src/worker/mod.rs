@@ -5,7 +5,7 @@
 //! epoch. Running work and unacknowledged results outlive a connection, so a node resumes after
 //! reconnecting instead of starting over.
 
-mod cache;
+pub(crate) mod cache;
 mod device;
 mod handshake;
 mod inputs;
@@ -24,7 +24,7 @@ use obelysk_protocol::wire::{Assign, BlobRef, Holding, MAX_TEXT_BYTES};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::address::CoordinatorAddress;
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, NodeSettings};
 use crate::engine::{Engine, EngineError, WorkOutput};
 use crate::error::{NodeError, TransportError};
 use crate::identity::{Identity, IdentityError, IdentityStore, Token, merge_addresses};
@@ -103,7 +103,7 @@ impl Node {
         membership: (IdentityStore, Option<Token>),
         engine: Arc<dyn Engine>,
     ) -> Result<ExitReason, NodeError> {
-        let stop = shutdown_signal(&config);
+        let stop = shutdown_signal(&NodeSettings::from(&config));
         Self::run_leaving(config, membership, engine, stop).await
     }
 
@@ -118,7 +118,7 @@ impl Node {
         engine: Arc<dyn Engine>,
         storage: Arc<dyn ModelStorage>,
     ) -> Result<ExitReason, NodeError> {
-        let stop = shutdown_signal(&config);
+        let stop = shutdown_signal(&NodeSettings::from(&config));
         Self::serve(config, membership, (engine, Some(storage)), stop).await
     }
 
@@ -164,7 +164,8 @@ impl Node {
     ) -> Result<ExitReason, NodeError> {
         let (store, token) = membership;
         let (engine, storage) = engine;
-        Self::serve_with_stages(config, store, token, engine, storage, None, stop).await
+        let settings = NodeSettings::from(&config);
+        Self::serve_with_stages(settings, store, token, engine, storage, None, stop).await
     }
 
     /// Like [`Node::serve`]. With `stages`, the node also loads the layers that are placed on it
@@ -173,7 +174,7 @@ impl Node {
     /// # Errors
     /// As [`Node::run`].
     pub async fn serve_with_stages(
-        config: NodeConfig,
+        config: NodeSettings,
         store: IdentityStore,
         token: Option<Token>,
         engine: Arc<dyn Engine>,
@@ -281,7 +282,7 @@ impl Node {
 
 /// Completes when this process receives SIGTERM or SIGINT, or when the configured hook signals that
 /// the machine is about to be preempted.
-pub fn shutdown_signal(config: &NodeConfig) -> impl Future<Output = Leave> + Send + use<> {
+pub fn shutdown_signal(config: &NodeSettings) -> impl Future<Output = Leave> + Send + use<> {
     let hook = config.preempt_hook.clone();
     let grace = Duration::from_secs(config.preempt_grace_s);
     async move {
@@ -414,7 +415,7 @@ impl Outcome {
 
 /// The node's state that outlives a connection.
 struct NodeState {
-    config: NodeConfig,
+    config: NodeSettings,
     identity: Identity,
     store: IdentityStore,
     /// A random id that distinguishes this process's reconnects from another process with a copy of
@@ -453,7 +454,7 @@ struct NodeState {
 
 impl NodeState {
     fn new(
-        config: NodeConfig,
+        config: NodeSettings,
         store: IdentityStore,
         token: Option<Token>,
         engine: Arc<dyn Engine>,

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::NodeState;
-use crate::stages::StageContext;
+use crate::stages::{StageContext, StageDrain};
 
 /// The time at which a service last did work. It keeps a node that exits when idle running while it
 /// is needed.
@@ -37,8 +37,10 @@ pub(super) fn start(
     node: &NodeState,
     connection: &Connection,
     models_changed: Arc<Notify>,
+    drain: StageDrain,
 ) -> JoinSet<()> {
     let mut services = JoinSet::new();
+    services.spawn(crate::out_of_memory::close_on_failure(connection.clone()));
     if let Some(tasks) = &node.tasks {
         services.spawn(tasks.clone().serve(connection.clone()));
         services.spawn(tasks.clone().report_activity(node.activity.clone()));
@@ -49,6 +51,8 @@ pub(super) fn start(
             connection: connection.clone(),
             model_cache: node.model_cache.clone(),
             activity: node.activity.clone(),
+            blob_cache: node.blob_cache.clone(),
+            drain,
         };
         services.spawn(context.serve(node.models(), models_changed));
     }

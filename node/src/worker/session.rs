@@ -196,8 +196,13 @@ impl Session<'_> {
         if self.node.shutdown.is_some() {
             self.send_drain().await?;
         }
-        let _services =
-            super::services::start(self.node, &self.connection, self.spawn_model_sync());
+        let stage_drain = crate::stages::StageDrain::default();
+        let _services = super::services::start(
+            self.node,
+            &self.connection,
+            self.spawn_model_sync(),
+            stage_drain.clone(),
+        );
         let renewal = tokio::time::sleep(self.until_renewal());
         tokio::pin!(renewal);
         loop {
@@ -216,7 +221,8 @@ impl Session<'_> {
                 });
                 self.send_drain().await?;
             }
-            if self.node.shutdown.is_some() && self.is_idle() {
+            let is_stage_draining = self.node.shutdown.is_some() && stage_drain.request();
+            if self.node.shutdown.is_some() && self.is_idle() && !is_stage_draining {
                 return self.leave(&mut messages).await;
             }
             if !self.is_idle() {
@@ -253,6 +259,7 @@ impl Session<'_> {
                     SessionEvent::Uploaded { epoch, result } => self.on_uploaded(epoch, result).await?,
                 },
                 Some(event) = self.node.device.events.recv() => self.on_device_event(event).await?,
+                () = stage_drain.finished(), if is_stage_draining => {}
                 () = &mut renewal => {
                     self.start_renewal();
                     // This is a fallback until the renewal's result arrives and sets the timer.
@@ -439,15 +446,15 @@ impl Session<'_> {
                 .await?;
                 let pinned = match &model_cache {
                     Some(model_cache) => {
-                        let segment = (task.request.model, model_cache.weights_for(&task.request));
+                        let segments = model_cache.weights_for(&task.request);
                         model_cache
-                            .acquire(&connection, segment, &on_progress)
+                            .acquire_range(&connection, task.request.model, segments, &on_progress)
                             .await?
                     }
-                    None => None,
+                    None => Vec::new(),
                 };
                 Ok(Task {
-                    pinned_segment: pinned,
+                    pinned_segments: pinned,
                     ..task
                 })
             };

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::services::Activity;
 use crate::Encoder;
-use crate::config::NodeConfig;
+use crate::config::NodeSettings;
 use crate::error::TransportError;
 use crate::identity::IdentityStore;
 use crate::machine::MemoryBudget;
@@ -72,7 +72,7 @@ impl TaskRunner {
     /// earlier process. On a machine with several GPUs only the first node gets a runner, because
     /// nodes of one machine must not confirm each other's results.
     pub(super) fn for_node(
-        config: &NodeConfig,
+        config: &NodeSettings,
         store: &IdentityStore,
         encoder: Encoder<'static>,
     ) -> Option<Arc<Self>> {

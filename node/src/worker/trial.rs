@@ -46,7 +46,7 @@ pub(super) async fn run_trial(node: &mut NodeState, trial: Trial) -> Message {
         epoch,
         request,
         inputs,
-        pinned_segment: None,
+        pinned_segments: Vec::new(),
     }) {
         return failure_reply("the device still has work");
     }

@@ -4,9 +4,9 @@
 //! Each line of standard input is a text, as token ids separated by spaces. For every token,
 //! standard output receives one little-endian f32 per id of the vocabulary.
 
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::graph::decoder_float;
-use obelysk_model::import::import;
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::graph::decoder_forward;
+use obelysk_model::import::import_model;
 use obelysk_model::infer::int16;
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
@@ -27,9 +27,9 @@ fn main() -> Result<()> {
     if folder.join("descriptor.bin").is_file() {
         return run_int16(&folder, &texts);
     }
-    let graph = DecoderGraph::build(&import(&folder)?)?;
+    let graph = FloatDecoder::build(&import_model(&folder)?)?;
     for ids in &texts {
-        write(decoder_float::forward(&graph, ids, &mut |_, _, _, _| ())?)?;
+        write(decoder_forward::forward(&graph, ids, &mut |_, _, _, _| ())?)?;
     }
     Ok(())
 }

@@ -8,19 +8,19 @@
 use obelysk_model::calibrate::{self, calibrate};
 use obelysk_model::fidelity;
 use obelysk_model::graph::Graph;
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::{Config, Imported, import};
-use obelysk_model::quantise::{QuantiseOptions, quantise, quantise_decoder};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::import::{ImportedModel, ModelConfig, import_model};
+use obelysk_model::quantise::{QuantiseOptions, quantise, quantise_int8};
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let folder = args.next().ok_or("usage: quantise FOLDER [OUT]")?;
-    let imported = import(Path::new(&folder))?;
-    if matches!(imported.config, Config::Decoder(_)) {
+    let imported = import_model(Path::new(&folder))?;
+    if matches!(imported.config, ModelConfig::Decoder(_)) {
         return run_decoder(Path::new(&folder), &imported, args.next());
     }
-    let graph = Graph::build(&imported)?;
+    let graph = Graph::from_imported(&imported)?;
     let positions = imported.config.positions();
     let ranges = calibrate(
         &graph,
@@ -59,10 +59,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// `eval.txt`, in chunks of 256 tokens.
 fn run_decoder(
     folder: &Path,
-    imported: &Imported,
+    imported: &ImportedModel,
     out: Option<String>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let graph = DecoderGraph::build(imported)?;
+    let graph = FloatDecoder::build(imported)?;
     let chunks =
         |name: &str, max_chunks: usize| -> Result<Vec<Vec<u32>>, Box<dyn std::error::Error>> {
             Ok(imported.tokenizer.encode_chunks(
@@ -76,7 +76,7 @@ fn run_decoder(
         ..QuantiseOptions::default()
     };
     let started = std::time::Instant::now();
-    let quantised = quantise_decoder(
+    let quantised = quantise_int8(
         &graph,
         &chunks("calibration.txt", 16)?,
         &options,
@@ -97,7 +97,7 @@ fn run_decoder(
         .find(|s| s.name == "head")
         .map_or(0, |s| s.fraction);
     let max_chunks = std::env::var("PIECES").map_or(40, |v| v.parse().unwrap());
-    let report = obelysk_model::fidelity::measure_decoder(
+    let report = obelysk_model::fidelity::compare_decoder(
         &graph,
         &quantised.model,
         fraction,

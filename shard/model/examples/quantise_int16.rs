@@ -2,7 +2,7 @@
 //! fidelity to the float model. Usage: `quantise_int16 FOLDER OUT [rotated|original]
 //! [standard|extended] [full] [slice=WEIGHTS]`. The defaults are those of registration.
 
-use obelysk_model::import::import;
+use obelysk_model::import::import_model;
 use obelysk_model::manifest::write_generation_files;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, Steps};
@@ -33,7 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     } else {
         plan.sample().unwrap_or(plan)
     };
-    let steps = Steps::new(plan.clone(), &import(folder)?.tensors)?;
+    let steps = Steps::new(plan.clone(), &import_model(folder)?.tensors)?;
     let mut inputs = vec![Vec::new()];
     let mut summaries = Vec::new();
     for segment in 0..plan.segments() - 1 {

@@ -1,6 +1,9 @@
 //! Former names of renamed public items, so that programs written against earlier releases keep
 //! compiling. Do not use them in new code.
 
+mod decoder_config;
+mod float_model;
+
 pub(crate) mod root {
     pub use crate::bounded_cache as recent;
     pub use crate::random_model as shaped;
@@ -16,6 +19,27 @@ pub(crate) mod check {
 
 pub(crate) mod fetch {
     pub use crate::fetch::selected_files as kept_files;
+}
+
+pub(crate) mod fidelity {
+    pub use super::float_model::measure_decoder;
+}
+
+pub(crate) mod graph {
+    #[doc(hidden)]
+    pub mod decoder_float {
+        pub use crate::compat::float_model::{embed, forward, forward_from, layer, logits};
+        pub use crate::graph::decoder_forward::{FINAL, Observer, Stage};
+    }
+}
+
+pub(crate) mod graph_decoder {
+    pub use super::float_model::DecoderGraph;
+}
+
+pub(crate) mod import {
+    pub use super::decoder_config::DecoderConfig;
+    pub use super::float_model::{Config, Imported, import};
 }
 
 pub(crate) mod infer_decoder_decode {
@@ -68,7 +92,9 @@ pub(crate) mod packed {
 }
 
 pub(crate) mod quantise {
-    pub use crate::quantise::quantise_int16 as quantise_language;
+    pub use super::float_model::{
+        Reference, quantise_decoder, quantise_imported, quantise_language,
+    };
 }
 
 pub(crate) mod bounded_cache {

@@ -1,10 +1,10 @@
 //! Defines the built-in model presets, which record where a model is published and what shape it
 //! has.
 //!
-//! [`Preset::check`] verifies that a downloaded `config.json` matches its preset. Parsing rejects
+//! [`Preset::check_spec`] verifies that a downloaded `config.json` matches its preset. Parsing rejects
 //! unknown fields, unknown architectures, and a parameter count that does not match the shape.
 
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -285,7 +285,7 @@ impl Preset {
     ///
     /// # Errors
     /// Reports the first field that differs, with both values.
-    pub fn check(&self, config: &DecoderConfig) -> Result<(), PresetError> {
+    pub fn check_spec(&self, config: &DecoderSpec) -> Result<(), PresetError> {
         let numbers = [
             ("layers", self.layers, config.transformer_layers()),
             ("width", self.width, config.width),
@@ -327,7 +327,7 @@ impl Preset {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::{Config, import};
+    use crate::import::{ModelConfig, import_model};
     use crate::tiny::{self, ALL, Family, Options};
 
     #[test]
@@ -380,7 +380,7 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let options = Options::for_family(family);
             tiny::write(family, folder.path(), 1, &options).unwrap();
-            let Config::Decoder(config) = import(folder.path()).unwrap().config else {
+            let ModelConfig::Decoder(config) = import_model(folder.path()).unwrap().config else {
                 panic!("{family:?}")
             };
             let [layers, width, heads, kv_heads, head_dim, ffn, vocab] = [
@@ -414,11 +414,11 @@ mod tests {
             let stored = safetensors::SafeTensors::deserialize(&bytes).unwrap();
             let values: usize = stored.iter().map(|(_, view)| view.data().len() / 2).sum();
             assert_eq!(preset.parameter_count(), Some(values as u64), "{family:?}");
-            preset.check(&config).unwrap();
+            preset.check_spec(&config).unwrap();
             preset.head_dim += 2;
             assert!(
                 preset
-                    .check(&config)
+                    .check_spec(&config)
                     .unwrap_err()
                     .to_string()
                     .contains("head_dim")

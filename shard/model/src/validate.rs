@@ -19,9 +19,10 @@ pub use resources::{
 use crate::chat::{ChatTemplate, Message};
 use crate::fetch::{self, Record};
 use crate::graph::Graph;
-use crate::graph::decoder::DecoderGraph;
+use crate::graph::decoder::FloatDecoder;
 use crate::import::{
-    Config, DecoderConfig, Imported, dequantised_from, file, import, omits_vision_tower,
+    DecoderSpec, ImportedModel, ModelConfig, dequantised_from, file, import_model,
+    omits_vision_tower,
 };
 use crate::preset::{Preset, PresetError};
 use crate::source::{StoredModel, WeightSource as _};
@@ -112,10 +113,10 @@ impl Validation {
 
     /// Estimates the resources for a float model, assuming that it is registered with the default
     /// options.
-    fn estimate_from_config(&mut self, config: &Config, options: EstimateOptions) {
+    fn estimate_from_config(&mut self, config: &ModelConfig, options: EstimateOptions) {
         let layers = match config {
-            Config::Encoder(c) => c.layers,
-            Config::Decoder(c) => c.layers,
+            ModelConfig::Encoder(c) => c.layers,
+            ModelConfig::Decoder(c) => c.layers,
         };
         match outline::for_default_registration(config) {
             Ok(outline) => self.record_estimate(ResourceEstimate::estimate(
@@ -159,7 +160,7 @@ pub fn folder(folder: &Path, preset: Option<&Preset>, options: EstimateOptions) 
         return validation;
     }
     validation.add("files", check_files(folder));
-    match import(folder) {
+    match import_model(folder) {
         Err(error) => validation.add("config and headers", Err(error)),
         Ok(imported) => {
             let config = &imported.config;
@@ -205,21 +206,21 @@ pub fn preset(preset: &Preset, options: EstimateOptions) -> Validation {
         // One long sequence is the worst case for attention.
         config.positions = options.tokens.saturating_add(1);
     }
-    validation.estimate_from_config(&Config::Decoder(config), options);
+    validation.estimate_from_config(&ModelConfig::Decoder(config), options);
     validation
 }
 
 /// Returns a configuration with the preset's dimensions. Settings that do not affect sizes get the
 /// values that most published models use.
 #[must_use]
-pub fn preset_config(preset: &Preset) -> DecoderConfig {
+pub fn preset_config(preset: &Preset) -> DecoderSpec {
     outline::preset_config(preset)
 }
 
 /// Returns the number of weights in a quantised decoder, without padding. The embedding and the
 /// head are counted separately, even if they are tied.
 #[must_use]
-pub fn weight_count(config: &DecoderConfig) -> u64 {
+pub fn weight_count(config: &DecoderSpec) -> u64 {
     (0..config.layers)
         .map(|l| config.layer_weights(l))
         .fold(2 * table_weights(config), u64::saturating_add)
@@ -288,16 +289,16 @@ fn check_files(folder: &Path) -> Result<String, fetch::FetchError> {
     ))
 }
 
-fn describe_config(config: &Config) -> String {
+fn describe_config(config: &ModelConfig) -> String {
     let architecture = config.architecture();
     match config {
-        Config::Encoder(c) => {
+        ModelConfig::Encoder(c) => {
             format!(
                 "{architecture}: {} layers, width {}, {} heads, inner width {}",
                 c.layers, c.width, c.heads, c.ffn
             )
         }
-        Config::Decoder(c) => format!(
+        ModelConfig::Decoder(c) => format!(
             "{architecture}: {} layers, width {}, {} heads of {} ({} key heads), inner width {}, \
              vocabulary {}{}{}",
             c.transformer_layers(),
@@ -339,10 +340,10 @@ enum PresetMismatch {
     },
 }
 
-fn check_preset(preset: &Preset, config: &Config) -> Result<String, PresetMismatch> {
+fn check_preset(preset: &Preset, config: &ModelConfig) -> Result<String, PresetMismatch> {
     match config {
-        Config::Decoder(config) => preset.check(config)?,
-        Config::Encoder(_) => return Err(PresetMismatch::Encoder(preset.name.clone())),
+        ModelConfig::Decoder(config) => preset.check_spec(config)?,
+        ModelConfig::Encoder(_) => return Err(PresetMismatch::Encoder(preset.name.clone())),
     }
     Ok(format!("matches the preset `{}`", preset.name))
 }
@@ -412,10 +413,13 @@ fn check_preset_dimensions(
 }
 
 /// Checks the tensors' shapes and number formats by building the model's graph.
-fn check_shapes(folder: &Path, imported: &Imported) -> Result<String, crate::import::ImportError> {
+fn check_shapes(
+    folder: &Path,
+    imported: &ImportedModel,
+) -> Result<String, crate::import::ImportError> {
     let head_is_untied = match &imported.config {
-        Config::Encoder(_) => Graph::build(imported).map(|_| false)?,
-        Config::Decoder(config) => DecoderGraph::build(imported)?.config.tied != config.tied,
+        ModelConfig::Encoder(_) => Graph::from_imported(imported).map(|_| false)?,
+        ModelConfig::Decoder(config) => FloatDecoder::build(imported)?.config.tied != config.tied,
     };
     let format = match dequantised_from(folder)? {
         Some(format) => format!(", dequantised from {format}"),

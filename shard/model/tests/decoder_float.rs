@@ -13,9 +13,9 @@ use candle_core::{DType, Device, Tensor};
 use candle_nn::VarBuilder;
 use candle_transformers::models::{gemma2, llama, mistral, phi3, qwen2, qwen3};
 use obelysk_model::graph::FloatError;
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::graph::decoder_float::{FINAL, Stage, forward, forward_from};
-use obelysk_model::import::import;
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::graph::decoder_forward::{FINAL, Stage, forward, forward_from};
+use obelysk_model::import::import_model;
 use obelysk_model::tiny::{self, Family, Options, Rope, WeightFormat};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -28,7 +28,7 @@ fn write_model(family: Family, seed: u64, options: Options) -> TempDir {
 }
 
 fn our_logits(folder: &Path, ids: &[u32]) -> Vec<f32> {
-    let graph = DecoderGraph::build(&import(folder).unwrap()).unwrap();
+    let graph = FloatDecoder::build(&import_model(folder).unwrap()).unwrap();
     forward(&graph, ids, &mut |_, _, _, _| {}).unwrap()
 }
 
@@ -472,7 +472,7 @@ fn forward_pass_reports_every_intermediate_tensor_with_its_shape() {
     for family in tiny::ALL {
         let options = Options::for_family(family);
         let folder = write_model(family, 1, options);
-        let graph = DecoderGraph::build(&import(folder.path()).unwrap()).unwrap();
+        let graph = FloatDecoder::build(&import_model(folder.path()).unwrap()).unwrap();
         let ids = reference::ids(2, options.vocab, 11);
         let mut observed = Vec::new();
         let logits = forward(&graph, &ids, &mut |l, stage, values, tokens| {
@@ -524,7 +524,7 @@ fn out_of_range_inputs_are_rejected() {
         ..Options::for_family(Family::Phi3)
     };
     let folder = write_model(Family::Phi3, 1, options);
-    let graph = DecoderGraph::build(&import(folder.path()).unwrap()).unwrap();
+    let graph = FloatDecoder::build(&import_model(folder.path()).unwrap()).unwrap();
     let run = |ids: &[u32]| forward(&graph, ids, &mut |_, _, _, _| {});
     assert!(matches!(run(&[]), Err(FloatError::Empty)));
     assert!(matches!(

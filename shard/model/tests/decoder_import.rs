@@ -1,9 +1,9 @@
 //! Tests the decoder importer: invalid folders must be rejected with an error that names the file,
 //! tensor or field, and valid layouts must be accepted.
 
-use obelysk_model::graph::decoder::DecoderGraph;
+use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::import::{
-    Config, DecoderConfig, HiddenAct, ImportError, Imported, end_tokens, import,
+    DecoderSpec, HiddenAct, ImportError, ImportedModel, ModelConfig, end_tokens, import_model,
 };
 use obelysk_model::tiny::{self, ALL, FAMILIES, Family, Options, Rope, WeightFormat};
 use safetensors::{Dtype, tensor::TensorView};
@@ -44,16 +44,18 @@ pub(crate) fn rewrite_tensors(
     std::fs::write(path, safetensors::serialize(views, None).unwrap()).unwrap();
 }
 
-pub(crate) fn import_and_build(folder: &Path) -> Result<(Imported, DecoderGraph), ImportError> {
-    let imported = import(folder)?;
-    let graph = DecoderGraph::build(&imported)?;
+pub(crate) fn import_and_build(
+    folder: &Path,
+) -> Result<(ImportedModel, FloatDecoder), ImportError> {
+    let imported = import_model(folder)?;
+    let graph = FloatDecoder::build(&imported)?;
     Ok((imported, graph))
 }
 
-fn imported_config(folder: &Path) -> DecoderConfig {
+fn imported_config(folder: &Path) -> DecoderSpec {
     match import_and_build(folder).unwrap().0.config {
-        Config::Decoder(config) => config,
-        Config::Encoder(_) => panic!("a decoder was read as an encoder"),
+        ModelConfig::Decoder(config) => config,
+        ModelConfig::Encoder(_) => panic!("a decoder was read as an encoder"),
     }
 }
 
@@ -260,9 +262,9 @@ fn missing_sizes_take_the_transformers_defaults() {
         )
         .unwrap();
         std::fs::remove_file(folder.path().join("generation_config.json")).unwrap();
-        match import(folder.path()).unwrap().config {
-            Config::Decoder(config) => config,
-            Config::Encoder(_) => panic!("a decoder was read as an encoder"),
+        match import_model(folder.path()).unwrap().config {
+            ModelConfig::Decoder(config) => config,
+            ModelConfig::Encoder(_) => panic!("a decoder was read as an encoder"),
         }
     };
     let config = default_config(Family::Mistral);
@@ -649,9 +651,9 @@ fn published_configs_are_parsed() {
     let read = |family: Family, value: Value| {
         let folder = write_model(family, Options::for_family(family));
         std::fs::write(folder.path().join("config.json"), value.to_string()).unwrap();
-        match import(folder.path()).unwrap().config {
-            Config::Decoder(config) => config,
-            Config::Encoder(_) => panic!("a decoder was read as an encoder"),
+        match import_model(folder.path()).unwrap().config {
+            ModelConfig::Decoder(config) => config,
+            ModelConfig::Encoder(_) => panic!("a decoder was read as an encoder"),
         }
     };
     let gemma = read(
@@ -708,7 +710,7 @@ fn tiny_tokenizers_cover_every_byte_and_fill_the_vocabulary() {
                 ..Options::for_family(family)
             },
         );
-        let tokenizer = import(folder.path()).unwrap().tokenizer;
+        let tokenizer = import_model(folder.path()).unwrap().tokenizer;
         let adds_bos = matches!(family, Family::Llama | Family::Mistral | Family::Gemma2);
         let ids = tokenizer.encode("ab Zoë\n<|end|>").unwrap();
         assert_eq!(ids[0] == tiny::BOS, adds_bos, "{family:?}");

@@ -6,7 +6,7 @@ use candle_core::{DType, Device, Tensor};
 use candle_nn::VarBuilder;
 use candle_transformers::models::bert::{BertModel, Config};
 use obelysk_model::graph::{Graph, evaluate};
-use obelysk_model::import::import;
+use obelysk_model::import::import_model;
 
 /// Returns the mean over all tokens, divided by its L2 norm.
 fn mean_pool(hidden: &[Vec<f32>]) -> Vec<f64> {
@@ -24,8 +24,8 @@ fn float_executor_agrees_with_candle() {
     let Some(folder) = real_weights::minilm() else {
         return;
     };
-    let imported = import(&folder).unwrap();
-    let graph = Graph::build(&imported).unwrap();
+    let imported = import_model(&folder).unwrap();
+    let graph = Graph::from_imported(&imported).unwrap();
     let config: Config =
         serde_json::from_slice(&std::fs::read(folder.join("config.json")).unwrap()).unwrap();
     let bytes = std::fs::read(folder.join("model.safetensors")).unwrap();

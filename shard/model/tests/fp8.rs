@@ -1,7 +1,7 @@
 //! Tests the import of FP8 safetensors, with every layout of scales that publishers write.
 
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::{ImportError, Imported, dequantised_from, import};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::import::{ImportError, ImportedModel, dequantised_from, import_model};
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, Steps};
 use obelysk_model::tiny::{self, Family, Options};
@@ -96,9 +96,9 @@ fn write(scheme: &Scheme, codes: &[u8]) -> TempDir {
     folder
 }
 
-fn read(folder: &TempDir) -> Result<Imported, ImportError> {
-    let imported = import(folder.path())?;
-    DecoderGraph::build(&imported)?.float_layer(0)?;
+fn read(folder: &TempDir) -> Result<ImportedModel, ImportError> {
+    let imported = import_model(folder.path())?;
+    FloatDecoder::build(&imported)?.float_layer(0)?;
     Ok(imported)
 }
 

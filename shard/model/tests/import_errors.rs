@@ -5,7 +5,7 @@ use crate::encoder;
 use encoder::{CONFIG, Tensors, tensors, write};
 use obelysk_model::calibrate::calibrate_ids;
 use obelysk_model::graph::Graph;
-use obelysk_model::import::{ImportError, Imported, import};
+use obelysk_model::import::{ImportError, ImportedModel, import_model};
 use obelysk_model::infer;
 use obelysk_model::quantise::{QuantiseOptions, quantise};
 use std::path::Path;
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 fn outcome(
     config: &str,
     change: impl FnOnce(&mut Tensors, &TempDir),
-) -> Result<(Imported, Graph), ImportError> {
+) -> Result<(ImportedModel, Graph), ImportError> {
     let folder = tempfile::tempdir().unwrap();
     let mut tensors = tensors();
     write(folder.path(), config, &tensors);
@@ -28,8 +28,8 @@ fn outcome(
     {
         write(folder.path(), config, &tensors);
     }
-    let imported = import(folder.path())?;
-    let graph = Graph::build(&imported)?;
+    let imported = import_model(folder.path())?;
+    let graph = Graph::from_imported(&imported)?;
     Ok((imported, graph))
 }
 
@@ -134,7 +134,7 @@ fn damaged_files_are_refused() {
     ));
     let empty = tempfile::tempdir().unwrap();
     assert!(matches!(
-        import(empty.path()),
+        import_model(empty.path()),
         Err(ImportError::File { .. })
     ));
 }
@@ -171,7 +171,7 @@ fn refused(change: impl FnOnce(&Path)) -> String {
     let folder = tempfile::tempdir().unwrap();
     write(folder.path(), CONFIG, &tensors());
     change(folder.path());
-    import(folder.path())
+    import_model(folder.path())
         .err()
         .expect("must be refused")
         .to_string()

@@ -3,7 +3,7 @@
 
 use crate::decoder_import::edit_json;
 use crate::families::write_model;
-use obelysk_model::import::{Config, DecoderConfig, import};
+use obelysk_model::import::{DecoderSpec, ModelConfig, import_model};
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::Plan;
 use obelysk_model::tiny::Variant;
@@ -34,14 +34,12 @@ fn published_dimensions_pass_validation() {
     ] {
         settings["model_type"] = model_type.into();
         edit_json(folder, "config.json", |config| *config = settings);
-        let Config::Decoder(config) = import(folder).unwrap().config else {
+        let ModelConfig::Decoder(config) = import_model(folder).unwrap().config else {
             panic!("not a decoder");
         };
         assert_eq!(config.layers, layers);
         assert_eq!(validate::weight_count(&config) / 1_000_000_000, billions);
-        assert!(
-            (0..layers).all(|l| config.layer_weights(l) <= DecoderConfig::DEFAULT_SLICE_WEIGHTS)
-        );
+        assert!((0..layers).all(|l| config.layer_weights(l) <= DecoderSpec::DEFAULT_SLICE_WEIGHTS));
         assert!(config.positions > 16_384 || model_type == "llama4_text");
         Plan::read(folder, &QuantiseOptions::default()).unwrap();
         let options = EstimateOptions {
@@ -70,7 +68,7 @@ fn estimates_cover_every_pass_of_every_slice() {
     edit_json(folder.path(), "config.json", |config| {
         config["max_position_embeddings"] = json!(8000)
     });
-    let outline = validate::default_outline(&import(folder.path()).unwrap().config).unwrap();
+    let outline = validate::default_outline(&import_model(folder.path()).unwrap().config).unwrap();
     let input = PublicInput {
         ids: vec![0; 5001],
         sequences: vec![Sequence::greedy(1, 5000)],

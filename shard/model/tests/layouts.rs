@@ -3,10 +3,10 @@
 //! Every layout must compute the same function. Also tests models that can be imported but not
 //! quantised to int8.
 
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::graph::decoder_float::forward;
-use obelysk_model::import::import;
-use obelysk_model::quantise::{QuantiseOptions, quantise_decoder};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::graph::decoder_forward::forward;
+use obelysk_model::import::import_model;
+use obelysk_model::quantise::{QuantiseOptions, quantise_int8};
 use obelysk_model::tiny::{self, Family, Options, WeightFormat};
 use obelysk_model::toy::Prng;
 use safetensors::{Dtype, SafeTensors, tensor::TensorView};
@@ -47,8 +47,8 @@ fn modified_model(family: Family, change: impl FnOnce(&mut Tensors)) -> TempDir 
     folder
 }
 
-fn graph(folder: &Path) -> DecoderGraph {
-    DecoderGraph::build(&import(folder).unwrap()).unwrap()
+fn graph(folder: &Path) -> FloatDecoder {
+    FloatDecoder::build(&import_model(folder).unwrap()).unwrap()
 }
 
 /// Returns `n` token ids determined by `seed`, valid in every tiny vocabulary.
@@ -89,8 +89,8 @@ fn attention_masks_in_gpt2_checkpoints_are_ignored() {
     for name in ["transformer.h.0.attn.bias", "h.1.attn.masked_bias"] {
         assert_eq!(logits(with_extra_tensor(name).path()), expected, "{name}");
     }
-    let error = DecoderGraph::build(
-        &import(with_extra_tensor("transformer.h.0.attn.scale").path()).unwrap(),
+    let error = FloatDecoder::build(
+        &import_model(with_extra_tensor("transformer.h.0.attn.scale").path()).unwrap(),
     )
     .err()
     .unwrap();
@@ -243,7 +243,7 @@ fn gpt2_layers_match_the_checkpoint_tensors() {
 fn the_int8_quantiser_rejects_gpt2_and_accepts_qwen2() {
     let sequences: Vec<Vec<u32>> = (0..3).map(|seed| ids(seed, 24)).collect();
     let quantise = |family| {
-        quantise_decoder(
+        quantise_int8(
             &graph(modified_model(family, |_| ()).path()),
             &sequences,
             &QuantiseOptions::default(),

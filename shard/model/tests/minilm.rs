@@ -4,12 +4,12 @@
 use crate::real_weights;
 use obelysk_model::calibrate::{self, calibrate};
 use obelysk_model::graph::Graph;
-use obelysk_model::import::{Imported, import};
+use obelysk_model::import::{ImportedModel, import_model};
 use obelysk_model::infer::{self, padded_length, reference};
 use obelysk_model::quantise::{QuantiseOptions, Quantised, quantise};
 use obelysk_model::{IntegerModel, fidelity};
 
-fn calibrate_and_quantise(imported: &Imported, graph: &Graph) -> Quantised {
+fn calibrate_and_quantise(imported: &ImportedModel, graph: &Graph) -> Quantised {
     let sentences = calibrate::builtin_sentences();
     let ranges = calibrate(
         graph,
@@ -35,8 +35,8 @@ fn minilm_reaches_the_required_fidelity() {
     let Some(folder) = real_weights::minilm() else {
         return;
     };
-    let imported = import(&folder).unwrap();
-    let graph = Graph::build(&imported).unwrap();
+    let imported = import_model(&folder).unwrap();
+    let graph = Graph::from_imported(&imported).unwrap();
     let model = calibrate_and_quantise(&imported, &graph).model;
     let descriptor = model.descriptor.encoder().expect("an encoder");
     assert_eq!(
@@ -121,7 +121,7 @@ fn texts_span_one_to_256_tokens_without_truncation() {
     let Some(folder) = real_weights::minilm() else {
         return;
     };
-    let tokenizer = import(&folder).unwrap().tokenizer;
+    let tokenizer = import_model(&folder).unwrap().tokenizer;
     let lengths: Vec<usize> = fidelity::builtin_sentences()
         .map(|s| tokenizer.encode(s).unwrap().len())
         .collect();

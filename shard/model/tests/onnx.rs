@@ -4,7 +4,7 @@
 use crate::unpacked::{assert_refused, find, fixture, patched, unpack, unpack_mutations};
 use obelysk_model::graph::Graph;
 use obelysk_model::graph::evaluate;
-use obelysk_model::import::import;
+use obelysk_model::import::import_model;
 use obelysk_model::manifest::is_listed;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ fn read(name: &str) -> Vec<u8> {
 }
 
 fn embed(folder: &Path, ids: &[u32]) -> Vec<f32> {
-    let graph = Graph::build(&import(folder).unwrap()).unwrap();
+    let graph = Graph::from_imported(&import_model(folder).unwrap()).unwrap();
     evaluate(&graph, ids).unwrap().output().to_vec()
 }
 
@@ -163,7 +163,7 @@ fn damaged_files_are_refused_without_a_panic() {
             assert_refused(&path, &bytes[..length], &["truncated"]);
         }
         unpack_mutations(&path, &bytes, |folder| {
-            let _ = Graph::build(&import(folder).unwrap());
+            let _ = Graph::from_imported(&import_model(folder).unwrap());
         });
     }
     // A graph field that claims 2^56 bytes.

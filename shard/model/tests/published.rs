@@ -4,9 +4,9 @@
 
 use obelysk_model::chat::{ChatTemplate, Message};
 use obelysk_model::fetch::{FetchError, Hub, Source, fetch};
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::graph::decoder_float::forward;
-use obelysk_model::import::{Config, Imported, import};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::graph::decoder_forward::forward;
+use obelysk_model::import::{ImportedModel, ModelConfig, import_model};
 use obelysk_model::preset;
 use std::path::{Path, PathBuf};
 
@@ -34,13 +34,13 @@ fn fetch_published(name: &str) -> Option<PathBuf> {
 
 /// Imports a preset's model, and asserts that its configuration matches the preset and that its
 /// end-of-sequence token is `eos`.
-fn import_preset(name: &str, eos: u32) -> Option<(PathBuf, Imported)> {
+fn import_preset(name: &str, eos: u32) -> Option<(PathBuf, ImportedModel)> {
     let folder = fetch_published(name)?;
-    let imported = import(&folder).unwrap();
-    let Config::Decoder(config) = &imported.config else {
+    let imported = import_model(&folder).unwrap();
+    let ModelConfig::Decoder(config) = &imported.config else {
         panic!("a decoder was read as an encoder")
     };
-    preset::named(name).unwrap().check(config).unwrap();
+    preset::named(name).unwrap().check_spec(config).unwrap();
     assert_eq!(config.eos, [eos]);
     Some((folder, imported))
 }
@@ -85,8 +85,8 @@ fn smollm2_gives_the_same_reply_as_transformers() {
 
 /// Asserts that greedy decoding with the float model reproduces `expected` after its first
 /// `prompt_len` tokens.
-fn assert_greedy_continuation(imported: &Imported, expected: &[u32], prompt_len: usize) {
-    let graph = DecoderGraph::build(imported).unwrap();
+fn assert_greedy_continuation(imported: &ImportedModel, expected: &[u32], prompt_len: usize) {
+    let graph = FloatDecoder::build(imported).unwrap();
     let logits = forward(
         &graph,
         &expected[..expected.len() - 1],

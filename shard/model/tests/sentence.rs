@@ -6,7 +6,9 @@ use encoder::{CONFIG, tensors, write};
 use obelysk_model::calibrate::{self, calibrate, calibrate_ids};
 use obelysk_model::embedding::embedding;
 use obelysk_model::graph::{Graph, evaluate};
-use obelysk_model::import::{Config, ImportError, Imported, Pooling, SentenceSettings, import};
+use obelysk_model::import::{
+    ImportError, ImportedModel, ModelConfig, Pooling, SentenceSettings, import_model,
+};
 use obelysk_model::quantise::{QuantiseOptions, quantise};
 use obelysk_model::{IntegerModel, fidelity, infer, toy};
 use serde_json::{Value, json};
@@ -47,14 +49,14 @@ fn modules_file(pooling: &str, normalise: bool) -> (&'static str, Value) {
     )
 }
 
-fn import_with_files(files: &[(&str, Value)]) -> Result<Imported, ImportError> {
-    import(write_encoder(files).path())
+fn import_with_files(files: &[(&str, Value)]) -> Result<ImportedModel, ImportError> {
+    import_model(write_encoder(files).path())
 }
 
 fn imported_pooling(files: &[(&str, Value)]) -> Result<Pooling, String> {
     match import_with_files(files).map_err(|e| e.to_string())?.config {
-        Config::Encoder(config) => Ok(config.pooling),
-        Config::Decoder(_) => panic!("an encoder was read as a decoder"),
+        ModelConfig::Encoder(config) => Ok(config.pooling),
+        ModelConfig::Decoder(_) => panic!("an encoder was read as a decoder"),
     }
 }
 
@@ -228,8 +230,8 @@ fn text_length_is_limited_by_the_published_settings() {
 
 /// Quantises the encoder in `folder` and saves it to a temporary folder.
 fn quantise_and_save(folder: &Path) -> (Graph, IntegerModel, TempDir) {
-    let imported = import(folder).unwrap();
-    let graph = Graph::build(&imported).unwrap();
+    let imported = import_model(folder).unwrap();
+    let graph = Graph::from_imported(&imported).unwrap();
     let inputs: [&[u32]; 2] = [&[1, 2, 3, 4, 5, 6, 7, 8, 9, 0], &[9, 9, 1]];
     let options = QuantiseOptions {
         row_log: 6,
@@ -304,8 +306,8 @@ fn built_in_sentences_are_truncated_for_short_context_models() {
     // The model has sixteen positions, but its tokenizer turns the longest sentence into hundreds
     // of tokens.
     let folder = write_encoder(&[]);
-    let imported = import(folder.path()).unwrap();
-    let graph = Graph::build(&imported).unwrap();
+    let imported = import_model(folder.path()).unwrap();
+    let graph = Graph::from_imported(&imported).unwrap();
     let ranges = calibrate(
         &graph,
         &imported.tokenizer,
@@ -347,7 +349,7 @@ fn legacy_gamma_and_beta_norm_names_are_accepted() {
         &renamed.collect(),
     );
     let output = |folder: &TempDir| {
-        let graph = Graph::build(&import(folder.path()).unwrap()).unwrap();
+        let graph = Graph::from_imported(&import_model(folder.path()).unwrap()).unwrap();
         evaluate(&graph, &[1, 2, 3]).unwrap().output().to_vec()
     };
     assert_eq!(output(&older), output(&plain));
@@ -364,7 +366,7 @@ fn a_decoder_published_as_an_embedding_model_is_rejected() {
         &Options::for_family(Family::Qwen3),
     )
     .unwrap();
-    assert!(import(folder.path()).is_ok());
+    assert!(import_model(folder.path()).is_ok());
     std::fs::write(
         folder.path().join("modules.json"),
         modules_file("1_Pooling", true).1.to_string(),
@@ -378,7 +380,7 @@ fn a_decoder_published_as_an_embedding_model_is_rejected() {
         last_token_pooling.to_string(),
     )
     .unwrap();
-    let text = import(folder.path()).err().unwrap().to_string();
+    let text = import_model(folder.path()).err().unwrap().to_string();
     for word in [
         "modules.json",
         "Qwen3ForCausalLM",

@@ -2,8 +2,8 @@
 
 use crate::decoder_import::{edit_json, import_and_build};
 use crate::families::write_model;
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::graph::decoder_float::forward;
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::graph::decoder_forward::forward;
 use obelysk_model::import::ImportError;
 use obelysk_model::tiny::{self, Family, Options, Variant};
 use serde_json::json;
@@ -21,7 +21,7 @@ pub fn assert_slices_agree(folder: &Path, max_weights: u64) {
     let config = whole.config.with_slice_weights(max_weights).unwrap();
     assert!(config.is_sliced());
     assert_eq!(config.with_slice_weights(u64::MAX).unwrap(), whole.config);
-    let sliced = DecoderGraph::from_parts(&config, &imported.tensors).unwrap();
+    let sliced = FloatDecoder::from_parts(&config, &imported.tensors).unwrap();
     assert!(matches!(
         sliced.layer(0),
         Err(ImportError::NotQuantisable(_))

@@ -1,11 +1,11 @@
 //! Generates, scores and proves on a running cluster.
 
-use crate::error::{ClusterError, RequestError};
+use crate::error::ClusterError;
 use crate::internal::cluster::{Client, block_on, find_credential};
 use crate::internal::home::HomeFolder;
 use crate::internal::prove::{accept_from_cluster, check_nodes_can_prove};
 use crate::internal::remote::{ClusterClient, GenerateOn};
-use crate::{Error, Event, GivenCompletion, Inference, Mode, Model, Proof, ProveOptions, Request};
+use crate::{Error, Event, GivenCompletion, Inference, Model, Proof, ProveOptions, Request};
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::submit::{Submitter, submit};
 use obelysk_protocol::wire;
@@ -91,7 +91,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Cluster`] if the job fails or its proof is faulty, and [`Error::Request`] for
-    /// [`Mode::Sequential`].
+    /// [`Mode::Sequential`](crate::Mode::Sequential) without layer groups.
     ///
     /// # Panics
     /// Panics in an async task, because it blocks. Use `spawn_blocking` there.
@@ -101,9 +101,6 @@ impl Cluster {
         inference: &Inference,
         options: &ProveOptions,
     ) -> Result<Proof, Error> {
-        if options.mode == Some(Mode::Sequential) {
-            return Err(RequestError::SequentialOnCluster.into());
-        }
         let registered = &model.folder.registered;
         check_nodes_can_prove(
             registered,

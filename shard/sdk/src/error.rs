@@ -351,13 +351,14 @@ pub enum RequestError {
     /// A cluster was asked to prove in mode 0, which chains the segments in one process.
     #[error(
         "mode 0 is proved in one process; a cluster proves in modes 1 and 2: remove --nodes and \
-         --coordinator, or choose one of those modes"
+         --coordinator, choose one of those modes, or use `prove` on a model with layer groups"
     )]
     SequentialOnCluster,
     /// A cluster was asked to prove hidden weights with one opening of all segments.
     #[error(
-        "nodes prove hidden weights only in mode 1 with separate trees: use `obelysk prove` \
-         without --nodes and --coordinator, or mode 1 of a model registered with `--trees separate`"
+        "nodes prove hidden weights only with layer groups, or in mode 1 with separate trees: use \
+         `obelysk prove` without --nodes and --coordinator, or register the model with \
+         `--trees groups` or `--trees separate`"
     )]
     AggregatedHidden,
     /// Text cannot be hidden unless the weights are.
@@ -473,12 +474,15 @@ pub enum RegistrationError {
     SlicesNeedFloatDecoder,
     /// Stored codewords were requested together with joint trees.
     #[error(
-        "a registration with joint trees stores no codewords: remove --codewords, or use --trees \
-         separate"
+        "a registration with groups or joint trees stores no codewords: remove --codewords, or use \
+         --trees separate"
     )]
     JointCodewords,
     /// A row length was requested for separate trees.
-    #[error("--row-log applies only to joint trees: add --trees joint, or remove it")]
+    #[error(
+        "--row-log applies only to joint trees and groups: add --trees joint or --trees groups, or \
+         remove it"
+    )]
     RowLogNeedsJointTrees,
     /// The requested row length does not suit the model.
     #[error("for this model, --row-log must be between {min} and {max}")]
@@ -531,6 +535,12 @@ pub enum RegistrationError {
     /// Saving the old registration would overwrite this file.
     #[error("{} is another model's registration: choose a different name for --out", .0.display())]
     OldRegistrationExists(PathBuf),
+    /// A number of groups was requested for other trees.
+    #[error("--groups applies only to --trees groups: remove one of the two options")]
+    GroupsWithOtherTrees,
+    /// The model cannot have the requested groups.
+    #[error(transparent)]
+    Groups(verifier::groups::GroupsError),
 }
 
 /// A failure of a cluster or of the network.

@@ -88,7 +88,7 @@ impl Home {
     /// # Errors
     /// [`Rejection::ModelId`] if no release gives the model this id, or an error of [`Self::open`].
     pub fn open_with_id(&self, model: &str, id: ModelId) -> Result<Model, Error> {
-        let target = Target { id, is_joint: None };
+        let target = Target { id, trees: None };
         let options = RegisterOptions::default();
         let found = reproduce::find(
             &self.callback,

@@ -124,11 +124,14 @@ impl Model {
                 .collect();
             return self.score(&given);
         }
-        let gpus = if remote.is_some_and(|remote| remote.generates_on_cluster(&self.folder)) {
+        let mut gpus = if remote.is_some_and(|remote| remote.generates_on_cluster(&self.folder)) {
             Vec::new()
         } else {
             self.open_gpus(&request.device)?
         };
+        if let Err(error) = nccl::link(&mut gpus) {
+            self.callback.note(&error.to_string());
+        }
         let tokens = complete_all(
             &self.callback,
             &self.folder,

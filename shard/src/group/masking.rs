@@ -5,6 +5,7 @@
 //! queries, so only one segment's weights are in memory at a time.
 
 use super::pipeline::RECOMMIT_PHASE;
+use super::value_tree::{SpanParts, ValueTreeBuilder};
 use super::{
     CommittedGroup, GroupProver, HiddenState, Phases, ProofSeed, SharedTrees, witness_cache_bytes,
 };
@@ -12,8 +13,7 @@ use crate::hiding::{
     Fork, HidingProver, MaskedSegment, OpenedOracles, SegmentKeys, SegmentSecret, missing_key,
 };
 use crate::job::{Backend, JobError};
-use crate::prover::group_tree::{GroupTree, QueryPositions};
-use crate::prover::joint_tree::JointTreeBuilder;
+use crate::prover::group_tree::QueryPositions;
 use crate::prover::masked::prove_masked_all;
 use crate::prover::opening::open_oracle;
 use crate::registration::{code_shape, open_group_tree, open_weight_tree};
@@ -351,7 +351,7 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
         let mut needed_bytes = prover.reserved_bytes;
         let mut builder = registered
             .is_joint()
-            .then(|| JointTreeBuilder::new::<S>(code.log_n(), segments.len()));
+            .then(|| ValueTreeBuilder::new::<S>(backend, code.log_n(), segments.len()));
         let mut phases = Phases::default();
         let mut roots = Vec::new();
         let mut masked = Vec::new();
@@ -369,7 +369,7 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
             }
             match &mut builder {
                 Some(tree) => phases.time("commit", || {
-                    tree.push(witness.values.leaf_parts::<S>(backend))
+                    tree.push::<S>(backend, SpanParts::of::<S>(backend, &witness.values))
                 }),
                 None => roots.push(witness.root()),
             }
@@ -383,16 +383,10 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
             });
             (prover.progress)(1);
         }
-        let values = phases.time("commit", || builder.map(JointTreeBuilder::finish));
-        roots.extend(values.as_ref().map(|tree| tree.root()));
-        let trees = match (values, group_weights, all_weights) {
-            (Some(values), Some(weights), _) => SharedTrees::Group {
-                weights,
-                values: GroupTree::prune(&values),
-            },
-            (Some(values), _, Some(weights)) => SharedTrees::Joint { weights, values },
-            _ => SharedTrees::None,
-        };
+        let trees = phases.time("commit", || {
+            SharedTrees::finish::<S, B>(backend, builder, group_weights, all_weights)
+        });
+        roots.extend(trees.value_root());
         Ok(CommittedGroup {
             assigned: Vec::new(),
             masked,
@@ -448,7 +442,11 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
             }
         };
         if self.forger.is_none() {
-            phases.time("verify", verify)?;
+            phases.time("verify", verify).map_err(|error| match error {
+                // The caller gets the step that failed, whether or not a segment has its own opening.
+                VerifyError::Segment { source, .. } => *source,
+                error => error,
+            })?;
         }
         Ok((proof, phases))
     }

@@ -6,7 +6,7 @@
 
 use super::models::{Checkpoint, checkpoint, checkpoint_with, options, remaining_options};
 use obelysk_model::IntegerModel;
-use obelysk_model::fidelity::{DecoderFidelity, measure_decoder};
+use obelysk_model::fidelity::{DecoderFidelity, compare_decoder};
 use obelysk_model::tiny::{FAMILIES, Family};
 use obelysk_model::toy::{Prng, decoder_mut};
 use obelysk_test_support::sample;
@@ -26,7 +26,7 @@ fn measure(checkpoint: &Checkpoint, model: &IntegerModel) -> DecoderFidelity {
                 .collect()
         })
         .collect();
-    measure_decoder(
+    compare_decoder(
         &checkpoint.graph,
         model,
         checkpoint.logit_fraction_bits,

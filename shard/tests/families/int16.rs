@@ -3,10 +3,10 @@
 
 use super::models::{options, remaining_options, token_chunks};
 use crate::decoder::fixture::ModelFixture;
-use obelysk_model::fidelity::{builtin_text, measure_decoder};
-use obelysk_model::import::{Config, Imported, import};
+use obelysk_model::fidelity::{builtin_text, compare_decoder};
+use obelysk_model::import::{ImportedModel, ModelConfig, import_model};
 use obelysk_model::infer::generate_batch;
-use obelysk_model::quantise::{QuantiseOptions, quantise_imported};
+use obelysk_model::quantise::{QuantiseOptions, quantise_with_text};
 use obelysk_model::tiny::{self, Family, Variant};
 use obelysk_model::{IntegerModel, calibrate};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
@@ -16,17 +16,17 @@ use obelysk_test_support::sample;
 use std::path::Path;
 
 /// Quantises a checkpoint, and asserts that the result follows the float model.
-fn quantise_faithfully(name: &str, imported: &Imported, hidden_weights: bool) -> IntegerModel {
+fn quantise_faithfully(name: &str, imported: &ImportedModel, hidden_weights: bool) -> IntegerModel {
     let text: String = calibrate::builtin_sentences().take(8).collect();
     let options = QuantiseOptions {
         hidden_weights,
         ..QuantiseOptions::default()
     };
-    let (model, float) = quantise_imported(imported, &text, &options, &|_, _| ())
+    let (model, float) = quantise_with_text(imported, &text, &options, &|_, _| ())
         .unwrap_or_else(|error| panic!("{name}: {error}"));
     let chunks = token_chunks(&imported.tokenizer, &builtin_text(), 64);
     let divergence = |chunk: &[Vec<u32>]| {
-        measure_decoder(&float.graph, &model, float.logit_fraction, chunk)
+        compare_decoder(&float.graph, &model, float.logit_fraction, chunk)
             .unwrap()
             .divergence
     };
@@ -65,7 +65,7 @@ fn qwen3_and_gemma2_are_proved_with_int16_weights() {
             tiny::write(family, folder.path(), 1, &options).unwrap();
             quantise_faithfully(
                 &format!("{family:?}"),
-                &import(folder.path()).unwrap(),
+                &import_model(folder.path()).unwrap(),
                 hidden_weights,
             )
         };
@@ -80,7 +80,7 @@ fn every_variant_is_proved_from_its_published_folder() {
         let name = format!("{variant:?}");
         let folder = tempfile::tempdir().unwrap();
         variant.write(folder.path(), 1, &variant.options()).unwrap();
-        let imported = import(folder.path()).unwrap();
+        let imported = import_model(folder.path()).unwrap();
         if variant == Variant::GptOss {
             assert_cannot_be_hidden(&imported);
         } else {
@@ -90,19 +90,19 @@ fn every_variant_is_proved_from_its_published_folder() {
     }
 }
 
-fn assert_cannot_be_hidden(imported: &Imported) {
+fn assert_cannot_be_hidden(imported: &ImportedModel) {
     let options = QuantiseOptions {
         hidden_weights: true,
         ..QuantiseOptions::default()
     };
-    let error = quantise_imported(imported, "text", &options, &|_, _| ()).unwrap_err();
+    let error = quantise_with_text(imported, "text", &options, &|_, _| ()).unwrap_err();
     assert!(error.to_string().contains("remove --hidden"), "{error}");
 }
 
 /// Imports a checkpoint with slices of at most a third of a layer.
-fn import_sliced(folder: &Path) -> Imported {
-    let mut imported = import(folder).unwrap();
-    if let Config::Decoder(config) = &mut imported.config {
+fn import_sliced(folder: &Path) -> ImportedModel {
+    let mut imported = import_model(folder).unwrap();
+    if let ModelConfig::Decoder(config) = &mut imported.config {
         *config = config
             .with_slice_weights(config.layer_weights(0) / 3)
             .unwrap();

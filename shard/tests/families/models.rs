@@ -1,10 +1,10 @@
 //! Builds tiny checkpoints with each family's distinctive features, and imports and quantises them
 //! as `obelysk model register` does.
 
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::{TextTokenizer, import};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::import::{TextTokenizer, import_model};
 use obelysk_model::infer::decoder::generate_batch;
-use obelysk_model::quantise::{QuantiseOptions, Quantised, quantise_decoder};
+use obelysk_model::quantise::{QuantiseOptions, Quantised, quantise_int8};
 use obelysk_model::tiny::{self, Family, Options, Rope, WeightFormat};
 use obelysk_model::toy::decoder_of;
 use obelysk_model::{IntegerModel, calibrate};
@@ -21,7 +21,7 @@ pub struct Checkpoint {
     pub family: Family,
     /// The checkpoint folder, in the layout in which models are published.
     pub folder: TempDir,
-    pub graph: DecoderGraph,
+    pub graph: FloatDecoder,
     pub tokenizer: TextTokenizer,
     pub model: IntegerModel,
     /// Number of fractional bits in a logit.
@@ -130,12 +130,12 @@ pub fn checkpoint_with(
     family: Family,
     seed: u64,
     options: &Options,
-    change: impl FnOnce(&mut DecoderGraph),
+    change: impl FnOnce(&mut FloatDecoder),
 ) -> Checkpoint {
     let folder = tempfile::tempdir().unwrap();
     tiny::write(family, folder.path(), seed, options).unwrap();
-    let imported = import(folder.path()).unwrap();
-    let mut graph = DecoderGraph::build(&imported).unwrap();
+    let imported = import_model(folder.path()).unwrap();
+    let mut graph = FloatDecoder::build(&imported).unwrap();
     change(&mut graph);
     let texts: Vec<&str> = calibrate::builtin_sentences().collect();
     let chunks = token_chunks(
@@ -147,8 +147,7 @@ pub fn checkpoint_with(
         name: format!("tiny-{family:?}"),
         ..QuantiseOptions::default()
     };
-    let Quantised { model, scales } =
-        quantise_decoder(&graph, &chunks, &options, &|_, _| ()).unwrap();
+    let Quantised { model, scales } = quantise_int8(&graph, &chunks, &options, &|_, _| ()).unwrap();
     let fraction = scales.iter().find(|s| s.name == "head").unwrap().fraction;
     Checkpoint {
         family,

@@ -1,9 +1,9 @@
 //! Fuzzes the import of GGUF and ONNX files.
 
 use obelysk_model::graph::Graph;
-use obelysk_model::graph::decoder::DecoderGraph;
+use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::import::file::{FileFormat, unpack};
-use obelysk_model::import::import;
+use obelysk_model::import::import_model;
 
 /// The tokenizer beside every ONNX file.
 const TOKENIZER: &str = include_str!("../../formats/files/tokenizer.json");
@@ -20,10 +20,10 @@ pub fn model_files(data: &[u8]) -> bool {
     if unpack(&path("model"), format, &path("unpacked")).is_err() {
         return false;
     }
-    let imported = import(&path("unpacked")).expect("an unpacked model can be imported");
+    let imported = import_model(&path("unpacked")).expect("an unpacked model can be imported");
     let _ = imported.tokenizer.encode("a b");
-    Graph::build(&imported).is_ok()
-        || DecoderGraph::build(&imported)
+    Graph::from_imported(&imported).is_ok()
+        || FloatDecoder::build(&imported)
             .and_then(|graph| graph.float_layer(0))
             .is_ok()
 }

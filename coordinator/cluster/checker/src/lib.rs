@@ -4,11 +4,12 @@
 //! Fiat-Shamir transcript derived from the proof's seed.
 //!
 //! It needs model registrations but no weights. Every stitched proof is verified again as a whole
-//! before it is published.
+//! before it is published, except with layer groups, whose pieces stand alone.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
 mod error;
+mod groups;
 mod joint;
 mod joint_trees;
 mod permit;
@@ -34,12 +35,14 @@ use obelysk_node::calibration;
 use obelysk_node::engine::{
     CheckError, Checker, JoinOutcome, LoadPart, Pieces, Trial, Verdict, WorkKind,
 };
-use obelysk_node::hidden::Share;
+use obelysk_node::group_memory;
+use obelysk_node::hidden::{GroupShare, Share};
 use obelysk_node::job_bytes::{
     Boundaries, Challenge, JobSpec, OpenJob, Permit, decode_claims, decode_segment,
-    hidden_from_bytes, strip_salt,
+    hidden_from_bytes, items_per_kind, strip_salt,
 };
 use obelysk_node::joint_trees::{JobChallenge, SegmentValues, split_commit};
+use obelysk_node::machine;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, Segments, segment_count};
@@ -52,6 +55,7 @@ use obelysk_protocol::verifier::aggregate::{
     verify_secure, verify_segment, verify_segment_opening,
 };
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::groups::VerifiedGroup;
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof};
 use obelysk_protocol::verifier::proof::{
     Header, MODE_AGGREGATED, MODE_FORKED, Proof, SegmentProof, opening_shape,
@@ -85,6 +89,10 @@ const FORK_CACHE_BYTES: usize = 1 << 28;
 /// Memory budget for joint trees of values, from a job's challenge to its last step: four trees of
 /// a small model. The newest always stays, and the others can be built again from the commits.
 const VALUE_TREE_CACHE_BYTES: usize = 1 << 29;
+/// Estimated memory to build and open a joint tree of values, in bytes per codeword position.
+const JOINT_TREE_POSITION_BYTES: u64 = 200;
+/// Number of remembered verdicts on pieces: 64 groups for each job of a busy coordinator.
+const MAX_VERIFIED_PIECES: usize = 4096;
 
 /// Memory per cell of the embedding's selection table, in bytes. With hidden text there is a cell
 /// for every pair of a token position and a vocabulary token; the figure covers the cell, its word,
@@ -105,6 +113,9 @@ pub struct ProofChecker<S: HashSuite, B: Backend> {
     share_sums: share_sums::ShareSums<B>,
     /// Joint trees of values, by root.
     value_trees: BoundedCache<JointTree>,
+    verified_pieces: BoundedCache<VerifiedGroup>,
+    /// The memory that this process may use, or 0 if it is unknown.
+    memory_bytes: u64,
 }
 
 /// A segment whose claims have been verified: the transcript state, and the claims that remain to
@@ -149,9 +160,13 @@ impl Job {
         self.segments().count()
     }
 
+    fn items_per_kind(&self) -> usize {
+        items_per_kind(&self.model, self.spec.input().tokens())
+    }
+
     /// Returns whether all segments are opened together, in joint steps.
     fn has_joint_opening(&self) -> bool {
-        self.spec.mode == MODE_AGGREGATED || self.model.is_joint()
+        !self.model.is_grouped() && (self.spec.mode == MODE_AGGREGATED || self.model.is_joint())
     }
 
     /// Returns the root of the Merkle tree that contains a segment's values.
@@ -254,7 +269,40 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             verified_forks,
             share_sums: share_sums::ShareSums::new(),
             value_trees: BoundedCache::new(VALUE_TREE_CACHE_BYTES),
+            verified_pieces: BoundedCache::new(MAX_VERIFIED_PIECES),
+            memory_bytes: machine::memory().total,
         }
+    }
+
+    /// Sets the memory by which jobs are admitted. The default is all that this process may use.
+    #[must_use]
+    pub fn with_memory_bytes(self, memory_bytes: u64) -> Self {
+        Self {
+            memory_bytes,
+            ..self
+        }
+    }
+
+    /// Refuses a job without layer groups that this cluster cannot prove.
+    fn admit_segments(&self, job: &Job) -> Result<(), CheckError> {
+        if !matches!(job.spec.mode, MODE_FORKED | MODE_AGGREGATED) {
+            return spec_error("without layer groups, a cluster proves only in modes 1 and 2");
+        }
+        if job.model.epoch.is_some() && (job.model.is_joint() || job.spec.mode != MODE_FORKED) {
+            return spec_error(
+                "without layer groups, nodes prove hidden weights only in mode 1 with separate trees",
+            );
+        }
+        let tree_bytes = JOINT_TREE_POSITION_BYTES << job.model.opening().log_n();
+        if job.model.is_joint() && (1..tree_bytes).contains(&self.memory_bytes) {
+            return spec_error(format!(
+                "with joint trees the coordinator needs about {} MiB of memory, and it has {}; give \
+                 it more, or register the model with `--trees groups`",
+                tree_bytes >> 20,
+                self.memory_bytes >> 20
+            ));
+        }
+        Ok(())
     }
 
     /// Sets the model used to calibrate new nodes. See [`obelysk_node::calibration`].
@@ -593,6 +641,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         results: Pieces<'_>,
         opening: Option<CombinedProof>,
     ) -> Result<Vec<u8>, CheckError> {
+        if job.model.is_grouped() {
+            return self.assemble(job, results);
+        }
         let open_job = self
             .open_job(job, results.challenge)
             .map_err(results_error)?;
@@ -737,14 +788,19 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         if self.calibration_model == Some(job.spec.model) {
             return spec_error("the calibration model takes no jobs");
         }
-        if job.model.epoch.is_some() && (job.model.is_joint() || job.spec.mode != MODE_FORKED) {
-            return spec_error("nodes prove hidden weights only in mode 1 with separate trees");
+        if !job.model.is_grouped() {
+            self.admit_segments(&job)?;
         }
         checked_permit(&job.model, &job.spec).or_else(spec_error)?;
-        admit_with_circuits::<S>(&job.model, &job.spec, &|statement, segment| {
-            self.circuit(&job, statement, segment)
-        })?;
-        u32::try_from(job.segment_count()).or_else(spec_error)
+        if job.model.is_grouped() {
+            // No later step would read these circuits from the cache.
+            admit::<S>(&job.model, &job.spec)?;
+        } else {
+            admit_with_circuits::<S>(&job.model, &job.spec, &|statement, segment| {
+                self.circuit(&job, statement, segment)
+            })?;
+        }
+        u32::try_from(job.items_per_kind()).or_else(spec_error)
     }
 
     fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
@@ -795,7 +851,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     ) -> Verdict {
         let segment = segment as usize;
         let job = match self.decode_job(spec) {
-            Ok(job) if segment < job.segment_count() => job,
+            Ok(job) if segment < job.items_per_kind() => job,
             Ok(_) => return reject("no such segment"),
             Err(e) => return reject(e),
         };
@@ -803,6 +859,10 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             public_input,
             output,
         };
+        if let Some(group) = job.group(segment) {
+            let outcome = self.check_group(&job, kind, &group, inputs, blobs);
+            return outcome.err().unwrap_or(Verdict::Accept);
+        }
         let outcome = match kind {
             WorkKind::Forward => job.decode_hidden_state(segment, Some(&output)).map(|_| ()),
             WorkKind::Commit => Self::check_commit(&job, segment, inputs, output),
@@ -817,6 +877,21 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             WorkKind::Joint => self.check_joint(&job, segment, inputs, blobs),
         };
         outcome.err().unwrap_or(Verdict::Accept)
+    }
+
+    fn is_oversized(&self, spec: &[u8], kind: WorkKind, segment: u32, bytes: u64) -> bool {
+        self.decode_job(spec).is_ok_and(|job| {
+            job.group(segment as usize)
+                .is_some_and(|group| job.is_oversized::<S>(kind, &group, bytes))
+        })
+    }
+
+    fn contested_boundary(&self, spec: &[u8], pieces: Pieces<'_>) -> Option<u32> {
+        let group = self
+            .decode_job(spec)
+            .ok()?
+            .contested_boundary::<S>(pieces)?;
+        u32::try_from(group).ok()
     }
 
     fn ticket(&self, spec: &[u8]) -> Option<[u8; 32]> {
@@ -837,6 +912,12 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     }
 
     fn share(&self, spec: &[u8], segment: u32) -> Option<Vec<u8>> {
+        if let Ok(job) = self.decode_job(spec)
+            && let Some(group) = job.group(segment as usize)
+        {
+            return GroupShare::for_group(&job.spec, group.registered())
+                .map(|share| share.encode());
+        }
         Share::for_segment(&JobSpec::decode(spec).ok()?, segment).map(|share| share.encode())
     }
 
@@ -851,22 +932,23 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         load: &LoadPart<'_>,
     ) -> Result<Vec<u8>, CheckError> {
         let job = self.decode_job(spec)?;
-        if count != job.segment_count() {
+        let expected = job.items_per_kind();
+        if count != expected {
             return Err(results_error(format!(
-                "got {count} commits for {} segments",
-                job.segment_count()
+                "got {count} commits for {expected} segments"
             )));
         }
         // A commit is large with joint trees, so it is loaded once, and only its start is kept.
         let commits = RefCell::new(Vec::new());
         let load_commit = |segment| {
             let blob = load(segment)?;
-            let (commit, _) = split_commit(&job.model, &blob, job.output_channels(segment))
-                .map_err(results_error)?;
+            let channels =
+                usize::from(segment + 1 == count) * job.output_channels(job.segment_count() - 1);
+            let (commit, _) = split_commit(&job.model, &blob, channels).map_err(results_error)?;
             commits.borrow_mut().push(commit);
             Ok(blob)
         };
-        let joint_root = if job.model.is_joint() {
+        let joint_root = if job.model.joint_root().is_some() {
             Some(self.build_value_tree(&job, &load_commit)?.root())
         } else {
             (0..count).try_for_each(|segment| load_commit(segment).map(drop))?;
@@ -975,45 +1057,14 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         let Ok(job) = self.decode_job(spec) else {
             return Vec::new();
         };
-        let descriptor = &job.model.descriptor;
-        if job.segments().passes() > 1 {
-            return segment_memory_bytes(descriptor, &job.spec.input()).unwrap_or_default();
+        let bytes = segment_peak_bytes(&job);
+        if job.model.is_grouped() {
+            group_memory::peak_bytes(&job.model, job.spec.input().tokens(), &|segment| {
+                bytes.get(segment).copied().unwrap_or(0)
+            })
+        } else {
+            bytes
         }
-        let estimate = ResourceEstimate::estimate(
-            descriptor,
-            descriptor.layer_count() as u64,
-            job.spec.token_ids().len().min(descriptor.max_tokens()),
-            DEFAULT_RATE,
-        );
-        let Ok(estimate) = estimate else {
-            return Vec::new();
-        };
-        let segment_bytes = |segment_estimate: &SegmentEstimate| {
-            std::iter::repeat_n(
-                segment_estimate.memory_bytes,
-                usize::try_from(segment_estimate.count)
-                    .unwrap_or(0)
-                    .min(MAX_SEGMENTS),
-            )
-        };
-        let mut bytes: Vec<u64> = estimate
-            .segments
-            .iter()
-            .flat_map(segment_bytes)
-            .take(MAX_SEGMENTS)
-            .collect();
-        // With hidden text, the embedding (the first segment) also holds the selection table.
-        if let Some((embedding, _)) = bytes.first_mut().zip(job.spec.text()) {
-            *embedding +=
-                job.spec.ids.len() as u64 * u64::from(descriptor.vocab()) * SELECTION_CELL_BYTES;
-        }
-        // Token lists can double both the head's rows and its columns.
-        if let Some(head) = bytes.last_mut()
-            && job.spec.has_lists()
-        {
-            *head = head.saturating_mul(4);
-        }
-        bytes
     }
 
     /// Returns a job for calibrating a new node, a different one for each `number`.
@@ -1027,4 +1078,47 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             segments: u32::try_from(segments).ok()?,
         })
     }
+}
+
+/// Estimates the peak memory of each segment of a job. It is empty if there is no estimate.
+fn segment_peak_bytes(job: &Job) -> Vec<u64> {
+    let descriptor = &job.model.descriptor;
+    if job.segments().passes() > 1 {
+        return segment_memory_bytes(descriptor, &job.spec.input()).unwrap_or_default();
+    }
+    let estimate = ResourceEstimate::estimate(
+        descriptor,
+        descriptor.layer_count() as u64,
+        job.spec.token_ids().len().min(descriptor.max_tokens()),
+        DEFAULT_RATE,
+    );
+    let Ok(estimate) = estimate else {
+        return Vec::new();
+    };
+    let segment_bytes = |segment_estimate: &SegmentEstimate| {
+        std::iter::repeat_n(
+            segment_estimate.memory_bytes,
+            usize::try_from(segment_estimate.count)
+                .unwrap_or(0)
+                .min(MAX_SEGMENTS),
+        )
+    };
+    let mut bytes: Vec<u64> = estimate
+        .segments
+        .iter()
+        .flat_map(segment_bytes)
+        .take(MAX_SEGMENTS)
+        .collect();
+    // With hidden text, the embedding (the first segment) also holds the selection table.
+    if let Some((embedding, _)) = bytes.first_mut().zip(job.spec.text()) {
+        *embedding +=
+            job.spec.ids.len() as u64 * u64::from(descriptor.vocab()) * SELECTION_CELL_BYTES;
+    }
+    // Token lists can double both the head's rows and its columns.
+    if let Some(head) = bytes.last_mut()
+        && job.spec.has_lists()
+    {
+        *head = head.saturating_mul(4);
+    }
+    bytes
 }

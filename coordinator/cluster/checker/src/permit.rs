@@ -16,15 +16,17 @@ pub(super) fn checked_permit<'a>(
 ) -> Result<Option<&'a Permit>, PermitError> {
     // A grant holds one segment's encrypted key for this proof. Permits from earlier releases have
     // none.
-    let has_valid_grants =
-        |permit: &Permit| [0, segment_count(&model.descriptor)].contains(&permit.grants.len());
+    let has_valid_grants = |permit: &Permit| {
+        permit.grants.len() == segment_count(&model.descriptor)
+            || (permit.grants.is_empty() && !model.is_grouped())
+    };
     // Only a model with hidden weights limits its number of proofs. `permit.number` counts the
     // proofs before this one, and `MODE_FORKED` is mode 1.
     match (model.max_proofs(), &spec.permit) {
         (None, None) => Ok(None),
         (Some(max_proofs), Some(permit))
             if permit.number < max_proofs
-                && spec.mode == MODE_FORKED
+                && (spec.mode == MODE_FORKED || model.is_grouped())
                 && has_valid_grants(permit) =>
         {
             Ok(Some(permit))

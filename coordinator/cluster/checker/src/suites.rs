@@ -69,6 +69,15 @@ impl Checker for SuiteChecker {
             .check(spec, kind, segment, inputs, public_input, output)
     }
 
+    fn is_oversized(&self, spec: &[u8], kind: WorkKind, segment: u32, bytes: u64) -> bool {
+        self.checker_for(spec)
+            .is_oversized(spec, kind, segment, bytes)
+    }
+
+    fn contested_boundary(&self, spec: &[u8], pieces: Pieces<'_>) -> Option<u32> {
+        self.checker_for(spec).contested_boundary(spec, pieces)
+    }
+
     fn knows(&self, spec: &[u8]) -> Result<(), CheckError> {
         self.checker_for(spec).knows(spec)
     }

@@ -3,6 +3,7 @@
 //! unique number. A *transient* result is kept only in memory.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_blobs::BlobError;
@@ -10,7 +11,8 @@ use obelysk_coordinator_core::{Input, JobId, NodeId};
 use obelysk_net::error::TransportError;
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_net::transport::{
-    BlobSource, CompleteBlob, MemorySource, answer_fetch, answer_offer, write_message,
+    BlobSource, CompleteBlob, MemorySource, answer_fetch, answer_offer, answer_offer_with_progress,
+    write_message,
 };
 use obelysk_protocol::wire::{
     BlobAt, BlobFetch, BlobOffer, BlobRef, BlobStored, MAX_TEXT_BYTES, Message,
@@ -35,10 +37,21 @@ pub(super) async fn grant_access(
     message: &mut Message,
 ) -> Result<(), TransportError> {
     if let Message::Assign(assign) = message {
-        let segment = super::long_jobs::weights_of(shared, assign)
-            .await
-            .map_err(temporarily_unavailable)?;
-        grants.grant_segments(assign.model, segment..segment + 1);
+        // A new leader may not have read the registration yet. If it cannot, the item fails.
+        let _ = shared
+            .models
+            .load_registration(&shared.checker, assign.model)
+            .await;
+        let segments = match super::groups::weights_of(shared, assign) {
+            Some(segments) => segments,
+            None => {
+                let segment = super::long_jobs::weights_of(shared, assign)
+                    .await
+                    .map_err(temporarily_unavailable)?;
+                segment..segment + 1
+            }
+        };
+        grants.grant_segments(assign.model, segments);
     }
     // `divides` is true for a model whose weights are hidden, or that is not known yet.
     if let Message::Assign(assign) = message
@@ -67,6 +80,11 @@ pub(super) async fn serve_fetch(
     grants: &NodeGrants,
     send: &mut SendStream,
 ) -> Result<(), TransportError> {
+    if grants.share(fetch.blob).is_none()
+        && let Some(job) = grants.job_of_input(fetch.blob)
+    {
+        super::groups::recover_input(shared, job, fetch.blob).await;
+    }
     let source = match open_source(shared, fetch.blob, grants).await? {
         Ok(source) => source,
         Err(refusal) => return refuse(send, false, &refusal.to_string()).await,
@@ -198,6 +216,7 @@ pub(super) async fn receive_result(
                     shared,
                     node,
                     epoch,
+                    || true,
                     store_result(shared, job, epoch, blob, received),
                 )
                 .await
@@ -222,11 +241,12 @@ struct Refusal {
     reason: String,
 }
 
-/// Awaits a slow operation while keeping the node's lease alive.
+/// Awaits a slow operation, and renews the node's lease as long as `has_advanced` is true.
 async fn with_lease_keepalive<T>(
     shared: &Shared,
     node: NodeId,
     epoch: u64,
+    mut has_advanced: impl FnMut() -> bool,
     work: impl Future<Output = T>,
 ) -> T {
     // Report four times per lease period. The extra millisecond keeps the interval above zero.
@@ -235,6 +255,7 @@ async fn with_lease_keepalive<T>(
     loop {
         match tokio::time::timeout(interval, &mut work).await {
             Ok(done) => return done,
+            Err(_) if !has_advanced() => {}
             Err(_) => drop(
                 shared
                     .send_command(Command::Core(Input::Delivering { node, epoch }))
@@ -284,7 +305,19 @@ async fn receive_chunks(
             retry: true,
         })
     };
-    let outcome = answer_offer(send, recv, &shared.partial_blobs, blob, admit).await;
+    let received_bytes = AtomicU64::new(0);
+    let on_progress = |bytes| {
+        received_bytes.store(bytes, Ordering::Relaxed);
+        true
+    };
+    let mut counted_bytes = 0;
+    let has_advanced = || {
+        let bytes = received_bytes.load(Ordering::Relaxed);
+        std::mem::replace(&mut counted_bytes, bytes) < bytes
+    };
+    let transfer =
+        answer_offer_with_progress(send, recv, &shared.partial_blobs, blob, admit, &on_progress);
+    let outcome = with_lease_keepalive(shared, node, epoch, has_advanced, transfer).await;
     if is_out_of_space {
         // Drop other partial uploads, which may never be resumed, so that there is space when this
         // result is offered again.
@@ -339,6 +372,11 @@ async fn store_result(
             Err(error) => return Err(to_refusal(error)),
         }
     };
+    if let CompleteBlob::File(file) = &received
+        && store.save_file(job, blob, file.path()).await
+    {
+        return Ok(());
+    }
     let read = move || {
         let bytes = received.into_bytes().map_err(|e| Refusal {
             retry: true,
@@ -435,7 +473,7 @@ pub(super) async fn receive_model_file(
     let put_result = match received {
         // Other coordinators fetch the blob when they learn that it belongs to a model.
         CompleteBlob::Memory(bytes) => shared.blobs.put_local(blob, Arc::new(bytes)).await,
-        CompleteBlob::File(file) => shared.blobs.put_file(blob, file.path()).await,
+        CompleteBlob::File(file) => shared.blobs.move_file(blob, file.path()).await,
     };
     match put_result {
         Ok(()) => {

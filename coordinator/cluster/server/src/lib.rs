@@ -27,6 +27,7 @@ mod delivery;
 pub mod evidence;
 mod fallback;
 mod generation;
+mod groups;
 mod long_jobs;
 mod memory_budget;
 mod models;

@@ -37,7 +37,17 @@ pub(super) fn check_state_size(
         let registered = shared.checker.registration(model)?;
         let decoder = registered.descriptor.int16()?;
         let segments = registered.segments(&shared.checker.public_input(model, spec)?);
-        let passes = (0..segments.count()).filter_map(|segment| segments.pass(segment));
+        let groups = registered.groups();
+        let is_uploaded = |segment: &usize| {
+            let mut starts = groups
+                .ranges()
+                .iter()
+                .map(|group| segments.first_of(group.start));
+            groups.count() == 1 || starts.any(|start| start == *segment)
+        };
+        let passes = (0..segments.count())
+            .filter(is_uploaded)
+            .filter_map(|segment| segments.pass(segment));
         passes
             .map(|pass| (pass.input_len(decoder) * size_of::<i32>()) as u64)
             .max()

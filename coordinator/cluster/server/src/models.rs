@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use obelysk_coordinator_blobs::{BlobError, Blobs};
+use obelysk_coordinator_core::JobId;
 use obelysk_coordinator_core::ledger::SharedLedger;
 use obelysk_coordinator_identity::LedgerStorage;
 use obelysk_coordinator_identity::{Document, Storage as _, StorageError};
@@ -43,7 +44,7 @@ pub(super) struct NodeGrants(Arc<Mutex<Grants>>);
 struct Grants {
     segments: BTreeSet<Segment>,
     /// The inputs of the most recent work items.
-    inputs: VecDeque<Vec<BlobRef>>,
+    inputs: VecDeque<(JobId, Vec<BlobRef>)>,
     /// Those items' shares of their job specifications, which are not in any store. A share is the
     /// part of a specification with secrets that one segment needs.
     shares: VecDeque<(BlobRef, Arc<Vec<u8>>)>,
@@ -58,9 +59,8 @@ impl NodeGrants {
     pub(super) fn record_assignment(&self, message: &Message) {
         if let Message::Assign(assign) = message {
             let mut grants = self.lock();
-            grants
-                .inputs
-                .push_back([&assign.inputs[..], &[assign.spec, assign.extra]].concat());
+            let inputs = [&assign.inputs[..], &[assign.spec, assign.extra]].concat();
+            grants.inputs.push_back((JobId(assign.job), inputs));
             let excess = grants.inputs.len().saturating_sub(MAX_GRANTED_ITEMS);
             grants.inputs.drain(..excess);
         }
@@ -98,10 +98,17 @@ impl NodeGrants {
 
     /// Returns whether `blob` is an input of a current or recent work item of the node.
     pub(super) fn has_input(&self, blob: BlobRef) -> bool {
-        self.lock()
+        self.job_of_input(blob).is_some()
+    }
+
+    /// Returns the job of the node's latest item that has this input.
+    pub(super) fn job_of_input(&self, blob: BlobRef) -> Option<JobId> {
+        let grants = self.lock();
+        let item = grants
             .inputs
             .iter()
-            .any(|inputs| inputs.contains(&blob))
+            .rfind(|(_, inputs)| inputs.contains(&blob));
+        item.map(|(job, _)| *job)
     }
 }
 

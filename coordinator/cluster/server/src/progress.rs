@@ -144,6 +144,15 @@ impl Watcher {
                 ),
             ),
         };
+        self.send(node.map(node_name), text);
+    }
+
+    /// Sends the submitter a remark about its job.
+    pub(super) fn note(&self, text: String) {
+        self.send(None, text);
+    }
+
+    fn send(&self, node: Option<String>, text: String) {
         let CurrentPhase {
             name: phase,
             since,
@@ -152,7 +161,7 @@ impl Watcher {
         } = self.phase;
         let time_per_item = (done > 0).then(|| since.elapsed() / done);
         let eta = time_per_item.map(|pace| pace * total.saturating_sub(done));
-        let node = node.map(node_name);
+
         // A lagging reader loses only counts that later events would have replaced anyway.
         let _ = self.events.try_send(Progress {
             phase,

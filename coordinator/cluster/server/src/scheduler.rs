@@ -6,6 +6,7 @@
 
 mod checks;
 mod effects;
+mod groups;
 mod membership;
 mod retention;
 mod snapshot;
@@ -98,6 +99,19 @@ pub(super) enum Command {
     PlaceModel {
         model: [u8; 32],
         nodes: Vec<NodeId>,
+    },
+    /// Records what a node has announced beyond its hello.
+    DescribeNode {
+        node: NodeId,
+        gpu_bytes: u64,
+        can_prove_groups: bool,
+    },
+    /// A job's pieces cannot be assembled, because this group's does not continue from the one
+    /// before it.
+    ContestBoundary {
+        job: JobId,
+        group: u32,
+        reason: String,
     },
     /// Requests a node's calibrated speed.
     GetNodeSpeed {
@@ -404,7 +418,24 @@ impl Scheduler {
             Command::Drain { key, reply } => {
                 let _ = reply.send(self.drain(key));
             }
-            Command::PlaceModel { model, nodes } => self.state.place_model(model, nodes),
+            Command::PlaceModel { model, nodes } => self.place_model(model, nodes),
+            Command::DescribeNode {
+                node,
+                gpu_bytes,
+                can_prove_groups,
+            } => {
+                self.state.set_gpu_memory(node, gpu_bytes);
+                if let Some(record) = self.nodes.get_mut(&node) {
+                    record.can_prove_groups = can_prove_groups;
+                }
+            }
+            Command::ContestBoundary { job, group, reason } => {
+                self.state.contest_boundary(job, group);
+                self.feed(Input::Finished {
+                    job,
+                    result: Err(reason),
+                });
+            }
             Command::GetNodeSpeed { node, reply } => {
                 let _ = reply.send(self.state.node_speed(node));
             }
@@ -459,6 +490,7 @@ impl Scheduler {
                 watcher,
                 opened,
             } => {
+                self.prepare_groups(model, &watcher);
                 let watchers = self.watchers.entry(job).or_default();
                 watchers.retain(|watcher| !watcher.is_closed());
                 if watchers.len() < MAX_WATCHERS {

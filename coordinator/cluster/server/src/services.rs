@@ -9,7 +9,7 @@ use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::{
     self, ServiceError, catalog, generate, placement, score, stages, tasks,
 };
-use obelysk_net::transport::quinn::{RecvStream, SendStream};
+use obelysk_net::transport::quinn::{Connection, RecvStream, SendStream};
 
 use super::models::NodeGrants;
 use super::{Shared, generation};
@@ -20,6 +20,7 @@ pub(super) struct NodeCaller {
     pub(super) node: NodeId,
     pub(super) key: NodeKeyId,
     pub(super) name: String,
+    pub(super) connection: Connection,
     /// The segments and blobs that this connection may fetch.
     pub(super) grants: NodeGrants,
 }

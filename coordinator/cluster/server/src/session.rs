@@ -11,7 +11,9 @@ use obelysk_net::identity::{Id, NodeKeyId, unix_now};
 use obelysk_net::service::tasks::TASK_EPOCH;
 use obelysk_net::service::{self, Opening, read_opening};
 use obelysk_net::transport::quinn::crypto::rustls::HandshakeData;
-use obelysk_net::transport::quinn::{Connection, Incoming, RecvStream, SendStream};
+use obelysk_net::transport::quinn::{
+    Connection, ConnectionError, Incoming, RecvStream, SendStream,
+};
 use obelysk_net::transport::rustls::pki_types::CertificateDer;
 use obelysk_net::transport::{
     CLOSE_DONE, CLOSE_PROTOCOL, connection_error, public_key, raise_limits_for_client,
@@ -84,7 +86,12 @@ pub(super) async fn serve(
             connection.close(CLOSE_DONE, b"session over");
         }
         Err(error) => {
-            tracing::warn!(%remote, %error, "session ended");
+            if let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() {
+                let reason = String::from_utf8_lossy(&close.reason);
+                tracing::warn!(%remote, ?reason, "session ended by the peer");
+            } else {
+                tracing::warn!(%remote, %error, "session ended");
+            }
             connection.close(
                 CLOSE_PROTOCOL,
                 clip(error.to_string(), MAX_CLOSE_BYTES).as_bytes(),
@@ -459,6 +466,7 @@ async fn serve_node(
         node,
         key: member.id,
         name,
+        connection: connection.clone(),
         grants: grants.clone(),
     };
     let bulk_task = tokio::spawn(serve_bulk(shared.clone(), connection.clone(), caller));

@@ -6,6 +6,7 @@
 //! durable store, or if the blob is transient and need not outlive the process.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -336,9 +337,34 @@ impl Store {
         let Some(backing) = self.backing.as_ref().filter(|_| blob.length > 0) else {
             return self.put_transient(job, blob, bytes);
         };
+        self.write(backing, job, blob, backing.blobs.put_as(blob, bytes.into()))
+            .await
+    }
+
+    /// Like [`Store::save`], but moves a received file into the durable store. Returns whether
+    /// there is one, and it took the file.
+    pub(super) async fn save_file(&self, job: JobId, blob: BlobRef, path: &Path) -> bool {
+        let Some(backing) = &self.backing else {
+            return false;
+        };
+        let put = async {
+            backing.blobs.move_file(blob, path).await?;
+            backing.blobs.replicate(blob).await
+        };
+        self.write(backing, job, blob, put).await.is_ok()
+    }
+
+    /// Awaits a write to the durable store, and makes the job an owner of the blob.
+    async fn write(
+        &self,
+        backing: &Backing,
+        job: JobId,
+        blob: BlobRef,
+        put: impl Future<Output = Result<(), BlobError>>,
+    ) -> Result<(), StoreError> {
         let started = Instant::now();
         self.inner().writing.push(blob);
-        let written = backing.blobs.put_as(blob, bytes.into()).await;
+        let written = put.await;
         match &written {
             Ok(()) => self.write_health.record_success(),
             // The local write succeeded, but the other coordinators are full or unreachable, so

@@ -4,7 +4,7 @@
 use crate::engine::{Finish, Token};
 use crate::error::ApiError;
 use axum::http::StatusCode;
-use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
 use obelysk_net::service::score::{self, TooFar};
 use obelysk_net::service::{Dialer, ServiceError};
 use obelysk_protocol::circuit::lists::SequenceLists;
@@ -17,6 +17,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 pub struct ClusterGeneration {
     dialer: Dialer,
     models: Vec<Digest>,
+    draft: DraftSource,
 }
 
 impl ClusterGeneration {
@@ -24,7 +25,17 @@ impl ClusterGeneration {
     /// Their weights are never read locally.
     #[must_use]
     pub const fn new(dialer: Dialer, models: Vec<Digest>) -> Self {
-        Self { dialer, models }
+        Self {
+            dialer,
+            models,
+            draft: DraftSource::Prompt,
+        }
+    }
+
+    /// Selects the drafts for speculative decoding.
+    #[must_use]
+    pub fn with_draft(self, draft: DraftSource) -> Self {
+        Self { draft, ..self }
     }
 
     /// Returns a completer if the model generates on the cluster. It runs at most `max_running`
@@ -39,6 +50,7 @@ impl ClusterGeneration {
             dialer: self.dialer.clone(),
             model,
             end_tokens: end_tokens.to_vec(),
+            draft: self.draft.clone(),
             slots: Arc::new(Semaphore::new(max_running.min(Semaphore::MAX_PERMITS))),
         })
     }
@@ -50,6 +62,7 @@ pub(crate) struct ClusterCompleter {
     dialer: Dialer,
     model: Digest,
     end_tokens: Vec<u32>,
+    draft: DraftSource,
     slots: Arc<Semaphore>,
 }
 
@@ -87,10 +100,12 @@ impl ClusterCompleter {
             mut dialer,
             model,
             end_tokens,
+            draft,
             slots,
         } = self.clone();
         tokio::spawn(async move {
             let mut request = Request::new(model, vec![prompt], end_tokens.clone());
+            request.draft = draft;
             let mut forward = |update: &Update| match update {
                 &Update::Token { id, last, .. } => {
                     let end = if end_tokens.contains(&id) {

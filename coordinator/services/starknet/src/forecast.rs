@@ -20,6 +20,7 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::opening::{OpeningParams, STEP, row_vars};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::size::choose_row_log;
 use serde::Serialize;
 
 #[doc(hidden)]
@@ -77,6 +78,24 @@ fn extension_felts(elements: usize) -> usize {
     SYMBOLS.felts(4 * elements)
 }
 
+/// Returns the registration that a model would have with `--trees joint`, because no contract
+/// verifies layer groups.
+fn with_one_group(mut model: Registered) -> Result<Registered, ChainError> {
+    // Only with groups do large models get a rate above 1/4.
+    if let Descriptor::Language(descriptor) = &mut model.descriptor {
+        descriptor.blowup_log = descriptor.blowup_log.max(2);
+    }
+    model.opening().validate().map_err(input_error)?;
+    let row_log =
+        choose_row_log(&model.descriptor, model.descriptor.layer_count()).map_err(input_error)?;
+    match &mut model.descriptor {
+        Descriptor::Encoder(descriptor) => descriptor.row_log = row_log,
+        Descriptor::Decoder(descriptor) => descriptor.row_log = row_log,
+        Descriptor::Language(descriptor) => descriptor.row_log = row_log,
+    }
+    Ok(model.with_joint_root([0; 32]))
+}
+
 impl Forecast {
     /// Forecasts a session for the model. If the model is not registered for on-chain verification,
     /// uses the parameters that it would have if it were. With joint trees, the transactions are
@@ -88,6 +107,9 @@ impl Forecast {
     pub fn new(model: &Registered, shape: &Shape) -> Result<Self, ChainError> {
         let mut model = model.clone();
         if model.suite() != Poseidon252::ID {
+            if model.is_grouped() {
+                model = with_one_group(model)?;
+            }
             match &mut model.descriptor {
                 Descriptor::Encoder(descriptor) => descriptor.blowup_log = CHAIN_RATE,
                 Descriptor::Decoder(descriptor) => descriptor.blowup_log = CHAIN_RATE,

@@ -42,7 +42,7 @@ pub enum BenchCommand {
     /// Measure the scheduler's latency per event on a simulated fleet.
     #[command(alias = "brain")]
     Scheduler(SchedulerArgs),
-    /// Simulate node utilisation for a large fleet running Llama 3 70B jobs, without proving.
+    /// Estimate proving time, node utilisation and the coordinator's load on a simulated fleet.
     Fleet(super::fleet::FleetArgs),
     /// Compare blob transfer throughput with a plain TCP copy, with and without network delay.
     Transfer(TransferArgs),
@@ -216,6 +216,9 @@ pub struct LayerArgs {
     /// Merkle trees of the registration, as for `model register`. A peer uses its own default.
     #[arg(long, value_enum, conflicts_with_all = ["device", "estimate"])]
     pub trees: Option<crate::cli::register::Trees>,
+    /// Number of layer groups, as for `model register`. A peer uses its own default.
+    #[arg(long, value_name = "N", conflicts_with_all = ["device", "estimate"])]
+    pub groups: Option<std::num::NonZeroUsize>,
     /// `shim` counts the GPU launches and copies for a shape of any size, without computing or
     /// timing anything. `cuda:N` measures one layer on GPU N, beside the estimate for it.
     #[arg(long, value_name = "DEVICE", value_parser = LayerDeviceParser)]
@@ -236,4 +239,13 @@ pub struct LayerArgs {
     /// Number of runs per binary; the median is reported [default: 3].
     #[arg(long, requires = "peer", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: Option<u32>,
+}
+
+impl LayerArgs {
+    pub(super) fn layout(&self) -> super::layout::LayoutArgs {
+        super::layout::LayoutArgs {
+            trees: self.trees,
+            groups: self.groups,
+        }
+    }
 }

@@ -6,18 +6,18 @@
 //! many times a proof reads the weights, and how that read rate compares with plain memory
 //! bandwidth.
 
-use super::super::exit::{Code, ExitCodeExt as _, Failure};
+use super::super::exit::Failure;
 use super::super::home::Home;
 use super::super::output::{Out, format_size};
 use super::args::LayerArgs;
+use super::layout;
 use super::{Model, Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
 use crate::cli::args::Weights;
+use crate::cli::register::Trees;
 use obelysk_model::random_model::{RandomModel, Shape};
-use obelysk_model::{StoredModel, WeightSource as _, preset, store};
-use obelysk_node::{NodeSuite, local_prover, usage};
-use obelysk_protocol::transcript::HashSuite as _;
-use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_sdk::internal::register::{RegisterOptions, Trees, set_joint_row_log};
+use obelysk_model::{StoredModel, WeightSource as _, store};
+use obelysk_node::usage;
+use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
 use serde::Serialize;
@@ -27,7 +27,7 @@ use std::time::Instant;
 const STREAM_BYTES: usize = 1 << 29;
 /// Fixed seed for the weights, so that every run proves the same model.
 const SEED: u64 = 1;
-/// The spans that read the weights once per segment, as (span name, display label).
+/// The spans that read the weights, as (span name, display label).
 const WEIGHT_READ_SPANS: [(&str, &str); 5] = [
     ("forward", "forward"),
     ("products.weights", "fold, products"),
@@ -42,6 +42,8 @@ struct ModelResult {
     layers: u32,
     /// Number of weights in the whole model.
     weights: usize,
+    trees: &'static str,
+    groups: usize,
     register_seconds: f64,
     rows: Vec<LayerRow>,
 }
@@ -68,11 +70,7 @@ struct WeightRead {
 
 /// Runs `bench layer`.
 pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
-    let shape = match args.shape.parse::<Shape>() {
-        Ok(shape) => shape,
-        Err(error) if args.shape.contains(',') => return Err(Failure::input(error.to_string())),
-        Err(_) => Shape::from(&preset::named(&args.shape)?),
-    };
+    let shape = layout::parse_shape(&args.shape, None)?;
     let is_on_gpu = args
         .device
         .as_ref()
@@ -147,39 +145,20 @@ fn measure_model(
     let source = random_model(shape, args);
     store::save(&source, dir.path())?;
     spinner.finish_and_clear();
-    let mut security = SecurityParams::standard(source.descriptor().blowup_log());
-    let options = RegisterOptions::default().codewords(args.codewords.into());
-    if options.trees(args.trees).chosen_trees(None)? == Trees::Joint {
-        set_joint_row_log(dir.path(), None)?;
-        security = security.joint();
-    }
+    let options = args.layout().options().codewords(args.codewords.into());
+    let start = Instant::now();
+    let registered = layout::register(out, home, &options, dir.path())?.registered;
+    let register_seconds = start.elapsed().as_secs_f64();
     // Load one segment at a time, as a node with little memory does.
     let stored = StoredModel::open(dir.path(), 0)?;
-    let bar = out.bar(stored.segments(), "registering");
-    let start = Instant::now();
-    let registered = on_threads(cores, || {
-        let progress = |done: usize| bar.set_position(done as u64);
-        let destination = (dir.path(), args.codewords.into());
-        local_prover::register(
-            NodeSuite::ID,
-            &stored,
-            security,
-            // A random model has no tokenizer or other files, so its manifest digest is zero.
-            [0; 32],
-            destination,
-            &progress,
-        )
-    })?
-    .code(Code::Input)?;
-    let register_seconds = start.elapsed().as_secs_f64();
-    bar.finish_and_clear();
     let weights = stored.cells()?;
     let weight_bytes = weights * bytes_per_weight(stored.descriptor());
     let model = Model::with_tile_limit(registered, stored, dir.path().to_path_buf(), 0);
     out.heading(&format!(
-        "{} layers, {:.1} M weights",
+        "{} layers, {:.1} M weights, {}",
         shape.layers,
-        weights as f64 / 1e6
+        weights as f64 / 1e6,
+        layout::describe(&model.registered)
     ));
     out.field(
         "registered",
@@ -192,23 +171,35 @@ fn measure_model(
     for &tokens in &args.tokens {
         let row = measure(out, &model, peak, tokens, cores)?;
         print_row(out, &row);
-        let reads = weight_reads(&row, weight_bytes, model.model.segments());
+        let reads = weight_reads(&row, weight_bytes, &model);
         print_reads(out, &reads, stream_rate);
         rows.push(LayerRow { row, reads });
     }
     Ok(ModelResult {
         layers: shape.layers,
         weights,
+        trees: Trees::of(&model.registered).name(),
+        groups: model.registered.groups().count(),
         register_seconds,
         rows,
     })
 }
 
-/// Computes the read statistics. Each span in `WEIGHT_READ_SPANS` reads one segment's weights once.
-fn weight_reads(row: &Row, weight_bytes: usize, segments: usize) -> Vec<WeightRead> {
+/// Computes the read statistics. The forward pass reads one segment's weights at a time, and the
+/// other steps read those of all layers that share a circuit.
+fn weight_reads(row: &Row, weight_bytes: usize, model: &Model) -> Vec<WeightRead> {
+    let segments = model.model.segments();
+    let circuits = ProofLayout::for_tokens(&model.registered, row.tokens)
+        .spans()
+        .count();
     let read_statistics = |(name, label): (&str, &'static str)| {
         let span_time = row.spans.time_of(name);
-        let passes = span_time.count as f64 / segments as f64;
+        let reads_per_pass = if name == "forward" {
+            segments
+        } else {
+            circuits.min(segments)
+        };
+        let passes = span_time.count as f64 / reads_per_pass as f64;
         let bytes_per_second = if span_time.seconds > 0.0 {
             weight_bytes as f64 * passes / span_time.seconds
         } else {

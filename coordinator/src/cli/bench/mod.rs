@@ -8,6 +8,7 @@
 
 pub mod args;
 mod cluster;
+mod coordinator_cost;
 mod estimate;
 mod fit;
 mod fleet;
@@ -16,6 +17,7 @@ mod generate_peer;
 mod gpu;
 mod layer;
 mod layer_on_gpu;
+mod layout;
 mod peer;
 mod register;
 mod scale;
@@ -32,8 +34,9 @@ use fit::{evaluate_fit, fit_quadratic};
 use obelysk_model::infer::generate_batch;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{PublicInput, Sequence, build, exp_tables};
-use obelysk_protocol::verifier::aggregate::verify_registered;
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::verifier::aggregate::{LazyStatement, verify_registered};
+use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
 use obelysk_shard::ceilings::{self, Ceilings};
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::peak::{self, Operations};
@@ -93,7 +96,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
         Some(BenchCommand::Cluster(args)) => return cluster::run(out, home, args),
         Some(BenchCommand::Generate(args)) => return generate::run(out, home, args),
         Some(BenchCommand::Scheduler(args)) => return scheduler::run(out, args),
-        Some(BenchCommand::Fleet(args)) => return fleet::run(out, args),
+        Some(BenchCommand::Fleet(args)) => return fleet::run(out, home, args),
         Some(BenchCommand::Transfer(args)) => return transfer::run(out, args),
         Some(BenchCommand::Scale(args)) => return scale::run(out, home, args),
         None => {}
@@ -111,6 +114,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     }
     let folder = crate::cli::register::open(out, home, &args.model)
         .and_then(crate::cli::register::with_weights)?;
+    out.field("registration", layout::describe(&folder.registered));
     let peak = measure_peak_rates(out)?;
     let kernels = on_threads(1, || ceilings::measure(&usage::cpu_time))?;
     print_kernel_rates(out, &kernels);
@@ -129,6 +133,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
             "qm31_products": kernels.products, "stream_bytes": kernels.stream },
         "peak_rates": { "m31_products": peak.base_products, "qm31_products": peak.extension_products,
             "blake2s_compressions": peak.compressions, "stream_bytes": peak.bytes },
+        "trees": crate::cli::register::Trees::of(&model.registered).name(), "groups": model.registered.groups().count(),
         "cores": cores, "rows": rows, "scaling_from_one_core": scaling, "core_seconds_fit": fitted,
     }));
     Ok(())
@@ -254,21 +259,24 @@ fn input_variant(model: &Model, tokens: usize, number: u32) -> Result<PublicInpu
 /// Sums the work of all segments by phase, in the order of [`PHASES`].
 fn work_by_phase(model: &Model, input: &PublicInput) -> Result<Vec<Operations>, Failure> {
     let descriptor = &model.registered.descriptor;
-    let exponential_tables = exp_tables();
+    let mode = model.registered.default_mode() as u8;
+    let statement = LazyStatement::for_registered_suite(&model.registered, input.clone(), mode)?;
     let mut sums = vec![Operations::default(); PHASES.len()];
-    let segments = model.registered.segments(input).count();
     let row_log = usize::from(descriptor.row_log());
     let blowup_log = usize::from(descriptor.blowup_log());
     let weight_bytes = bytes_per_weight(descriptor);
-    for segment in 0..segments {
-        let circuit = build(descriptor, &exponential_tables, input, segment)?;
-        let counts = if model.registered.is_joint() {
-            peak::count_joint(&circuit, row_log, blowup_log, weight_bytes, segments)
-        } else {
-            peak::count(&circuit, row_log, blowup_log, weight_bytes)
-        };
-        for (sum, count) in sums.iter_mut().zip(counts) {
-            *sum += count;
+    for group in ProofLayout::new(&model.registered, input).groups() {
+        let spans = group.spans();
+        for span in spans {
+            let circuit = span_circuit(&model.registered, &statement, span.clone())?;
+            let counts = if model.registered.is_joint() {
+                peak::count_joint(&circuit, row_log, blowup_log, weight_bytes, spans.len())
+            } else {
+                peak::count(&circuit, row_log, blowup_log, weight_bytes)
+            };
+            for (sum, count) in sums.iter_mut().zip(counts) {
+                *sum += count;
+            }
         }
     }
     Ok(sums)

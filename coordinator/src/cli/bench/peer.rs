@@ -9,6 +9,7 @@ use super::super::exit::{Code, Failure};
 use super::super::home::Home;
 use super::super::output::Out;
 use super::args::LayerArgs;
+use super::layout::LayoutArgs;
 use crate::cli::args::{CodewordStorage, Weights};
 use clap::ValueEnum;
 use obelysk_model::random_model::Shape;
@@ -89,8 +90,15 @@ pub fn run(
     let mut pairs = Vec::new();
     for _ in 0..runs {
         pairs.push([
-            measure_costs(&current_exe, home, args, shape, true, args.trees)?,
-            measure_costs(peer, home, args, shape, peer_has_weights_flag, None)?,
+            measure_costs(&current_exe, home, args, shape, true, args.layout())?,
+            measure_costs(
+                peer,
+                home,
+                args,
+                shape,
+                peer_has_weights_flag,
+                LayoutArgs::default(),
+            )?,
         ]);
         bar.inc(1);
     }
@@ -126,7 +134,7 @@ fn measure_costs(
     args: &LayerArgs,
     shape: &Shape,
     has_weights_flag: bool,
-    trees: Option<crate::cli::register::Trees>,
+    layout: LayoutArgs,
 ) -> Result<Vec<Cost>, Failure> {
     let mut command = bench_layer_command(program);
     command.arg("--json").arg("--home").arg(home.root());
@@ -161,7 +169,10 @@ fn measure_costs(
     if has_weights_flag {
         command.args(["--weights", &value_name(&args.weights)]);
     }
-    if let Some(trees) = trees {
+    if let Some(groups) = layout.groups {
+        command.args(["--groups", &groups.to_string()]);
+    }
+    if let Some(trees) = layout.trees {
         command.args(["--trees", &value_name(&trees)]);
     }
     let unexpected_report = || {

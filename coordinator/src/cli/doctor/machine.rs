@@ -103,17 +103,18 @@ fn check_model_memory(home: &Home, name: &str, memory: machine::Memory) -> Check
     }
 }
 
-/// Estimates the memory that a model's largest segment needs, in bytes.
+/// Estimates the memory that a model's largest segment needs, in bytes. With layer groups, this
+/// includes the rest of its group.
 fn estimate_memory(folder: &ModelFolder) -> Result<u64, BuildError> {
     let descriptor = &folder.registered.descriptor;
     let tokens = ESTIMATE_TOKENS.min(descriptor.positions() as usize);
-    Ok(ResourceEstimate::estimate(
-        descriptor,
-        descriptor.layer_count() as u64,
-        tokens,
-        DEFAULT_RATE,
-    )?
-    .memory_bytes)
+    let layers = descriptor.layer_count() as u64;
+    let bytes = ResourceEstimate::estimate(descriptor, layers, tokens, DEFAULT_RATE)?.memory_bytes;
+    if !folder.registered.is_grouped() {
+        return Ok(bytes);
+    }
+    let groups = obelysk_node::group_memory::peak_bytes(&folder.registered, tokens, &|_| bytes);
+    Ok(groups.into_iter().fold(bytes, u64::max))
 }
 
 /// Returns a warning, with a remedy, if a node with `total` bytes of memory (0 if unknown) is too

@@ -17,7 +17,7 @@ use super::exit::{Code, Failure};
 use super::home::Home;
 use super::join::state_folder;
 use super::join_token;
-use super::node_settings::NodeSettings;
+use super::node_settings;
 use super::output::Out;
 use obelysk_cuda::gpu::probe;
 use obelysk_node::DeviceChoice;
@@ -98,7 +98,7 @@ impl Check {
 
 /// Runs all checks. If any fails, the command exits with the code for a rejection.
 pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
-    let mut config = NodeSettings::read(args.config.as_deref())?.config;
+    let mut config = node_settings::read(args.config.as_deref())?;
     config.name = args.name.clone().unwrap_or(config.name);
     config.state = args.state.clone().unwrap_or(config.state);
     config.device = args.device.clone().unwrap_or(config.device);

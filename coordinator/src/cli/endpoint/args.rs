@@ -45,6 +45,9 @@ pub struct EndpointArgs {
         requires = "coordinator"
     )]
     pub generate_on: crate::cli::remote::GenerateOn,
+    /// Options of speculative decoding.
+    #[command(flatten)]
+    pub draft: crate::cli::generation_device::DraftArgs,
     /// The device that generates.
     #[command(flatten)]
     pub device: crate::cli::generation_device::GenerationDeviceArgs,

@@ -128,9 +128,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         .with_max_proving(args.max_proving, &models);
     // With an upstream there is only one decoder.
     let scoring_cluster = remote.as_ref().filter(|_| !cluster_model_ids.is_empty());
-    options.cluster = remote
-        .as_ref()
-        .map(|remote| ClusterGeneration::new(remote.dialer(), cluster_model_ids));
+    options.cluster = remote.as_ref().map(|remote| {
+        ClusterGeneration::new(remote.dialer(), cluster_model_ids)
+            .with_draft(args.draft.source.clone())
+    });
     options.hidden_sampling = args.hidden_sampling.into();
     options.strict_parameters = args.strict_parameters;
     if !home.defaults().separates_text_parts {

@@ -12,8 +12,8 @@ use obelysk_coordinator::{CoordinatorError, Progress, Submitter, submit_remote_a
 use obelysk_endpoint::proofs::{Batch, ProveError, Prover};
 use obelysk_endpoint::{Model, ServedModel};
 use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::job_bytes::items_per_kind;
 use obelysk_node::{CoordinatorAddress, ModelFolder};
-use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::wire::Event;
@@ -131,7 +131,7 @@ impl BatchProver {
             &ProvingLocation::Local(nodes) => self.prove_locally(model, spec, nodes, on_progress),
             ProvingLocation::Remote(address, client) => {
                 let mut steps = StepCounter::default();
-                let segments = segment_count(&model.about.registered.descriptor);
+                let segments = items_per_kind(&model.about.registered, spec.input().tokens());
                 let on_event = |event: &Event| {
                     on_progress(steps.percent(segments, &event.phase, event.done, event.total))
                 };

@@ -160,6 +160,14 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             "peer peer-model peer-build runs",
         )],
     ),
+    (
+        &["bench scale"],
+        &[("Model", "shape layers model trees groups cache")],
+    ),
+    (
+        &["bench fleet"],
+        &[("Job", "shape layers trees groups prompt-tokens max-tokens")],
+    ),
     (&["node doctor"], &[("GPUs", "device full report")]),
     (
         &["bench layer"],

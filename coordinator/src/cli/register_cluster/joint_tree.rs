@@ -2,7 +2,6 @@
 //! process receives only the root and one digest per segment.
 
 use super::super::exit::Failure;
-use super::super::register::Security;
 use super::driver::{Driver, Input, Job};
 use super::pipeline::download_digest;
 use obelysk_node::registration::{RANGES, TaskSpec, TreeStep};
@@ -10,7 +9,6 @@ use obelysk_node::service::tasks::Blob;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::size::choose_row_log;
 use obelysk_shard::registration::{code_shape, weight_tree_bytes};
 
 const DIGEST_BYTES: u64 = size_of::<Digest>() as u64;
@@ -26,21 +24,6 @@ pub struct WeightTree {
 /// Returns the size of one segment's parts, which is also the size of all leaves.
 pub fn part_bytes(descriptor: &Descriptor) -> u64 {
     DIGEST_BYTES << code_shape(descriptor).log_n()
-}
-
-/// Gives an int16 decoder of `layers` layers the row length that a single machine would choose.
-pub fn with_joint_rows(
-    mut descriptor: Descriptor,
-    layers: usize,
-    security: Security,
-) -> Result<Descriptor, Failure> {
-    let row_log = choose_row_log(&descriptor, layers).map_err(Failure::input)?;
-    if let Descriptor::Language(decoder) = &mut descriptor
-        && security != Security::Bits128
-    {
-        decoder.row_log = row_log;
-    }
-    Ok(descriptor)
 }
 
 /// Builds the tree of a model whose segments' files are `weights`.

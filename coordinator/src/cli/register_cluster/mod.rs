@@ -7,6 +7,7 @@
 
 mod args;
 mod driver;
+mod groups;
 mod joint_tree;
 mod pipeline;
 mod result_cache;
@@ -57,6 +58,7 @@ pub struct Options<'a> {
     pub recipe: Recipe,
     pub security: Security,
     pub trees: Option<Trees>,
+    pub groups: Option<usize>,
 }
 
 impl Options<'_> {

@@ -4,21 +4,23 @@
 //! After the checkpoint's files are hashed, each segment goes through up to three steps: *scan*
 //! runs calibration text through the float model, *quantise* produces and commits the integer
 //! weights, and *measure* compares the two models. A *stream* is the residual stream that one
-//! segment's step passes to the next. With joint trees, the weights are committed after all that.
+//! segment's step passes to the next. With shared trees, the weights are committed after all that.
 
 use super::super::exit::{Code, Failure};
 use super::super::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use super::super::output::Out;
 use super::super::register::{
-    Basis, FeaturePolicy, Plans, Precision, SAMPLE_NOT_CONCLUSIVE, Security, Trees,
+    Basis, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, Precision, RegisterOptions,
+    SAMPLE_NOT_CONCLUSIVE, Security, Trees,
 };
 use super::Options;
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::{Driver, Input, Job};
+use super::groups;
 use super::joint_tree::{self, part_bytes};
 use super::schedule::NodeRequirements;
 use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
-use obelysk_model::import::{Config, ImportError, TensorStore};
+use obelysk_model::import::{ImportError, ModelConfig, TensorStore};
 use obelysk_model::manifest::{self, FileEntry};
 use obelysk_model::quantise::{QuantiseError, QuantiseOptions};
 use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
@@ -30,6 +32,7 @@ use obelysk_node::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TRE
 use obelysk_node::registration::{Checkpoint, RANGES, Step, TaskSpec};
 use obelysk_node::service::tasks::Blob;
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
 use std::path::Path;
 use std::sync::Arc;
@@ -42,6 +45,9 @@ const MAX_SMALL_OUTPUT_BYTES: u64 = 64 << 20;
 const VALUE_BYTES: u64 = 4;
 /// A joint tree and a copy of its leaves are as large as this many segments' parts.
 const TREE_PARTS: u64 = 3;
+/// While a group's tree is built, its hash states, pending parts and encoded rows are as large as
+/// this many segments' parts.
+const GROUP_MEMORY_PARTS: u64 = 6;
 
 /// The indices of the outputs in the result of a [`Step`]. A scan returns the stream and a summary;
 /// quantising returns a description, weights and, with separate trees, a root; measuring returns
@@ -62,9 +68,9 @@ pub struct Pipeline<'a> {
     /// The plan that measures on a sample of the test text, if that is tried first.
     sample: Option<Plan>,
     suite: u8,
-    security: Security,
-    /// With joint trees, the expected size of one segment's parts of the leaves.
-    joint_part_bytes: Option<u64>,
+    layout: LayoutRequest,
+    /// The layout of the model's outline, for estimates.
+    expected: Layout,
 }
 
 /// A registered model, whose weights are in the coordinator's store.
@@ -98,9 +104,12 @@ impl<'a> Pipeline<'a> {
             test_text,
             ..
         } = *options;
-        let trees = options
-            .trees
-            .unwrap_or_else(|| options.recipe.trees_for(options.suite, false));
+        let local_options = RegisterOptions::default()
+            .suite(options.suite)
+            .security(security)
+            .trees(options.trees)
+            .groups(options.groups);
+        let layout = LayoutRequest::new(&local_options, options.recipe)?;
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
                 StepError::Import(ImportError::Architecture(name)) => Failure::input(format!(
@@ -121,7 +130,7 @@ impl<'a> Pipeline<'a> {
         let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
         let plan = Precision::apply(options.precision, plan, policy)?;
         if security != Security::default() {
-            security.check_config(&Config::Decoder(plan.config().clone()), suite)?;
+            security.check_config(&ModelConfig::Decoder(plan.config().clone()), suite)?;
         }
         let source = Arc::new(source);
         let sizes = source
@@ -129,14 +138,10 @@ impl<'a> Pipeline<'a> {
             .iter()
             .map(|file| (file.name.clone(), file.size))
             .collect();
-        let joint_part_bytes = (trees == Trees::Joint).then(|| {
-            let outline = default_outline(&Config::Decoder(plan.config().clone())).ok();
-            let layers = plan.segments() - 2;
-            let outline = outline
-                .and_then(|outline| joint_tree::with_joint_rows(outline, layers, security).ok());
-            part_bytes(outline.as_ref().unwrap_or(plan.layout()))
-        });
-        let plans = Plans::new(plan, test_text, trees)?;
+        let mut outline = default_outline(&ModelConfig::Decoder(plan.config().clone()))?;
+        outline.set_sections(&format.sections())?;
+        let expected = layout.resolve(outline, plan.segments() - 2)?;
+        let plans = Plans::new(plan, test_text, layout.trees())?;
         let steps = Steps::new(
             plans.main,
             &TensorStore::from_source(source.clone(), &sizes)?,
@@ -147,8 +152,8 @@ impl<'a> Pipeline<'a> {
             steps,
             sample: plans.sample,
             suite,
-            security,
-            joint_part_bytes,
+            layout,
+            expected,
         })
     }
 
@@ -179,7 +184,8 @@ impl<'a> Pipeline<'a> {
 
     /// Estimates the number of bytes in the coordinator's store when the registration ends.
     pub fn store_bytes(&self) -> u64 {
-        let part_bytes = self.joint_part_bytes.unwrap_or(0);
+        let is_joint = self.layout.trees() == Trees::Joint;
+        let part_bytes = u64::from(is_joint) * part_bytes(&self.expected.descriptor);
         let segment_bytes =
             |segment| self.plan().segment_bytes(segment) + self.stream_bytes() + part_bytes;
         (0..self.plan().segments()).map(segment_bytes).sum::<u64>() + TREE_PARTS * part_bytes
@@ -188,6 +194,7 @@ impl<'a> Pipeline<'a> {
     /// Returns the memory and disk space that a node needs for the largest task.
     pub fn requirements(&self) -> NodeRequirements {
         let plan = self.plan();
+        let part_bytes = part_bytes(&self.expected.descriptor);
         let disk_bytes = |segment| {
             let tensors: u64 = self
                 .steps
@@ -197,9 +204,12 @@ impl<'a> Pipeline<'a> {
                 .sum();
             let weights = plan.segment_bytes(segment);
             // `weights` is in bytes, and each 16-bit weight takes two.
-            let committed = match self.joint_part_bytes {
-                Some(bytes) => bytes * TREE_PARTS.max(plan.segments().div_ceil(RANGES) as u64 + 1),
-                None => {
+            let committed = match self.layout.trees() {
+                Trees::Groups => 0,
+                Trees::Joint => {
+                    part_bytes * TREE_PARTS.max(plan.segments().div_ceil(RANGES) as u64 + 1)
+                }
+                _ => {
                     committed_bytes_of(plan.layout(), Codewords::Recomputed, (weights / 2) as usize)
                 }
             };
@@ -207,10 +217,23 @@ impl<'a> Pipeline<'a> {
             // other half.
             2 * tensors.max(weights + committed + 2 * self.stream_bytes())
         };
-        NodeRequirements {
+        let mut needs = NodeRequirements {
             memory_bytes: plan.memory_bytes(),
             disk_bytes: (0..plan.segments()).map(disk_bytes).max().unwrap_or(0),
+        };
+        // A group's task has the files of all its segments, and two copies of one in memory.
+        for group in self
+            .expected
+            .groups
+            .iter()
+            .flat_map(|groups| groups.ranges())
+        {
+            let files = || group.clone().map(|segment| plan.segment_bytes(segment));
+            let memory_bytes = 2 * files().max().unwrap_or(0) + GROUP_MEMORY_PARTS * part_bytes;
+            needs.disk_bytes = needs.disk_bytes.max(2 * files().sum::<u64>());
+            needs.memory_bytes = needs.memory_bytes.max(memory_bytes);
         }
+        needs
     }
 
     /// Runs the tasks for all segments on the nodes, and assembles the model.
@@ -260,6 +283,17 @@ impl<'a> Pipeline<'a> {
                 "{low_fidelity}. To publish it anyway, run this again with --accept-low-fidelity"
             )));
         }
+        self.commit(driver, &checkpoint, assembled, &quantised)
+    }
+
+    /// Has the nodes build the shared trees, if any, and lists all files of the model.
+    fn commit(
+        &self,
+        driver: &mut Driver<'_>,
+        checkpoint: &Checkpoint,
+        assembled: AssembleOutput,
+        quantised: &[Vec<Blob>],
+    ) -> Result<AssembledModel, Failure> {
         let weights: Vec<Blob> = quantised
             .iter()
             .map(|outputs| outputs[WEIGHTS_OUTPUT])
@@ -268,27 +302,27 @@ impl<'a> Pipeline<'a> {
             name,
             blob: blob.into(),
         };
-        let mut model = if self.joint_part_bytes.is_some() {
-            let layers = assembled.descriptor.layer_count();
-            assembled.descriptor =
-                joint_tree::with_joint_rows(assembled.descriptor, layers, self.security)?;
-            let tree = joint_tree::build(driver, self.suite, &assembled.descriptor, &weights)?;
-            let mut model = self.assemble(
-                &checkpoint,
-                assembled,
-                &tree.segment_digests,
-                Some(tree.root),
-            )?;
-            let file = stored_file(WEIGHT_TREE_FILE.to_owned(), tree.file);
-            model.manifest.files.push(file);
-            model
+        let layers = assembled.descriptor.layer_count();
+        let layout = self.layout.resolve(assembled.descriptor, layers)?;
+        let mut registered = layout.blank_registration()?;
+        let mut tree_file = None;
+        if let Some(groups) = &layout.groups {
+            let digests = groups::commit(driver, self.suite, &layout.descriptor, groups, &weights)?;
+            registered = GroupDigests::insert(&digests, groups, registered)?;
+        } else if layout.trees == Trees::Joint {
+            let tree = joint_tree::build(driver, self.suite, &layout.descriptor, &weights)?;
+            registered = registered
+                .with_joint_root(tree.root)
+                .with_segment_digests(tree.segment_digests.into_iter().map(Some).collect());
+            tree_file = Some(stored_file(WEIGHT_TREE_FILE.to_owned(), tree.file));
         } else {
-            let roots = quantised
+            registered.roots = quantised
                 .iter()
-                .map(|outputs| download_digest(driver, outputs[ROOT_OUTPUT]))
-                .collect::<Result<Vec<_>, _>>()?;
-            self.assemble(&checkpoint, assembled, &roots, None)?
-        };
+                .map(|outputs| download_digest(driver, outputs[ROOT_OUTPUT]).map(Some))
+                .collect::<Result<_, _>>()?;
+        }
+        let mut model = self.assemble(checkpoint, &assembled.report, registered)?;
+        model.manifest.files.extend(tree_file);
         let segment_files = (0..).map(segment_file).zip(weights);
         model
             .manifest
@@ -357,9 +391,9 @@ impl<'a> Pipeline<'a> {
     ) -> Result<Vec<Vec<Blob>>, Failure> {
         let empty = driver.add_input(Vec::new());
         let mut streams = empty;
-        let quantise = match self.joint_part_bytes {
-            Some(_) => Step::QuantiseOnly,
-            None => Step::Quantise { suite: self.suite },
+        let quantise = match self.layout.trees() {
+            Trees::Separate => Step::Quantise { suite: self.suite },
+            _ => Step::QuantiseOnly,
         };
         let mut jobs = Vec::new();
         for (segment, settings) in settings.into_iter().enumerate() {
@@ -465,13 +499,12 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Writes the auxiliary files that a local registration would write next to the segments, and
-    /// lists them as `model push` does. With a `joint_root`, `roots` are the segments' digests.
+    /// lists them as `model push` does. `registered` lacks only its manifest and function tables.
     fn assemble(
         &self,
         checkpoint: &Checkpoint,
-        assembled: AssembleOutput,
-        roots: &[Digest],
-        joint_root: Option<Digest>,
+        report: &[u8],
+        mut registered: Registered,
     ) -> Result<AssembledModel, Failure> {
         let mut manifest_entries = Vec::new();
         for (file, digests) in checkpoint {
@@ -491,25 +524,24 @@ impl<'a> Pipeline<'a> {
         }
         // This is the manifest that the model id covers. The `ModelManifest` below is the list of
         // files to publish.
-        let manifest = self.plan().manifest(manifest_entries, &assembled.report);
+        let manifest = self.plan().manifest(manifest_entries, report);
         let model = tempfile::tempdir()?;
         let dest = model.path();
-        obelysk_model::store::write_descriptor(dest, &assembled.descriptor)?;
+        obelysk_model::store::write_descriptor(dest, &registered.descriptor)?;
         manifest::write_generation_files(self.folder, dest, self.plan().tokenizer())?;
-        std::fs::write(dest.join(FIDELITY_FILE), &assembled.report)?;
+        std::fs::write(dest.join(FIDELITY_FILE), report)?;
         std::fs::write(dest.join(MANIFEST_FILE), &manifest)?;
         let committer = Committer::new(self.suite, dest, Codewords::Recomputed);
-        let mut registered =
-            committer.finish(assembled.descriptor, roots, blake3::hash(&manifest).into())?;
-        registered.security = self
-            .security
-            .parameters(&registered.descriptor, self.suite)?;
-        if let Some(root) = joint_root {
-            let digests = roots.iter().copied().map(Some).collect();
-            registered = registered
-                .with_joint_root(root)
-                .with_segment_digests(digests);
-        }
+        let roots: Vec<Digest> = registered
+            .segment_roots()
+            .iter()
+            .flatten()
+            .copied()
+            .collect();
+        registered.manifest = blake3::hash(&manifest).into();
+        registered.tables = committer
+            .finish(registered.descriptor.clone(), &roots, registered.manifest)?
+            .tables;
         std::fs::write(dest.join(REGISTERED_FILE), registered.write())?;
         let (manifest, files) = ModelManifest::from_folder(&ModelFolder::open_any(dest)?)?;
         let small_files = files
@@ -519,7 +551,7 @@ impl<'a> Pipeline<'a> {
         Ok(AssembledModel {
             manifest,
             small_files,
-            report: serde_json::from_slice(&assembled.report)?,
+            report: serde_json::from_slice(report)?,
         })
     }
 }
@@ -553,7 +585,7 @@ fn file_names(folder: &Path) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-fn invalid_output(what: &str) -> Failure {
+pub(super) fn invalid_output(what: &str) -> Failure {
     let error = anyhow::anyhow!(
         "the nodes returned {what} that cannot be read; install this release on all of them"
     );
@@ -588,6 +620,13 @@ mod tests {
                 version: "v".to_owned()
             }),
             r#"{"digest":{"version":"v"}}"#
+        );
+        assert_eq!(
+            encode(TaskSpec::GroupTree {
+                suite: 1,
+                first_segment: 3
+            }),
+            r#"{"group_tree":{"suite":1,"first_segment":3}}"#
         );
         let steps = [
             (Step::Scan, r#""scan""#),

@@ -1,7 +1,7 @@
 //! Fetches the layer placement (which node holds which layers) from the coordinator, and formats it
 //! as text and JSON for `obelysk top`.
 //!
-//! A share is the range of a model's segments that one node holds. Segment 0 is the embedding, the
+//! A share is the range of a model's segments that one node proves. Segment 0 is the embedding, the
 //! last segment is the head, and each segment between them is one layer.
 
 use super::super::admin::AdminClient;
@@ -9,6 +9,7 @@ use super::super::observe::{short_id, strip_control_chars};
 use obelysk_node::service::placement::{self, Share};
 use obelysk_node::service::{LeaderStream, ServiceError};
 use serde_json::{Value, json};
+use std::ops::Range;
 
 /// Polls the coordinator for the placement, reusing one stream.
 #[derive(Default)]
@@ -53,13 +54,13 @@ fn model_name(share: &Share) -> String {
     )
 }
 
-/// Describes a share's segments as parts of the model, such as `embedding, layers 0-19`.
-fn describe_segments(share: &Share) -> String {
+/// Describes segments as parts of a share's model, such as `embedding, layers 0-19`.
+fn describe_segments(share: &Share, segments: &Range<u32>) -> String {
     let head_segment = share.model_segments.saturating_sub(1);
     // Segment `s` is layer `s - 1`. The range excludes its end, so its last layer is `end - 2`.
-    let layer_segments = share.segments.start.max(1)..share.segments.end.min(head_segment);
+    let layer_segments = segments.start.max(1)..segments.end.min(head_segment);
     let parts = [
-        share.segments.contains(&0).then(|| "embedding".to_owned()),
+        segments.contains(&0).then(|| "embedding".to_owned()),
         (layer_segments.len() == 1).then(|| format!("layer {}", layer_segments.start - 1)),
         (layer_segments.len() > 1).then(|| {
             format!(
@@ -68,10 +69,7 @@ fn describe_segments(share: &Share) -> String {
                 layer_segments.end - 2
             )
         }),
-        share
-            .segments
-            .contains(&head_segment)
-            .then(|| "head".to_owned()),
+        segments.contains(&head_segment).then(|| "head".to_owned()),
     ];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
     if parts.is_empty() {
@@ -98,18 +96,30 @@ fn describe_state(share: &Share) -> String {
     }
 }
 
-/// Formats one line for each share.
+/// Formats one line for each share, and then one for each generation stage.
 pub fn lines(shares: &[Share]) -> Vec<String> {
-    let line = |share: &Share| {
+    let line = |share: &Share, segments: &Range<u32>, state: String| {
         format!(
-            "{:16} {:16} {:30} {}",
+            "{:16} {:16} {:30} {state}",
             model_name(share),
             strip_control_chars(&share.node_name),
-            describe_segments(share),
-            describe_state(share)
+            describe_segments(share, segments)
         )
     };
-    shares.iter().map(line).collect()
+    let stage = |share: &Share| {
+        let state = format!(
+            "replica {}, {} of {} in memory",
+            share.replica?,
+            share.stage_resident,
+            share.stage.len()
+        );
+        Some(line(share, &share.stage, state))
+    };
+    shares
+        .iter()
+        .map(|share| line(share, &share.segments, describe_state(share)))
+        .chain(shares.iter().filter_map(stage))
+        .collect()
 }
 
 /// Converts a share to JSON, for `--json` and the web page.
@@ -117,7 +127,8 @@ pub fn to_json(share: &Share) -> Value {
     json!({
         "model": share.model, "model_name": model_name(share), "node": share.node, "node_name": share.node_name,
         "first_segment": share.segments.start, "segments": share.segments.len(), "loaded": share.loaded, "resident": share.resident,
-        "holds": describe_segments(share), "state": describe_state(share),
+        "holds": describe_segments(share, &share.segments), "state": describe_state(share),
+        "replica": share.replica, "stage_first_segment": share.stage.start, "stage_segments": share.stage.len(), "stage_resident": share.stage_resident,
     })
 }
 
@@ -130,8 +141,7 @@ mod tests {
         let describe = |segments| {
             let mut share = Share::default();
             share.model_segments = 82;
-            share.segments = segments;
-            describe_segments(&share)
+            describe_segments(&share, &segments)
         };
         assert_eq!(describe(0..21), "embedding, layers 0-19");
         assert_eq!(describe(80..82), "layer 79, head");

@@ -1,6 +1,7 @@
 //! Backward compatibility tests: the current binary must support everything that each release
 //! offered, and open the files that it stored. `tests/compat/README.md` explains the snapshots.
 
+mod adapters;
 mod cluster;
 mod endpoint;
 mod environment;

@@ -34,6 +34,9 @@ enum Choice {
     Experts,
     Blake2s,
     Poseidon,
+    Grouped,
+    /// The trees of earlier releases: joint, or separate for hidden weights.
+    Ungrouped,
 }
 
 /// A journey takes one choice from each row.
@@ -47,6 +50,7 @@ const CHOICES: &[&[Choice]] = &[
     &[Plain, Hidden],
     &[Dense, Experts],
     &[Blake2s, Poseidon],
+    &[Grouped, Ungrouped],
 ];
 
 /// Choices that do not arise in one process.
@@ -78,22 +82,24 @@ macro_rules! journeys {
 }
 
 journeys! {
-    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Dense   Poseidon;
-    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Dense   Blake2s;
-    local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s;
-    local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s;
-    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon;
-    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s;
-    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s;
-    pushed_upstream:     OneCoordinator    Pushed            Quic Folder Cpu Upstream Plain  Dense   Blake2s;
-    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket Cpu Greedy   Hidden Dense   Blake2s;
-    replicated:          ThreeCoordinators ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Blake2s;
-    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s;
-    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s;
-    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s;
-    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon;
+    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Dense   Poseidon Ungrouped;
+    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Dense   Blake2s  Grouped;
+    local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s  Grouped;
+    local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s  Grouped;
+    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon Ungrouped;
+    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s  Grouped;
+    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s  Grouped;
+    pushed_upstream:     OneCoordinator    Pushed            Quic Folder Cpu Upstream Plain  Dense   Blake2s  Ungrouped;
+    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket Cpu Greedy   Hidden Dense   Blake2s  Grouped;
+    replicated:          ThreeCoordinators ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Blake2s  Grouped;
+    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s  Ungrouped;
+    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s  Grouped;
+    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s  Grouped;
+    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon Ungrouped;
+    #[ignore = "long: Poseidon hashes slowly, and no contract verifies the result"]
+    poseidon_groups:     OneCoordinator    Pushed            Quic Folder Cpu Greedy   Plain  Dense   Poseidon Grouped;
     #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
-    local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon;
+    local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon Ungrouped;
 }
 
 #[test]

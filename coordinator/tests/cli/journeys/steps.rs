@@ -85,8 +85,10 @@ fn registration_flags(choices: &[Choice]) -> String {
     let flags = choices.iter().map(|choice| match choice {
         Hidden => " --hidden",
         // This suite prefers int8 weights, which nodes neither register nor generate with.
-        // Its separate trees would take three times as long.
-        Poseidon => " --suite poseidon252 --weights int16 --trees joint",
+        Poseidon => " --suite poseidon252 --weights int16",
+        Grouped if choices.contains(&Hidden) || choices.contains(&Poseidon) => " --trees groups",
+        Ungrouped if choices.contains(&Hidden) => " --trees separate",
+        Ungrouped => " --trees joint",
         _ => "",
     });
     format!("--name tiny{}", flags.collect::<String>())
@@ -157,7 +159,8 @@ impl<'a> Journey<'a> {
         let gpu = has(Gpu).then(stand_in).flatten();
         let owner = Machine::new(transport, gpu.as_ref().filter(|_| has(OneProcess)));
         write_checkpoint(&owner, has(Experts));
-        let (chain, chain_flags) = Chain::start(&owner, has(Poseidon) && has(Greedy));
+        let (chain, chain_flags) =
+            Chain::start(&owner, has(Poseidon) && has(Greedy) && has(Ungrouped));
         let mut coordinator_flags = format!("--submit {chain_flags}");
         let bucket = has(Bucket).then(|| {
             let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -210,11 +213,12 @@ impl<'a> Journey<'a> {
             "model register checkpoint {flags} {}",
             self.owner.device_flags()
         ));
+        let file = "home/models/tiny/registered.obr";
+        let mut registered = Registered::read(&self.owner.home.read(file)).unwrap();
+        assert_eq!(registered.is_grouped(), self.has(Grouped));
         // Grinding would be most of a slow journey, so more queries replace it where the
         // registration can be edited.
         if self.hashes_slowly() && self.has(Plain) && !self.has(ClusterRegistered) {
-            let file = "home/models/tiny/registered.obr";
-            let mut registered = Registered::read(&self.owner.home.read(file)).unwrap();
             let queries = registered.security.queries * 5 / 4;
             registered.security = SecurityParams {
                 queries,
@@ -338,6 +342,10 @@ impl<'a> Journey<'a> {
         };
         match &self.chain {
             Chain::Devnet { .. } => assert!(outcome.contains("\"verified\""), "{outcome}"),
+            Chain::Unavailable(server) if self.has(Poseidon) && self.has(Grouped) => {
+                assert!(outcome.contains("layer groups"), "{outcome}");
+                assert!(server.requests().is_empty());
+            }
             Chain::Unavailable(server) if self.has(Poseidon) && self.has(Sampled) => {
                 assert!(outcome.contains("a completion is sampled"), "{outcome}");
                 assert!(server.requests().is_empty());

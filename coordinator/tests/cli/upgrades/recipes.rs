@@ -87,6 +87,38 @@ fn proofs_of_both_releases_verify_as_pocket_in_an_empty_home() {
 }
 
 #[test]
+fn homes_with_and_without_layer_groups_verify_each_others_proofs() {
+    let [earlier, later] = [NEW, "0.2.0"].map(|release| {
+        let user = User::new();
+        let record = format!(r#"{{"format":1,"release":"{release}"}}"#);
+        user.home.write("home/defaults.json", record.as_bytes());
+        user
+    });
+    let verdict = earlier.verify(&later.prove(UNSET, "smollm2"), "smollm2");
+    assert!(warns(&verdict.expect(0), "0.2.0"));
+    let released = released();
+    let id = released["toy Llama"][NEW]["model_id"].as_str().unwrap();
+    later
+        .verify(
+            &earlier.prove(UNSET, "smollm2"),
+            &format!("smollm2 --model-id {id}"),
+        )
+        .expect(0);
+}
+
+#[test]
+fn a_running_server_has_recorded_the_defaults_of_its_new_home_folder() {
+    let home = TestHome::empty();
+    let _coordinator = crate::nodes::coordinator_with(&home, &[]);
+    home.save_integer_toy("integer", 5);
+    run(&home, UNSET, "model register integer --name toy").expect(0);
+    assert_eq!(
+        run(&home, UNSET, "model show toy").json()["trees"],
+        "groups"
+    );
+}
+
+#[test]
 fn a_name_that_the_user_registered_needs_a_pinned_id_for_another_recipe() {
     let old_proof = User::new().prove(OLD, "smollm2");
     let owner = User::new();

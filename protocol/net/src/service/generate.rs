@@ -68,6 +68,36 @@ impl Prompt {
     }
 }
 
+/// The source of the drafts for speculative decoding. It affects only speed, never a token.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DraftSource {
+    /// Repetitions in the prompt and the completion so far.
+    #[default]
+    Prompt,
+    /// No drafts.
+    None,
+    /// The published model with this name or id.
+    Model(String),
+}
+
+impl DraftSource {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl From<&str> for DraftSource {
+    fn from(text: &str) -> Self {
+        match text {
+            "prompt" => Self::Prompt,
+            "none" => Self::None,
+            name => Self::Model(name.to_owned()),
+        }
+    }
+}
+
 /// A request for completions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -78,6 +108,9 @@ pub struct Request {
     pub prompts: Vec<Prompt>,
     /// Tokens that end a completion.
     pub end_tokens: Vec<u32>,
+    /// The source of drafts, which coordinators of earlier releases ignore.
+    #[serde(default, skip_serializing_if = "DraftSource::is_default")]
+    pub draft: DraftSource,
 }
 
 impl Request {
@@ -88,6 +121,7 @@ impl Request {
             model: Id(model),
             prompts,
             end_tokens,
+            draft: DraftSource::Prompt,
         }
     }
 }
@@ -105,6 +139,9 @@ pub enum Update {
         id: u32,
         /// Whether this is the completion's last token.
         last: bool,
+        /// Whether an accepted draft saved this token's round trip through the stages.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        speculated: bool,
     },
     /// The lists of the next tokens of a given completion.
     Scored {
@@ -191,7 +228,9 @@ async fn stream_completions(
             .await?
             .ok_or(TransportError::Truncated("before the last token"))?;
         match &update {
-            Update::Token { prompt, id, last } => {
+            Update::Token {
+                prompt, id, last, ..
+            } => {
                 let expects_token = |prompt: &&mut Prompt| {
                     !prompt.finished
                         && prompt.scoring.is_none()

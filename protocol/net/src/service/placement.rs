@@ -26,7 +26,7 @@ pub struct Share {
     pub node: Option<Id<32>>,
     /// The node's name.
     pub node_name: String,
-    /// The segments assigned to the node.
+    /// The segments that the node is assigned to prove.
     pub segments: Range<u32>,
     /// Number of assigned segments that the node has loaded.
     pub loaded: u32,
@@ -34,6 +34,15 @@ pub struct Share {
     pub resident: u32,
     /// The reason why the node was excluded, if it was.
     pub failure: Option<String>,
+    /// The replica in which the node generates, if any.
+    #[serde(default)]
+    pub replica: Option<u32>,
+    /// The segments that the node runs in that replica.
+    #[serde(default)]
+    pub stage: Range<u32>,
+    /// Number of those segments that are resident in the node's memory.
+    #[serde(default)]
+    pub stage_resident: u32,
 }
 
 /// Returns the shares of all nodes in all models.

@@ -7,6 +7,7 @@
 //! the hidden states that it computes, and exports them on request so that a proof need not
 //! recompute them.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use obelysk_protocol::circuit::Sampling;
@@ -91,6 +92,16 @@ pub enum ChunkKind {
     /// of tokens in the prompt, on which the sampling noise depends. In the payload, the prompt's
     /// ids follow the chunk's rows.
     Sampled(SamplingParams, usize),
+    /// Rows that end with a draft. The last stage picks a token after the row before the draft, and
+    /// after each of the draft's rows. With sampling, the prompt's ids follow the chunk's rows.
+    Drafted {
+        /// Number of tokens in the draft.
+        draft_tokens: usize,
+        /// Number of tokens in the prompt.
+        prompt_tokens: usize,
+        /// Sampling parameters, or `None` for greedy tokens.
+        sampling: Option<SamplingParams>,
+    },
     /// Padding rows that follow this sequence and fill up the rows of a proof, whose token count is
     /// padded.
     Padding(Prefix),
@@ -162,7 +173,47 @@ pub enum ToNode {
         segments: Range<u32>,
         /// The division of the payload among sequences.
         chunks: Vec<Chunk>,
+        /// The first segments of the layer groups that other nodes will prove. For each, a
+        /// [`FromNode::Rows`] precedes the answer.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        mirrored: Vec<u32>,
     },
+    /// Save the payload: rows from another node's stage, for a layer group that this node will prove.
+    Rows {
+        /// The model's id.
+        model: Id<32>,
+        /// The segment that the rows enter.
+        segment: u32,
+        /// The sequence's number.
+        sequence: u64,
+        /// The first row. Saved rows from there on are replaced.
+        start: usize,
+    },
+    /// Like [`Self::Export`], for a model with layer groups: cache the states between groups as
+    /// inputs of work items, and upload nothing. Answered by [`FromNode::Cached`].
+    Cache {
+        /// The model's id.
+        model: Id<32>,
+        /// Identifies this export in the response.
+        export: u64,
+        /// The proof's sequences in order, then its padding.
+        prefixes: Vec<Prefix>,
+        /// Whether the node's stage ran these sequences. Otherwise it has only mirrored rows.
+        is_stage: bool,
+    },
+    /// Upload a cached state as segment 0 of this export, or no bytes if it was evicted.
+    Fetch {
+        /// The model's id.
+        model: Id<32>,
+        /// Identifies this export in the upload.
+        export: u64,
+        /// BLAKE3 of the state.
+        digest: Id<32>,
+        /// Bytes of the state.
+        length: u64,
+    },
+    /// No request needs this node any more. Answers [`FromNode::Draining`].
+    Drained,
     /// Drop the state of these sequences.
     Release {
         /// The model's id.
@@ -200,6 +251,39 @@ pub enum FromNode {
         /// Whether the node understands [`ChunkKind::Scored`], which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         can_score: bool,
+        /// Whether the node knows layer groups, which earlier releases do not.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        can_prove_groups: bool,
+        /// The memory of the GPUs on which the node proves, if it has any.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        gpu_bytes: Option<u64>,
+        /// Whether the node understands [`ChunkKind::Drafted`], which earlier releases do not.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        can_verify_drafts: bool,
+        /// Whether the node generates on a GPU.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_gpu: bool,
+    },
+    /// The node is shutting down, and serves until [`ToNode::Drained`]. A coordinator of an earlier
+    /// release ends the stream instead.
+    Draining,
+    /// The payload has all rows of a pass as they enter a mirrored segment.
+    Rows {
+        /// The model's id.
+        model: Id<32>,
+        /// The id of the [`ToNode::Run`] pass.
+        pass: u64,
+        /// The segment that the rows enter.
+        segment: u32,
+    },
+    /// The states of a [`ToNode::Cache`] are cached.
+    Cached {
+        /// The model's id.
+        model: Id<32>,
+        /// The id of the export that this answers.
+        export: u64,
+        /// BLAKE3 of each state, by the segment that it enters.
+        states: BTreeMap<u32, Id<32>>,
     },
     /// A long pass or download is making progress.
     Working,

@@ -50,6 +50,7 @@ fn headers_match_golden_bytes() {
             prompt: 0,
             id: 1,
             last: true,
+            speculated: false,
         },
     );
     assert_matches_next_line(
@@ -68,6 +69,7 @@ fn headers_match_golden_bytes() {
             pass: 1,
             segments: 2..3,
             chunks: vec![Chunk::new(4, 5..6, ChunkKind::Padding(prefix))],
+            mirrored: Vec::new(),
         },
     );
     assert_matches_next_line(
@@ -86,6 +88,10 @@ fn headers_match_golden_bytes() {
             weight_bytes: 3,
             sequence_bytes: 4,
             can_score: false,
+            can_prove_groups: false,
+            gpu_bytes: None,
+            can_verify_drafts: false,
+            has_gpu: false,
         },
     );
     assert_matches_next_line(
@@ -107,5 +113,52 @@ fn headers_match_golden_bytes() {
             output: model,
         },
     );
+    assert_matches_next_line(lines, &generate::DraftSource::from("tiny"));
+    assert_matches_next_line(
+        lines,
+        &ChunkKind::Drafted {
+            draft_tokens: 1,
+            prompt_tokens: 2,
+            sampling: None,
+        },
+    );
+    for frame in [
+        ToNode::Rows {
+            model,
+            segment: 1,
+            sequence: 2,
+            start: 3,
+        },
+        ToNode::Cache {
+            model,
+            export: 1,
+            prefixes: vec![prefix],
+            is_stage: true,
+        },
+        ToNode::Fetch {
+            model,
+            export: 1,
+            digest: model,
+            length: 2,
+        },
+        ToNode::Drained,
+    ] {
+        assert_matches_next_line(lines, &frame);
+    }
+    for frame in [
+        FromNode::Rows {
+            model,
+            pass: 1,
+            segment: 2,
+        },
+        FromNode::Cached {
+            model,
+            export: 1,
+            states: [(2, model)].into(),
+        },
+        FromNode::Draining,
+    ] {
+        assert_matches_next_line(lines, &frame);
+    }
     assert_eq!(lines.next(), None);
 }

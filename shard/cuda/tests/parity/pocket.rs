@@ -6,11 +6,11 @@ use crate::devices::{LINK_NEVER_FAILS, group, host, real_gpu};
 use crate::end_to_end::prove_and_verify;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::import;
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::import::import_model;
 use obelysk_model::infer::decoder::generate;
 
-use obelysk_model::quantise::{QuantiseOptions, quantise_decoder};
+use obelysk_model::quantise::{QuantiseOptions, quantise_int8};
 use obelysk_model::toy::{decoder_mut, decoder_of};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
@@ -28,8 +28,8 @@ const COMPLETION_TOKENS: usize = 4;
 /// Returns the model without the layers after the first `max_layers`, and an input for it.
 fn pocket(max_layers: usize) -> (IntegerModel, PublicInput) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../configs/pocket");
-    let imported = import(&folder).unwrap();
-    let graph = DecoderGraph::build(&imported).unwrap();
+    let imported = import_model(&folder).unwrap();
+    let graph = FloatDecoder::build(&imported).unwrap();
     let text = std::fs::read_to_string(folder.join("calibration.txt")).unwrap();
     let ids = imported
         .tokenizer
@@ -40,7 +40,7 @@ fn pocket(max_layers: usize) -> (IntegerModel, PublicInput) {
         .take(1)
         .map(<[u32]>::to_vec)
         .collect();
-    let mut model = quantise_decoder(&graph, &chunks, &QuantiseOptions::default(), &|_, _| ())
+    let mut model = quantise_int8(&graph, &chunks, &QuantiseOptions::default(), &|_, _| ())
         .unwrap()
         .model;
     let layers = &mut decoder_mut(&mut model).layers;

@@ -6,8 +6,8 @@
 //! cap is applied here; it changes the probabilities but not their order.
 
 use super::{Cosine, FidelityError, cosine, summarise};
-use crate::graph::decoder::DecoderGraph;
-use crate::graph::decoder_float::{Stage, forward};
+use crate::graph::decoder::FloatDecoder;
+use crate::graph::decoder_forward::{Stage, forward};
 use crate::infer::decoder::{DecoderTrace, run};
 use crate::infer::{InferError, padded_length};
 use crate::weights::IntegerModel;
@@ -83,8 +83,8 @@ impl PositionComparison {
 ///
 /// # Errors
 /// See [`FidelityError`].
-pub fn measure_decoder(
-    graph: &DecoderGraph,
+pub fn compare_decoder(
+    graph: &FloatDecoder,
     model: &IntegerModel,
     logit_fraction: i32,
     sequences: &[Vec<u32>],
@@ -126,7 +126,7 @@ impl DecoderTotals {
 
     fn add_int8_text(
         &mut self,
-        graph: &DecoderGraph,
+        graph: &FloatDecoder,
         model: &IntegerModel,
         logit_fraction: i32,
         ids: &[u32],

@@ -6,9 +6,9 @@
 use super::FidelityError;
 use super::decoder::{DecoderTotals, stream_cosine};
 use super::logits::LogitPair;
-use crate::graph::decoder::{DecoderGraph, DecoderLayer};
-use crate::graph::decoder_float as float;
-use crate::import::DecoderConfig;
+use crate::graph::decoder::{DecoderLayer, FloatDecoder};
+use crate::graph::decoder_forward as float;
+use crate::import::DecoderSpec;
 use crate::infer::InferError;
 use crate::infer::int16::{self as integer, padded_rows};
 use crate::quantise::int16::Rotation;
@@ -30,7 +30,7 @@ pub(crate) struct StreamPair {
 
 /// The same layer in the float model and in the integer model.
 pub(crate) struct LayerPair<'a> {
-    pub config: &'a DecoderConfig,
+    pub config: &'a DecoderSpec,
     /// Index of the layer in `config`.
     pub float_index: usize,
     pub float: &'a DecoderLayer,
@@ -54,7 +54,7 @@ impl StreamPair {
 
     /// Embeds a text of at least two tokens, giving the streams before the first layer.
     pub fn embed(
-        graph: &DecoderGraph,
+        graph: &FloatDecoder,
         descriptor: &Int16Model,
         weights: &SegmentWeights,
         ids: &[u32],
@@ -112,7 +112,7 @@ impl DecoderTotals {
     /// Adds all texts, reading each float layer once.
     pub(super) fn add_int16_texts(
         &mut self,
-        graph: &DecoderGraph,
+        graph: &FloatDecoder,
         model: &IntegerModel,
         fraction: i32,
         texts: &[&Vec<u32>],
@@ -162,7 +162,7 @@ impl DecoderTotals {
     /// bits of an integer logit, and `cap` is the integer model's own cap on logits.
     pub fn add_logits(
         &mut self,
-        graph: &DecoderGraph,
+        graph: &FloatDecoder,
         descriptor: &Int16Model,
         weights: &SegmentWeights,
         fraction: i32,

@@ -6,8 +6,11 @@ mod gate;
 pub(crate) mod int16;
 mod logits;
 
-pub use decoder::{DecoderFidelity, measure_decoder};
+pub use decoder::{DecoderFidelity, compare_decoder};
 pub use gate::LowFidelity;
+
+#[doc(hidden)]
+pub use crate::compat::fidelity::*;
 
 use crate::graph::{FloatError, Graph, Op, Values, evaluate};
 

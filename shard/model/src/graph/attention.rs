@@ -4,7 +4,7 @@
 //! the weighted values as [`lane_dots`] describes. Only independent sums share a register: the
 //! scores of neighbouring keys, and the outputs of neighbouring channels.
 
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 use crate::vector::{exp_in_place, lane_dots, panel_dots};
 use crate::wide;
 use obelysk_parallel::prelude::*;
@@ -43,7 +43,7 @@ impl KvHead {
 /// Computes causal attention of each query head over the keys of its group, limited to the last
 /// `window` keys. All matrices are `channels x tokens`. `sinks` has a logit per head, or is empty.
 pub(super) fn causal_attention(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     window: Option<usize>,
     sinks: &[f32],
     [q, k, v]: [&[f32]; 3],
@@ -75,7 +75,7 @@ pub(super) fn causal_attention(
 
 /// The inputs of one query head.
 struct Head<'a> {
-    config: &'a DecoderConfig,
+    config: &'a DecoderSpec,
     window: Option<usize>,
     sink: Option<f64>,
     tokens: usize,

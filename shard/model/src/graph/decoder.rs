@@ -10,12 +10,15 @@ mod feed_forward;
 mod feed_forward_layout;
 mod layout;
 
-use crate::import::{ByteRange, Config, DecoderConfig, ImportError, Imported, TensorStore};
+use crate::import::{ByteRange, DecoderSpec, ImportError, ImportedModel, ModelConfig, TensorStore};
 use feed_forward_layout::FeedForwardTensors;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 pub use layout::{DecoderLayerTensors, TensorRef};
+
+#[doc(hidden)]
+pub use crate::compat::graph_decoder::*;
 
 /// The weights of one layer, row-major. `d` is the hidden width. Gains include the model family's
 /// offset, and its constant multipliers are folded into the weights.
@@ -61,7 +64,7 @@ pub struct DecoderLayer {
     /// Bias of the gate projection, `[ffn]`.
     pub gate_bias: Option<Vec<f32>>,
     /// Up projection, whose output multiplies the activation, `[ffn, d]`. Empty if the block is not
-    /// [`gated`](DecoderConfig::gated).
+    /// [`gated`](DecoderSpec::gated).
     pub up: Vec<f32>,
     /// Down projection, `[d, ffn]`.
     pub down: Vec<f32>,
@@ -73,9 +76,9 @@ pub struct DecoderLayer {
 
 impl DecoderLayer {
     /// Returns the sink's logit for each query head, or nothing. `config` is the
-    /// [layer's](DecoderConfig::layer_config).
+    /// [layer's](DecoderSpec::layer_config).
     #[must_use]
-    pub fn sinks(&self, config: &DecoderConfig) -> &[f32] {
+    pub fn sinks(&self, config: &DecoderSpec) -> &[f32] {
         let stored = self
             .gate_bias
             .as_deref()
@@ -85,7 +88,7 @@ impl DecoderLayer {
     }
 
     /// Converts Llama 4's attention, which rotates neighbouring channels and has no gains.
-    fn convert_llama4_attention(&mut self, config: &DecoderConfig) {
+    fn convert_llama4_attention(&mut self, config: &DecoderSpec) {
         for matrix in [&mut self.q, &mut self.k] {
             separate_pairs(matrix, config.head_dim, config.width);
         }
@@ -97,7 +100,7 @@ impl DecoderLayer {
     }
 
     /// Folds the constant factors of layer `l` into its weights.
-    fn fold_multipliers(&mut self, config: &DecoderConfig, l: usize) {
+    fn fold_multipliers(&mut self, config: &DecoderSpec, l: usize) {
         scale(&mut self.o, config.branch_scale());
         scale(&mut self.down, config.branch_scale());
         let factor = config.query_key_scale(l);
@@ -132,9 +135,9 @@ fn scale(values: &mut [f32], factor: f64) {
 
 /// A decoder's configuration and the locations of its weights.
 #[derive(Clone, Debug)]
-pub struct DecoderGraph {
+pub struct FloatDecoder {
     /// Dimensions and settings. `tied` reflects the values actually stored in the checkpoint.
-    pub config: DecoderConfig,
+    pub config: DecoderSpec,
     /// Token embedding, `[vocab, d]`.
     pub embed: TensorRef,
     /// Learned position embedding, `[positions, d]`, if the model has one.
@@ -147,19 +150,21 @@ pub struct DecoderGraph {
     pub norm_bias: Option<TensorRef>,
     /// Output head, `[vocab, d]`. With tied weights, this is the embedding.
     pub head: TensorRef,
-    tensors: TensorStore,
+    pub(crate) tensors: TensorStore,
 }
 
-impl DecoderGraph {
+impl FloatDecoder {
     /// Finds and checks every tensor of an imported decoder.
     ///
     /// # Errors
     /// Fails if the model is an encoder, if a tensor is missing, unused or has the wrong shape, or
     /// if a bias is not supported for the architecture.
-    pub fn build(model: &Imported) -> Result<Self, ImportError> {
+    pub fn build(model: &ImportedModel) -> Result<Self, ImportError> {
         match &model.config {
-            Config::Decoder(config) => Self::from_parts(config, &model.tensors),
-            Config::Encoder(config) => Err(ImportError::Architecture(config.architecture.clone())),
+            ModelConfig::Decoder(config) => Self::from_parts(config, &model.tensors),
+            ModelConfig::Encoder(config) => {
+                Err(ImportError::Architecture(config.architecture.clone()))
+            }
         }
     }
 
@@ -167,7 +172,7 @@ impl DecoderGraph {
     ///
     /// # Errors
     /// As [`Self::build`].
-    pub fn from_parts(config: &DecoderConfig, tensors: &TensorStore) -> Result<Self, ImportError> {
+    pub fn from_parts(config: &DecoderSpec, tensors: &TensorStore) -> Result<Self, ImportError> {
         let layout::OuterTensors {
             embed,
             positions,
@@ -201,14 +206,14 @@ impl DecoderGraph {
     /// Like [`Self::from_parts`], but does not read the embedding and the head to compare them. If
     /// both are stored, each is read from its own tensor, which gives the same values.
     pub(crate) fn from_headers(
-        config: &DecoderConfig,
+        config: &DecoderSpec,
         tensors: &TensorStore,
     ) -> Result<Self, ImportError> {
         let outer = layout::outer_tensors(config);
         let both_are_stored =
             tensors.contains(&outer.embed.name) && tensors.contains(&outer.head.name);
         Self::from_parts(
-            &DecoderConfig {
+            &DecoderSpec {
                 tied: config.tied && !both_are_stored,
                 ..config.clone()
             },
@@ -221,7 +226,7 @@ impl DecoderGraph {
     ///
     /// # Errors
     /// Fails if a file is unreadable, a value is not finite, or the model [cannot be
-    /// quantised](DecoderConfig::quantisable).
+    /// quantised](DecoderSpec::quantisable).
     pub fn layer(&self, i: usize) -> Result<DecoderLayer, ImportError> {
         self.config.quantisable()?;
         self.float_layer(i)
@@ -291,7 +296,7 @@ impl DecoderGraph {
         parts
     }
 
-    /// Reads the whole embedding, `[vocab, d]`, without applying [`DecoderConfig::embed_scale`].
+    /// Reads the whole embedding, `[vocab, d]`, without applying [`DecoderSpec::embed_scale`].
     ///
     /// # Errors
     /// As [`Self::float_layer`].

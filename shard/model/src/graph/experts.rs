@@ -3,12 +3,12 @@
 //!
 //! A token has one *slot* for each of its active experts, in descending order of the router's
 //! logits. A tie goes to the expert with the smaller index. For a slice, every `config`
-//! here is the [layer's](DecoderConfig::layer_config).
+//! here is the [layer's](DecoderSpec::layer_config).
 
 use super::decoder::DecoderLayer;
-use super::decoder_float::activate_all;
+use super::decoder_forward::activate_all;
 use super::matmul::PackedMatrix;
-use crate::import::{DecoderConfig, ExpertConfig};
+use crate::import::{DecoderSpec, ExpertConfig};
 
 /// The matrices of one expert, with one row per output.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ pub struct ExpertBiases<'a> {
 impl DecoderLayer {
     /// Returns the biases of the experts and the router, if the layer has any.
     #[must_use]
-    pub fn expert_biases(&self, config: &DecoderConfig) -> Option<ExpertBiases<'_>> {
+    pub fn expert_biases(&self, config: &DecoderSpec) -> Option<ExpertBiases<'_>> {
         let count = config.experts().filter(|experts| experts.has_biases)?.count;
         let (gate, rest) = self
             .gate_bias
@@ -53,14 +53,14 @@ impl DecoderLayer {
 
     /// Returns the router, `[experts, d]`. It is empty in a dense layer.
     #[must_use]
-    pub fn router(&self, config: &DecoderConfig) -> &[f32] {
+    pub fn router(&self, config: &DecoderSpec) -> &[f32] {
         let count = config.experts().map_or(0, |experts| experts.count);
         &self.gate[self.gate.len() - count * config.width..]
     }
 
     /// Returns the matrices of expert `index`, which must be less than the number of experts.
     #[must_use]
-    pub fn expert(&self, config: &DecoderConfig, index: usize) -> ExpertWeights<'_> {
+    pub fn expert(&self, config: &DecoderSpec, index: usize) -> ExpertWeights<'_> {
         let len = config.ffn * config.width;
         let [gate, up, down] =
             [&self.gate, &self.up, &self.down].map(|stack| &stack[index * len..][..len]);
@@ -104,12 +104,7 @@ struct Batch {
 /// Routes the tokens of `normed`, the `d x tokens` input of the feed-forward block, and runs their
 /// experts up to the down projection. The result is empty for a dense layer.
 #[must_use]
-pub fn route(
-    config: &DecoderConfig,
-    layer: &DecoderLayer,
-    normed: &[f32],
-    tokens: usize,
-) -> Routed {
+pub fn route(config: &DecoderSpec, layer: &DecoderLayer, normed: &[f32], tokens: usize) -> Routed {
     let Some(experts) = config.experts().filter(|_| tokens > 0) else {
         return Routed::default();
     };
@@ -163,7 +158,7 @@ impl Routed {
     }
 
     /// Returns the sum of the experts' down projections, `d x tokens`.
-    pub(super) fn output(&self, config: &DecoderConfig, layer: &DecoderLayer) -> Vec<f32> {
+    pub(super) fn output(&self, config: &DecoderSpec, layer: &DecoderLayer) -> Vec<f32> {
         let mut out = vec![0f32; config.width * self.tokens];
         for (index, batch) in self.used_batches() {
             let values = PackedMatrix::new(&self.down_inputs(index), batch.tokens.len())

@@ -8,15 +8,18 @@
 mod attention;
 mod bert;
 pub mod decoder;
-pub mod decoder_float;
+pub mod decoder_forward;
 pub mod experts;
 mod float;
 mod matmul;
 
 pub use float::{FloatError, Values, evaluate};
 
+#[doc(hidden)]
+pub use crate::compat::graph::*;
+
 use crate::import::{
-    Config, EncoderConfig, FloatTensor, ImportError, Imported, Pooling, TensorStore,
+    EncoderConfig, FloatTensor, ImportError, ImportedModel, ModelConfig, Pooling, TensorStore,
 };
 
 /// Index of a node.
@@ -116,10 +119,12 @@ impl Graph {
     ///
     /// # Errors
     /// Fails on an unknown architecture, or on a tensor that is missing or has the wrong shape.
-    pub fn build(model: &Imported) -> Result<Self, ImportError> {
+    pub fn from_imported(model: &ImportedModel) -> Result<Self, ImportError> {
         match &model.config {
-            Config::Encoder(config) => Self::from_parts(config, &model.tensors),
-            Config::Decoder(config) => Err(ImportError::Architecture(config.architecture.clone())),
+            ModelConfig::Encoder(config) => Self::from_parts(config, &model.tensors),
+            ModelConfig::Decoder(config) => {
+                Err(ImportError::Architecture(config.architecture.clone()))
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 //! unsupported settings.
 
 use super::ImportError;
-use super::decoder::DecoderConfig;
+use super::decoder::DecoderSpec;
 use super::family::{Family, check_common_settings};
 use super::fields::Fields;
 use super::multimodal::text_settings;
@@ -16,11 +16,11 @@ pub(super) const MAX_DIMENSION: usize = 1 << 27;
 
 /// Dimensions and settings of a model.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Config {
+pub enum ModelConfig {
     /// A text encoder: one vector per text.
     Encoder(EncoderConfig),
     /// A causal language model: one distribution per token.
-    Decoder(DecoderConfig),
+    Decoder(DecoderSpec),
 }
 
 /// Dimensions and settings of an encoder.
@@ -82,7 +82,7 @@ impl Pooling {
     }
 }
 
-impl Config {
+impl ModelConfig {
     /// Reads `config.json` and related files. For an encoder, also reads the sentence-transformers
     /// settings.
     pub(super) fn read(folder: &Path) -> Result<(Self, Option<SentencePipeline>), ImportError> {
@@ -96,7 +96,7 @@ impl Config {
         }
         reject_embedding_decoder(architecture, folder)?;
         Ok((
-            Self::Decoder(DecoderConfig::read(family, architecture, fields, folder)?),
+            Self::Decoder(DecoderSpec::read(family, architecture, fields, folder)?),
             None,
         ))
     }

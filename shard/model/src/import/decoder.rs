@@ -20,7 +20,7 @@ pub(super) const MAX_LAYERS: usize = 4096;
 
 /// Dimensions and settings of a decoder.
 #[derive(Clone, Debug, PartialEq)]
-pub struct DecoderConfig {
+pub struct DecoderSpec {
     /// Architecture name as published.
     pub architecture: String,
     /// Vocabulary size.
@@ -52,8 +52,7 @@ pub struct DecoderConfig {
     /// uses rotary embeddings.
     pub position_table: bool,
     /// The `head_dim / 2` rotary inverse frequencies, in radians per position, after any scaling.
-    /// Empty with a position table. Newer families store other settings after them, so read them
-    /// with [`Self::base_rope`] or [`Self::layer_rope`].
+    /// Empty with a position table. Some [layers](Self::layer_rope) may use others.
     pub rope: Vec<f64>,
     /// Factor on the rotary cosine and sine. It is 1 except with longrope and YaRN.
     pub rope_amplitude: f64,
@@ -87,9 +86,11 @@ pub struct DecoderConfig {
     pub bos: Option<u32>,
     /// Ids of the end-of-sequence tokens.
     pub eos: Vec<u32>,
+    /// Experts, slices and the other settings of newer families.
+    pub(crate) extras: Box<Extras>,
 }
 
-impl DecoderConfig {
+impl DecoderSpec {
     /// Builds the configuration from the fields of `config.json`, and from `generation_config.json`
     /// in `folder` if it exists.
     pub(super) fn read(
@@ -123,7 +124,7 @@ impl DecoderConfig {
         };
         let special_ids = SpecialTokenIds::read(defaults.special_tokens, &mut fields, folder)?;
         let is_gemma = family.is_gemma();
-        let mut config = Self {
+        let config = Self {
             architecture: name.to_owned(),
             vocab: fields.take_size_or("vocab_size", MAX_DIMENSION, defaults.vocab)?,
             width: shape.width,
@@ -160,15 +161,15 @@ impl DecoderConfig {
             inner_bias: false,
             bos: special_ids.bos,
             eos: special_ids.eos,
+            extras: Box::new(Extras {
+                experts: ExpertConfig::read(family, &mut fields)?,
+                qk_norm_per_head: family != Family::Olmoe,
+                branch_scale: read_multiplier(family, &mut fields, "residual_multiplier")?,
+                logit_scale: 1.0 / read_multiplier(family, &mut fields, "logits_scaling")?,
+                second_rope: rope.second,
+                ..Extras::default()
+            }),
         };
-        config.set_extras(Extras {
-            experts: ExpertConfig::read(family, &mut fields)?,
-            qk_norm_per_head: family != Family::Olmoe,
-            branch_scale: read_multiplier(family, &mut fields, "residual_multiplier")?,
-            logit_scale: 1.0 / read_multiplier(family, &mut fields, "logits_scaling")?,
-            second_rope: rope.second,
-            ..Extras::default()
-        });
         reject_unsupported(family, &mut fields)?;
         let config = match family {
             Family::Llama4 => llama4::complete(config, &mut fields)?,

@@ -6,8 +6,8 @@
 //! contents but not its name.
 
 use super::error::unsupported_file;
-use super::{Config, ImportError, TensorStore, gguf, import, onnx};
-use crate::graph::decoder::DecoderGraph;
+use super::{ImportError, ModelConfig, TensorStore, gguf, import_model, onnx};
+use crate::graph::decoder::FloatDecoder;
 use std::path::{Path, PathBuf};
 
 /// Prefix of the names of the links in an unpacked folder.
@@ -67,9 +67,9 @@ pub fn unpack(file: &Path, format: FileFormat, dest: &Path) -> Result<(), Import
 }
 
 fn check(folder: &Path) -> Result<(), ImportError> {
-    let imported = import(folder)?;
-    if let Config::Decoder(config) = &imported.config {
-        DecoderGraph::from_headers(config, &imported.tensors)?;
+    let imported = import_model(folder)?;
+    if let ModelConfig::Decoder(config) = &imported.config {
+        FloatDecoder::from_headers(config, &imported.tensors)?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use super::ImportError;
 use super::config::{HiddenAct, MAX_DIMENSION};
-use super::decoder::{DecoderConfig, MAX_LAYERS, SpecialTokenIds};
+use super::decoder::{DecoderSpec, MAX_LAYERS, SpecialTokenIds};
 use super::family::Family;
 use super::fields::Fields;
 use serde_json::json;
@@ -13,7 +13,7 @@ pub(super) fn read(
     name: &str,
     mut fields: Fields,
     folder: &Path,
-) -> Result<DecoderConfig, ImportError> {
+) -> Result<DecoderSpec, ImportError> {
     let defaults = Family::Gpt2.defaults();
     let mut size = |gpt2_name: &str, standard_name: &str, limit: usize, default: usize| {
         let name = if fields.has(gpt2_name) {
@@ -48,7 +48,7 @@ pub(super) fn read(
         "false (the same attention scale in all layers)",
     )?;
     let special = SpecialTokenIds::read(defaults.special_tokens, &mut fields, folder)?;
-    Ok(DecoderConfig {
+    Ok(DecoderSpec {
         architecture: name.to_owned(),
         vocab: fields.take_size_or("vocab_size", MAX_DIMENSION, defaults.vocab)?,
         width,
@@ -84,6 +84,7 @@ pub(super) fn read(
         inner_bias: true,
         bos: special.bos,
         eos: special.eos,
+        extras: Box::default(),
     })
 }
 

@@ -1,16 +1,15 @@
 //! Reads what gpt-oss adds to the configuration of a mixture of experts.
 
-use super::extras::Extras;
 use super::fields::Fields;
 use super::slices::MIN_CHANNELS;
-use super::{DecoderConfig, ImportError};
+use super::{DecoderSpec, ImportError};
 use serde_json::json;
 
 /// The activation of gpt-oss, which clamps both the gate and the up projection.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ClampedSwiglu {
-    pub(super) alpha: f64,
-    pub(super) limit: f64,
+    pub(crate) alpha: f64,
+    pub(crate) limit: f64,
 }
 
 impl ClampedSwiglu {
@@ -50,9 +49,9 @@ pub(super) fn set_default_rope(fields: &mut Fields) {
 
 /// Completes a configuration whose common fields have been read.
 pub(super) fn complete(
-    mut config: DecoderConfig,
+    mut config: DecoderSpec,
     fields: &mut Fields,
-) -> Result<DecoderConfig, ImportError> {
+) -> Result<DecoderSpec, ImportError> {
     let clamped_swiglu = ClampedSwiglu {
         alpha: fields.take_positive("swiglu_alpha")?.unwrap_or(1.702),
         limit: fields.take_positive("swiglu_limit")?.unwrap_or(7.0),
@@ -62,12 +61,9 @@ pub(super) fn complete(
         let limit = json!(clamped_swiglu.limit);
         return Err(fields.unsupported_error("swiglu_limit", &limit, "a limit of at least 0.1"));
     }
-    config.set_extras(Extras {
-        has_sinks: true,
-        clamped_swiglu: Some(clamped_swiglu),
-        bias_channel: Some(config.ffn),
-        ..config.extras()
-    });
+    config.extras.has_sinks = true;
+    config.extras.clamped_swiglu = Some(clamped_swiglu);
+    config.extras.bias_channel = Some(config.ffn);
     // The circuits need one block for each power of two in the width: 2,880 becomes 2,048 + 1,024.
     let step = (config.ffn.next_power_of_two() / 4).max(MIN_CHANNELS);
     config.ffn = (config.ffn + 1).next_multiple_of(step);

@@ -3,14 +3,14 @@
 use super::config::MAX_DIMENSION;
 use super::fields::Fields;
 use super::slices::{Block, Part};
-use super::{DecoderConfig, ImportError};
+use super::{DecoderSpec, ImportError};
 use serde_json::json;
 
 pub(super) const ARCHITECTURE: &str = "Llama4ForCausalLM";
 /// Default length of an attention chunk, and of a step of the attention temperature.
 const DEFAULT_SPAN: usize = 8192;
 
-impl DecoderConfig {
+impl DecoderSpec {
     pub(crate) fn is_llama4(&self) -> bool {
         self.architecture == ARCHITECTURE
     }
@@ -18,9 +18,9 @@ impl DecoderConfig {
 
 /// Completes a configuration whose common fields have been read. Each block becomes a slice.
 pub(super) fn complete(
-    mut config: DecoderConfig,
+    mut config: DecoderSpec,
     fields: &mut Fields,
-) -> Result<DecoderConfig, ImportError> {
+) -> Result<DecoderSpec, ImportError> {
     config.positions = config.positions.min(read_plain_positions(fields)?);
     config.qk_norm = fields.take_flag("use_qk_norm", true)?;
     // Llama 4 normalises after the rotation. The two commute only if the rotation keeps lengths.

@@ -35,8 +35,8 @@ mod tokenizer;
 mod windows;
 
 pub use byte_source::{ByteRange, ByteSource};
-pub use config::{Config, EncoderConfig, HiddenAct, Pooling};
-pub use decoder::DecoderConfig;
+pub use config::{EncoderConfig, HiddenAct, ModelConfig, Pooling};
+pub use decoder::DecoderSpec;
 pub use error::ImportError;
 pub use experts::ExpertConfig;
 pub use gpt_oss::ClampedSwiglu;
@@ -46,6 +46,9 @@ pub use sentence::SentenceSettings;
 pub use tensors::{FloatTensor, TensorStore};
 pub use tokenizer::TextTokenizer;
 
+#[doc(hidden)]
+pub use crate::compat::import::*;
+
 pub(crate) use error::{ADAPTER_FILE, ADAPTER_HINT, detect_wrong_format, unsupported_weights_hint};
 pub(crate) use tensors::Region;
 
@@ -53,9 +56,9 @@ use std::path::Path;
 
 /// A model as published, in floats.
 #[derive(Clone)]
-pub struct Imported {
+pub struct ImportedModel {
     /// Dimensions and settings.
-    pub config: Config,
+    pub config: ModelConfig,
     /// All tensors by name, without a leading `bert.`. Values are read on demand.
     pub tensors: TensorStore,
     /// Converts text to token ids, including special tokens.
@@ -66,7 +69,7 @@ pub struct Imported {
 ///
 /// # Errors
 /// See [`ImportError`].
-pub fn import(folder: &Path) -> Result<Imported, ImportError> {
+pub fn import_model(folder: &Path) -> Result<ImportedModel, ImportError> {
     if folder.join(ADAPTER_FILE).is_file() {
         return Err(ImportError::OtherWeights {
             folder: folder.to_owned(),
@@ -74,7 +77,7 @@ pub fn import(folder: &Path) -> Result<Imported, ImportError> {
         });
     }
     let (config, tokenizer) = read_config_and_tokenizer(folder)?;
-    Ok(Imported {
+    Ok(ImportedModel {
         config,
         tensors: TensorStore::read(folder)?,
         tokenizer,
@@ -87,8 +90,8 @@ pub fn import(folder: &Path) -> Result<Imported, ImportError> {
 /// As [`import`], except for errors in the weights.
 pub(crate) fn read_config_and_tokenizer(
     folder: &Path,
-) -> Result<(Config, TextTokenizer), ImportError> {
-    let (config, sentence) = Config::read(folder)?;
+) -> Result<(ModelConfig, TextTokenizer), ImportError> {
+    let (config, sentence) = ModelConfig::read(folder)?;
     let tokenizer = TextTokenizer::published(folder)?;
     let tokenizer = match sentence {
         Some(sentence) => sentence.configure_tokenizer(tokenizer, config.positions())?,

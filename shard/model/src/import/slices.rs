@@ -1,9 +1,8 @@
 //! Cuts large transformer layers into *slices*: attention, followed by ranges of the feed-forward
-//! block's inner channels. The slices then are the layers of the [`DecoderConfig`], so nothing ever
+//! block's inner channels. The slices then are the layers of the [`DecoderSpec`], so nothing ever
 //! loads a whole transformer layer.
 
-use super::extras::Extras;
-use super::{DecoderConfig, ImportError};
+use super::{DecoderSpec, ImportError};
 use obelysk_protocol::circuit::descriptor::Slice;
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
 use std::ops::Range;
@@ -45,7 +44,7 @@ impl Part {
     }
 }
 
-impl DecoderConfig {
+impl DecoderSpec {
     /// Most weights in a layer or slice, unless [the user chooses](Self::with_slice_weights).
     pub const DEFAULT_SLICE_WEIGHTS: u64 = 1 << 30;
 
@@ -118,12 +117,9 @@ impl DecoderConfig {
             config.ffn = part.channels.len();
         }
         // Llama 4 normalises only the queries and keys that it rotates.
-        config.qk_norm &=
-            has_attention && (!self.is_llama4() || self.layer_rope(l) == self.base_rope());
-        let mut extras = self.extras();
-        extras.experts = extras.experts.filter(|_| part.block == Block::Experts);
-        extras.has_sinks &= has_attention;
-        config.set_extras(extras);
+        config.qk_norm &= has_attention && (!self.is_llama4() || self.layer_rope(l) == self.rope);
+        config.extras.experts = self.experts().filter(|_| part.block == Block::Experts);
+        config.extras.has_sinks &= has_attention;
         config
     }
 
@@ -240,10 +236,7 @@ impl DecoderConfig {
             windows,
             ..self.clone()
         };
-        config.set_extras(Extras {
-            parts,
-            ..self.extras()
-        });
+        config.extras.parts = parts;
         config
     }
 }

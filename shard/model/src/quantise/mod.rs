@@ -26,8 +26,8 @@ use pattern::{NormView, PostNormEncoder};
 use serde::Serialize;
 use thiserror::Error;
 
-pub use decoder::{Progress, quantise_decoder};
-pub use int16::{Reference, quantise_imported, quantise_int16};
+pub use decoder::{Progress, quantise_int8};
+pub use int16::{FloatReference, quantise_int16, quantise_with_text};
 
 #[doc(hidden)]
 pub use crate::compat::quantise::*;

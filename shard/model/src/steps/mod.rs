@@ -32,7 +32,7 @@ use crate::check::int16::{check_descriptor, check_segment_numbered};
 use crate::fidelity::FidelityError;
 use crate::fidelity::decoder::DecoderTotals;
 use crate::fidelity::int16::{LayerPair, StreamPair};
-use crate::graph::decoder::DecoderGraph;
+use crate::graph::decoder::FloatDecoder;
 use crate::import::{ByteRange, ImportError, TensorStore};
 use crate::quantise::{QuantiseError, int16};
 use crate::weights::SegmentWeights;
@@ -115,7 +115,7 @@ pub struct MeasureOutput {
 #[derive(Clone)]
 pub struct Steps {
     plan: Plan,
-    graph: DecoderGraph,
+    graph: FloatDecoder,
 }
 
 impl Steps {
@@ -126,7 +126,7 @@ impl Steps {
     /// if the plan asks to hide weights that cannot be hidden.
     pub fn new(plan: Plan, tensors: &TensorStore) -> Result<Self, StepError> {
         int16::check_can_hide(plan.config(), &plan.options)?;
-        let graph = DecoderGraph::from_headers(plan.config(), tensors)?;
+        let graph = FloatDecoder::from_headers(plan.config(), tensors)?;
         Ok(Self { plan, graph })
     }
 

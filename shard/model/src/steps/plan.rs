@@ -7,7 +7,7 @@ use crate::bounds::NORM_EPS_MIN;
 use crate::check::{CheckError, Checker};
 use crate::fidelity::{self, DecoderFidelity, FidelityError};
 use crate::graph::FloatError;
-use crate::import::{self, Config, DecoderConfig, ImportError, TextTokenizer};
+use crate::import::{self, DecoderSpec, ImportError, ModelConfig, TextTokenizer};
 use crate::manifest::{self, FileEntry, Texts};
 use crate::quantise::int16::{
     self, CALIBRATION_SEQUENCE_TOKENS, LayerCalibration, MAX_CALIBRATION_SEQUENCES, Rotation,
@@ -37,7 +37,7 @@ const SAMPLE_CHUNKS: usize = 4;
 /// Returns the largest number of 256-token chunks of test text used to measure an int16 decoder of
 /// this shape. The model id depends on this number.
 #[must_use]
-pub fn test_pieces(config: &DecoderConfig) -> usize {
+pub fn test_pieces(config: &DecoderSpec) -> usize {
     if measured_weights(config) <= MAX_SMALL_MODEL_WEIGHTS {
         MAX_TEST_CHUNKS
     } else {
@@ -48,7 +48,7 @@ pub fn test_pieces(config: &DecoderConfig) -> usize {
 /// Returns whether an int16 decoder of this shape is measured on a sample of the test text, unless
 /// the user asks otherwise. Separate trees keep the rule that their released model ids depend on.
 #[must_use]
-pub fn is_sampled_by_default(config: &DecoderConfig, has_joint_trees: bool) -> bool {
+pub fn is_sampled_by_default(config: &DecoderSpec, has_joint_trees: bool) -> bool {
     let limit = if has_joint_trees {
         MAX_TINY_MODEL_WEIGHTS
     } else {
@@ -58,34 +58,34 @@ pub fn is_sampled_by_default(config: &DecoderConfig, has_joint_trees: bool) -> b
 }
 
 /// Returns the number of weights in the layers and the head, which sets the cost of measuring.
-fn measured_weights(config: &DecoderConfig) -> u64 {
+fn measured_weights(config: &DecoderSpec) -> u64 {
     (0..config.layers)
         .map(|index| config.layer_weights(index))
         .fold(table_weights(config), u64::saturating_add)
 }
 
 /// Returns the number of weights in the matrices of the largest layer or slice.
-pub(crate) fn layer_weights(config: &DecoderConfig) -> u64 {
+pub(crate) fn layer_weights(config: &DecoderSpec) -> u64 {
     int16::distinct_layers(config)
         .map(|index| config.layer_weights(index))
         .fold(0, u64::max)
 }
 
 /// Returns the largest number of values per token in a hidden state.
-fn max_state_width(config: &DecoderConfig) -> usize {
+fn max_state_width(config: &DecoderSpec) -> usize {
     int16::distinct_layers(config)
         .map(|index| config.state_width(index))
         .fold(0, usize::max)
 }
 
 /// Returns the number of weights in the embedding table, or equally in the head.
-pub(crate) fn table_weights(config: &DecoderConfig) -> u64 {
+pub(crate) fn table_weights(config: &DecoderSpec) -> u64 {
     config.vocab as u64 * config.width as u64
 }
 
 /// Estimates the peak memory of the largest step, in bytes, for texts with the given token counts.
 pub(crate) fn step_memory_bytes(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     calibration_tokens: usize,
     test_tokens: usize,
 ) -> u64 {
@@ -115,7 +115,7 @@ pub(crate) fn step_memory_bytes(
 
 /// Tokenises the test text into chunks, keeping only chunks that have a next token to predict.
 fn full_test_text(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     tokenizer: &TextTokenizer,
     texts: &Texts,
 ) -> Result<Vec<Vec<u32>>, ImportError> {
@@ -142,7 +142,7 @@ fn select_evenly(chunks: Vec<Vec<u32>>, limit: usize) -> Vec<Vec<u32>> {
 /// Returns a descriptor without layers, and rejects a shape that cannot be proved before any
 /// weights are read.
 fn checked_dimensions(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     options: &QuantiseOptions,
 ) -> Result<Int16Model, QuantiseError> {
     if config.layers > MAX_LAYERS {
@@ -167,7 +167,7 @@ fn checked_dimensions(
 /// test texts. A plan needs no weights.
 #[derive(Clone)]
 pub struct Plan {
-    config: DecoderConfig,
+    config: DecoderSpec,
     tokenizer: TextTokenizer,
     pub(super) options: QuantiseOptions,
     texts: Texts,
@@ -217,8 +217,8 @@ impl Plan {
     /// fails if the calibration or test text is empty.
     pub fn read(folder: &Path, options: &QuantiseOptions) -> Result<Self, StepError> {
         let (config, tokenizer) = match import::read_config_and_tokenizer(folder)? {
-            (Config::Decoder(config), tokenizer) => (config, tokenizer),
-            (Config::Encoder(config), _) => {
+            (ModelConfig::Decoder(config), tokenizer) => (config, tokenizer),
+            (ModelConfig::Encoder(config), _) => {
                 return Err(ImportError::Architecture(config.architecture).into());
             }
         };
@@ -455,7 +455,7 @@ impl Plan {
 
     /// Returns the float model's configuration.
     #[must_use]
-    pub fn config(&self) -> &DecoderConfig {
+    pub fn config(&self) -> &DecoderSpec {
         &self.config
     }
 

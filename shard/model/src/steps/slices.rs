@@ -2,7 +2,7 @@
 //! shares a norm, so a description records every slice as if it had its own. The bounds on its
 //! weights are the same either way.
 
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, Slice};
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ pub(super) fn with_own_norm(mut slice: Option<Slice>) -> Option<Slice> {
 }
 
 /// See [`super::Plan::find_slice_weights`].
-pub(super) fn find_limit(config: &DecoderConfig, model: &Int16Model) -> Option<u64> {
-    let matches = |config: &DecoderConfig| {
+pub(super) fn find_limit(config: &DecoderSpec, model: &Int16Model) -> Option<u64> {
+    let matches = |config: &DecoderSpec| {
         let wanted = model.layers.iter().map(|layer| layer.features().slice);
         wanted.eq((0..config.layers).map(|index| config.slice(index)))
     };
@@ -48,11 +48,7 @@ pub(super) fn with_slice(mut layer: Int16Layer, slice: Option<Slice>) -> Int16La
 
 /// Extends the description of layer `index` by stand-ins for the slices that share its norm, so
 /// that it reads and writes the same hidden states as in the whole model. Returns its position.
-pub(super) fn add_neighbours(
-    model: &mut Int16Model,
-    config: &DecoderConfig,
-    index: usize,
-) -> usize {
+pub(super) fn add_neighbours(model: &mut Int16Model, config: &DecoderSpec, index: usize) -> usize {
     for sharing in [index, index + 1] {
         if config.shares_norm(sharing) {
             model

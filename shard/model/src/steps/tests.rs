@@ -3,8 +3,8 @@
 //! damaged records (the checksummed byte strings that they exchange).
 
 use super::*;
-use crate::fidelity::measure_decoder;
-use crate::import::{ByteSource, import};
+use crate::fidelity::compare_decoder;
+use crate::import::{ByteSource, import_model};
 use crate::quantise::{QuantiseOptions, quantise_int16};
 use crate::tiny::{self, Family, Options};
 use crate::{preset, validate};
@@ -153,7 +153,7 @@ fn stepwise_quantisation_matches_whole_model_quantisation() {
         let assembled = plan
             .assemble(&outputs.descriptions, &outputs.statistics)
             .unwrap();
-        let graph = DecoderGraph::build(&import(folder.path()).unwrap()).unwrap();
+        let graph = FloatDecoder::build(&import_model(folder.path()).unwrap()).unwrap();
         let encode_file = |name: &str| {
             plan.tokenizer()
                 .encode_chunks(
@@ -178,7 +178,7 @@ fn stepwise_quantisation_matches_whole_model_quantisation() {
         let fraction_bits = reference.scales.last().unwrap().fraction;
         assert_eq!(
             assembled.fidelity,
-            measure_decoder(
+            compare_decoder(
                 &graph,
                 &reference.model,
                 fraction_bits,
@@ -422,7 +422,7 @@ fn a_sample_measures_the_same_segments_but_keeps_its_results_apart() {
     assert_eq!(found.test_chunks, sample.test_chunks);
     assert!(plan.find_by_digest(&[0; 32]).is_none());
 
-    let imported = import(folder.path()).unwrap();
+    let imported = import_model(folder.path()).unwrap();
     let sample_steps = Steps::new(sample.clone(), &imported.tensors).unwrap();
     let mut streams = Vec::new();
     let mut statistics = Vec::new();

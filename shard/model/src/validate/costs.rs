@@ -6,7 +6,7 @@
 
 use super::resources::active_share;
 use super::{ResourceEstimate, SegmentEstimate, default_outline};
-use crate::import::{Config, DecoderConfig};
+use crate::import::{DecoderSpec, ModelConfig};
 use crate::manifest::Texts;
 use crate::quantise::int16::{CALIBRATION_SEQUENCE_TOKENS, MAX_CALIBRATION_SEQUENCES};
 use crate::steps::{MAX_TEST_CHUNKS, step_memory_bytes, test_pieces};
@@ -120,7 +120,7 @@ impl Costs {
             ));
         }
         match crate::import::read_config_and_tokenizer(folder).ok()? {
-            (Config::Encoder(config), _) => Some(Self::new(
+            (ModelConfig::Encoder(config), _) => Some(Self::new(
                 estimate,
                 in_memory_registration_cost(
                     estimate,
@@ -129,7 +129,7 @@ impl Costs {
                 false,
                 1.0,
             )),
-            (Config::Decoder(config), tokenizer) => {
+            (ModelConfig::Decoder(config), tokenizer) => {
                 let texts = Texts::from_folder(folder).ok()?;
                 let count_tokens = |text: &str, max_chunks: usize| {
                     Some(
@@ -160,7 +160,7 @@ impl Costs {
 
     /// Estimates the costs of a decoder from its shape alone, assuming the built-in texts.
     #[must_use]
-    pub fn for_shape(config: &DecoderConfig, estimate: &ResourceEstimate) -> Self {
+    pub fn for_shape(config: &DecoderSpec, estimate: &ResourceEstimate) -> Self {
         Self::for_decoder(
             config,
             estimate,
@@ -168,12 +168,8 @@ impl Costs {
         )
     }
 
-    fn for_decoder(
-        config: &DecoderConfig,
-        estimate: &ResourceEstimate,
-        workload: Workload,
-    ) -> Self {
-        let outline = default_outline(&Config::Decoder(config.clone()));
+    fn for_decoder(config: &DecoderSpec, estimate: &ResourceEstimate, workload: Workload) -> Self {
+        let outline = default_outline(&ModelConfig::Decoder(config.clone()));
         let workload = Workload {
             active_share: outline.as_ref().map_or(1.0, active_share),
             ..workload
@@ -271,7 +267,7 @@ fn forward_pass_seconds(estimate: &ResourceEstimate, workload: Workload) -> f64 
 /// Returns the cost of registering an int16 decoder, which is quantised one segment at a time.
 fn streaming_registration_cost(
     estimate: &ResourceEstimate,
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     workload: Workload,
 ) -> Cost {
     let workload = Workload {

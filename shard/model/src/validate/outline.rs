@@ -3,7 +3,7 @@
 //! model. Its other values are meaningless, and it is never registered.
 
 use crate::bounds;
-use crate::import::{Config, DecoderConfig, EncoderConfig, HiddenAct, ImportError};
+use crate::import::{DecoderSpec, EncoderConfig, HiddenAct, ImportError, ModelConfig};
 use crate::preset::Preset;
 use crate::quantise::{QuantiseOptions, decoder, int16};
 use crate::tables::{gate_table, gelu, gelu_table, gelu_tanh, score_cap_table, silu};
@@ -31,13 +31,13 @@ const ACTIVATION_FRACTION: i32 = 12;
 ///
 /// # Errors
 /// Returns [`ImportError::NotQuantisable`] if the model cannot be quantised.
-pub fn for_default_registration(config: &Config) -> Result<Descriptor, ImportError> {
+pub fn for_default_registration(config: &ModelConfig) -> Result<Descriptor, ImportError> {
     Ok(match config {
-        Config::Encoder(config) => Descriptor::Encoder(encoder(config)),
-        Config::Decoder(config) if int16::check_supported(config).is_ok() => {
+        ModelConfig::Encoder(config) => Descriptor::Encoder(encoder(config)),
+        ModelConfig::Decoder(config) if int16::check_supported(config).is_ok() => {
             Descriptor::Language(int16_model(config))
         }
-        Config::Decoder(config) => {
+        ModelConfig::Decoder(config) => {
             config.quantisable()?;
             Descriptor::Decoder(int8_decoder(config))
         }
@@ -49,17 +49,17 @@ pub fn for_default_registration(config: &Config) -> Result<Descriptor, ImportErr
 pub fn int8(preset: &Preset) -> Decoder {
     let config = preset_config(preset);
     let rope = vec![1.0; config.head_dim / 2];
-    int8_decoder(&DecoderConfig { rope, ..config })
+    int8_decoder(&DecoderSpec { rope, ..config })
 }
 
 /// Returns a configuration with the preset's dimensions. Settings that do not affect sizes get the
 /// values that most published models use.
-pub fn preset_config(preset: &Preset) -> DecoderConfig {
+pub fn preset_config(preset: &Preset) -> DecoderSpec {
     let to_usize = |value: u64| usize::try_from(value).unwrap_or(usize::MAX);
     let is_gemma = preset.architecture.starts_with("Gemma");
     // Only GPT-2 has learned position embeddings.
     let is_gpt2 = preset.positions.is_some();
-    DecoderConfig {
+    DecoderSpec {
         architecture: preset.architecture.clone(),
         vocab: to_usize(preset.vocab),
         width: to_usize(preset.width),
@@ -100,6 +100,7 @@ pub fn preset_config(preset: &Preset) -> DecoderConfig {
         inner_bias: is_gpt2,
         bos: None,
         eos: Vec::new(),
+        extras: Box::default(),
     }
 }
 
@@ -181,7 +182,7 @@ fn encoder(config: &EncoderConfig) -> Encoder {
 
 /// Builds the outline of an int16 decoder. Biases are omitted: they are parameters that no circuit
 /// commits to.
-fn int16_model(config: &DecoderConfig) -> Int16Model {
+fn int16_model(config: &DecoderSpec) -> Int16Model {
     let mut descriptor = int16::initial_descriptor(config, &QuantiseOptions::default());
     // `low` is the number of low bits of each input that are summed separately.
     let residual_projection = |low: u8| ResidualProjection {
@@ -229,7 +230,7 @@ fn int16_model(config: &DecoderConfig) -> Int16Model {
 }
 
 /// Returns the features that change the size of a layer's circuit.
-fn layer_features(config: &DecoderConfig, l: usize) -> LayerFeatures {
+fn layer_features(config: &DecoderSpec, l: usize) -> LayerFeatures {
     let eps = norm().eps;
     let mut features = LayerFeatures::default();
     features.slice = config.slice(l);
@@ -256,7 +257,7 @@ fn layer_features(config: &DecoderConfig, l: usize) -> LayerFeatures {
     features
 }
 
-fn int8_decoder(config: &DecoderConfig) -> Decoder {
+fn int8_decoder(config: &DecoderSpec) -> Decoder {
     let mut descriptor = decoder::initial_descriptor(config, &QuantiseOptions::default());
     descriptor.embed.scale = vec![1; config.width];
     descriptor.layers = vec![decoder_layer(config)];
@@ -268,7 +269,7 @@ fn int8_decoder(config: &DecoderConfig) -> Decoder {
     descriptor
 }
 
-fn decoder_layer(config: &DecoderConfig) -> DecoderLayer {
+fn decoder_layer(config: &DecoderSpec) -> DecoderLayer {
     let branch = || Branch {
         norm: config.post_norms.then(|| BranchNorm {
             shift: 4,
@@ -314,7 +315,7 @@ fn decoder_layer(config: &DecoderConfig) -> DecoderLayer {
 
 /// Returns a placeholder query or key projection with its optional per-head norm and its RoPE
 /// rotation.
-fn rotated_projection(config: &DecoderConfig, heads: usize) -> Rotated {
+fn rotated_projection(config: &DecoderSpec, heads: usize) -> Rotated {
     let outputs = heads * config.head_dim;
     let (linear, gain) = if config.qk_norm {
         (requant(outputs, 8, -32_768, 32_767), 1 << 9)

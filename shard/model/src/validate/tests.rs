@@ -3,7 +3,7 @@
 use super::*;
 use crate::fetch::{Hub, Source, fetch};
 use crate::import::{EncoderConfig, HiddenAct, Pooling};
-use crate::quantise::{QuantiseOptions, quantise_imported};
+use crate::quantise::{QuantiseOptions, quantise_with_text};
 use crate::tiny::{self, ALL, Family, Options};
 use crate::{preset, toy};
 
@@ -156,11 +156,11 @@ fn an_integer_model_is_compared_with_its_preset() {
     for family in [Family::Llama, Family::Gpt2] {
         let folder = tempfile::tempdir().unwrap();
         tiny::write(family, folder.path(), 1, &Options::for_family(family)).unwrap();
-        let imported = import(folder.path()).unwrap();
+        let imported = import_model(folder.path()).unwrap();
         let text = crate::calibrate::builtin_sentences().collect::<String>();
         let (model, _) =
-            quantise_imported(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
-        let Config::Decoder(config) = &imported.config else {
+            quantise_with_text(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
+        let ModelConfig::Decoder(config) = &imported.config else {
             panic!("{family:?} is a decoder")
         };
         let mut preset = Preset {
@@ -199,11 +199,11 @@ fn an_int16_decoder_has_the_size_of_its_outline() {
     let folder = tempfile::tempdir().unwrap();
     for family in [Family::Llama, Family::Gpt2] {
         tiny::write(family, folder.path(), 1, &Options::for_family(family)).unwrap();
-        let imported = import(folder.path()).unwrap();
+        let imported = import_model(folder.path()).unwrap();
         let outline = outline::for_default_registration(&imported.config).unwrap();
         let text = crate::calibrate::builtin_sentences().collect::<String>();
         let (model, _) =
-            quantise_imported(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
+            quantise_with_text(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
         let layers = model.descriptor.layer_count() as u64;
         let [actual, outlined] = [&model.descriptor, &outline]
             .map(|d| ResourceEstimate::estimate(d, layers, 64, DEFAULT_RATE).unwrap());
@@ -264,7 +264,7 @@ fn minilm_estimate_is_close_to_the_measurement() {
         activation: HiddenAct::Gelu,
         pooling: Pooling::MeanNormalised,
     };
-    let outline = outline::for_default_registration(&Config::Encoder(config)).unwrap();
+    let outline = outline::for_default_registration(&ModelConfig::Encoder(config)).unwrap();
     let estimate = ResourceEstimate::estimate(&outline, 6, 512, DEFAULT_RATE).unwrap();
     let memory = estimate.memory_bytes as f64 / GIB;
     assert!((1.0..4.0).contains(&memory), "{memory} GiB");

@@ -2,7 +2,7 @@
 //! `tests/transformers/families.py` writes the reference data in this folder.
 
 use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
-use obelysk_model::graph::decoder_float::{Stage, forward};
+use obelysk_model::graph::decoder_forward::{Stage, forward};
 use obelysk_model::import::{ImportError, omits_vision_tower};
 use obelysk_model::tiny::Variant;
 use serde::Deserialize;

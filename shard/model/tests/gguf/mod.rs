@@ -10,9 +10,9 @@ use candle_core::quantized::gguf_file::{Content, Value};
 use candle_core::{Device, Tensor};
 use candle_transformers::models::quantized_llama;
 use obelysk_model::chat::{ChatTemplate, Message};
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::graph::decoder_float;
-use obelysk_model::import::{TextTokenizer, dequantised_from, end_tokens, import};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::graph::decoder_forward;
+use obelysk_model::import::{TextTokenizer, dequantised_from, end_tokens, import_model};
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, Steps};
 use obelysk_model::tiny::{ALL, Family, Options, Rope};
@@ -23,8 +23,8 @@ use writer::{Gguf, text, texts};
 const TEXT: &str = "An abacus, 1234 <|user|> h\u{e9}llo \u{1f44b}\n  ab ac</s>";
 
 fn logits(folder: &Path, ids: &[u32]) -> Vec<f32> {
-    let graph = DecoderGraph::build(&import(folder).unwrap()).unwrap();
-    decoder_float::forward(&graph, ids, &mut |_, _, _, _| ()).unwrap()
+    let graph = FloatDecoder::build(&import_model(folder).unwrap()).unwrap();
+    decoder_forward::forward(&graph, ids, &mut |_, _, _, _| ()).unwrap()
 }
 
 fn assert_close(found: &[f32], expected: &[f32], label: &str) {
@@ -74,7 +74,13 @@ fn every_family_has_the_logits_tokens_and_chats_of_its_checkpoint() {
         let unpacked = unpack(&original.join("model.gguf"), &bytes).unwrap();
         let folders = [original, unpacked.path()];
         let label = format!("{family:?} {:?}", options.rope);
-        let ids = folders.map(|folder| import(folder).unwrap().tokenizer.encode(TEXT).unwrap());
+        let ids = folders.map(|folder| {
+            import_model(folder)
+                .unwrap()
+                .tokenizer
+                .encode(TEXT)
+                .unwrap()
+        });
         assert_eq!(ids[0], ids[1], "{label}");
         assert_close(
             &logits(folders[1], &ids[0]),
@@ -136,7 +142,7 @@ fn every_type_is_dequantised_like_candle_in_any_range_of_rows() {
     ] {
         let bytes = gguf.to_bytes(dtype);
         let unpacked = unpack(&folder.path().join("model.gguf"), &bytes).unwrap();
-        let tensors = import(unpacked.path()).unwrap().tensors;
+        let tensors = import_model(unpacked.path()).unwrap().tensors;
         let mut file = Cursor::new(bytes);
         let content = Content::read(&mut file).unwrap();
         let stored = content
@@ -183,7 +189,11 @@ fn the_fidelity_report_names_the_quantised_source() {
     let bytes = std::fs::read(fixture("llama-Q8_0.gguf")).unwrap();
     let unpacked = unpack(&folder.path().join("model.gguf"), &bytes).unwrap();
     let plan = Plan::read(unpacked.path(), &QuantiseOptions::default()).unwrap();
-    let steps = Steps::new(plan.clone(), &import(unpacked.path()).unwrap().tensors).unwrap();
+    let steps = Steps::new(
+        plan.clone(),
+        &import_model(unpacked.path()).unwrap().tensors,
+    )
+    .unwrap();
     let mut streams = vec![Vec::new()];
     let mut summaries = Vec::new();
     for segment in 0..plan.segments() - 1 {
@@ -304,8 +314,8 @@ fn damaged_files_are_refused_with_the_cause() {
     assert_refused(&path, &unknown_type, &["quantisation type", "200"]);
     assert_refused(&path, b"<!doctype html>", &["web page"]);
     unpack_mutations(&path, &bytes, |folder| {
-        let imported = import(folder).unwrap();
+        let imported = import_model(folder).unwrap();
         let _ = imported.tokenizer.encode(TEXT);
-        let _ = DecoderGraph::build(&imported).and_then(|graph| graph.float_layer(0));
+        let _ = FloatDecoder::build(&imported).and_then(|graph| graph.float_layer(0));
     });
 }

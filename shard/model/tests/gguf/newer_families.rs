@@ -9,7 +9,7 @@ use crate::unpacked::{assert_refused, unpack};
 use candle_core::Tensor;
 use candle_core::quantized::GgmlDType;
 use candle_core::quantized::gguf_file::Value::{F32, U32};
-use obelysk_model::import::import;
+use obelysk_model::import::import_model;
 use obelysk_model::tiny::{Family, Options, Variant};
 use serde_json::json;
 use std::path::Path;
@@ -103,7 +103,7 @@ fn stack_experts(gguf: &mut Gguf, variant: Variant, layer: usize) {
 fn assert_logits(gguf: &Gguf, checkpoint: &Path, expected: [f32; 3]) {
     let bytes = gguf.to_bytes(GgmlDType::F32);
     let unpacked = unpack(&checkpoint.join("model.gguf"), &bytes).unwrap();
-    let ids = import(unpacked.path())
+    let ids = import_model(unpacked.path())
         .unwrap()
         .tokenizer
         .encode(PROMPT)

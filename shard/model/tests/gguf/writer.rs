@@ -4,7 +4,7 @@
 use candle_core::quantized::gguf_file::{self, Value};
 use candle_core::quantized::{GgmlDType, QTensor};
 use candle_core::{DType, Device, Tensor};
-use obelysk_model::import::{Config, DecoderConfig, import};
+use obelysk_model::import::{DecoderSpec, ModelConfig, import_model};
 use obelysk_model::tiny::{self, Family, Options, Rope};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -78,7 +78,7 @@ impl Gguf {
 
     /// Converts what the checkpoint in `folder` has in common with `family`.
     pub fn from_checkpoint(family: Family, options: &Options, folder: &Path) -> Self {
-        let Config::Decoder(config) = import(folder).unwrap().config else {
+        let ModelConfig::Decoder(config) = import_model(folder).unwrap().config else {
             panic!("not a decoder");
         };
         let mut gguf = Self {
@@ -95,7 +95,7 @@ impl Gguf {
         self.metadata.insert(key.to_owned(), value);
     }
 
-    fn add_settings(&mut self, family: Family, options: &Options, config: &DecoderConfig) {
+    fn add_settings(&mut self, family: Family, options: &Options, config: &DecoderSpec) {
         let architecture = match family {
             Family::Mistral => "llama".to_owned(),
             other => format!("{other:?}").to_lowercase(),
@@ -200,7 +200,7 @@ impl Gguf {
         );
     }
 
-    fn add_tensors(&mut self, family: Family, config: &DecoderConfig, folder: &Path) {
+    fn add_tensors(&mut self, family: Family, config: &DecoderSpec, folder: &Path) {
         let path = folder.join("model.safetensors");
         for (name, tensor) in candle_core::safetensors::load(path, &Device::Cpu).unwrap() {
             let is_outside_prefix = family == Family::Gpt2 && !name.starts_with("transformer.");

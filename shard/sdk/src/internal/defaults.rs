@@ -36,6 +36,7 @@ pub const RELEASES: &[Defaults] = &[
         recipe: Recipe {
             format: Format::V2,
             trees: Trees::Separate,
+            hidden_trees: Trees::Separate,
             basis: Some(Basis::Original),
             precision: Some(Precision::Standard),
             test_text: Some(TestText::Full),
@@ -50,6 +51,22 @@ pub const RELEASES: &[Defaults] = &[
         recipe: Recipe {
             format: Format::V3,
             trees: Trees::Joint,
+            hidden_trees: Trees::Separate,
+            basis: None,
+            precision: None,
+            test_text: None,
+            slices_large_layers: true,
+        },
+        refuses_low_fidelity: true,
+        separates_text_parts: true,
+        rounds_payments: true,
+    },
+    Defaults {
+        release: "0.2.0",
+        recipe: Recipe {
+            format: Format::V3,
+            trees: Trees::Groups,
+            hidden_trees: Trees::Groups,
             basis: None,
             precision: None,
             test_text: None,

@@ -12,10 +12,12 @@
 //! hidden weights have one.
 
 mod counter;
+mod group;
 mod seeds;
 mod share;
 
 pub use counter::ProofCounter;
+pub use group::{GroupPermit, GroupShare};
 pub use obelysk_net::models::SECRET_FILE;
 pub use seeds::bind_seed;
 pub use share::Share;
@@ -29,6 +31,7 @@ use obelysk_net::models::key_file;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::hiding::check_supported;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
@@ -381,6 +384,27 @@ pub fn commit_segment<E: WeightEncoder>(
     .commit_segment_with::<NodeSuite, E>(encoder, segment)
 }
 
+/// Rebuilds the file of a layer group's tree from untrusted weights, with the secret or the keys in
+/// the folder. The file is created only if they match the registration.
+///
+/// # Errors
+/// As [`hiding::rebuild_group`].
+pub fn rebuild_group<E: WeightEncoder>(
+    encoder: &E,
+    folder: &ModelFolder,
+    model: &dyn WeightSource,
+    group: usize,
+) -> Result<(), E::Error> {
+    let registered = &folder.registered;
+    let segments = registered.groups().ranges().get(group).cloned();
+    let secrets: Vec<SegmentSecret> = segments
+        .unwrap_or_default()
+        .map(|segment| segment_secret(&folder.path, registered, segment))
+        .collect::<Result<_, _>>()
+        .map_err(|e| RegisterError::Secret(e.to_string()))?;
+    hiding::rebuild_group::<NodeSuite, E>(encoder, model, registered, &secrets, &folder.path, group)
+}
+
 /// Checks that a node can prove with this folder: it must hold the secret or the key of some
 /// segment, and seeds must be recordable in it.
 ///
@@ -414,6 +438,7 @@ pub fn register(
     register_with(
         &NodeBackend::default(),
         model,
+        None,
         security,
         manifest,
         dir,
@@ -421,10 +446,14 @@ pub fn register(
     )
 }
 
-/// Like [`register`], with any encoder and security parameters.
-pub(crate) fn register_with<E: WeightEncoder>(
+/// Like [`register`], with any encoder, layer groups and security parameters.
+///
+/// # Errors
+/// As [`register`].
+pub fn register_with<E: WeightEncoder>(
     encoder: &E,
     model: &dyn WeightSource,
+    groups: Option<&Groups>,
     security: SecurityParams,
     manifest: Digest,
     dir: &Path,
@@ -441,9 +470,20 @@ pub(crate) fn register_with<E: WeightEncoder>(
     restricted
         .and_then(|()| write_key(&secret, &path))
         .map_err(|source| HiddenError::File { path, source })?;
-    let result = hiding::register_hidden::<NodeSuite, E>(
-        encoder, model, security, manifest, &secret, dir, progress,
-    );
+    let commit = |mut registered: Registered| {
+        registered.roots = hiding::commit_weights_with::<NodeSuite, E>(
+            encoder,
+            &registered,
+            model,
+            &secret,
+            dir,
+            progress,
+        )?;
+        Ok(registered)
+    };
+    let result = hiding::uncommitted_registration(model, groups, security, manifest, &secret)
+        .map_err(E::Error::from)
+        .and_then(commit);
     ProofCounter {
         path: dir.join(PROOFS_FILE),
         max_proofs: 0,
@@ -483,14 +523,25 @@ pub(crate) fn renew_with(
     let counter =
         ProofCounter::for_model(old).ok_or_else(|| to_error(&"its weights are not hidden"))?;
     counter.remaining()?;
-    let open = |path: &Path| StoredModel::open(path, WEIGHT_BYTES / 2).map_err(|e| to_error(&e));
-    let old_model = open(&old.path)?;
-    let new_model = open(dir)?;
+    // This also rebuilds any missing tree of a group, which the link needs.
+    let old_model = old
+        .open_weights(WEIGHT_BYTES / 2, &|_| ())
+        .map_err(|e| to_error(&e))?;
+    let new_model = StoredModel::open(dir, WEIGHT_BYTES / 2).map_err(|e| to_error(&e))?;
     let Registered {
         security, manifest, ..
     } = old.registered;
-    let registered = register_with(encoder, &new_model, security, manifest, dir, progress)?
-        .map_err(|e| to_error(&e))?;
+    let groups = old.registered.is_grouped().then(|| old.registered.groups());
+    let registered = register_with(
+        encoder,
+        &new_model,
+        groups.as_ref(),
+        security,
+        manifest,
+        dir,
+        progress,
+    )?
+    .map_err(|e| to_error(&e))?;
     let backend = &NodeBackend::default();
     let secrets = [
         read_key(&old.path.join(SECRET_FILE))?,

@@ -88,6 +88,16 @@ impl HomeFolder {
         Ok(())
     }
 
+    /// Creates a new folder with the record of its defaults. Call this before long work that stores
+    /// files here: without the record, other processes would take it for an earlier release's.
+    pub fn create(&self) -> Result<(), Error> {
+        if self.is_new {
+            std::fs::create_dir_all(&self.root)?;
+            self.defaults.record(&self.root)?;
+        }
+        Ok(())
+    }
+
     /// Returns the defaults that apply in this folder.
     pub fn defaults(&self) -> Defaults {
         self.defaults

@@ -13,7 +13,8 @@
 //! | open | the opening as in `proof.obk`; in mode 2 its rows; with hidden weights nothing |
 //! | joint | see `obelysk_node::joint_bytes` |
 //!
-//! `obelysk_node::joint_trees` describes what joint trees add.
+//! `obelysk_node::joint_trees` describes what joint trees add. With layer groups, an item covers a
+//! group: prove returns the group's piece of the proof, and open nothing.
 
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
@@ -29,8 +30,7 @@ use obelysk_protocol::verifier::aggregate::{LazyStatement, boundary_count, open_
 use obelysk_protocol::verifier::bytes::{BytesError, Reader, put_felts};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::{
-    Header, MODE_AGGREGATED, MODE_FORKED, SegmentProof, read_claims, read_segment, write_claims,
-    write_segment,
+    Header, SegmentProof, read_claims, read_segment, write_claims, write_segment,
 };
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
@@ -178,6 +178,17 @@ impl Permit {
     }
 }
 
+/// Returns the number of work items of each kind in a job of `tokens` tokens: one for each layer
+/// group, or without groups for each segment.
+#[must_use]
+pub fn items_per_kind(model: &Registered, tokens: usize) -> usize {
+    if model.is_grouped() {
+        model.groups().count()
+    } else {
+        Segments::new(&model.descriptor, tokens).count()
+    }
+}
+
 /// The specification of a proof job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobSpec {
@@ -300,8 +311,7 @@ impl JobSpec {
     /// Decodes the canonical encoding.
     ///
     /// # Errors
-    /// [`JobBytesError`], also for another protocol version or for a mode that a cluster cannot
-    /// prove.
+    /// [`JobBytesError`], also for another protocol version or an unknown mode.
     pub fn decode(data: &[u8]) -> Result<Self, JobBytesError> {
         let what = "specification";
         let to_error = decode_error(what);
@@ -320,11 +330,8 @@ impl JobSpec {
         }
         let mode = reader.u8().map_err(&to_error)?;
         let model = reader.digest().map_err(&to_error)?;
-        if ![MODE_FORKED, MODE_AGGREGATED].contains(&mode) {
-            let cause = format!(
-                "weight-binding mode {mode}; a cluster proves in modes {MODE_FORKED} and \
-                 {MODE_AGGREGATED}, other modes need one process"
-            );
+        if Mode::from_id(mode).is_none() {
+            let cause = format!("there is no weight-binding mode {mode}");
             return Err(JobBytesError::Content { what, cause });
         }
         let n = reader.count(MAX_WORDS).map_err(&to_error)?;
@@ -779,7 +786,7 @@ mod tests {
         assert!(
             (len_without_permit + 1..bytes.len()).all(|n| JobSpec::decode(&bytes[..n]).is_err())
         );
-        for mode in [0, 3] {
+        for mode in [3, 255] {
             let refused = JobSpec::decode(
                 &JobSpec {
                     mode,

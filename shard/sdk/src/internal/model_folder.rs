@@ -4,15 +4,16 @@
 //! Verification needs only `registered.obr`. No file is trusted: each is read in full, decoded and
 //! checked.
 
-use crate::internal::hidden;
+use crate::internal::{NodeBackend, NodeSuite, hidden};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::StoreError;
 use obelysk_model::{StoredModel, WeightSource as _};
 pub use obelysk_net::models::REGISTERED_FILE;
 use obelysk_net::models::RegisteredFolder;
-use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::transcript::{Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::registered::{Registered, RegisteredError};
 use obelysk_shard::job::{Backend, LoadedModel};
+use obelysk_shard::registration::{RegisterError, group_tree_path, open_group_tree, rebuild_group};
 use std::path::{Path, PathBuf};
 
 /// An error in opening or loading a registered model.
@@ -63,8 +64,8 @@ pub enum ModelFolderError {
     Hidden(String),
     /// The weights belong to a different model than the registration.
     #[error(
-        "the weights in {path} do not match the descriptor in {REGISTERED_FILE}: register the \
-         model again"
+        "the weights in {path} do not match the descriptor or roots in {REGISTERED_FILE}: register \
+         the model again"
     )]
     Mixed {
         /// The folder.
@@ -225,8 +226,50 @@ impl ModelFolder {
             model
                 .check_with_progress(&|segments_read| progress(permille(segments_read)))
                 .map_err(weights_error)?;
+            self.rebuild_group_trees(&model)?;
         }
         Ok(model)
+    }
+
+    /// Rebuilds the missing or unreadable files of groups' trees, which need not be copied with a
+    /// model.
+    fn rebuild_group_trees(&self, model: &StoredModel) -> Result<(), ModelFolderError> {
+        let Self {
+            registered, path, ..
+        } = self;
+        let groups = 0..registered.groups().count();
+        let is_missing = |group: &usize| open_group_tree(registered, path, *group).is_err();
+        if !registered.is_grouped() || !groups.clone().any(|group| is_missing(&group)) {
+            return Ok(());
+        }
+        // Processes that share the folder wait here, and then find the trees.
+        let _lock = std::fs::File::open(path.join(REGISTERED_FILE))
+            .and_then(|file| file.lock().map(|()| file));
+        let cpu = NodeBackend::default();
+        for group in groups.filter(is_missing) {
+            tracing::info!(group, "rebuilding the tree of a group's weights");
+            let rebuilt = match registered.suite() {
+                _ if registered.epoch.is_some() => hidden::rebuild_group(&cpu, self, model, group),
+                Poseidon252::ID => {
+                    rebuild_group::<Poseidon252, _>(&cpu, model, registered, path, group)
+                }
+                _ => rebuild_group::<NodeSuite, _>(&cpu, model, registered, path, group),
+            };
+            match rebuilt {
+                // A node may hold the keys of only some groups.
+                Ok(()) | Err(RegisterError::Secret(_)) => {}
+                Err(RegisterError::Weights { .. }) => {
+                    return Err(ModelFolderError::Mixed { path: path.clone() });
+                }
+                Err(error) => {
+                    return Err(ModelFolderError::File {
+                        path: group_tree_path(path, group),
+                        source: std::io::Error::other(format!("it cannot be rebuilt ({error})")),
+                    });
+                }
+            }
+        }
+        Ok(())
     }
 }
 

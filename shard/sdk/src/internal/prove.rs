@@ -162,7 +162,11 @@ pub fn check_hiding(
 /// Refuses hidden weights with one opening of all segments, which only one process can prove. Call
 /// this before a proof on nodes is counted.
 pub fn check_nodes_can_prove(registered: &Registered, mode: Mode) -> Result<(), RequestError> {
-    if registered.epoch.is_some() && !registered.opens_each(mode) {
+    // Only layer groups keep the chain of mode 0 within one node.
+    if mode == Mode::Sequential && !registered.is_grouped() {
+        return Err(RequestError::SequentialOnCluster);
+    }
+    if registered.epoch.is_some() && !registered.opens_each(mode) && !registered.is_grouped() {
         return Err(RequestError::AggregatedHidden);
     }
     Ok(())

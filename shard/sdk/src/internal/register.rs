@@ -4,7 +4,9 @@
 mod basis;
 mod features;
 mod format;
+mod groups;
 mod joint;
+mod layout;
 mod options;
 mod precision;
 mod progress;
@@ -20,6 +22,8 @@ mod trees;
 pub use basis::{Basis, BasisGuess};
 pub use features::FeaturePolicy;
 pub use format::Format;
+pub use groups::GroupDigests;
+pub use layout::{Layout, LayoutRequest};
 pub use options::{RegisterOptions, Suite, Weights};
 pub use precision::Precision;
 pub use progress::folder_bytes;
@@ -28,7 +32,7 @@ pub use recipe::Recipe;
 pub use recompute::{RecomputedRegistration, recompute};
 pub use security::Security;
 pub use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess};
-pub use trees::{Trees, set_joint_row_log};
+pub use trees::Trees;
 
 use super::encoder::Encoder;
 use super::home::{HomeFolder, write_atomic};
@@ -42,12 +46,13 @@ use crate::error::{Error, RegistrationError};
 use joint::JointCommit;
 use obelysk_cuda::CudaBackend;
 use obelysk_model::fetch::space;
-use obelysk_model::import::import;
+use obelysk_model::import::{ModelConfig, import_model};
+use obelysk_model::validate::default_outline;
 use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
-use obelysk_shard::registration::{self, Codewords, Committer};
+use obelysk_shard::registration::{Codewords, Committer};
 use quantising::QuantiseOutput;
 use std::path::{Path, PathBuf};
 
@@ -65,16 +70,24 @@ pub struct CommitOptions {
     codewords: Codewords,
     /// The level that every proof must reach. It does not change the committed weights.
     security: Security,
-    trees: Trees,
-    /// log2 of the row length of joint trees, unless it follows from the model's shape.
-    joint_row_log: Option<u8>,
+    hidden: bool,
 }
 
 impl CommitOptions {
+    fn of(options: &RegisterOptions) -> Self {
+        Self {
+            suite: options.suite.id(),
+            codewords: options.codewords,
+            security: options.security,
+            hidden: options.hidden,
+        }
+    }
+
     /// Returns these options if a segment can be committed as soon as it is quantised. The row
-    /// length of joint trees depends on the finished descriptor.
-    fn while_quantising(self) -> Option<Self> {
-        (self.trees == Trees::Separate).then_some(self)
+    /// length of shared trees depends on the finished descriptor, and hidden weights are committed
+    /// with a secret, after all segments have been quantised.
+    fn while_quantising(self, trees: Trees) -> Option<Self> {
+        (trees == Trees::Separate && !self.hidden).then_some(self)
     }
 
     fn warn_if_slow(self, host: &dyn Host, encoder: &Encoder<'_>, segments: usize) {
@@ -139,7 +152,6 @@ pub fn register_with_encoder(
     let RegisterOptions {
         replace,
         suite,
-        codewords,
         weights,
         hidden,
         accept_low_fidelity,
@@ -148,26 +160,30 @@ pub fn register_with_encoder(
         ..
     } = *options;
     let defaults = home.defaults();
-    let trees = trees::choose(options, defaults.recipe, source, &home.model(name)?)?;
+    let layout = LayoutRequest::for_folders(options, defaults.recipe, source, &home.model(name)?)?;
+    let trees = layout.trees();
     let for_contract = suite == Suite::Poseidon252;
     if hidden && (for_contract || weights == Some(Weights::Int8)) {
         return Err(RegistrationError::HiddenOptions.into());
     }
     let is_integer_model = source.join("descriptor.bin").is_file();
     let is_int16 = is_integer_model && check_integer_source(source, options)?;
-    let commit_options = CommitOptions {
-        suite: suite.id(),
-        codewords,
-        security,
-        trees,
-        joint_row_log: trees::prescribed_row_log(options, trees, source, &home.model(name)?)?,
-    };
+    let commit_options = CommitOptions::of(options);
+    if for_contract && trees == Trees::Groups {
+        host.note(
+            "contracts cannot verify layer groups: for Starknet, use --trees joint or separate",
+        );
+    }
+    // Slices count as layers, so with `slice_weights` only the quantiser knows their number.
+    if options.groups.is_some() && options.slice_weights.is_none() && !is_integer_model {
+        check_layout(&layout, &import_model(source)?.config)?;
+    }
     // A level that is out of reach is refused before anything is quantised or copied.
     if security != Security::default() {
         if is_integer_model {
             security.parameters(StoredModel::open(source, 0)?.descriptor(), suite.id())?;
         } else {
-            security.check_config(&import(source)?.config, suite.id())?;
+            security.check_config(&import_model(source)?.config, suite.id())?;
         }
     }
     // Services register their models on every start, and must get the same id after an upgrade.
@@ -180,8 +196,7 @@ pub fn register_with_encoder(
         weights: weights.or(hidden.then_some(Weights::Int16)),
         hidden,
         accept_low_fidelity,
-        // Hidden weights are committed with a secret, after all segments have been quantised.
-        commit_options: commit_options.while_quantising().filter(|_| !hidden),
+        commit_options: commit_options.while_quantising(trees),
         trees,
         test_text: options
             .test_text
@@ -212,7 +227,7 @@ pub fn register_with_encoder(
                 dest,
                 (for_contract && !is_int16).then_some(CHAIN_RATE),
             )?;
-            return commit_integer_model(host, encoder, commit_options, hidden, dest, None);
+            return commit_integer_model(host, encoder, commit_options, &layout, dest, None);
         }
         let quantised = if for_contract {
             quantise_for_contract(host, &mut quantiser, request, dest)?
@@ -222,13 +237,24 @@ pub fn register_with_encoder(
         if hidden {
             host.fidelity(&quantised.report);
         }
-        write_registration(host, encoder, quantised, commit_options, hidden, dest)
+        write_registration(host, encoder, quantised, commit_options, &layout, dest)
     });
     quantiser.finish(installed.is_ok());
     let model = installed?;
     encoder.report_usage();
     // This process ran the bounds check on the weights that it committed.
     home.record_checked(&model)?;
+    if trees == Trees::Joint
+        && options.trees.is_none()
+        && options.groups.is_none()
+        && existing.is_none()
+        && !for_contract
+    {
+        host.note(
+            "this model has joint trees, as in earlier releases; clusters prove faster with \
+             --trees groups",
+        );
+    }
     if model.registered.security.is_stretched() {
         host.note(
             "at this security level, proofs cannot use mode 0, and earlier releases cannot verify \
@@ -250,6 +276,19 @@ pub fn register_with_encoder(
         );
     }
     Ok(model)
+}
+
+/// Refuses a number of groups that a float model cannot have, before any work is spent on it.
+fn check_layout(layout: &LayoutRequest, config: &ModelConfig) -> Result<(), Error> {
+    let layers = match config {
+        ModelConfig::Encoder(config) => config.layers,
+        ModelConfig::Decoder(config) => config.layers,
+    };
+    // The quantiser reports every other obstacle.
+    match default_outline(config).map(|outline| layout.resolve(outline, layers)) {
+        Ok(Err(error @ Error::Registration(RegistrationError::Groups(_)))) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses options that contradict how the integer model in `source` was quantised. Returns whether
@@ -298,12 +337,12 @@ fn write_registration(
     encoder: &Encoder<'_>,
     quantised: QuantiseOutput,
     commit_options: CommitOptions,
-    hidden: bool,
+    layout: &LayoutRequest,
     dest: &Path,
 ) -> Result<(), Error> {
     let Some((descriptor, roots)) = quantised.committed else {
         let checkpoint = quantised.checkpoint.as_deref();
-        return commit_integer_model(host, encoder, commit_options, hidden, dest, checkpoint);
+        return commit_integer_model(host, encoder, commit_options, layout, dest, checkpoint);
     };
     host.release_memory();
     let spinner = host.spinner("checking circuits");
@@ -444,6 +483,11 @@ fn copy_integer_model(source: &Path, dest: &Path, new_blowup_log: Option<u8>) ->
     if dest.join(TOKENIZER_FILE).is_file() {
         IntegerModel::load_tokenizer(dest)?;
     }
+    write_missing_manifest(dest)
+}
+
+/// Gives an integer model of unknown origin a manifest.
+fn write_missing_manifest(dest: &Path) -> Result<(), Error> {
     if !dest.join(MANIFEST_FILE).is_file() {
         let hidden = StoredModel::open(dest, 0)?
             .descriptor()
@@ -513,71 +557,62 @@ fn check_disk(
     Ok(())
 }
 
-/// Registers the integer model in `dest`, a folder with its manifest, with a joint tree. The
-/// weights must be public. This sets the row length, and writes the tree and the registration.
+/// Registers the integer model in `dest` in place, with the layout that `model register` gives a
+/// new name. It writes a manifest if there is none, the trees and the registration.
 pub fn commit_folder(
     host: &dyn Host,
     encoder: &Encoder<'_>,
-    suite: Suite,
-    security: Security,
+    options: &RegisterOptions,
+    recipe: Recipe,
     dest: &Path,
-) -> Result<(), Error> {
-    let commit_options = CommitOptions {
-        suite: suite.id(),
-        codewords: Codewords::Recomputed,
-        security,
-        trees: Trees::Joint,
-        joint_row_log: None,
-    };
-    commit_integer_model(host, encoder, commit_options, false, dest, None)
+) -> Result<ModelFolder, Error> {
+    let layout = LayoutRequest::new(options, recipe)?;
+    write_missing_manifest(dest)?;
+    commit_integer_model(
+        host,
+        encoder,
+        CommitOptions::of(options),
+        &layout,
+        dest,
+        None,
+    )?;
+    Ok(ModelFolder::open_any(dest)?)
 }
 
-/// Checks and commits the integer model in `dest`, one segment at a time. A joint tree of public
-/// weights resumes from the file `checkpoint`.
+/// Checks and commits the integer model in `dest`, one segment at a time. Shared trees of public
+/// weights resume from `checkpoint`.
 fn commit_integer_model(
     host: &dyn Host,
     encoder: &Encoder<'_>,
     commit_options: CommitOptions,
-    hidden: bool,
+    layout: &LayoutRequest,
     dest: &Path,
     checkpoint: Option<&Path>,
 ) -> Result<(), Error> {
     let CommitOptions {
         suite,
         codewords,
-        security,
-        trees,
-        joint_row_log,
+        hidden,
+        ..
     } = commit_options;
-    // At 128 bits, the grinding of folds doubles with the row length, so rows stay short.
-    if trees == Trees::Joint && (security != Security::Bits128 || joint_row_log.is_some()) {
-        trees::set_joint_row_log(dest, joint_row_log)?;
-    }
-    if hidden && joint_row_log.is_none() {
-        trees::lengthen_rows_for_pads(dest)?;
-    }
+    let layout = layout.apply(dest)?;
+    let groups = layout.groups.as_ref();
     let model = &StoredModel::open(dest, 0)?;
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
-    let mut security = security.parameters(model.descriptor(), suite)?;
-    let needed = if trees == Trees::Joint {
-        security = security.joint();
-        registration::weight_tree_bytes(model.descriptor())
-    } else {
-        (0..model.segments())
-            .map(|segment| registration::committed_bytes(model.descriptor(), codewords, segment))
-            .sum()
-    };
+    let security = layout.blank_registration()?.security;
+    let needed = layout.committed_bytes(codewords);
     check_disk(host, dest, "encoded weights", needed)?;
     commit_options.warn_if_slow(host, encoder, model.segments());
     let bar = host.bar(model.segments(), "committing weights");
     let progress = |done: usize| bar.set_position(done as u64);
     let registered = if hidden {
-        hidden::register_with(encoder, model, security, manifest, dest, &progress)?
-    } else if trees == Trees::Joint {
+        hidden::register_with(encoder, model, groups, security, manifest, dest, &progress)?
+    } else if layout.trees != Trees::Separate {
         let commit = JointCommit {
             host,
             encoder,
             model,
+            groups,
             security,
             manifest,
             dest,

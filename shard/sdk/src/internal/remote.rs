@@ -7,7 +7,7 @@ use super::host::{Host, Stage, format_bytes};
 use super::model_files::ModelFiles;
 use super::model_folder::ModelFolder;
 use super::pocket::POCKET;
-use super::register::RegisterOptions;
+use super::register::{RegisterOptions, Trees};
 use super::reproduce::{self, OnFailure, Target};
 use super::{machine, resolve};
 use crate::error::{ClusterError, Error};
@@ -15,7 +15,7 @@ use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::segment_file;
 use obelysk_net::CoordinatorAddress;
-use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
 use obelysk_net::service::score::{self, Scoring};
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -44,6 +44,7 @@ pub enum GenerateOn {
 /// A client's handle to a cluster.
 pub struct ClusterClient {
     dialer: Dialer,
+    draft: DraftSource,
     generate_on: GenerateOn,
 }
 
@@ -68,8 +69,15 @@ impl ClusterClient {
             .chain(other_addresses.into_iter().flatten());
         Ok(Some(Self {
             dialer: Dialer::new(addresses, identity),
+            draft: DraftSource::default(),
             generate_on,
         }))
+    }
+
+    /// Selects the drafts for speculative decoding.
+    #[must_use]
+    pub fn with_draft(self, draft: DraftSource) -> Self {
+        Self { draft, ..self }
     }
 
     /// Returns a dialer that opens service streams to the cluster's leader.
@@ -94,6 +102,7 @@ impl ClusterClient {
         model: &ModelFolder,
         mut request: Request,
     ) -> Result<Vec<Vec<u32>>, Error> {
+        request.draft.clone_from(&self.draft);
         let tokenizer = ModelFiles::of(model).tokenizer().ok();
         let bar = host.bar(
             request.prompts.iter().map(|prompt| prompt.max_tokens).sum(),
@@ -252,8 +261,8 @@ fn reproduce_pocket(
 ) -> Result<Option<ModelFolder>, Error> {
     // The published registration only tells which recipes are worth trying.
     let published = remote.fetch(host, home, POCKET, id).ok();
-    let is_joint = published.map(|model| model.registered.is_joint());
-    let target = Target { id, is_joint };
+    let trees = published.map(|model| Trees::of(&model.registered));
+    let target = Target { id, trees };
     let Some(found) = reproduce::find(host, home, POCKET, target, options, OnFailure::Skip)? else {
         host.note(&format!(
             "the coordinator's `{POCKET}` is not used, because no recipe gives the built-in model \

@@ -22,14 +22,13 @@ use std::path::Path;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Target {
     pub id: Digest,
-    /// Whether it has joint trees, if that is known. This rules out recipes without running them.
-    pub is_joint: Option<bool>,
+    /// Its trees, if they are known. This rules out recipes without running them.
+    pub trees: Option<Trees>,
 }
 
 impl Target {
     fn may_come_from(self, recipe: Recipe) -> bool {
-        self.is_joint
-            .is_none_or(|is_joint| is_joint == (recipe.trees == Trees::Joint))
+        self.trees.is_none_or(|trees| trees == recipe.trees)
     }
 
     /// Returns whether this is the model's registration, or its form that predates sampling.
@@ -86,7 +85,7 @@ pub fn for_proof(
     };
     let target = Target {
         id: header.model_id,
-        is_joint: Some(header.is_joint()),
+        trees: Some(Trees::of_proof(&header)),
     };
     if pinned_id.is_none()
         && let Some(registered) = open_registered(home, &name)?

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId};
-use obelysk_net::service::generate::{Prompt, Request, Update};
+use obelysk_net::service::generate::{DraftSource, Prompt, Request, Update};
 use obelysk_net::service::score::MAX_REQUEST_TOKENS;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Event;
 use super::deployment::Client;
+use super::drafts::Source;
 use super::host::shape_of;
 use super::shape::{ModelShape, PromptError};
 use crate::context::SchedulerGate;
@@ -50,11 +51,16 @@ pub(crate) async fn serve_generate(
         Ok(shape) => shape,
         Err(error) => return service::send(send, &Update::Failed(error.to_string()), &[]).await,
     };
+    let draft = match draft_source(shared, &request.draft).await {
+        Ok(draft) => draft,
+        Err(error) => return service::send(send, &Update::Failed(error.to_string()), &[]).await,
+    };
     let is_scoring = request.prompts.iter().any(|text| text.scoring.is_some());
     let (updates, mut receiver) = mpsc::unbounded_channel();
     let client = Client {
         updates,
         end_tokens: request.end_tokens,
+        draft,
     };
     shared
         .generation
@@ -95,6 +101,10 @@ enum RequestError {
          the machine that has the weights"
     )]
     CannotGenerate,
+    #[error(
+        "the draft model must be an int16 decoder with public weights that the cluster has; push it with `obelysk model push`, or remove --draft"
+    )]
+    DraftModel,
     #[error("a request has at most {MAX_SEQUENCES} prompts and {MAX_END_TOKENS} end tokens")]
     TooLarge,
     #[error(transparent)]
@@ -107,6 +117,31 @@ enum RequestError {
     Truncation(#[from] TruncationError),
     #[error(transparent)]
     Lists(#[from] ListsError),
+}
+
+async fn draft_source(shared: &Shared, source: &DraftSource) -> Result<Source, RequestError> {
+    let name = match source {
+        DraftSource::Model(name) => name,
+        DraftSource::None => return Ok(Source::None),
+        _ => return Ok(Source::Prompt),
+    };
+    let model = shared
+        .models
+        .find(name)
+        .map_err(|_| RequestError::DraftModel)?;
+    if shared
+        .models
+        .load_registration(&shared.checker, model)
+        .await
+        .is_err()
+    {
+        // The store is unreachable, which need not stop the request.
+        return Ok(Source::Prompt);
+    }
+    let shape = shape_of(shared, &Id(model)).filter(|shape| shape.can_generate);
+    shape
+        .map(|_| Source::Model(model))
+        .ok_or(RequestError::DraftModel)
 }
 
 /// Validates a request. Returns its model's shape, or the reason for refusing it.

@@ -1,10 +1,14 @@
-//! Runs generation for one model: admits prompts as memory allows, routes the pipeline over nodes
-//! that have loaded their weights, and starts exports.
+//! Runs generation for one model: admits prompts as memory allows, balances them over its
+//! replicas, and starts exports. A *replica* is a pipeline on nodes that have loaded their weights.
 //!
 //! A *route* is the ordered list of pipeline stages, each of which is a *hop*: a *host* (a node
 //! that takes part in generation) and its segments. A *pass* is one batch of rows (one hidden state
 //! per token) that a stage runs. Stages retain the rows of finished sequences; an *export* uploads
 //! them, so that a proving job need not recompute them.
+
+mod drafting;
+mod handover;
+mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,18 +16,19 @@ use std::time::{Duration, Instant};
 
 use obelysk_net::identity::Id;
 use obelysk_net::service::generate::{Prompt, Update};
-use obelysk_net::service::stages::{FromNode, Prefix, ToNode};
+use obelysk_net::service::stages::{FromNode, ToNode};
 use obelysk_protocol::wire::MAX_TEXT_BYTES;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::export::{Export, ExportRequest};
+use super::drafts::{Draft, Source};
+use super::export::Export;
 use super::host::Host;
 use super::layout::Layout;
-use super::pipeline::{Hop, Pipeline, PipelineOutput, fed_rows};
+use super::pipeline::{Hop, Pipeline, PipelineOutput};
 use super::shape::ModelShape;
 use super::{HostId, Hosts, ModelId, Timeouts};
 
-/// Maximum number of concurrently generating sequences. Each has a row in every pass.
+/// Maximum number of generating sequences in one replica. Each has a row in every pass.
 const MAX_RUNNING: usize = 256;
 /// Maximum number of queued prompts: four of the largest batches.
 const MAX_WAITING: usize = 16_384;
@@ -42,6 +47,7 @@ const STATUS_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct Client {
     pub(super) updates: UnboundedSender<Update>,
     pub(super) end_tokens: Vec<u32>,
+    pub(super) draft: Source,
 }
 
 /// One prompt of a client's request.
@@ -62,18 +68,26 @@ impl Listener {
 #[derive(Debug)]
 pub(super) struct Deployment {
     model: ModelId,
-    shape: ModelShape,
+    pub(super) shape: ModelShape,
     /// The planned assignment of segments to nodes, and their progress in loading them.
     pub(super) layout: Layout,
-    pipeline: Pipeline,
-    /// The route that was last reported to the scheduler.
-    announced_route: Vec<Hop>,
+    /// The pipelines in use. One without a route waits for nodes to load, and is the only one.
+    replicas: Vec<Pipeline>,
+    /// Sequences of dissolved replicas that the nodes must release.
+    released: Vec<u64>,
+    /// The nodes' shares of proving, as last reported to the scheduler.
+    provers: Vec<Hop>,
+    /// For each sequence of another model that this one drafts for, the sequence that does so.
+    draft_sequences: BTreeMap<u64, u64>,
+    /// The drafts in progress, by the sequence that generates them.
+    running_drafts: BTreeMap<u64, Draft>,
+    pub(super) finished_drafts: Vec<Draft>,
     waiting: VecDeque<(Listener, Prompt)>,
     /// The recipient of each generating sequence's tokens, by sequence number.
     running: BTreeMap<u64, Listener>,
     /// The time at which each retained sequence finished.
     retained_at: BTreeMap<u64, Instant>,
-    /// The nodes that have been sent at least one pass.
+    /// The nodes that have been sent a pass or mirrored rows.
     visited_hosts: BTreeSet<HostId>,
     /// The time at which each stage's current pass was sent.
     pass_sent_at: BTreeMap<HostId, Instant>,
@@ -92,9 +106,13 @@ impl Deployment {
         Self {
             model,
             layout: Layout::new(model, shape.clone()),
-            pipeline: Pipeline::new(shape.clone()),
+            replicas: Vec::new(),
+            released: Vec::new(),
             shape,
-            announced_route: Vec::new(),
+            provers: Vec::new(),
+            draft_sequences: BTreeMap::new(),
+            running_drafts: BTreeMap::new(),
+            finished_drafts: Vec::new(),
             waiting: VecDeque::new(),
             running: BTreeMap::new(),
             retained_at: BTreeMap::new(),
@@ -110,22 +128,12 @@ impl Deployment {
     }
 
     fn is_busy(&self) -> bool {
-        !self.waiting.is_empty() || !self.running.is_empty()
+        !self.waiting.is_empty() || !self.running.is_empty() || !self.running_drafts.is_empty()
     }
 
     /// Returns whether the model has sequences on the nodes, or is about to.
     pub(super) fn needs_memory(&self) -> bool {
         self.is_busy() || !self.retained_at.is_empty()
-    }
-
-    /// Returns the number of nodes that generation needs now: zero when idle, otherwise those of
-    /// the plan and at least one.
-    pub(super) fn nodes_needed(&self) -> usize {
-        if self.is_busy() {
-            self.layout.planned_route().len().max(1)
-        } else {
-            0
-        }
     }
 
     /// Queues the unfinished prompts of a validated request.
@@ -166,29 +174,43 @@ impl Deployment {
         payload: &[u8],
         hosts: &Hosts,
     ) {
+        let Some(host) = hosts.get(&id) else { return };
         let outcome = match frame {
             FromNode::Loading {
                 order,
                 done,
                 resident,
                 ..
-            } => return self.layout.record_loading(id, order, done, resident),
-            FromNode::Output { pass, scored, .. } => self
-                .pipeline
-                .handle_output(id, pass, payload, scored)
-                .map_err(|error| error.to_string()),
+            } => return self.layout.record_loading(id, host, order, done, resident),
+            FromNode::Output { pass, scored, .. } => {
+                let mut replicas = self.replicas.iter_mut();
+                let Some(replica) =
+                    replicas.find(|replica| replica.busy_hops().any(|hop| hop.host == id))
+                else {
+                    return;
+                };
+                replica
+                    .handle_output(id, pass, payload, scored)
+                    .map_err(|error| error.to_string())
+            }
+            FromNode::Rows { pass, segment, .. } => {
+                return self.mirror_rows(id, pass, segment, payload, hosts);
+            }
+            FromNode::Cached { export, states, .. } => {
+                if let Some(export) = self.exports.get_mut(&export) {
+                    export.record_cached(host.caller.node, &states, &self.shape.groups);
+                }
+                return self.exports.retain(|_, export| !export.is_over());
+            }
             FromNode::Failed { reason, .. } => Err(crate::clip(
                 reason.replace(char::is_control, " "),
                 MAX_TEXT_BYTES,
             )),
             _ => return,
         };
-        match (outcome, hosts.get(&id)) {
-            (Ok(output), _) => output
-                .into_iter()
-                .for_each(|output| self.deliver(output, hosts)),
-            (Err(reason), Some(host)) => self.exclude(host, reason),
-            (Err(_), None) => {}
+        match outcome {
+            Ok(outputs) => outputs.into_iter().for_each(|output| self.deliver(output)),
+            Err(reason) => self.exclude(host, reason),
         }
     }
 
@@ -206,23 +228,35 @@ impl Deployment {
 
     /// Handles the end of a node's stream.
     pub(super) fn host_left(&mut self, id: HostId, host: &Host) {
-        let was_awaited = self.pipeline.busy_hops().any(|hop| hop.host == id)
+        let was_awaited = self
+            .replicas
+            .iter()
+            .flat_map(Pipeline::busy_hops)
+            .any(|hop| hop.host == id)
             || self.layout.loading_since().any(|(host, _)| host == id);
-        if was_awaited && self.is_busy() {
+        if was_awaited && self.is_busy() && !host.is_draining {
             self.layout.note_departure(host);
         }
         self.layout.nodes_changed();
         self.stop_expecting_uploads(host);
     }
 
-    fn deliver(&mut self, output: PipelineOutput, hosts: &Hosts) {
+    fn deliver(&mut self, output: PipelineOutput) {
         match output {
             PipelineOutput::Token {
                 sequence,
                 id,
                 is_last: last,
+                speculated,
             } => {
-                self.send_result(sequence, last, |prompt| Update::Token { prompt, id, last });
+                self.layout.note_token();
+                self.extend_draft(sequence, id, last);
+                self.send_result(sequence, last, |prompt| Update::Token {
+                    prompt,
+                    id,
+                    last,
+                    speculated,
+                });
             }
             PipelineOutput::Scored {
                 sequence,
@@ -230,16 +264,6 @@ impl Deployment {
                 is_last,
             } => {
                 self.send_result(sequence, is_last, |prompt| Update::Scored { prompt, part });
-            }
-            PipelineOutput::Padding { sequence } => {
-                let export_number = self
-                    .exports
-                    .iter()
-                    .find(|(_, export)| export.uses(sequence))
-                    .map(|(number, _)| *number);
-                export_number
-                    .into_iter()
-                    .for_each(|number| self.request_uploads(number, hosts));
             }
         }
     }
@@ -258,30 +282,34 @@ impl Deployment {
 
     /// Fails the texts that are scored if the last stage would not understand their chunks.
     fn refuse_scoring_on_old_node(&mut self, hosts: &Hosts) {
-        let last_stage = self.pipeline.route().pop();
-        let host = last_stage.and_then(|hop| hosts.get(&hop.host));
-        let Some(host) = host.filter(|host| !host.can_score) else {
-            return;
-        };
-        for sequence in self.pipeline.scoring().collect::<Vec<_>>() {
-            self.pipeline.release(sequence);
-            if let Some(listener) = self.running.remove(&sequence) {
-                listener.send(Update::Failed(format!(
-                    "node {} holds the model's head, but its release cannot score: upgrade it",
-                    host.caller.name
-                )));
+        for replica in &mut self.replicas {
+            let host = replica.route().pop().and_then(|hop| hosts.get(&hop.host));
+            let Some(host) = host.filter(|host| !host.can_score) else {
+                continue;
+            };
+            for sequence in replica.scoring().collect::<Vec<_>>() {
+                replica.release(sequence);
+                if let Some(listener) = self.running.remove(&sequence) {
+                    listener.send(Update::Failed(format!(
+                        "node {} holds the model's head, but its release cannot score: upgrade it",
+                        host.caller.name
+                    )));
+                }
             }
         }
     }
 
-    /// Makes all progress that is possible now: updates the route, admits prompts and sends passes.
+    /// Makes all progress that is possible now: updates the routes, admits prompts and sends passes.
     pub(super) fn advance(&mut self, hosts: &Hosts) {
         self.follow_layout(hosts);
+        self.advance_exports(hosts);
         self.admit(hosts);
         self.refuse_scoring_on_old_node(hosts);
         let model = Id(self.model);
-        let sequences = self.pipeline.take_released();
+        let mut sequences = std::mem::take(&mut self.released);
+        sequences.extend(self.replicas.iter_mut().flat_map(Pipeline::take_released));
         if !sequences.is_empty() {
+            self.forget(&sequences);
             // Nodes of earlier routes may have these sequences too.
             self.visited_hosts.retain(|host| hosts.contains_key(host));
             let release = ToNode::Release { model, sequences };
@@ -290,140 +318,115 @@ impl Deployment {
                 .filter_map(|host| hosts.get(host))
                 .for_each(|host| host.send(release.clone(), Vec::new()));
         }
-        for pass in self.pipeline.next_passes() {
-            self.visited_hosts.insert(pass.hop.host);
-            self.pass_sent_at.insert(pass.hop.host, Instant::now());
-            if let Some(host) = hosts.get(&pass.hop.host) {
-                host.send(
-                    ToNode::Run {
-                        model,
-                        pass: pass.number,
-                        segments: pass.hop.segments,
-                        chunks: pass.chunks,
-                    },
-                    pass.payload,
-                );
+        for replica in 0..self.replicas.len() {
+            for pass in self.replicas[replica].next_passes() {
+                self.visited_hosts.insert(pass.hop.host);
+                self.pass_sent_at.insert(pass.hop.host, Instant::now());
+                let Some(host) = hosts.get(&pass.hop.host) else {
+                    continue;
+                };
+                // Drafts are never proved.
+                let is_draft = pass
+                    .chunks
+                    .iter()
+                    .all(|chunk| self.running_drafts.contains_key(&chunk.sequence));
+                let mirrors = self.mirrors(&self.replicas[replica].route());
+                let run = ToNode::Run {
+                    model,
+                    pass: pass.number,
+                    mirrored: mirrors
+                        .into_keys()
+                        .filter(|segment| !is_draft && pass.hop.segments.contains(segment))
+                        .collect(),
+                    segments: pass.hop.segments,
+                    chunks: pass.chunks,
+                };
+                host.send(run, pass.payload);
             }
         }
     }
 
-    /// Switches to the planned route once it is loaded. Until then the old route stays in use,
-    /// unless it has lost a node.
-    fn follow_layout(&mut self, hosts: &Hosts) {
-        let current = self.pipeline.route();
-        let is_intact = |route: &[Hop]| {
-            route
-                .iter()
-                .all(|hop| self.layout.is_usable(hop.host, hosts))
-        };
-        let planned = Some(self.layout.planned_route())
-            .filter(|planned| self.layout.is_loaded() && is_intact(planned));
-        let next = planned.unwrap_or_else(|| {
-            if is_intact(&current) {
-                current.clone()
-            } else {
-                Vec::new()
-            }
-        });
-        if next == current {
-            return;
+    /// Removes the records of released sequences.
+    fn forget(&mut self, sequences: &[u64]) {
+        for sequence in sequences {
+            self.retained_at.remove(sequence);
+            self.finished_drafts
+                .extend(self.running_drafts.remove(sequence));
         }
-        tracing::info!(model = %Id(self.model), stages = next.len(), "generation pipeline changed");
-        // An export's missing results are computed by forward items instead.
-        self.exports.retain(|_, export| export.is_uploading());
-        self.retained_at.clear();
-        self.pass_sent_at.clear();
-        self.pipeline.set_route(next);
-        // With fewer nodes, each sequence takes more of a node's memory.
-        while self
-            .capacity(hosts)
-            .is_some_and(|capacity| self.pipeline.reserved_rows() > capacity)
-        {
-            let Some((sequence, prompt)) = self.pipeline.preempt() else {
-                break;
-            };
-            self.running
-                .remove(&sequence)
-                .into_iter()
-                .for_each(|listener| self.waiting.push_front((listener, prompt.clone())));
-        }
+        self.draft_sequences
+            .retain(|_, sequence| !sequences.contains(sequence));
     }
 
-    /// Returns the placement at which proving should look for the weights, if it has changed: the
-    /// current route, or the planned one if there is none.
+    /// Returns the placement at which proving should look for the weights, if it has changed.
     pub(super) fn take_changed_placement(&mut self) -> Option<Vec<Hop>> {
-        let route = Some(self.pipeline.route())
-            .filter(|route| !route.is_empty())
-            .unwrap_or_else(|| self.layout.planned_route());
-        let covered: usize = route.iter().map(|hop| hop.segments.len()).sum();
-        let changed = covered == self.shape.segment_bytes.len() && route != self.announced_route;
+        let provers = self.layout.provers();
+        let covered: usize = provers.iter().map(|hop| hop.segments.len()).sum();
+        let changed = covered == self.shape.segment_bytes.len() && provers != self.provers;
         changed.then(|| {
-            self.announced_route.clone_from(&route);
-            route
+            self.provers.clone_from(&provers);
+            provers
         })
-    }
-
-    /// Returns the number of rows that every stage has memory for.
-    fn capacity(&self, hosts: &Hosts) -> Option<usize> {
-        let rows = |hop: &Hop| {
-            let segments = hop.segments.len() as u64;
-            // Each token takes one hidden state at every boundary, including the stage's input, and
-            // one KV cache entry per segment.
-            let row_bytes = (segments + 1) * self.shape.largest_row_bytes() as u64
-                + segments * self.shape.cache_row_bytes;
-            usize::try_from(hosts.get(&hop.host).map_or(0, |host| host.sequence_bytes) / row_bytes)
-                .unwrap_or(usize::MAX)
-        };
-        self.pipeline.route().iter().map(rows).min()
     }
 
     /// Starts waiting prompts in order, evicting the oldest retained sequences to free memory.
     fn admit(&mut self, hosts: &Hosts) {
-        let Some(capacity) = self.capacity(hosts) else {
-            return;
-        };
-        while let Some((listener, prompt)) = self
-            .waiting
-            .pop_front_if(|_| self.running.len() < MAX_RUNNING)
-        {
-            let rows = self.shape.max_rows(&prompt);
-            if rows > capacity {
-                let remedy = "add nodes, or lower the number of tokens";
-                listener.send(Update::Failed(format!(
-                    "the nodes have memory for {capacity} tokens, and {rows} are needed: {remedy}"
-                )));
+        while let Some((listener, prompt)) = self.waiting.pop_front() {
+            // The prompts of one request share a proof, which takes its rows from one replica.
+            let sibling = self
+                .running
+                .last_key_value()
+                .filter(|(_, other)| Arc::ptr_eq(&other.client, &listener.client))
+                .map(|(sequence, _)| *sequence);
+            if let Some(replica) = self.find_replica(&prompt, sibling, hosts) {
+                let replica = &mut self.replicas[replica];
+                let draft = prompt
+                    .scoring
+                    .map_or(listener.client.draft, |_| Source::None);
+                let sequence = replica.start(prompt, listener.client.end_tokens.clone());
+                replica.set_draft_source(sequence, draft);
+                self.running.insert(sequence, listener);
                 continue;
             }
-            // One sequence may exceed the model's share, or a long one would never start beside
-            // another model.
-            let would_wait_for_others = !self.running.is_empty() || !self.exports.is_empty();
-            if !self.evict_until_fits(rows, capacity / self.active_models) && would_wait_for_others
-            {
-                self.waiting.push_front((listener, prompt));
-                return;
-            }
-            let sequence = self
-                .pipeline
-                .start(prompt, listener.client.end_tokens.clone());
-            self.running.insert(sequence, listener);
+            let rows = self.shape.max_rows(&prompt);
+            let capacity = self
+                .layout
+                .routes()
+                .iter()
+                .filter_map(|route| self.capacity(route, hosts))
+                .max();
+            let Some(capacity) =
+                capacity.filter(|capacity| rows > *capacity && self.layout.has_planned_for(rows))
+            else {
+                return self.waiting.push_front((listener, prompt));
+            };
+            let remedy = "add nodes, or lower the number of tokens";
+            listener.send(Update::Failed(format!(
+                "the nodes have memory for {capacity} tokens, and {rows} are needed: {remedy}"
+            )));
         }
     }
 
-    /// Evicts the oldest retained sequences until `rows` more fit within `limit`. Returns whether
-    /// they fit.
-    fn evict_until_fits(&mut self, rows: usize, limit: usize) -> bool {
-        while self.pipeline.reserved_rows() + rows > limit || self.retained_at.len() > MAX_RETAINED
+    /// Evicts a replica's oldest retained sequences, other than `spared`, until `rows` more fit
+    /// within `limit`. Returns whether they fit.
+    fn evict_until_fits(
+        &mut self,
+        replica: usize,
+        rows: usize,
+        limit: usize,
+        spared: Option<u64>,
+    ) -> bool {
+        while self.replicas[replica].reserved_rows() + rows > limit
+            || self.retained_at.len() > MAX_RETAINED
         {
-            let Some(oldest) = self
-                .pipeline
+            let Some(oldest) = self.replicas[replica]
                 .retained()
-                .find(|sequence| !self.is_exporting(*sequence))
+                .find(|sequence| Some(*sequence) != spared && !self.is_exporting(*sequence))
             else {
                 break;
             };
             self.release(oldest);
         }
-        self.pipeline.reserved_rows() + rows <= limit
+        self.replicas[replica].reserved_rows() + rows <= limit
     }
 
     fn is_exporting(&self, sequence: u64) -> bool {
@@ -432,64 +435,9 @@ impl Deployment {
 
     fn release(&mut self, sequence: u64) {
         self.retained_at.remove(&sequence);
-        self.pipeline.release(sequence);
-    }
-
-    /// Starts collecting a job's forward results if the stages have the rows of all its texts.
-    /// Otherwise drops the request.
-    pub(super) fn export(&mut self, request: ExportRequest, hosts: &Hosts) {
-        let mut prefixes: Vec<Prefix> = Vec::new();
-        for text in &request.texts {
-            let Some(sequence) = self
-                .pipeline
-                .find_retained(text)
-                .find(|sequence| !self.is_exporting(*sequence))
-            else {
-                return;
-            };
-            prefixes.push(Prefix::new(sequence, fed_rows(text)));
-        }
-        let Some(&last_prefix) = prefixes.last() else {
-            return;
-        };
-        // A proof works on whole blocks of rows, so filler rows must pass through the stages before
-        // the uploads can begin.
-        let padding_rows = request.padding_rows;
-        if padding_rows > 0 {
-            prefixes.push(Prefix::new(
-                self.pipeline.start_padding(last_prefix, padding_rows),
-                padding_rows,
-            ));
-        }
-        self.export_count += 1;
-        self.exports.insert(
-            self.export_count,
-            Export::new(request, prefixes, &self.shape.widths),
-        );
-        if padding_rows == 0 {
-            self.request_uploads(self.export_count, hosts);
-        }
-    }
-
-    fn request_uploads(&mut self, number: u64, hosts: &Hosts) {
-        let route = self.pipeline.route();
-        let Some(export) = self.exports.get_mut(&number) else {
-            return;
-        };
-        let node_of = |hop: &Hop| Some((hosts.get(&hop.host)?.caller.node, hop.segments.clone()));
-        let prefixes = export.expect_uploads(route.iter().filter_map(node_of));
-        prefixes
-            .iter()
-            .for_each(|prefix| self.release(prefix.sequence));
-        let frame = ToNode::Export {
-            model: Id(self.model),
-            export: number,
-            prefixes,
-        };
-        route
-            .iter()
-            .filter_map(|hop| hosts.get(&hop.host))
-            .for_each(|host| host.send(frame.clone(), Vec::new()));
+        self.replicas
+            .iter_mut()
+            .for_each(|replica| replica.release(sequence));
     }
 
     /// Does the periodic work: drops disconnected clients, excludes stalled nodes, expires retained
@@ -501,7 +449,11 @@ impl Deployment {
             .running
             .extract_if(.., |_, listener| listener.client.updates.is_closed())
         {
-            if self.pipeline.cancel(sequence) {
+            if self
+                .replicas
+                .iter_mut()
+                .any(|replica| replica.cancel(sequence))
+            {
                 self.retained_at.insert(sequence, Instant::now());
             }
         }
@@ -512,11 +464,18 @@ impl Deployment {
         expired_sequences
             .into_iter()
             .for_each(|sequence| self.release(sequence));
-        if let Some(capacity) = self.capacity(hosts).filter(|_| self.active_models > 1) {
-            self.evict_until_fits(0, capacity / self.active_models);
+        for replica in 0..self.replicas.len() {
+            let capacity = self.capacity(&self.replicas[replica].route(), hosts);
+            if let Some(capacity) = capacity.filter(|_| self.active_models > 1) {
+                self.evict_until_fits(replica, 0, capacity / self.active_models, None);
+            }
         }
         self.exclude_stalled(hosts, timeouts.stall);
-        if self.is_busy() && self.layout.is_empty() {
+        let is_served = self
+            .replicas
+            .iter()
+            .any(|replica| replica.busy_hops().next().is_some());
+        if self.is_busy() && self.layout.is_empty() && !is_served {
             if self
                 .unserved_since
                 .get_or_insert_with(Instant::now)
@@ -567,8 +526,9 @@ impl Deployment {
             })
         };
         for host in self
-            .pipeline
-            .busy_hops()
+            .replicas
+            .iter()
+            .flat_map(Pipeline::busy_hops)
             .filter_map(pass_timing)
             .chain(loads)
             .filter_map(stalled)

@@ -7,14 +7,18 @@
 //! result that does not follow from the uploaded one. So each upload states the digest of its
 //! input, and a result is used only if that digest matches the previous segment's output. From the
 //! first mismatch on, the job recomputes the results with ordinary forward-pass work items.
+//!
+//! With layer groups there is one result per group, and stages report only its digest. The states
+//! stay in the nodes' caches, from which [`fetch_state`] gets one if another node needs it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_core::{JobId, NodeId};
 use obelysk_net::error::TransportError;
+use obelysk_net::identity::Id;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::{Prefix, Upload};
 use obelysk_net::service::{self, ServiceError};
@@ -29,10 +33,21 @@ use crate::Shared;
 
 /// Minimum upload rate that the timeout allows for, in bytes per second.
 const MIN_UPLOAD_RATE: u64 = 2 << 20;
+/// Number of cached states whose nodes are remembered: 64 jobs in progress, of 128 groups each.
+const MAX_CACHED_STATES: usize = 8192;
 
-/// A forward result that a stage uploaded.
+/// A forward result that is only in the caches of nodes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CachedState {
+    pub(super) model: ModelId,
+    pub(super) node: NodeId,
+    pub(super) blob: BlobRef,
+}
+
+/// A forward result that a stage uploaded or cached.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UploadedResult {
+    /// The index of the segment, or of the layer group.
     segment: u32,
     node: NodeId,
     input_digest: [u8; 32],
@@ -57,10 +72,12 @@ pub(super) struct ExportRequest {
 /// An export in progress: first its padding rows pass through the stages, then the stages upload.
 #[derive(Debug)]
 pub(super) struct Export {
-    request: ExportRequest,
+    pub(super) request: ExportRequest,
     /// The sequences that the export needs, each with its number of leading rows. Emptied when the
     /// uploads are requested.
-    prefixes: Vec<Prefix>,
+    pub(super) prefixes: Vec<Prefix>,
+    /// The nodes that have yet to cache their states, with the segments that each ran.
+    expected_caches: BTreeMap<NodeId, Range<u32>>,
     /// Size of each segment's output hidden state.
     state_bytes: Vec<u64>,
     /// The node expected to upload each segment's result. An entry is removed when its upload
@@ -82,7 +99,7 @@ pub(super) struct UploadGrant {
 
 impl Export {
     pub(super) fn new(request: ExportRequest, prefixes: Vec<Prefix>, widths: &[usize]) -> Self {
-        let rows: usize = prefixes.iter().map(|prefix| prefix.rows).sum();
+        let rows = prefixes.iter().map(|prefix| prefix.rows).sum::<usize>() + request.padding_rows;
         let state_bytes = widths
             .iter()
             .map(|width| (rows * width * size_of::<i32>()) as u64)
@@ -92,9 +109,72 @@ impl Export {
             prefixes,
             state_bytes,
             expected_uploaders: BTreeMap::new(),
+            expected_caches: BTreeMap::new(),
             head_segment: 0,
             requested_at: Instant::now(),
         }
+    }
+
+    /// Creates an export of one cached state.
+    pub(super) fn of_cached(request: ExportRequest, state: CachedState) -> Self {
+        Self {
+            state_bytes: vec![state.blob.length],
+            expected_uploaders: [(0, state.node)].into(),
+            head_segment: 1,
+            ..Self::new(request, Vec::new(), &[])
+        }
+    }
+
+    /// Records the nodes that must cache their states, and returns the rows to name to them.
+    pub(super) fn expect_caches(&mut self, nodes: BTreeMap<NodeId, Range<u32>>) -> Vec<Prefix> {
+        self.expected_caches = nodes;
+        self.requested_at = Instant::now();
+        std::mem::take(&mut self.prefixes)
+    }
+
+    /// Accepts a node's digests as the results of the groups that it ran alone. No single node is
+    /// accountable for any other group.
+    pub(super) fn record_cached(
+        &mut self,
+        node: NodeId,
+        states: &BTreeMap<u32, Id<32>>,
+        groups: &[Range<u32>],
+    ) {
+        let Some(stage) = self.expected_caches.remove(&node) else {
+            return;
+        };
+        let state_before = |segment: u32| {
+            if segment == 0 || segment as usize == self.state_bytes.len() {
+                return Some(BlobRef::of(&[]));
+            }
+            Some(BlobRef {
+                digest: states.get(&segment)?.0,
+                length: self.state_bytes[segment as usize - 1],
+            })
+        };
+        for (segment, group) in (0..).zip(groups) {
+            if stage.start <= group.start
+                && group.end <= stage.end
+                && let Some((input, output)) =
+                    state_before(group.start).zip(state_before(group.end))
+            {
+                let _ = self.request.results.send(UploadedResult {
+                    segment,
+                    node,
+                    input_digest: input.digest,
+                    output,
+                });
+            }
+        }
+    }
+
+    /// Returns whether a response of this node is outstanding.
+    pub(super) fn awaits(&self, node: NodeId) -> bool {
+        self.expected_caches.contains_key(&node)
+            || self
+                .expected_uploaders
+                .values()
+                .any(|expected| *expected == node)
     }
 
     pub(super) fn uses(&self, sequence: u64) -> bool {
@@ -143,13 +223,14 @@ impl Export {
 
     /// Stops waiting for a node that has left.
     pub(super) fn forget_node(&mut self, node: NodeId) {
+        self.expected_caches.remove(&node);
         self.expected_uploaders
             .retain(|_, expected| *expected != node);
     }
 
     /// Returns whether no further upload is expected to begin.
     pub(super) fn is_over(&self) -> bool {
-        self.is_uploading() && self.expected_uploaders.is_empty()
+        self.is_uploading() && self.expected_uploaders.is_empty() && self.expected_caches.is_empty()
     }
 
     /// Returns the nodes that have not begun an upload although there was time for all uploads.
@@ -165,6 +246,7 @@ impl Export {
             );
         self.expected_uploaders
             .values()
+            .chain(self.expected_caches.keys())
             .copied()
             .filter(move |_| is_late)
     }
@@ -175,8 +257,8 @@ fn upload_timeout(bytes: u64, stall: Duration) -> Duration {
 }
 
 /// Returns the first forward results of a job that is about to open, each with the node that
-/// produced it. The results are in the store and belong to the job. Returns none if the job's texts
-/// were not generated on the current stages.
+/// produced it. Without layer groups, the results are in the store and belong to the job. Returns
+/// none if the job's texts were not generated on the current stages.
 pub(crate) async fn forward_results(
     shared: &Shared,
     job: JobId,
@@ -186,8 +268,13 @@ pub(crate) async fn forward_results(
     let Some(input) = shared.checker.public_input(&model, spec) else {
         return Vec::new();
     };
-    // Stages save the states between layers, but a long text also has states between passes.
-    if input.tokens() > MAX_TOKENS {
+    let is_grouped = shared
+        .checker
+        .registration(&model)
+        .is_some_and(|registered| registered.is_grouped());
+    // Stages save the states between layers, but without groups a long text also needs those between
+    // passes.
+    if !is_grouped && input.tokens() > MAX_TOKENS {
         return Vec::new();
     }
     // `input.ids` holds each sequence's prompt followed by its completion, and `sequence.prompt`
@@ -218,7 +305,48 @@ pub(crate) async fn forward_results(
     while let Some(upload) = receiver.recv().await {
         uploads.push(upload);
     }
-    consistent_prefix(uploads)
+    let results = consistent_prefix(uploads);
+    if is_grouped {
+        let mut cached = shared
+            .generation
+            .cached_states
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        for &(node, blob) in results.iter().filter(|(_, blob)| blob.length > 0) {
+            cached.push_front(CachedState { model, node, blob });
+        }
+        cached.truncate(MAX_CACHED_STATES);
+    }
+    results
+}
+
+/// Makes a stage upload a state that it has cached, for a job. Returns whether it is then in the
+/// store, which it is not if the stage has left or evicted it.
+pub(crate) async fn fetch_state(shared: &Shared, job: JobId, blob: BlobRef) -> bool {
+    let state = shared
+        .generation
+        .cached_states
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .iter()
+        .find(|state| state.blob == blob)
+        .copied();
+    let Some(state) = state else { return false };
+    let (results, mut receiver) = mpsc::unbounded_channel();
+    let request = ExportRequest {
+        job,
+        texts: Vec::new(),
+        padding_rows: 0,
+        results,
+    };
+    shared
+        .generation
+        .send(Event::Fetch { state, request })
+        .await;
+    receiver
+        .recv()
+        .await
+        .is_some_and(|upload| upload.output == blob)
 }
 
 /// Returns the uploads from segment 0 onwards, as far as each was computed from the previous one's

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use obelysk_net::identity::Id;
@@ -13,11 +14,15 @@ use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::wire::MAX_MODELS;
 use tokio::sync::{mpsc, oneshot};
 
+use super::routes::Latency;
 use super::shape::ModelShape;
 use super::{Event, HostId, ModelId};
 use crate::Shared;
 use crate::scheduler::Command;
 use crate::services::NodeCaller;
+
+/// Queued bytes from which a node gets no more mirrored rows: two full passes of a 70B model.
+const MAX_QUEUED_BYTES: usize = 32 << 20;
 
 /// A node with an open stage stream.
 #[derive(Debug)]
@@ -32,6 +37,12 @@ pub(super) struct Host {
     pub(super) sequence_bytes: u64,
     /// Whether the node can be the last stage for a text that is scored.
     pub(super) can_score: bool,
+    pub(super) can_verify_drafts: bool,
+    pub(super) latency: Latency,
+    /// Whether the node is shutting down, and waits for its requests to move.
+    pub(super) is_draining: bool,
+    /// The size of the frames in the outbox.
+    queued_bytes: Arc<AtomicUsize>,
     /// The node's models, each with the segments that it had on disk when it connected.
     pub(super) models: BTreeMap<ModelId, Range<u32>>,
     /// The time at which the node last sent a frame.
@@ -43,8 +54,23 @@ pub(super) struct Host {
 impl Host {
     /// Queues a frame. If the stream has ended, its end is reported separately.
     pub(super) fn send(&self, frame: ToNode, payload: Vec<u8>) {
+        self.queued_bytes
+            .fetch_add(frame_bytes(&payload), Ordering::Relaxed);
         let _ = self.outbox.send((frame, payload));
     }
+
+    /// Returns whether the node reads too slowly to be sent anything optional.
+    pub(super) fn is_congested(&self) -> bool {
+        self.queued_bytes.load(Ordering::Relaxed) >= MAX_QUEUED_BYTES
+    }
+
+    pub(super) fn measure_round_trip(&mut self) {
+        self.latency.round_trip = self.latency.round_trip.min(self.caller.connection.rtt());
+    }
+}
+
+const fn frame_bytes(payload: &[u8]) -> usize {
+    size_of::<ToNode>() + payload.len()
 }
 
 /// Serves a node's stage stream until it ends.
@@ -63,6 +89,10 @@ pub(crate) async fn serve(
             weight_bytes,
             sequence_bytes,
             can_score,
+            can_prove_groups,
+            gpu_bytes,
+            can_verify_drafts,
+            has_gpu,
         },
         _,
     )) = service::receive(recv, 0).await?
@@ -75,6 +105,12 @@ pub(crate) async fn serve(
         .map(|(id, cached)| (id.0, cached))
         .collect();
     let shapes = published_shapes(shared, &models).await;
+    let description = Command::DescribeNode {
+        node: caller.node,
+        gpu_bytes: gpu_bytes.unwrap_or(0),
+        can_prove_groups,
+    };
+    let _ = shared.send_command(description).await;
     let (reply, speed) = oneshot::channel();
     let _ = shared
         .send_command(Command::GetNodeSpeed {
@@ -87,13 +123,21 @@ pub(crate) async fn serve(
     // offer at least an eighth of its memory.
     let sequence_bytes = sequence_bytes.max(memory_bytes / 8);
     let (outbox, mut outgoing) = mpsc::unbounded_channel();
+    let queued_bytes = Arc::new(AtomicUsize::new(0));
     let host = Host {
+        latency: Latency {
+            round_trip: caller.connection.rtt(),
+            has_gpu,
+        },
         caller,
         speed,
         memory_bytes,
         weight_bytes,
         sequence_bytes,
         can_score,
+        can_verify_drafts,
+        is_draining: false,
+        queued_bytes: queued_bytes.clone(),
         models,
         last_frame_at: Instant::now(),
         outbox,
@@ -110,7 +154,10 @@ pub(crate) async fn serve(
     let writer = async {
         loop {
             let (frame, payload) = tokio::select! {
-                Some(frame) = outgoing.recv() => frame,
+                Some((frame, payload)) = outgoing.recv() => {
+                    queued_bytes.fetch_sub(frame_bytes(&payload), Ordering::Relaxed);
+                    (frame, payload)
+                }
                 Ok(()) = model_changes.changed() => (ToNode::ModelsChanged, Vec::new()),
                 else => return Ok(()),
             };
@@ -132,9 +179,10 @@ async fn read_frames(
 ) -> Result<(), ServiceError> {
     while let Some((frame, length)) = service::receive_header(recv).await? {
         let limit = match &frame {
-            FromNode::Output { model, .. } => shape_of(shared, model)
-                .map_or(0, |shape| shape.largest_row_bytes() * MAX_PASS_ROWS)
-                as u64,
+            FromNode::Output { model, .. } | FromNode::Rows { model, .. } => {
+                shape_of(shared, model).map_or(0, |shape| shape.largest_row_bytes() * MAX_PASS_ROWS)
+                    as u64
+            }
             _ => 0,
         };
         if length > limit.min(MAX_PASS_BYTES) {

@@ -1,6 +1,9 @@
 //! Tracks the placement of one model: the segments assigned to each node, each node's loading
 //! progress, and the nodes excluded after a failure. A host is a node that takes part in
 //! generation, and a route is the ordered list of pipeline stages (hops).
+//!
+//! Each node has a *share* to prove, and the shares cover the model once. From the first generation
+//! request on, some nodes also have a stage in one of the [routes](super::routes).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,6 +17,7 @@ use obelysk_net::service::stages::{ToNode, WORKING_MEMORY_FACTOR, resident_limit
 use super::host::Host;
 use super::pipeline::Hop;
 use super::placement::{Candidate, assign_ranges};
+use super::routes::{Occupied, Planner, Route, StageCandidate, overlap};
 use super::shape::ModelShape;
 use super::{HostId, Hosts, ModelId};
 
@@ -30,28 +34,58 @@ const MIN_LOAD_RATE: u64 = 1 << 20;
 /// Number of disconnects during generation, with no completion finishing in between, after which a
 /// node is excluded.
 const MAX_DEPARTURES: u32 = 3;
+/// A model generates this many tokens on the nodes' shares before weights are moved to shorten its
+/// pipeline or to form replicas. A few requests would not repay the downloads.
+const TOKENS_BEFORE_MOVING: u64 = 1024;
+/// The weights of a model up to this size are moved at once.
+const FREELY_MOVED_BYTES: u64 = 64 << 20;
 
-/// The segments assigned to one node, and its progress in loading them.
-#[derive(Debug)]
-struct Assignment {
-    node: NodeKeyId,
+/// A range of segments, and a node's progress in loading it.
+#[derive(Debug, Default)]
+struct Load {
     segments: Range<u32>,
-    /// Sequence number of the load command, which the node repeats in its progress reports.
-    load_number: u64,
-    /// The time at which the load command was sent or the latest segment was loaded.
-    advanced_at: Instant,
-    /// Whether the node was told to keep the weights in memory.
-    wants_resident: bool,
+    /// Number of the load command in progress, which the node repeats in its reports.
+    number: Option<u64>,
     /// Number of segments that the node has loaded.
     loaded: u32,
     /// Number of the loaded segments whose weights are held in memory.
     resident: u32,
 }
 
-impl Assignment {
+impl Load {
     fn is_loaded(&self) -> bool {
         self.loaded as usize >= self.segments.len()
     }
+
+    fn assign(&mut self, segments: Range<u32>) {
+        if segments != self.segments {
+            *self = Self {
+                segments,
+                ..Self::default()
+            };
+        }
+    }
+}
+
+/// The segments assigned to one node.
+#[derive(Debug)]
+struct Assignment {
+    node: NodeKeyId,
+    /// The segments to prove, which the node fetches to its disk.
+    share: Load,
+    /// The segments to generate with, which it also reads into memory.
+    stage: Load,
+    /// The time at which the load command was sent or the latest segment was loaded.
+    advanced_at: Instant,
+}
+
+/// What a model's requests need of its routes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Demand {
+    /// Rows of the longest sequence.
+    pub(super) rows: usize,
+    pub(super) replicas: usize,
+    pub(super) occupied: BTreeMap<HostId, Occupied>,
 }
 
 #[derive(Debug)]
@@ -68,6 +102,11 @@ pub(super) struct Layout {
     model: ModelId,
     shape: ModelShape,
     assignments: BTreeMap<HostId, Assignment>,
+    /// The planned routes, whether or not they are loaded. No node is in two of them.
+    routes: Vec<Route>,
+    /// An estimate of the nodes that would hold the weights, if the present ones do not.
+    nodes_to_fit: Option<usize>,
+    demand: Demand,
     exclusions: BTreeMap<NodeKeyId, Exclusion>,
     /// Disconnects of each node since a completion last finished.
     departures: BTreeMap<NodeKeyId, u32>,
@@ -75,6 +114,8 @@ pub(super) struct Layout {
     /// Whether nodes keep the weights in memory. They do from the model's first generation request
     /// on.
     wants_resident: bool,
+    /// The tokens that remain of [`TOKENS_BEFORE_MOVING`], or `None` once weights may be moved.
+    tokens_before_moving: Option<u64>,
     /// Number of load commands sent so far.
     load_count: u64,
 }
@@ -82,10 +123,15 @@ pub(super) struct Layout {
 impl Layout {
     pub(super) fn new(model: ModelId, shape: ModelShape) -> Self {
         let replan_at = Some(Instant::now() + REPLAN_DELAY);
+        let is_large = shape.segment_bytes.iter().sum::<u64>() > FREELY_MOVED_BYTES;
         Self {
             model,
             shape,
+            tokens_before_moving: is_large.then_some(TOKENS_BEFORE_MOVING),
             assignments: BTreeMap::new(),
+            routes: Vec::new(),
+            nodes_to_fit: None,
+            demand: Demand::default(),
             exclusions: BTreeMap::new(),
             departures: BTreeMap::new(),
             replan_at,
@@ -99,11 +145,35 @@ impl Layout {
         self.replan_at.get_or_insert(Instant::now() + REPLAN_DELAY);
     }
 
-    /// Makes all nodes load their weights into memory now, instead of when the first token reaches
-    /// each.
+    /// Records the demand, and replans if it has changed. Replicas are added one at a time, so that
+    /// they do not compete with the first for downloads.
+    pub(super) fn set_demand(&mut self, mut demand: Demand) {
+        demand.replicas = demand.replicas.min(self.loaded_routes().count() + 1);
+        if demand != self.demand {
+            self.demand = demand;
+            self.replan_at.get_or_insert(Instant::now());
+        }
+    }
+
+    /// Returns whether the plan is current and took a sequence of this many rows into account.
+    pub(super) fn has_planned_for(&self, rows: usize) -> bool {
+        self.replan_at.is_none() && rows <= self.demand.rows
+    }
+
+    /// Plans routes from now on, whose nodes load their weights into memory.
     pub(super) fn make_resident(&mut self) {
         if !std::mem::replace(&mut self.wants_resident, true) {
             self.replan_at.get_or_insert(Instant::now());
+        }
+    }
+
+    /// Records a generated token.
+    pub(super) fn note_token(&mut self) {
+        if let Some(remaining @ 1..) = &mut self.tokens_before_moving {
+            *remaining -= 1;
+            if *remaining == 0 {
+                self.replan_at.get_or_insert(Instant::now());
+            }
         }
     }
 
@@ -170,102 +240,215 @@ impl Layout {
         if self.replan_at.take_if(|at| *at <= now).is_none() {
             return;
         }
-        let usable: Vec<(&HostId, &Host)> = hosts
+        let nodes = hosts
             .iter()
-            .filter(|(id, _)| self.is_usable(**id, hosts))
-            .collect();
-        let candidates: Vec<Candidate> = usable
-            .iter()
-            .map(|(_, host)| self.candidate(host))
-            .collect();
-        let mut previous = std::mem::take(&mut self.assignments);
-        for ((id, host), segments) in usable
-            .into_iter()
-            .zip(assign_ranges(&self.shape.segment_bytes, &candidates))
-        {
-            let unchanged = |old: &Assignment| {
-                old.segments == segments && old.wants_resident == self.wants_resident
-            };
-            let assignment = previous
-                .remove(id)
-                .filter(unchanged)
-                .unwrap_or_else(|| self.send_load(host, segments));
-            self.assignments.insert(*id, assignment);
-        }
-    }
-
-    fn candidate(&self, host: &Host) -> Candidate {
-        // Look up by the node's key, so that a node that reconnects keeps its range.
-        let assigned = self
-            .assignments
-            .values()
-            .find(|assignment| assignment.node == host.caller.key);
-        let cached = assigned
-            .map(|assignment| &assignment.segments)
-            .or(host.models.get(&self.model));
-        let weight_bytes = resident_limit(
-            host.weight_bytes,
-            host.memory_bytes,
-            self.shape.largest_segment_bytes(),
+            .filter(|(id, host)| self.is_usable(**id, hosts) && !host.is_draining)
+            .map(|(id, host)| (*id, self.candidate(*id, host)));
+        let mut planner = Planner {
+            shape: &self.shape,
+            nodes: nodes.collect(),
+            rows: self.demand.rows,
+        };
+        // Proving has half of a node's memory, whatever the node offers to stages.
+        let prover = |(id, stage): (&HostId, &StageCandidate)| Candidate {
+            weight_bytes: hosts[id].memory_bytes / 2,
+            ..stage.node.clone()
+        };
+        let candidates: Vec<Candidate> = planner.nodes.iter().map(prover).collect();
+        let shares = assign_ranges(
+            &self.shape.segment_bytes,
+            &self.shape.proving_units(),
+            &candidates,
         );
-        Candidate {
-            speed: host.speed,
-            weight_bytes,
-            cached: cached.cloned().unwrap_or_default(),
+        for ((id, stage), share) in planner.nodes.iter_mut().zip(&shares) {
+            let previous = self
+                .assignment_of(&hosts[id])
+                .map(|old| &old.stage.segments);
+            stage.node.cached = previous
+                .filter(|range| !range.is_empty())
+                .unwrap_or(share)
+                .clone();
+        }
+        let previous_routes = std::mem::take(&mut self.routes);
+        self.nodes_to_fit = None;
+        if self.wants_resident && !candidates.is_empty() {
+            self.routes = match self.tokens_before_moving {
+                None => planner.plan(previous_routes, self.demand.replicas),
+                Some(0) => {
+                    self.tokens_before_moving = None;
+                    planner.plan(Vec::new(), self.demand.replicas)
+                }
+                Some(_) => planner
+                    .over_shares(&shares)
+                    .map_or_else(|| planner.plan(previous_routes, 1), |route| vec![route]),
+            };
+            if self.routes.is_empty() {
+                self.routes.push(planner.spread());
+                let largest_node = planner
+                    .nodes
+                    .values()
+                    .map(|stage| stage.node.weight_bytes)
+                    .max()
+                    .unwrap_or(0);
+                let total: u64 = self.shape.segment_bytes.iter().sum();
+                // No number of nodes helps if none can hold a segment.
+                let can_fit = largest_node >= self.shape.largest_segment_bytes().max(1);
+                self.nodes_to_fit = Some(if can_fit {
+                    total.div_ceil(largest_node) as usize
+                } else {
+                    1
+                });
+            }
+        }
+        let shares = planner.nodes.into_keys().zip(shares).collect();
+        self.assign(shares, hosts);
+    }
+
+    /// Gives the nodes these shares, and their stages in the planned routes.
+    fn assign(&mut self, shares: BTreeMap<HostId, Range<u32>>, hosts: &Hosts) {
+        let provers = shares.values().filter(|share| !share.is_empty()).count();
+        let has_whole_groups = |hop: &Hop| self.shape.whole_groups(&hop.segments) == hop.segments;
+        // With enough stages, each proves its own segments, and nothing is loaded twice.
+        let proving_route = self
+            .routes
+            .first()
+            .filter(|route| route.len() >= provers && route.iter().all(has_whole_groups))
+            .cloned();
+        let stages = self.routes.concat();
+        let mut previous = std::mem::take(&mut self.assignments);
+        for (id, share) in shares {
+            let range_in = |hops: &[Hop]| {
+                hops.iter()
+                    .find(|hop| hop.host == id)
+                    .map_or(0..0, |hop| hop.segments.clone())
+            };
+            let host = &hosts[&id];
+            let mut assignment = previous.remove(&id).unwrap_or_else(|| Assignment {
+                node: host.caller.key,
+                share: Load::default(),
+                stage: Load::default(),
+                advanced_at: Instant::now(),
+            });
+            let was_loading = assignment
+                .share
+                .number
+                .or(assignment.stage.number)
+                .is_some();
+            assignment
+                .share
+                .assign(proving_route.as_deref().map_or(share, range_in));
+            assignment.stage.assign(range_in(&stages));
+            if was_loading && assignment.share.is_loaded() && assignment.stage.is_loaded() {
+                let cancel = ToNode::Load {
+                    model: Id(self.model),
+                    order: 0,
+                    segments: 0..0,
+                    resident: false,
+                };
+                host.send(cancel, Vec::new());
+            }
+            self.assignments.insert(id, assignment);
+            self.send_next_load(id, host);
         }
     }
 
-    fn send_load(&mut self, host: &Host, segments: Range<u32>) -> Assignment {
+    /// Looks up by the node's key, so that a node that reconnects keeps its ranges.
+    fn assignment_of(&self, host: &Host) -> Option<&Assignment> {
+        self.assignments
+            .values()
+            .find(|assignment| assignment.node == host.caller.key)
+    }
+
+    fn candidate(&self, id: HostId, host: &Host) -> StageCandidate {
+        let cached = self
+            .assignment_of(host)
+            .map(|assignment| &assignment.share.segments)
+            .or(host.models.get(&self.model));
+        // Weights on a GPU take none of the host's memory.
+        let weight_bytes = if host.latency.has_gpu {
+            host.weight_bytes
+        } else {
+            resident_limit(
+                host.weight_bytes,
+                host.memory_bytes,
+                self.shape.largest_segment_bytes(),
+            )
+        };
+        StageCandidate {
+            node: Candidate {
+                speed: host.speed,
+                weight_bytes,
+                cached: cached.cloned().unwrap_or_default(),
+            },
+            latency: host.latency,
+            sequence_bytes: host.sequence_bytes,
+            occupied: self.demand.occupied.get(&id).copied().unwrap_or_default(),
+        }
+    }
+
+    /// Makes a node load its stage, and then its share. Each command replaces the one before.
+    fn send_next_load(&mut self, id: HostId, host: &Host) {
+        let Some(assignment) = self.assignments.get_mut(&id) else {
+            return;
+        };
+        let resident = !assignment.stage.is_loaded();
+        let load = if resident {
+            assignment.share.number = None;
+            &mut assignment.stage
+        } else {
+            &mut assignment.share
+        };
+        if load.is_loaded() || load.number.is_some() {
+            return;
+        }
         self.load_count += 1;
+        load.number = Some(self.load_count);
+        load.loaded = 0;
+        assignment.advanced_at = Instant::now();
         host.caller
             .grants
-            .grant_segments(self.model, segments.clone());
-        let load = ToNode::Load {
-            model: Id(self.model),
-            order: self.load_count,
-            segments: segments.clone(),
-            resident: self.wants_resident,
-        };
-        host.send(load, Vec::new());
-        Assignment {
-            node: host.caller.key,
-            segments,
-            load_number: self.load_count,
-            advanced_at: Instant::now(),
-            wants_resident: self.wants_resident,
-            loaded: 0,
-            resident: 0,
-        }
+            .grant_segments(self.model, self.shape.whole_groups(&load.segments));
+        host.send(
+            ToNode::Load {
+                model: Id(self.model),
+                order: self.load_count,
+                segments: load.segments.clone(),
+                resident,
+            },
+            Vec::new(),
+        );
     }
 
     /// Records a node's report of its loading progress.
     pub(super) fn record_loading(
         &mut self,
-        host: HostId,
+        id: HostId,
+        host: &Host,
         load_number: u64,
         loaded: u32,
         resident: u32,
     ) {
-        if let Some(assignment) = self
-            .assignments
-            .get_mut(&host)
-            .filter(|assignment| assignment.load_number == load_number)
-        {
-            let loaded = loaded.min(assignment.segments.len() as u32);
-            if loaded > assignment.loaded {
-                assignment.loaded = loaded;
-                assignment.resident = resident.min(loaded);
+        let Some(assignment) = self.assignments.get_mut(&id) else {
+            return;
+        };
+        for load in [&mut assignment.stage, &mut assignment.share] {
+            let loaded = loaded.min(load.segments.len() as u32);
+            if load.number == Some(load_number) && loaded > load.loaded {
+                load.loaded = loaded;
+                load.resident = resident.min(loaded);
+                load.number = load.number.filter(|_| !load.is_loaded());
                 assignment.advanced_at = Instant::now();
             }
         }
+        self.send_next_load(id, host);
     }
 
-    /// Returns the nodes that are still loading, and the time at which each began its current
-    /// segment.
+    /// Returns the nodes that are still loading a stage, and the time at which each began its
+    /// current segment.
     pub(super) fn loading_since(&self) -> impl Iterator<Item = (HostId, Instant)> {
         self.assignments
             .iter()
-            .filter(|(_, assignment)| !assignment.is_loaded())
+            .filter(|(_, assignment)| !assignment.stage.is_loaded())
             .map(|(host, assignment)| (*host, assignment.advanced_at))
     }
 
@@ -289,28 +472,38 @@ impl Layout {
         self.departures.clear();
     }
 
-    /// Returns the planned route in segment order, whether or not it is loaded.
-    pub(super) fn planned_route(&self) -> Vec<Hop> {
-        let holders = self
+    /// Returns the nodes' shares in segment order.
+    pub(super) fn provers(&self) -> Vec<Hop> {
+        let mut provers: Vec<Hop> = self
             .assignments
             .iter()
-            .filter(|(_, assignment)| !assignment.segments.is_empty());
-        let mut route: Vec<Hop> = holders
+            .filter(|(_, assignment)| !assignment.share.segments.is_empty())
             .map(|(host, assignment)| Hop {
                 host: *host,
-                segments: assignment.segments.clone(),
+                segments: assignment.share.segments.clone(),
             })
             .collect();
-        route.sort_by_key(|hop| hop.segments.start);
-        route
+        provers.sort_by_key(|hop| hop.segments.start);
+        provers
     }
 
-    /// Returns whether the plan is current and every node has loaded its part, so that the plan can
-    /// take over.
-    pub(super) fn is_loaded(&self) -> bool {
-        self.replan_at.is_none()
-            && !self.assignments.is_empty()
-            && self.assignments.values().all(Assignment::is_loaded)
+    pub(super) fn routes(&self) -> &[Route] {
+        &self.routes
+    }
+
+    pub(super) const fn nodes_to_fit(&self) -> Option<usize> {
+        self.nodes_to_fit
+    }
+
+    /// Returns the planned routes whose nodes have all loaded their stages.
+    pub(super) fn loaded_routes(&self) -> impl Iterator<Item = &Route> {
+        self.routes.iter().filter(|route| {
+            route.iter().all(|hop| {
+                self.assignments
+                    .get(&hop.host)
+                    .is_some_and(|node| node.stage.is_loaded())
+            })
+        })
     }
 
     /// Returns whether no node can hold the model and no replanning is pending.
@@ -321,16 +514,13 @@ impl Layout {
     /// Returns the status message for a client whose generation is waiting or slow.
     pub(super) fn status(&self, hosts: &Hosts, connected_nodes: usize) -> Option<String> {
         let segments = self.shape.segment_count();
-        let resident: u32 = self
-            .assignments
-            .values()
-            .map(|assignment| assignment.resident)
-            .sum();
-        let loaded: u32 = self
-            .assignments
-            .values()
-            .map(|assignment| assignment.loaded)
-            .sum();
+        let route = self.loaded_routes().next().or(self.routes.first());
+        let stages = route
+            .into_iter()
+            .flatten()
+            .filter_map(|hop| self.assignments.get(&hop.host));
+        let resident: u32 = stages.clone().map(|node| node.stage.resident).sum();
+        let loaded: u32 = stages.map(|node| node.stage.loaded).sum();
         if self.is_empty() {
             return Some(self.no_nodes_message(hosts, connected_nodes));
         }
@@ -339,7 +529,7 @@ impl Layout {
                 "the nodes are loading their layers: {loaded} of {segments} segments"
             ));
         }
-        (self.is_loaded() && resident < segments).then(|| {
+        (self.replan_at.is_none() && resident < segments).then(|| {
             let total = format_gb(self.shape.segment_bytes.iter().sum());
             format!(
                 "{resident} of {segments} segments fit the nodes' memory, and the others are read \
@@ -359,6 +549,9 @@ impl Layout {
             Some((name, obstacle)) => format!("node {name} is left out because {obstacle}"),
             None if connected_nodes == 0 => {
                 "none is connected; start some with `obelysk node join`".to_owned()
+            }
+            None if hosts.values().any(|host| host.is_draining) => {
+                "the nodes are shutting down; start others with `obelysk node join`".to_owned()
             }
             None if hosts.is_empty() => {
                 "those that are connected run an earlier release; upgrade them".to_owned()
@@ -383,9 +576,18 @@ impl Layout {
             share.node_name.clone_from(&host.caller.name);
             share.failure = self.unusable_reason(host);
             if let Some(assignment) = self.assignments.get(id) {
-                share.segments = assignment.segments.clone();
-                share.loaded = assignment.loaded;
-                share.resident = assignment.resident;
+                let stage = &assignment.stage;
+                let resident = stage.segments.start..stage.segments.start + stage.resident;
+                let replica = self
+                    .routes
+                    .iter()
+                    .position(|route| route.iter().any(|hop| hop.host == *id));
+                share.segments = assignment.share.segments.clone();
+                share.loaded = assignment.share.loaded;
+                share.resident = overlap(&resident, &share.segments).len() as u32;
+                share.replica = replica.map(|index| index as u32);
+                share.stage = stage.segments.clone();
+                share.stage_resident = stage.resident;
             }
             share
         };

@@ -11,22 +11,24 @@
 
 mod clients;
 mod deployment;
+mod drafts;
 mod export;
 mod host;
 mod layout;
 mod pipeline;
 mod placement;
+mod routes;
 mod shape;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_core::NodeId;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::placement::Share;
-use obelysk_net::service::stages::FromNode;
+use obelysk_net::service::stages::{FromNode, ToNode};
 use obelysk_net::watch::WatchExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -36,10 +38,12 @@ use super::observer::Observer;
 use super::scheduler::Command;
 pub(super) use clients::{serve_generate, serve_placement};
 use deployment::{Client, Deployment};
-use export::{ExportRequest, UploadGrant};
-pub(super) use export::{forward_results, serve_upload};
+use drafts::Draft;
+use export::{CachedState, ExportRequest, UploadGrant};
+pub(super) use export::{fetch_state, forward_results, serve_upload};
 use host::Host;
 pub(super) use host::serve as serve_stages;
+use routes::Occupied;
 use shape::ModelShape;
 
 /// Capacity of the task's event queue. When it is full, streams wait, which applies back-pressure
@@ -105,6 +109,11 @@ enum Event {
         model: ModelId,
         request: ExportRequest,
     },
+    /// A node needs a state that only its stage has.
+    Fetch {
+        state: CachedState,
+        request: ExportRequest,
+    },
     /// A node begins to upload a forward result.
     ClaimUpload {
         model: ModelId,
@@ -122,6 +131,8 @@ enum Event {
 pub(super) struct Generation {
     events: mpsc::Sender<Event>,
     next_host_id: AtomicU64,
+    /// The states that stages have cached for recent jobs, newest first.
+    cached_states: Mutex<VecDeque<CachedState>>,
 }
 
 impl Generation {
@@ -147,6 +158,7 @@ impl Generation {
         Self {
             events,
             next_host_id: AtomicU64::new(0),
+            cached_states: Mutex::default(),
         }
     }
 
@@ -184,6 +196,34 @@ impl GenerationTask {
                 },
                 _ = tick.tick() => self.tick(),
             }
+            self.exchange_drafts();
+        }
+    }
+
+    /// Passes requests for drafts to their draft models, and finished drafts back.
+    fn exchange_drafts(&mut self) {
+        let mut requests = Vec::new();
+        let mut drafts = Vec::new();
+        for deployment in self.deployments.values_mut() {
+            requests.extend(deployment.take_draft_requests());
+            drafts.append(&mut deployment.finished_drafts);
+        }
+        if requests.is_empty() && drafts.is_empty() {
+            return;
+        }
+        for request in requests {
+            let sequence = request.sequence;
+            let drafter = self.deployments.get_mut(&request.model);
+            if !drafter.is_some_and(|drafter| drafter.start_draft(request, &self.hosts)) {
+                drafts.push(Draft {
+                    sequence,
+                    tokens: Vec::new(),
+                });
+            }
+        }
+        for deployment in self.deployments.values_mut() {
+            deployment.receive_drafts(&drafts);
+            deployment.advance(&self.hosts);
         }
     }
 
@@ -191,6 +231,16 @@ impl GenerationTask {
         match event {
             Event::HostJoined { id, host, shapes } => self.host_joined(id, *host, shapes),
             Event::HostLeft(id) => self.host_left(id),
+            Event::Frame {
+                host,
+                frame: FromNode::Draining,
+                ..
+            } => self.host_draining(host),
+            Event::Fetch { state, request } => {
+                if let Some(deployment) = self.deployments.get_mut(&state.model) {
+                    deployment.fetch_state(state, request, &self.hosts);
+                }
+            }
             Event::Frame {
                 host,
                 frame,
@@ -201,6 +251,8 @@ impl GenerationTask {
                     .and_modify(|host| host.last_frame_at = Instant::now());
                 let (FromNode::Loading { model, .. }
                 | FromNode::Output { model, .. }
+                | FromNode::Rows { model, .. }
+                | FromNode::Cached { model, .. }
                 | FromNode::Failed { model, .. }) = &frame
                 else {
                     return;
@@ -295,23 +347,82 @@ impl GenerationTask {
         }
     }
 
-    fn tick(&mut self) {
-        let connected_nodes = self.connected_nodes.get();
-        let active_models = self
+    fn host_draining(&mut self, id: HostId) {
+        if let Some(host) = self.hosts.get_mut(&id).filter(|host| !host.is_draining) {
+            host.is_draining = true;
+            for deployment in self.deployments.values_mut() {
+                deployment.layout.nodes_changed();
+                deployment.advance(&self.hosts);
+            }
+        }
+    }
+
+    /// Lets the draining nodes go that no request needs any more.
+    fn dismiss_drained_hosts(&mut self) {
+        let draining: Vec<HostId> = self
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.is_draining)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in draining {
+            let host = &self.hosts[&id];
+            if !self
+                .deployments
+                .values()
+                .any(|model| model.needs_host(id, host))
+            {
+                host.send(ToNode::Drained, Vec::new());
+                self.host_left(id);
+            }
+        }
+    }
+
+    /// Returns the memory that the other models in use take from `model`. First routes precede
+    /// replicas, and otherwise the lower id does, so that two models never displace each other.
+    fn occupied_memory(&self, model: &ModelId) -> BTreeMap<HostId, Occupied> {
+        let mut occupied: BTreeMap<HostId, Occupied> = BTreeMap::new();
+        let others = self
             .deployments
-            .values()
-            .filter(|deployment| deployment.needs_memory())
-            .count()
-            .max(1);
+            .iter()
+            .filter(|(id, other)| *id != model && other.needs_memory());
+        for (id, other) in others {
+            for (replica, route) in other.layout.routes().iter().enumerate() {
+                for hop in route {
+                    let bytes = other.shape.weight_bytes(&hop.segments);
+                    let node = occupied.entry(hop.host).or_default();
+                    node.before_first += bytes * u64::from(replica == 0 && id < model);
+                    node.before_further += bytes * u64::from(replica == 0 || id < model);
+                }
+            }
+        }
+        occupied
+    }
+
+    fn tick(&mut self) {
+        self.hosts.values_mut().for_each(Host::measure_round_trip);
+        self.dismiss_drained_hosts();
+        let connected_nodes = self.connected_nodes.get();
+        let active = self
+            .deployments
+            .iter()
+            .filter(|(_, deployment)| deployment.needs_memory());
+        let mut occupied: BTreeMap<ModelId, _> = active
+            .map(|(model, _)| (*model, self.occupied_memory(model)))
+            .collect();
+        let active_models = occupied.len().max(1);
         for (model, deployment) in &mut self.deployments {
             deployment.active_models = active_models;
             deployment.tick(&self.hosts, connected_nodes, self.timeouts);
+            if let Some(occupied) = occupied.remove(model) {
+                deployment.update_demand(occupied);
+            }
             deployment.layout.replan(&self.hosts);
             deployment.advance(&self.hosts);
             let Some(route) = deployment.take_changed_placement() else {
                 continue;
             };
-            // List the node that holds each segment, in segment order.
+            // List the node that proves each segment, in segment order.
             let holders = route.iter().filter_map(|hop| {
                 Some(vec![
                     self.hosts.get(&hop.host)?.caller.node;
@@ -330,7 +441,7 @@ impl GenerationTask {
         let nodes_needed = self
             .deployments
             .values()
-            .map(Deployment::nodes_needed)
+            .map(|deployment| deployment.nodes_needed(&self.hosts))
             .max()
             .unwrap_or(0);
         self.observer

@@ -14,12 +14,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::score::ScoredTokens;
 use obelysk_net::service::stages::{Chunk, ChunkKind, MAX_PASS_ROWS, Prefix, from_payload};
 
 use super::HostId;
+use super::drafts::{Draft, DraftRequest, Drafter, Source};
 use super::shape::ModelShape;
 
 /// Minimum number of rows in a prefill chunk. With fewer rows, a pass is mostly memory-bound.
@@ -27,6 +29,12 @@ const MIN_CHUNK_ROWS: usize = 16;
 /// Number of rows queued between stages at which the first stage pauses: 128 MiB at the width of a
 /// 70B model.
 const MAX_QUEUED_ROWS: usize = 4096;
+/// Number of draft rows that the generating sequences share. A larger batch is no longer
+/// memory-bound, so rejected rows would cost time.
+const MAX_DRAFT_ROWS: usize = 32;
+
+/// Sequence numbers are unique among all pipelines, because a node mirrors rows from several.
+static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(1);
 
 /// One stage of a route: a node and its segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,14 +59,14 @@ pub(super) enum PipelineOutput {
         sequence: u64,
         id: u32,
         is_last: bool,
+        /// Whether the token came out of the same pass as the one before it.
+        speculated: bool,
     },
     Scored {
         sequence: u64,
         part: ScoredTokens,
         is_last: bool,
     },
-    /// All rows of this padding sequence have passed every stage.
-    Padding { sequence: u64 },
 }
 
 #[derive(Debug)]
@@ -89,6 +97,9 @@ struct Sequence {
     role: SequenceRole,
     /// The token of each row to feed.
     tokens: Vec<u32>,
+    /// The unverified tokens that follow them in the stages. No count of rows includes them.
+    draft: Vec<u32>,
+    drafter: Drafter,
     /// Rows that entered the first stage.
     sent_rows: usize,
     /// Rows that left the last stage.
@@ -112,7 +123,10 @@ pub(super) struct Pipeline {
     sequences: BTreeMap<u64, Sequence>,
     /// Sequences that the stages must release.
     released: Vec<u64>,
-    /// Source of pass and sequence numbers.
+    /// Whether every stage can verify drafts.
+    pub(super) can_speculate: bool,
+    pub(super) draft_requests: Vec<DraftRequest>,
+    /// Source of pass numbers.
     counter: u64,
     /// Makes pass numbers unpredictable, so that a node cannot answer a pass without reading it and
     /// thereby let unread passes pile up.
@@ -126,6 +140,8 @@ impl Pipeline {
             stages: Vec::new(),
             sequences: BTreeMap::new(),
             released: Vec::new(),
+            can_speculate: false,
+            draft_requests: Vec::new(),
             counter: 0,
             pass_key: RandomState::new(),
         }
@@ -133,6 +149,37 @@ impl Pipeline {
 
     pub(super) fn route(&self) -> Vec<Hop> {
         self.stages.iter().map(|stage| stage.hop.clone()).collect()
+    }
+
+    pub(super) fn contains(&self, sequence: u64) -> bool {
+        self.sequences.contains_key(&sequence)
+    }
+
+    /// Returns whether these rows have passed every stage.
+    pub(super) fn has_rows(&self, prefix: Prefix) -> bool {
+        self.sequences
+            .get(&prefix.sequence)
+            .is_some_and(|sequence| sequence.done_rows >= prefix.rows)
+    }
+
+    /// Returns the number of unfinished sequences.
+    pub(super) fn running_count(&self) -> usize {
+        self.running_rows().count()
+    }
+
+    /// Returns the chunks of a node's pass, if it is in flight and runs `segment`.
+    pub(super) fn chunks_in_flight(
+        &self,
+        host: HostId,
+        pass: u64,
+        segment: u32,
+    ) -> Option<&[Chunk]> {
+        let stage = self
+            .stages
+            .iter()
+            .find(|stage| stage.hop.segments.contains(&segment))?;
+        let (number, chunks) = stage.in_flight.as_ref()?;
+        (stage.hop.host == host && *number == pass).then_some(chunks)
     }
 
     /// Returns the stages that have a pass in flight.
@@ -161,22 +208,25 @@ impl Pipeline {
         for sequence in self.sequences.values_mut() {
             sequence.sent_rows = 0;
             sequence.done_rows = 0;
+            sequence.draft.clear();
         }
     }
 
     fn insert(&mut self, role: SequenceRole, tokens: Vec<u32>, reserved_rows: usize) -> u64 {
-        self.counter += 1;
+        let number = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
         self.sequences.insert(
-            self.counter,
+            number,
             Sequence {
                 role,
                 tokens,
+                draft: Vec::new(),
+                drafter: Drafter::default(),
                 sent_rows: 0,
                 done_rows: 0,
                 reserved_rows,
             },
         );
-        self.counter
+        number
     }
 
     /// Starts a prompt that passed [`ModelShape::check`], and returns its sequence's number.
@@ -191,6 +241,48 @@ impl Pipeline {
             tokens,
             reserved_rows,
         )
+    }
+
+    pub(super) fn set_draft_source(&mut self, number: u64, source: Source) {
+        if let Some(sequence) = self.sequences.get_mut(&number) {
+            sequence.drafter = Drafter::new(source);
+        }
+    }
+
+    /// Hands a draft to its sequence, if that is in this pipeline.
+    pub(super) fn receive_draft(&mut self, draft: &Draft) {
+        if let Some(sequence) = self.sequences.get_mut(&draft.sequence) {
+            let tokens = draft.tokens.iter().copied();
+            sequence.drafter.receive(
+                tokens
+                    .take_while(|id| *id < self.shape.vocab_size)
+                    .collect(),
+            );
+        }
+    }
+
+    /// Makes a finished sequence generate again, from the rows that it shares with a checked prompt.
+    pub(super) fn resume(&mut self, number: u64, prompt: Prompt) {
+        let Some(sequence) = self.sequences.get_mut(&number) else {
+            return;
+        };
+        let tokens = [prompt.ids.as_slice(), &prompt.completion].concat();
+        let pairs = sequence.tokens.iter().zip(&tokens[..fed_rows(&prompt)]);
+        sequence.sent_rows = pairs.take_while(|(old, new)| old == new).count();
+        sequence.done_rows = sequence.sent_rows;
+        sequence.reserved_rows = self.shape.max_rows(&prompt);
+        sequence.tokens = tokens;
+        sequence.role = SequenceRole::Generating {
+            prompt,
+            end_tokens: Vec::new(),
+        };
+    }
+
+    /// Recomputes the rows of a text that another replica finished, and returns its new number.
+    pub(super) fn start_prefill(&mut self, text: &Prompt) -> u64 {
+        let mut tokens = [text.ids.as_slice(), &text.completion].concat();
+        tokens.truncate(fed_rows(text));
+        self.insert(SequenceRole::Retained(text.clone()), tokens, fed_rows(text))
     }
 
     /// Starts `rows` rows of padding after a text, and returns their sequence's number.
@@ -257,6 +349,14 @@ impl Pipeline {
             .values()
             .map(|sequence| sequence.reserved_rows)
             .sum()
+    }
+
+    /// Returns the most rows that each unfinished sequence can reach.
+    pub(super) fn running_rows(&self) -> impl Iterator<Item = usize> {
+        self.sequences
+            .values()
+            .filter(|sequence| matches!(sequence.role, SequenceRole::Generating { .. }))
+            .map(|sequence| sequence.reserved_rows)
     }
 
     /// Returns the unfinished sequences that are scored.
@@ -330,6 +430,15 @@ impl Pipeline {
         passes
     }
 
+    /// Returns the most draft tokens that a sequence may have now.
+    fn draft_limit(&self) -> usize {
+        if self.can_speculate {
+            MAX_DRAFT_ROWS / self.running_count().max(1)
+        } else {
+            0
+        }
+    }
+
     /// Builds the next pass of the first stage. Prompts are split into chunks so that all stages
     /// work on them at once.
     fn next_tokens(&mut self) -> Vec<(Chunk, Vec<u8>)> {
@@ -344,6 +453,7 @@ impl Pipeline {
         } else {
             0
         };
+        let draft_limit = self.draft_limit();
         let mut waiting: Vec<_> = self
             .sequences
             .iter_mut()
@@ -354,6 +464,9 @@ impl Pipeline {
         waiting.sort_by_key(|(_, sequence)| sequence.tokens.len() - sequence.sent_rows > 1);
         let mut parts = Vec::new();
         for (&number, sequence) in waiting {
+            if !sequence.drafter.poll() {
+                continue;
+            }
             // Aim for one chunk per stage, within the minimum chunk size and the room left in this
             // pass.
             let chunk_rows = sequence
@@ -362,17 +475,26 @@ impl Pipeline {
                 .div_ceil(self.stages.len())
                 .max(MIN_CHUNK_ROWS)
                 .min(rows_left);
-            let rows =
+            let mut rows =
                 sequence.sent_rows..sequence.tokens.len().min(sequence.sent_rows + chunk_rows);
             if rows.is_empty() {
                 break;
             }
-            rows_left -= rows.len();
             sequence.sent_rows = rows.end;
+            // Only a chunk that is its sequence's last, with no other in flight, carries a draft.
+            if rows == (sequence.done_rows..sequence.tokens.len()) {
+                let limit = draft_limit
+                    .min(rows_left - rows.len())
+                    .min(sequence.reserved_rows.saturating_sub(rows.end));
+                sequence.draft = sequence.drafter.take(&sequence.tokens, limit);
+            }
             let bytes = sequence.tokens[rows.clone()]
                 .iter()
+                .chain(&sequence.draft)
                 .flat_map(|id| id.to_le_bytes())
                 .collect();
+            rows.end += sequence.draft.len();
+            rows_left -= rows.len();
             let kind = match &sequence.role {
                 SequenceRole::Padding { after } => ChunkKind::Padding(*after),
                 _ => ChunkKind::Text,
@@ -429,10 +551,17 @@ impl Pipeline {
                 let ids = prompt.ids.iter().chain(&prompt.completion[..end]);
                 bytes.extend(ids.flat_map(|id| id.to_le_bytes()));
             }
-        } else if chunk.rows.end == tokens.len() {
-            chunk.kind = prompt.sampling.map_or(ChunkKind::Greedy, |sampling| {
-                ChunkKind::Sampled(sampling, prompt.ids.len())
-            });
+        } else if let Some(draft_tokens) = chunk.rows.end.checked_sub(tokens.len()) {
+            let prompt_tokens = prompt.ids.len();
+            chunk.kind = match prompt.sampling {
+                sampling if draft_tokens > 0 => ChunkKind::Drafted {
+                    draft_tokens,
+                    prompt_tokens,
+                    sampling,
+                },
+                Some(sampling) => ChunkKind::Sampled(sampling, prompt_tokens),
+                None => ChunkKind::Greedy,
+            };
             if prompt.sampling.is_some() {
                 bytes.extend(prompt.ids.iter().flat_map(|id| id.to_le_bytes()));
             }
@@ -567,62 +696,79 @@ impl Pipeline {
         }
     }
 
-    /// Handles the last stage's response: one token id for each chunk that requested one.
+    /// Handles the last stage's response: the token ids that the chunks requested.
     fn handle_tokens(
         &mut self,
         chunks: Vec<Chunk>,
         payload: &[u8],
     ) -> Result<Vec<PipelineOutput>, InvalidOutput> {
-        let wants_token =
-            |chunk: &Chunk| matches!(chunk.kind, ChunkKind::Greedy | ChunkKind::Sampled(..));
+        let token_count = |chunk: &Chunk| match chunk.kind {
+            ChunkKind::Greedy | ChunkKind::Sampled(..) => 1,
+            ChunkKind::Drafted { draft_tokens, .. } => draft_tokens + 1,
+            _ => 0,
+        };
         let ids: Vec<u32> = from_payload(payload)
             .into_iter()
             .map(i32::cast_unsigned)
             .collect();
-        if ids.len() != chunks.iter().filter(|chunk| wants_token(chunk)).count()
+        if ids.len() != chunks.iter().map(token_count).sum::<usize>()
             || ids.iter().any(|id| *id >= self.shape.vocab_size)
         {
             return Err(InvalidOutput::Tokens);
         }
-        let mut ids = ids.into_iter();
+        let mut ids = ids.as_slice();
         let mut outputs = Vec::new();
+        let wants_drafts = self.draft_limit() > 0;
         for chunk in chunks {
-            let id = if wants_token(&chunk) {
-                ids.next()
-            } else {
-                None
-            };
-            let Some(sequence) = self.sequences.get_mut(&chunk.sequence) else {
-                continue;
-            };
-            sequence.done_rows = chunk.rows.end;
-            match (&mut sequence.role, id) {
-                (SequenceRole::Generating { prompt, end_tokens }, Some(id)) => {
-                    prompt.completion.push(id);
-                    let at_limit = prompt.completion.len() >= prompt.max_tokens
-                        || sequence.done_rows >= self.shape.context_length;
-                    let is_last = at_limit || end_tokens.contains(&id);
-                    outputs.push(PipelineOutput::Token {
-                        sequence: chunk.sequence,
-                        id,
-                        is_last,
-                    });
-                    sequence.tokens.push(id);
-                    if is_last {
-                        self.cancel(chunk.sequence);
-                    }
-                }
-                (SequenceRole::Padding { .. }, _)
-                    if sequence.done_rows == sequence.tokens.len() =>
-                {
-                    outputs.push(PipelineOutput::Padding {
-                        sequence: chunk.sequence,
-                    });
-                }
-                _ => {}
-            }
+            let chosen = ids.split_off(..token_count(&chunk)).unwrap_or_default();
+            self.accept_tokens(&chunk, chosen, wants_drafts, &mut outputs);
         }
         Ok(outputs)
+    }
+
+    /// Appends the model's choices to a sequence, up to the first that differs from the draft. Later
+    /// ones were computed from a wrong token, and the next chunk replaces their rows.
+    fn accept_tokens(
+        &mut self,
+        chunk: &Chunk,
+        chosen: &[u32],
+        wants_drafts: bool,
+        outputs: &mut Vec<PipelineOutput>,
+    ) {
+        let number = chunk.sequence;
+        let Some(sequence) = self.sequences.get_mut(&number) else {
+            return;
+        };
+        sequence.done_rows = chunk.rows.end.min(sequence.tokens.len());
+        let draft = std::mem::take(&mut sequence.draft);
+        let SequenceRole::Generating { prompt, end_tokens } = &mut sequence.role else {
+            return;
+        };
+        let accepted = draft.iter().zip(chosen).take_while(|(a, b)| a == b).count();
+        sequence.drafter.record(draft.len(), accepted);
+        for (i, &id) in chosen.iter().take(accepted + 1).enumerate() {
+            sequence.sent_rows = sequence.tokens.len();
+            sequence.done_rows = sequence.tokens.len();
+            sequence.tokens.push(id);
+            prompt.completion.push(id);
+            let is_last = prompt.completion.len() >= prompt.max_tokens
+                || sequence.done_rows >= self.shape.context_length
+                || end_tokens.contains(&id);
+            outputs.push(PipelineOutput::Token {
+                sequence: number,
+                id,
+                is_last,
+                speculated: i > 0,
+            });
+            if is_last {
+                self.cancel(number);
+                return;
+            }
+        }
+        if wants_drafts && !chosen.is_empty() {
+            self.draft_requests
+                .extend(sequence.drafter.request(number, prompt));
+        }
     }
 }
 

@@ -27,26 +27,56 @@ pub(super) struct Candidate {
 }
 
 /// Returns the range of each candidate, for segments of these sizes. Together the ranges cover
-/// every segment once; some may be empty.
+/// every segment once; some may be empty. None divides one of `units`, which cover the segments.
 ///
 /// Proving work is divided in proportion to speed, unless a node's range would then not fit its
 /// memory. In that case bytes are divided in proportion to memory.
-pub(super) fn assign_ranges(sizes: &[u64], candidates: &[Candidate]) -> Vec<Range<u32>> {
+pub(super) fn assign_ranges(
+    sizes: &[u64],
+    units: &[Range<u32>],
+    candidates: &[Candidate],
+) -> Vec<Range<u32>> {
     let bytes: Vec<f64> = sizes.iter().map(|size| (*size).max(1) as f64).collect();
     let mut work = bytes.clone();
     if let [embedding, .., head] = work.as_mut_slice() {
         *embedding *= EMBEDDING_WORK;
         *head *= HEAD_WORK;
     }
-    let by_speed = divide(&work, candidates, |node| node.speed);
+    let by_speed = divide_units(&work, units, candidates, |node| node.speed);
     let fits = |(range, node): (&Range<u32>, &Candidate)| {
         sizes[clamp_range(range, sizes.len())].iter().sum::<u64>() <= node.weight_bytes
     };
     if by_speed.iter().zip(candidates).all(fits) {
         by_speed
     } else {
-        divide(&bytes, candidates, |node| node.weight_bytes)
+        divide_units(&bytes, units, candidates, |node| node.weight_bytes)
     }
+}
+
+/// Like [`divide`], with each unit treated as one segment.
+fn divide_units(
+    sizes: &[f64],
+    units: &[Range<u32>],
+    candidates: &[Candidate],
+    capacity: fn(&Candidate) -> u64,
+) -> Vec<Range<u32>> {
+    let unit_size = |unit| sizes[clamp_range(unit, sizes.len())].iter().sum::<f64>();
+    let unit_at = |segment| units.partition_point(|unit| unit.start < segment) as u32;
+    let segment_at = |unit: u32| {
+        units
+            .get(unit as usize)
+            .map_or(sizes.len() as u32, |unit| unit.start)
+    };
+    let in_units = |node: &Candidate| Candidate {
+        cached: unit_at(node.cached.start)..unit_at(node.cached.end),
+        ..*node
+    };
+    let unit_sizes: Vec<f64> = units.iter().map(unit_size).collect();
+    let candidates: Vec<Candidate> = candidates.iter().map(in_units).collect();
+    divide(&unit_sizes, &candidates, capacity)
+        .into_iter()
+        .map(|range| segment_at(range.start)..segment_at(range.end))
+        .collect()
 }
 
 /// Divides segments of these sizes in proportion to the candidates' capacities.
@@ -169,6 +199,11 @@ mod tests {
     use obelysk_test_support::SplitMix64;
 
     use super::*;
+
+    fn assign_ranges(sizes: &[u64], candidates: &[Candidate]) -> Vec<Range<u32>> {
+        let units: Vec<_> = (0..sizes.len() as u32).map(|i| i..i + 1).collect();
+        super::assign_ranges(sizes, &units, candidates)
+    }
 
     fn equal_candidates(cached: &[Range<u32>]) -> Vec<Candidate> {
         cached

@@ -1,6 +1,8 @@
 //! Derives from a model's registration the sizes that placement and generation need. A row is the
 //! hidden state of one token position, and a stage is a node that runs consecutive segments.
 
+use std::ops::Range;
+
 use obelysk_net::service::generate::Prompt;
 use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
 use obelysk_protocol::circuit::{Sampling, segment_count};
@@ -12,6 +14,8 @@ pub(super) struct ModelShape {
     /// Bytes of each segment's weights. For a model that cannot generate on nodes, every segment
     /// counts as one byte.
     pub(super) segment_bytes: Vec<u64>,
+    /// The segments of each layer group. Empty for a model without groups.
+    pub(super) groups: Vec<Range<u32>>,
     /// Whether the model is an int16 decoder, the only kind that generates on nodes.
     pub(super) can_generate: bool,
     /// Number of values in a row that leaves each segment.
@@ -33,7 +37,12 @@ impl ModelShape {
     pub(super) fn from_registration(registered: &Registered) -> Self {
         let descriptor = &registered.descriptor;
         let int16 = descriptor.int16();
+        let groups = registered.is_grouped().then(|| registered.groups());
+        let groups = groups.iter().flat_map(|groups| groups.ranges());
         Self {
+            groups: groups
+                .map(|group| group.start as u32..group.end as u32)
+                .collect(),
             segment_bytes: int16.map_or_else(|| vec![1; segment_count(descriptor)], segment_bytes),
             can_generate: int16.is_some(),
             widths: (0..segment_count(descriptor))
@@ -56,6 +65,53 @@ impl ModelShape {
 
     pub(super) fn segment_count(&self) -> u32 {
         self.segment_bytes.len() as u32
+    }
+
+    /// Returns each segment as a range.
+    pub(super) fn single_segments(&self) -> Vec<Range<u32>> {
+        (0..self.segment_count()).map(|i| i..i + 1).collect()
+    }
+
+    /// Returns the ranges that one node proves together: the groups, or else single segments.
+    pub(super) fn proving_units(&self) -> Vec<Range<u32>> {
+        if self.groups.is_empty() {
+            self.single_segments()
+        } else {
+            self.groups.clone()
+        }
+    }
+
+    /// Extends a range to whole groups.
+    pub(super) fn whole_groups(&self, segments: &Range<u32>) -> Range<u32> {
+        let divided_by = |at: u32| {
+            self.groups
+                .iter()
+                .find(|group| group.start < at && at < group.end)
+        };
+        divided_by(segments.start).map_or(segments.start, |group| group.start)
+            ..divided_by(segments.end).map_or(segments.end, |group| group.end)
+    }
+
+    pub(super) fn weight_bytes(&self, segments: &Range<u32>) -> u64 {
+        let sizes = self
+            .segment_bytes
+            .get(segments.start as usize..segments.end as usize);
+        sizes.map_or(0, |sizes| sizes.iter().sum())
+    }
+
+    /// Returns the number of rows that a stage can hold in `bytes`. A row takes one KV cache entry
+    /// per segment, and a hidden state at both ends of the stage and before each proving unit.
+    pub(super) fn rows_within(&self, segments: &Range<u32>, bytes: u64) -> usize {
+        let is_inner =
+            |group: &&Range<u32>| segments.start < group.start && group.start < segments.end;
+        let states = if self.groups.is_empty() {
+            segments.len() + 1
+        } else {
+            self.groups.iter().filter(is_inner).count() + 2
+        };
+        let row_bytes = (states * self.largest_row_bytes()) as u64
+            + segments.len() as u64 * self.cache_row_bytes;
+        usize::try_from(bytes / row_bytes.max(1)).unwrap_or(usize::MAX)
     }
 
     pub(super) fn largest_segment_bytes(&self) -> u64 {
@@ -211,6 +267,7 @@ mod tests {
     fn prompts_that_a_stage_would_refuse_are_refused() {
         let shape = ModelShape {
             segment_bytes: vec![1; 3],
+            groups: Vec::new(),
             can_generate: true,
             widths: vec![1; 3],
             proof_rows: 4,

@@ -454,6 +454,9 @@ impl Observer {
                     let totals = inner.node_totals.entry(*node).or_default();
                     totals.accepted += 1;
                     totals.core_us += lease.core_us;
+                } else if work.kind == WorkKind::Open && entry.epoch == 0 {
+                    // A layer group is opened by its prove item, so this kind costs nothing.
+                    inner.costs.add(record.summary.model.0, work.kind, 0, 0);
                 }
                 "accepted"
             }

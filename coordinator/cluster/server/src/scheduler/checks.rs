@@ -57,6 +57,8 @@ enum CheckFailure {
     BlobLost,
     /// The leadership term ended, so the result is no longer needed.
     TermEnded,
+    /// This layer group's piece does not continue from the one before it.
+    Contested { group: u32, reason: String },
     /// Any other error; the job fails.
     Failed(String),
 }
@@ -102,12 +104,17 @@ impl Scheduler {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(_)) | Err(_) => Err(panicked()),
             };
-            let input = match outcome {
-                Ok(input) => input,
+            let command = match outcome {
+                Ok(input) => Command::Core(input),
                 Err(CheckFailure::BlobLost | CheckFailure::TermEnded) => return,
-                Err(CheckFailure::Failed(reason)) => Input::CheckerFailed { job, reason },
+                Err(CheckFailure::Contested { group, reason }) => {
+                    Command::ContestBoundary { job, group, reason }
+                }
+                Err(CheckFailure::Failed(reason)) => {
+                    Command::Core(Input::CheckerFailed { job, reason })
+                }
             };
-            let _ = commands.send(Command::Core(input)).await;
+            let _ = commands.send(command).await;
         });
     }
 
@@ -125,6 +132,11 @@ impl Scheduler {
         let evidence = self.evidence.clone();
         let mut input_refs: Vec<BlobRef> =
             needs.inputs.iter().chain(&needs.against).copied().collect();
+        let mut digests = Vec::new();
+        let stands_alone = !self.state.checks_states(job, work);
+        if stands_alone {
+            digests.extend(input_refs.drain(..).map(|input| input.digest));
+        }
         // The hidden state is the largest input, and would otherwise be read again at every joint
         // step.
         let skips_state = work.segment > 0 && self.checker.ignores_state_before(work.kind);
@@ -144,15 +156,27 @@ impl Scheduler {
             work.kind.name(),
             memory_bytes,
             move |store, checker| {
-                let blobs = load_blobs(store, input_refs.iter())?;
-                let inputs: Vec<&[u8]> = blobs.iter().map(|blob| blob.as_slice()).collect();
-                let [spec, extra, output] =
-                    [spec, needs.extra, output].map(|blob| load_blob(store, blob));
-                let spec = spec?;
-                let extra = extra?;
-                let output = output?;
+                let spec = load_blob(store, spec)?;
                 // The job may come from an earlier leader, with a model that only that leader had.
                 checker.knows(&spec).map_err(|e| e.to_string())?;
+                if checker.is_oversized(&spec, work.kind, work.segment, output.length) {
+                    let reason = format!("{} bytes are too many for this result", output.length);
+                    let verdict = Verdict::Reject(reason);
+                    let charge = build_charge(author, job, work, epoch, &verdict, true);
+                    save_evidence(evidence, charge, Exhibits::default());
+                    return Ok(Input::CheckResult {
+                        job,
+                        work,
+                        epoch,
+                        verdict,
+                    });
+                }
+                let blobs = load_blobs(store, input_refs.iter())?;
+                let mut inputs: Vec<&[u8]> = blobs.iter().map(|blob| blob.as_slice()).collect();
+                inputs.extend(digests.iter().map(|digest| digest.as_slice()));
+                let [extra, output] = [needs.extra, output].map(|blob| load_blob(store, blob));
+                let extra = extra?;
+                let output = output?;
                 let verdict =
                     checker.check(&spec, work.kind, work.segment, &inputs, &extra, &output);
                 if verdict != Verdict::Accept {
@@ -180,7 +204,7 @@ impl Scheduler {
                     });
                     save_evidence(
                         evidence,
-                        build_charge(author, job, work, epoch, &verdict),
+                        build_charge(author, job, work, epoch, &verdict, stands_alone),
                         exhibits.unwrap_or_default(),
                     );
                 }
@@ -273,8 +297,9 @@ impl Scheduler {
                 let (step, parts) = joint.map_or((BlobRef::of(&[]), Vec::new()), |joint| joint);
                 let step = load_blob(store, step)?;
                 let loader = SegmentLoader::new(store);
+                let spec = load_blob(store, spec)?;
                 let join_outcome = checker.join_loading_commits(
-                    &load_blob(store, spec)?,
+                    &spec,
                     pieces,
                     &step,
                     &parts,
@@ -282,6 +307,12 @@ impl Scheduler {
                     &|segment| loader.load(&commits, segment),
                 );
                 loader.finish()?;
+                if let Err(error) = &join_outcome
+                    && let Some(group) = checker.contested_boundary(&spec, pieces)
+                {
+                    let reason = error.to_string();
+                    return Err(CheckFailure::Contested { group, reason });
+                }
                 Ok(match join_outcome {
                     Ok(JoinOutcome::Proof(bytes)) => Input::Finished {
                         job,
@@ -386,7 +417,9 @@ impl Scheduler {
                     CheckFailure::TermEnded => {
                         failed(false, "this coordinator does not lead any more".to_owned())
                     }
-                    CheckFailure::Failed(reason) => failed(false, reason),
+                    CheckFailure::Failed(reason) | CheckFailure::Contested { reason, .. } => {
+                        failed(false, reason)
+                    }
                 });
             let _ = commands.blocking_send(Command::Core(input));
         });
@@ -400,13 +433,15 @@ fn build_charge(
     work: Work,
     epoch: u64,
     verdict: &Verdict,
+    stands_alone: bool,
 ) -> Charge {
     // As in the scheduler, a rejected proof or opening may be the fault of the results that it was
     // computed from.
-    let solely_at_fault = matches!(
-        work.kind,
-        WorkKind::Forward | WorkKind::Commit | WorkKind::Joint
-    );
+    let solely_at_fault = stands_alone
+        || matches!(
+            work.kind,
+            WorkKind::Forward | WorkKind::Commit | WorkKind::Joint
+        );
     let (disputed, reason) = match verdict {
         Verdict::Dispute(reason) => (true, reason.clone()),
         Verdict::Reject(reason) => (!solely_at_fault, reason.clone()),

@@ -19,6 +19,8 @@ pub(super) struct NodeRecord {
     /// The reason why the node is quarantined, if it is.
     pub(super) ban_reason: Option<String>,
     pub(super) is_draining: bool,
+    /// Whether the node has announced a release that knows layer groups.
+    pub(super) can_prove_groups: bool,
     /// Id of the node's current process.
     pub(super) process_id: [u8; 32],
     /// Ids of the node's earlier processes, which may not join again.
@@ -38,6 +40,7 @@ impl NodeRecord {
             session: None,
             ban_reason: None,
             is_draining: false,
+            can_prove_groups: false,
             process_id,
             superseded_processes: superseded,
         }

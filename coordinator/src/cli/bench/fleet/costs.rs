@@ -1,113 +1,191 @@
-//! The costs of the items of a Llama 3 70B job with 1,024 tokens, of which 512 are generated, in
-//! core-seconds and bytes.
+//! Estimates how long a node takes for a work item.
 //!
-//! The nodes' items of mode 1 are measured at the true shape, with the example `segment` of
-//! `obelysk-shard`. The split of an opening into the steps of mode 2, and the coordinator's checks,
-//! are estimates.
+//! The tables are for Llama 3 70B with 1,024 tokens, of which 512 are generated. Other jobs are
+//! scaled by a layer's weights times the tokens, which is only a rough guide.
 
+use super::workload::{Unit, Workload};
+use crate::cli::register::Trees;
 use obelysk_coordinator::core::Work;
+use obelysk_cuda::estimate::GpuSpec;
 use obelysk_node::engine::WorkKind;
+use obelysk_node::joint_bytes::JointStep;
 
-/// Embedding, 80 layers and head.
-pub const SEGMENTS: u32 = 82;
-/// Rows have `2^22` elements, so the joint opening has 22 rounds and then the values, the share and
-/// the answers.
-const SHARE_STEP: u32 = 23;
-pub const LAST_STEP: u32 = 24;
+/// The layer and the text for which the tables were made.
+const LAYER_WEIGHT_BYTES: f64 = 1_711_276_032.0;
+const TOKENS: f64 = 1024.0;
+/// The layers of the group from which the GPUs' times come.
+pub const GROUP_LAYERS: f64 = 5.0;
 
-pub const STATE_BYTES: u64 = 32 << 20;
-pub const WEIGHT_BYTES: u64 = 1_711_276_032;
-const SHARE_BYTES: u64 = 64 << 20;
-/// Size of a segment's claims, or of its opening.
-const PIECE_BYTES: u64 = 512 << 10;
-/// Core-seconds that a node spends committing to the weights that it downloaded.
-pub const LOAD_CORE_S: f64 = 35.0;
-
-/// Core-seconds of a segment's items. Committing includes a forward pass.
-struct SegmentCost {
+/// The seconds of a segment's steps. Committing includes a forward pass.
+#[derive(Clone, Copy)]
+struct Steps {
     forward: f64,
     commit: f64,
     prove: f64,
     open: f64,
 }
 
-const EMBEDDING: SegmentCost = SegmentCost {
+// Core-seconds, measured with separate trees by the example `segment` of `obelysk-shard`.
+const EMBEDDING: Steps = Steps {
     forward: 5.7,
     commit: 8.5,
     prove: 6.9,
     open: 10.9,
 };
-const LAYER: SegmentCost = SegmentCost {
+const LAYER: Steps = Steps {
     forward: 31.3,
     commit: 49.2,
     prove: 53.9,
     open: 9.2,
 };
-const HEAD: SegmentCost = SegmentCost {
+const HEAD: Steps = Steps {
     forward: 15.8,
     commit: 26.1,
     prove: 13.1,
     open: 12.0,
 };
 
-/// The costs of one work item.
+/// The GPUs for which the cost model has been run.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum GpuKind {
+    H100,
+    #[value(name = "rtx-4090")]
+    Rtx4090,
+}
+
+/// The speed and memory of a node. Times are core-seconds; a GPU counts as one core.
 #[derive(Clone, Copy)]
-pub struct ItemCost {
-    pub node_core_s: f64,
-    pub result_bytes: u64,
-    pub check_core_s: f64,
-    /// How many such checks fit into the coordinator's memory for checks at once.
-    pub parallel_checks: u32,
+pub struct Device {
+    pub cores: u32,
+    pub gpu: Option<&'static GpuSpec>,
+    /// The share of an item's time in which the device does not wait for its host.
+    pub kernel_share: f64,
+    layer: Steps,
+    /// Committing to a layer's weights after downloading them. For GPUs this is an assumption.
+    load_s: f64,
+    /// Preparing and uploading a layer's weights that are not resident.
+    upload_s: f64,
 }
 
-/// The costs of an item in this mode; `step` is the job's current joint step.
-pub fn item(work: Work, mode: u8, step: u32) -> ItemCost {
-    let SegmentCost {
-        forward,
-        commit,
-        prove,
-        open,
-    } = match work.segment {
-        0 => EMBEDDING,
-        segment if segment + 1 == SEGMENTS => HEAD,
-        _ => LAYER,
-    };
-    let cost = |node_core_s, result_bytes, check_core_s, parallel_checks| ItemCost {
-        node_core_s,
-        result_bytes,
-        check_core_s,
-        parallel_checks,
-    };
-    match (work.kind, step) {
-        (WorkKind::Forward, _) => cost(forward, STATE_BYTES, 0.1, 12),
-        (WorkKind::Commit, _) => cost(commit, 64, 0.1, 6),
-        (WorkKind::Prove, _) => cost(prove, PIECE_BYTES, 0.5, 6),
-        (WorkKind::Open, _) if mode == 1 => cost(open, PIECE_BYTES, 0.05, 256),
-        (WorkKind::Open, _) => cost(open / 2.0, 4 << 10, 0.01, 256),
-        (WorkKind::Joint, SHARE_STEP) => cost(0.3, SHARE_BYTES, 0.35, 2),
-        (WorkKind::Joint, LAST_STEP) => cost(open / 2.0, PIECE_BYTES, 0.4, 2),
-        (WorkKind::Joint, round) => cost(0.05 + 0.3 / f64::from(1 << round), 80, 0.002, 256),
+impl Device {
+    /// Returns a node whose weights and witnesses all fit its memory.
+    pub fn cpu(cores: u32) -> Self {
+        Self {
+            cores,
+            gpu: None,
+            kernel_share: 1.0,
+            layer: LAYER,
+
+            load_s: 35.0,
+            upload_s: 0.0,
+        }
+    }
+
+    /// Returns a node with one GPU. The times are those of `group` in the output of `bench layer
+    /// --estimate GPU --shape llama3-70b --weights int16 --tokens 1024 --json`, per layer. They
+    /// include the host time of a development build on a busy core.
+    pub fn gpu(kind: GpuKind) -> Self {
+        let h100 = Self {
+            cores: 1,
+            gpu: GpuSpec::named("h100"),
+            kernel_share: 0.43,
+            layer: Steps {
+                forward: 0.089,
+                commit: 0.117,
+                prove: 0.203,
+                open: 0.045,
+            },
+            load_s: 3.0,
+            upload_s: 2.2,
+        };
+        match kind {
+            GpuKind::H100 => h100,
+            GpuKind::Rtx4090 => Self {
+                gpu: GpuSpec::named("rtx-4090"),
+                kernel_share: 0.62,
+                layer: Steps {
+                    forward: 0.11,
+                    commit: 0.176,
+                    prove: 0.429,
+                    open: 0.107,
+                },
+                ..h100
+            },
+        }
     }
 }
 
-/// Returns the coordinator's core-seconds for combining the nodes' parts of a joint step. With no
-/// step, returns those for stitching the proof.
-pub fn join_s(mode: u8, step: Option<u32>) -> f64 {
-    // Assembling the proof and verifying all of it.
-    const STITCH: f64 = 3.0;
-    match step {
-        None if mode == 1 => STITCH,
-        Some(LAST_STEP) => STITCH,
-        // Encoding and folding the sum of the shares.
-        Some(SHARE_STEP) => 2.0,
-        _ => 0.1,
-    }
+/// The core-seconds of one job's items on one kind of node.
+#[derive(Clone, Copy)]
+pub struct Costs<'a> {
+    pub workload: &'a Workload,
+    pub device: Device,
 }
 
-/// Core-seconds of commit, prove and open of a segment.
-pub fn segment_core_s(segment: u32) -> f64 {
-    [WorkKind::Commit, WorkKind::Prove, WorkKind::Open]
-        .map(|kind| item(Work::new(kind, segment), 1, 0).node_core_s)
-        .iter()
-        .sum()
+impl Costs<'_> {
+    /// Returns the job's work per layer, relative to that of the tables.
+    pub fn scale(&self) -> f64 {
+        self.workload.layer_weight_bytes as f64 / LAYER_WEIGHT_BYTES * self.workload.tokens as f64
+            / TOKENS
+    }
+
+    /// Sums a step over a unit. The embedding and the head relate to a layer as they do on a CPU.
+    fn sum(&self, unit: &Unit, step: fn(Steps) -> f64) -> f64 {
+        let on_cpu = |segment| match segment {
+            0 => step(EMBEDDING),
+            _ if segment + 1 == self.workload.segments => step(HEAD),
+            _ => step(LAYER),
+        };
+        let layers = unit.segments.clone().map(on_cpu).sum::<f64>() / step(LAYER);
+        layers * step(self.device.layer) * self.scale()
+    }
+
+    pub fn forward(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.forward)
+    }
+
+    pub fn commit(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.commit)
+    }
+
+    fn prove(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.prove)
+    }
+
+    fn open(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.open)
+    }
+
+    /// Returns the time of everything that follows a unit's forward item.
+    pub fn total(&self, unit: &Unit) -> f64 {
+        self.commit(unit) + self.prove(unit) + self.open(unit)
+    }
+
+    pub fn load(&self, unit: &Unit) -> f64 {
+        self.device.load_s * unit.weight_bytes as f64 / LAYER_WEIGHT_BYTES
+    }
+
+    pub fn upload(&self, unit: &Unit) -> f64 {
+        self.device.upload_s * unit.weight_bytes as f64 / LAYER_WEIGHT_BYTES
+    }
+
+    /// Returns the time of an item. `step` is the number of the job's joint step.
+    pub fn item(&self, work: Work, step: u32) -> f64 {
+        let workload = self.workload;
+        let unit = workload.unit(work);
+        let is_grouped = workload.trees == Trees::Groups;
+        let open = self.open(unit);
+        // The shares of an opening's steps are estimates.
+        match (work.kind, workload.joint_step(step)) {
+            (WorkKind::Forward, _) if is_grouped && unit.state_bytes == 0 => 0.0,
+            (WorkKind::Forward, _) => self.forward(unit),
+            (WorkKind::Commit, _) => self.commit(unit),
+            (WorkKind::Prove, _) if is_grouped => self.prove(unit) + open,
+            (WorkKind::Prove, _) => self.prove(unit),
+            (WorkKind::Open, _) if !workload.has_joint_opening => open,
+            (WorkKind::Open, _) | (_, JointStep::Answers) => open / 2.0,
+            (_, JointStep::Fold) => open / 30.0,
+            _ => open / 180.0 + open / 30.0 / f64::from(1 << step),
+        }
+    }
 }

@@ -1,15 +1,22 @@
-//! Runs the real scheduler against simulated nodes, network and result checks, in virtual time.
+//! Runs the real scheduler against simulated nodes and a simulated coordinator, in virtual time.
 //!
-//! Nodes start with the weights of their assigned segments, and retain everything that they load or
-//! commit to. All transfers go through the coordinator's network link.
-//!
-//! An epoch is the unique number of a lease. In mode 2, a job ends with a joint opening, which all
-//! nodes compute together in several joint steps.
+//! Nodes start with the weights of their units. Blobs have their true lengths but no content, and a
+//! node downloads those that the scheduler names as an item's inputs. An epoch is the unique number
+//! of a lease.
 
-use super::costs::{self, ItemCost, SEGMENTS};
-use obelysk_coordinator::core::{Effect, Input, JobFailure, JobId, NodeId, Policy, State, Work};
+use super::coordinator::{Coordinator, Flow, Machine, Task};
+use super::costs::Costs;
+use super::node::Node;
+use super::workload::Workload;
+use crate::cli::bench::coordinator_cost::CoordinatorCost;
+use crate::cli::register::Trees;
+use obelysk_coordinator::core::{
+    Effect, Input, JobFailure, JobId, Needs, NodeId, Policy, State, Work,
+};
 use obelysk_node::engine::{Verdict, WorkKind};
+use obelysk_node::joint_bytes::JointStep;
 use obelysk_protocol::wire::{BlobRef, PERMILLE};
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 const MODEL_ID: [u8; 32] = [1; 32];
@@ -21,92 +28,77 @@ const POLICY: Policy = Policy {
 };
 const TICK_MS: u64 = 1000;
 const HEARTBEAT_MS: u64 = 10_000;
-/// Latency of one message, including the log write that precedes it.
-const LATENCY_MS: u64 = 5;
-/// Number of coordinator cores available for checking results.
-const CHECK_CORES: u32 = 16;
+/// The messages of one lease, as `bench cluster` measures them.
+const LEASE_BYTES: u64 = 700;
+/// Parts of a joint step up to this size stay in the coordinator's memory.
+const MAX_TRANSIENT_BYTES: u64 = 1 << 20;
 /// A month of virtual time, after which a run counts as stuck.
 const MAX_TIME_MS: u64 = 30 * 86_400_000;
 
 /// The parameters of a simulation.
 #[derive(Clone, Copy)]
 pub struct Scenario<'a> {
+    pub costs: Costs<'a>,
+    pub coordinator: Machine,
     pub nodes: u32,
-    pub cores: u32,
-    /// Bandwidth of the coordinator's link in each direction, in Gbit/s.
-    pub gbit: u32,
-    pub mode: u8,
     /// Whether jobs begin with the activations that generation saved, instead of forward work
     /// items.
     pub saved_rows: bool,
     pub jobs: u32,
     pub in_flight: u32,
-    /// The assigned node of each segment.
+    /// The assigned node of each unit.
     pub placement: &'a [NodeId],
 }
 
 /// The measurements of a run.
+#[derive(Clone, Copy, Serialize)]
 pub struct Outcome {
-    /// Time from the first submission to the last proof.
+    /// Time from the first submission until the last verified proof reaches its client.
     pub seconds: f64,
     /// Fraction of total node time spent computing items for the first time (repeated work does not
     /// count).
-    pub utilisation: f64,
+    pub busy: f64,
+    /// Like `busy`, without the time in which a GPU waits for its host.
+    pub kernels_busy: f64,
+    pub proof_bytes: u64,
+    /// The mean cost of a job.
+    pub coordinator: CoordinatorCost,
 }
 
 /// The reason why a run did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum SimulationError {
-    #[error("the jobs did not finish")]
+    #[error("the simulated jobs did not finish")]
     Stuck,
-    #[error(transparent)]
+    #[error("a simulated job failed: {0}")]
     JobFailed(JobFailure),
 }
 
 enum Event {
     Input(Input),
-    /// A node has computed a result, which it now uploads.
+    /// A job is admitted, and any states that it needs have been uploaded.
+    Admitted(JobId),
+    /// A node has computed a result of this size, which it now uploads.
     Computed {
-        node: NodeId,
-        epoch: u64,
-        output: BlobRef,
-        cost: ItemCost,
+        bytes: u64,
+        done: Input,
     },
-}
-
-/// A resource, such as a link, that serves requests one at a time in arrival order.
-#[derive(Default)]
-struct Queue {
-    free_at_ms: f64,
-}
-
-impl Queue {
-    /// Enqueues a request that arrives now and takes `seconds`, and returns its completion time in
-    /// milliseconds.
-    fn serve(&mut self, now_ms: u64, seconds: f64) -> u64 {
-        self.free_at_ms = self.free_at_ms.max(now_ms as f64) + seconds * 1e3;
-        self.free_at_ms as u64
-    }
+    /// A client has received its proof.
+    Delivered,
 }
 
 struct Simulation<'a> {
     scenario: Scenario<'a>,
+    workload: &'a Workload,
     state: State,
     now_ms: u64,
     /// Number of events scheduled so far, which orders events that have the same time.
     event_count: u64,
     events: BTreeMap<(u64, u64), Event>,
-    /// The coordinator's link towards the nodes. `uplink` is the opposite direction.
-    downlink: Queue,
-    uplink: Queue,
-    /// The coordinator's verification of results.
-    checker: Queue,
-    /// Segments whose weights a node holds.
-    loaded_weights: BTreeSet<(NodeId, u32)>,
-    /// Segments whose input state a node holds.
-    loaded_inputs: BTreeSet<(NodeId, JobId, u32)>,
-    /// Segments that a node has committed to.
-    committed_segments: BTreeSet<(NodeId, JobId, u32)>,
+    coordinator: Coordinator,
+    nodes: BTreeMap<NodeId, Node>,
+    /// The digests of the states that generation left on the nodes, and that the coordinator lacks.
+    withheld_states: BTreeSet<[u8; 32]>,
     /// The current joint step of each job.
     joint_steps: BTreeMap<JobId, u32>,
     /// Work items (with their joint step) that some node has started.
@@ -114,7 +106,7 @@ struct Simulation<'a> {
     /// Core-seconds of work items, counting each item only once.
     useful_core_s: f64,
     submitted_jobs: u32,
-    published_jobs: u32,
+    delivered_jobs: u32,
 }
 
 /// Runs a scenario to completion.
@@ -122,23 +114,22 @@ struct Simulation<'a> {
 /// # Errors
 /// Returns the reason if a job fails or does not finish.
 pub fn run(scenario: Scenario<'_>) -> Result<Outcome, SimulationError> {
+    let Costs { workload, device } = scenario.costs;
     let mut simulation = Simulation {
         scenario,
+        workload,
         state: State::new(POLICY),
         now_ms: 0,
         event_count: 0,
         events: BTreeMap::new(),
-        downlink: Queue::default(),
-        uplink: Queue::default(),
-        checker: Queue::default(),
-        loaded_weights: scenario.placement.iter().copied().zip(0..).collect(),
-        loaded_inputs: BTreeSet::new(),
-        committed_segments: BTreeSet::new(),
+        coordinator: Coordinator::new(scenario.coordinator),
+        nodes: BTreeMap::new(),
+        withheld_states: BTreeSet::new(),
         joint_steps: BTreeMap::new(),
         started_items: BTreeSet::new(),
         useful_core_s: 0.0,
         submitted_jobs: 0,
-        published_jobs: 0,
+        delivered_jobs: 0,
     };
     for node in (1..=scenario.nodes).map(NodeId) {
         simulation.apply(Input::NodeMeasured {
@@ -151,37 +142,44 @@ pub fn run(scenario: Scenario<'_>) -> Result<Outcome, SimulationError> {
         simulation.apply(Input::NodeJoined {
             node,
             models: BTreeSet::from([MODEL_ID]),
-            cores: scenario.cores,
+            cores: device.cores,
             held: BTreeSet::new(),
         })?;
+    }
+    for (&node, unit) in scenario.placement.iter().zip(0..) {
+        simulation.node(node).weights.insert(unit);
+    }
+    if workload.trees == Trees::Groups {
+        simulation.state.mark_grouped(MODEL_ID);
     }
     simulation
         .state
         .place_model(MODEL_ID, scenario.placement.to_vec());
-    (0..scenario.in_flight).try_for_each(|_| simulation.submit())?;
+    (0..scenario.in_flight).for_each(|_| simulation.submit());
     simulation.schedule_input(TICK_MS, Input::Tick);
-    while simulation.published_jobs < scenario.jobs {
+    while simulation.delivered_jobs < scenario.jobs {
         simulation.advance()?;
     }
     let seconds = simulation.now_ms as f64 / 1e3;
+    let busy = simulation.useful_core_s / (seconds * f64::from(scenario.nodes * device.cores));
     Ok(Outcome {
         seconds,
-        utilisation: simulation.useful_core_s
-            / (seconds * f64::from(scenario.nodes) * f64::from(scenario.cores)),
+        busy,
+        kernels_busy: busy * device.kernel_share,
+        proof_bytes: workload.proof_bytes,
+        coordinator: simulation.coordinator.cost_per_job(scenario.jobs),
     })
 }
 
-/// Returns a stand-in for a work item's result, which is the same on every node.
-fn output_blob(job: JobId, work: Work, step: u32) -> BlobRef {
-    BlobRef::of(
-        &[
-            &job.0[..],
-            &work.segment.to_le_bytes(),
-            &[work.kind.code()],
-            &step.to_le_bytes(),
-        ]
-        .concat(),
-    )
+/// Returns a stand-in for the blob of a job that has this name and length.
+fn blob(job: JobId, name: &str, length: u64) -> BlobRef {
+    match length {
+        0 => BlobRef::of(&[]),
+        _ => BlobRef {
+            digest: blake3::keyed_hash(&job.0, name.as_bytes()).into(),
+            length,
+        },
+    }
 }
 
 impl Simulation<'_> {
@@ -194,44 +192,78 @@ impl Simulation<'_> {
         self.schedule_event(time_ms, Event::Input(input));
     }
 
-    fn transfer_s(&self, bytes: u64) -> f64 {
-        bytes as f64 * 8.0 / (f64::from(self.scenario.gbit) * 1e9)
+    /// Runs a task on the coordinator, and then gives its result to the scheduler.
+    fn schedule_task(&mut self, task: Task, result: Input) {
+        let end_ms = self.coordinator.run(self.now_ms, task);
+        self.schedule_input(end_ms, result);
+    }
+
+    fn node(&mut self, node: NodeId) -> &mut Node {
+        self.nodes.entry(node).or_default()
     }
 
     fn compute_ms(&self, core_s: f64) -> u64 {
-        (core_s * 1e3 / f64::from(self.scenario.cores)).ceil() as u64
+        (core_s * 1e3 / f64::from(self.scenario.costs.device.cores)).ceil() as u64
+    }
+
+    /// Returns a work item's result, which is the same on every node.
+    fn result(&self, job: JobId, work: Work, step: u32) -> BlobRef {
+        blob(
+            job,
+            &format!("{work} {step}"),
+            self.workload.result_bytes(work, step),
+        )
+    }
+
+    /// Returns the state after each unit that generation has saved, with the node that has it.
+    fn saved_states(&self, job: JobId) -> Vec<(NodeId, BlobRef)> {
+        let placed = self.scenario.placement.iter().zip(0..);
+        placed
+            .filter(|_| self.scenario.saved_rows)
+            .map(|(&node, unit)| {
+                (
+                    node,
+                    self.result(job, Work::new(WorkKind::Forward, unit), 0),
+                )
+            })
+            .collect()
+    }
+
+    /// Uploads a saved state to the coordinator's store, and returns when it has arrived.
+    fn upload_state(&mut self, state: BlobRef) -> u64 {
+        self.coordinator.store(state.length);
+        self.coordinator
+            .transfer(self.now_ms, Flow::Receive, state.length)
     }
 
     /// Submits the next job, if one is left.
-    fn submit(&mut self) -> Result<(), SimulationError> {
+    fn submit(&mut self) {
         if self.submitted_jobs == self.scenario.jobs {
-            return Ok(());
+            return;
         }
         self.submitted_jobs += 1;
         let job = JobId(blake3::hash(&self.submitted_jobs.to_le_bytes()).into());
-        if self.scenario.saved_rows {
-            let result = |(node, segment): (&NodeId, u32)| {
-                (
-                    *node,
-                    output_blob(job, Work::new(WorkKind::Forward, segment), 0),
-                )
-            };
-            self.state.offer_forward_results(
-                job,
-                self.scenario
-                    .placement
-                    .iter()
-                    .zip(0..)
-                    .map(result)
-                    .collect(),
-            );
+        let tasks = Task::admit(self.workload).into_iter();
+        let admitted_ms = tasks
+            .map(|task| self.coordinator.run(self.now_ms, task))
+            .fold(0, u64::max);
+        let mut uploaded_ms = self.now_ms;
+        let consumers = &self.scenario.placement[1..];
+        for ((producer, state), &consumer) in self.saved_states(job).into_iter().zip(consumers) {
+            if self.workload.trees == Trees::Groups {
+                self.node(producer).receive(state);
+                self.node(consumer).receive(state);
+                self.withheld_states.insert(state.digest);
+            } else {
+                uploaded_ms = self.upload_state(state);
+            }
         }
-        self.apply(Input::JobSubmitted {
-            job,
-            model: MODEL_ID,
-            spec: BlobRef::of(&job.0),
-            segments: SEGMENTS,
-        })
+        // The job's message, the request for the states and its answer follow each other.
+        let messages_ms = 3 * self.scenario.coordinator.latency_ms;
+        self.schedule_event(
+            admitted_ms + messages_ms + (uploaded_ms - self.now_ms),
+            Event::Admitted(job),
+        );
     }
 
     /// Handles the next event.
@@ -247,32 +279,33 @@ impl Simulation<'_> {
                 if input == Input::Tick {
                     self.schedule_input(time_ms + TICK_MS, Input::Tick);
                 }
-                self.apply(input)
+                self.apply(input)?;
             }
-            Event::Computed {
-                node,
-                epoch,
-                output,
-                cost,
-            } => {
-                let arrived_ms = self
-                    .uplink
-                    .serve(time_ms, self.transfer_s(cost.result_bytes))
-                    + LATENCY_MS;
-                let core_us = (cost.node_core_s * 1e6) as u64;
-                self.schedule_input(
-                    arrived_ms,
-                    Input::WorkDone {
-                        node,
-                        epoch,
-                        output,
-                        core_us,
-                        peak_bytes: 1,
-                    },
-                );
-                Ok(())
+            Event::Admitted(job) => {
+                self.state
+                    .offer_forward_results(job, self.saved_states(job));
+                self.apply(Input::JobSubmitted {
+                    job,
+                    model: MODEL_ID,
+                    spec: blob(job, "spec", self.workload.spec_bytes),
+                    segments: self.workload.units.len() as u32,
+                })?;
+            }
+            Event::Computed { bytes, done } => {
+                let arrived_ms = self.coordinator.transfer(time_ms, Flow::Receive, bytes);
+                if let Input::WorkDone { node, epoch, .. } = done {
+                    self.schedule_heartbeats(time_ms + HEARTBEAT_MS..arrived_ms, |_| {
+                        Input::Delivering { node, epoch }
+                    });
+                }
+                self.schedule_input(arrived_ms, done);
+            }
+            Event::Delivered => {
+                self.delivered_jobs += 1;
+                self.submit();
             }
         }
+        Ok(())
     }
 
     fn apply(&mut self, input: Input) -> Result<(), SimulationError> {
@@ -283,19 +316,26 @@ impl Simulation<'_> {
                     epoch,
                     job,
                     work,
+                    spec,
+                    needs,
                     ..
-                } => self.assign(node, epoch, job, work),
-                Effect::Check {
-                    job, work, epoch, ..
                 } => {
-                    // Parallel checks are modelled as a single queue that is proportionally faster.
-                    let cost = costs::item(work, self.scenario.mode, self.joint_step(job, work));
-                    let queued_s =
-                        cost.check_core_s / f64::from(cost.parallel_checks.min(CHECK_CORES));
-                    let done_ms = self.checker.serve(self.now_ms, queued_s)
-                        + ((cost.check_core_s - queued_s) * 1e3) as u64;
-                    self.schedule_input(
-                        done_ms,
+                    let ready_ms = self.send_inputs(node, spec, &needs);
+                    self.compute(node, epoch, job, work, ready_ms);
+                }
+                Effect::Check {
+                    job,
+                    work,
+                    epoch,
+                    needs,
+                    output,
+                    ..
+                } => {
+                    if work.kind != WorkKind::Joint || output.length > MAX_TRANSIENT_BYTES {
+                        self.coordinator.store(output.length);
+                    }
+                    self.schedule_task(
+                        Task::check(self.workload, work, &needs, output.length),
                         Input::CheckResult {
                             job,
                             work,
@@ -305,9 +345,10 @@ impl Simulation<'_> {
                     );
                 }
                 Effect::DeriveChallenge { job, commits, .. } => {
-                    let result = Ok(BlobRef::of(b"challenge"));
-                    self.schedule_input(
-                        self.now_ms + 100,
+                    let commit_bytes = commits.iter().map(|commit| commit.length).sum();
+                    let result = Ok(blob(job, "challenge", self.workload.challenge_bytes));
+                    self.schedule_task(
+                        Task::challenge(self.workload, commit_bytes),
                         Input::ChallengeDerived {
                             job,
                             commits,
@@ -318,9 +359,13 @@ impl Simulation<'_> {
                 Effect::Finish { job, joint, .. } => {
                     self.finish_step(job, joint.map(|(step, _)| step))
                 }
-                Effect::Publish { .. } => {
-                    self.published_jobs += 1;
-                    self.submit()?;
+                Effect::Publish { job, proof, .. } => {
+                    self.nodes.values_mut().for_each(|node| node.forget(job));
+                    self.coordinator.store(proof.length);
+                    let arrived_ms =
+                        self.coordinator
+                            .transfer(self.now_ms, Flow::Send, proof.length);
+                    self.schedule_event(arrived_ms, Event::Delivered);
                 }
                 Effect::FailJob { failure, .. } => return Err(SimulationError::JobFailed(failure)),
                 _ => {}
@@ -329,107 +374,90 @@ impl Simulation<'_> {
         Ok(())
     }
 
-    /// Returns the job's current joint step for joint work, and 0 for other work.
-    fn joint_step(&self, job: JobId, work: Work) -> u32 {
-        self.joint_steps
-            .get(&job)
-            .copied()
-            .filter(|_| work.kind == WorkKind::Joint)
-            .unwrap_or(0)
-    }
-
-    /// Simulates stitching a job's segment proofs, or combining the nodes' parts of the joint step
+    /// Simulates assembling a job's proof, or combining the nodes' parts of the joint step
     /// `finished_step`.
     fn finish_step(&mut self, job: JobId, finished_step: Option<BlobRef>) {
-        let step = finished_step.and(self.joint_steps.get(&job).copied());
-        let seconds = costs::join_s(self.scenario.mode, step);
-        // In the step before the last, the coordinator sums the nodes' contributions (shares) and
-        // folds the sum. This uses the whole memory budget for checks, so it occupies the checker.
-        let done_ms = match step {
-            Some(step) if step + 1 == costs::LAST_STEP => self.checker.serve(self.now_ms, seconds),
-            _ => self.now_ms + (seconds * 1e3) as u64,
-        };
-        if self.scenario.mode == 1 || step == Some(costs::LAST_STEP) {
-            return self.schedule_input(
-                done_ms,
-                Input::Finished {
-                    job,
-                    result: Ok(BlobRef::of(b"proof")),
-                },
-            );
+        let workload = self.workload;
+        let number = finished_step.and(self.joint_steps.get(&job).copied());
+        let step = number.map(|number| workload.joint_step(number));
+        if !workload.has_joint_opening || step == Some(JointStep::Answers) {
+            let result = Ok(blob(job, "proof", workload.proof_bytes));
+            return self.schedule_task(Task::assemble(workload), Input::Finished { job, result });
         }
-        let next = step.map_or(0, |step| step + 1);
+        let next = number.map_or(0, |number| number + 1);
         self.joint_steps.insert(job, next);
-        self.schedule_input(
-            done_ms,
+        self.schedule_task(
+            Task::join(workload, step),
             Input::Joined {
                 job,
                 after: finished_step,
-                step: BlobRef::of(&next.to_le_bytes()),
+                step: blob(job, &format!("record {next}"), workload.record_bytes),
             },
         );
     }
 
-    /// Simulates a node fetching missing data and computing an item. The node finishes the item
-    /// even if it is revoked in the meantime.
-    fn assign(&mut self, node: NodeId, epoch: u64, job: JobId, work: Work) {
-        let segment = work.segment;
-        let step = self.joint_step(job, work);
-        let mut cost = costs::item(work, self.scenario.mode, step);
-        if self.started_items.insert((job, work, step)) {
-            self.useful_core_s += cost.node_core_s;
-        }
-        let mut begin_ms = self.now_ms + LATENCY_MS;
-        if segment > 0 && self.loaded_inputs.insert((node, job, segment)) {
-            begin_ms = self
-                .downlink
-                .serve(self.now_ms, self.transfer_s(costs::STATE_BYTES))
-                + LATENCY_MS;
-        }
-        if self.loaded_weights.insert((node, segment)) {
-            begin_ms = self
-                .downlink
-                .serve(self.now_ms, self.transfer_s(costs::WEIGHT_BYTES))
-                + self.compute_ms(costs::LOAD_CORE_S);
-            self.schedule_heartbeats(self.now_ms + LATENCY_MS..begin_ms, |permille| {
-                Input::Loading {
-                    node,
-                    epoch,
-                    permille,
+    /// Sends a node a lease and the inputs that it lacks, and returns when they have arrived.
+    fn send_inputs(&mut self, node: NodeId, spec: BlobRef, needs: &Needs) -> u64 {
+        let mut bytes = LEASE_BYTES;
+        let mut delay_ms = 0;
+        for &input in needs.inputs.iter().chain([&spec, &needs.extra]) {
+            if input.length > 0 && self.node(node).receive(input) {
+                bytes += input.length;
+                // The node requests one blob after the other.
+                delay_ms += 2 * self.scenario.coordinator.latency_ms;
+                if self.withheld_states.remove(&input.digest) {
+                    delay_ms += self.upload_state(input) - self.now_ms;
                 }
-            });
-            self.schedule_input(
-                begin_ms,
-                Input::Loading {
-                    node,
-                    epoch,
-                    permille: PERMILLE,
-                },
-            );
+            }
         }
-        // Work after the commit step needs the segment's commitment, so a node that lacks it first
-        // repeats that step.
-        if work.kind != WorkKind::Forward
-            && self.committed_segments.insert((node, job, segment))
-            && work.kind != WorkKind::Commit
-        {
-            cost.node_core_s +=
-                costs::item(Work::new(WorkKind::Commit, segment), self.scenario.mode, 0)
-                    .node_core_s;
+        self.coordinator.transfer(self.now_ms, Flow::Send, bytes) + delay_ms
+    }
+
+    /// Simulates a node that loads any missing weights and computes an item, whose inputs it has at
+    /// `ready_ms`. The node finishes the item even if it is revoked in the meantime.
+    fn compute(&mut self, node: NodeId, epoch: u64, job: JobId, work: Work, ready_ms: u64) {
+        let costs = self.scenario.costs;
+        let step = self.joint_steps.get(&job).copied();
+        let step = step.filter(|_| work.kind == WorkKind::Joint).unwrap_or(0);
+        let mut core_s = costs.item(work, step);
+        if self.started_items.insert((job, work, step)) {
+            self.useful_core_s += core_s;
         }
-        let end_ms = begin_ms + self.compute_ms(cost.node_core_s);
+        let mut begin_ms = ready_ms;
+        if self.node(node).weights.insert(work.segment) {
+            let unit = self.workload.unit(work);
+            let downloaded_ms =
+                self.coordinator
+                    .transfer(self.now_ms, Flow::SendWeights, unit.weight_bytes);
+            begin_ms = ready_ms.max(downloaded_ms) + self.compute_ms(costs.load(unit));
+            let loading = |permille| Input::Loading {
+                node,
+                epoch,
+                permille,
+            };
+            self.schedule_heartbeats(ready_ms..begin_ms, loading);
+            self.schedule_input(begin_ms, loading(PERMILLE));
+        }
+        core_s += self.node(node).start(&costs, job, work);
+        let end_ms = begin_ms + self.compute_ms(core_s);
         self.schedule_heartbeats(begin_ms..end_ms, |permille| Input::Progress {
             node,
             epoch,
             permille,
         });
+        let output = self.result(job, work, step);
+        let done = Input::WorkDone {
+            node,
+            epoch,
+            output,
+            core_us: (core_s * 1e6) as u64,
+            peak_bytes: 1,
+        };
         self.schedule_event(
             end_ms,
             Event::Computed {
-                node,
-                epoch,
-                output: output_blob(job, work, step),
-                cost,
+                bytes: output.length,
+                done,
             },
         );
     }

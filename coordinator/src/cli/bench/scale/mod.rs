@@ -1,8 +1,11 @@
 //! Implements `obelysk bench scale`, which generates and proves with a model too large for any
 //! single process, using real processes with capped memory.
 
+mod model;
 mod process;
 
+use super::coordinator_cost::CoordinatorCost;
+use super::layout::{self, LayoutArgs};
 use crate::cli::admin::AdminClient;
 use crate::cli::args::AdminArgs;
 use crate::cli::cluster::runtime;
@@ -10,31 +13,27 @@ use crate::cli::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::home::Home;
 use crate::cli::join_token;
 use crate::cli::output::{Out, format_size, hex};
+use crate::cli::register::Trees;
 use anyhow::anyhow;
 use clap::Args;
-use obelysk_model::fetch::space;
-use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::weights::segment_shapes;
-use obelysk_model::{WeightSource as _, preset};
 use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_node::service::placement::{self, Share};
-use obelysk_node::{ModelFolder, NodeSuite, local_prover, usage};
+use obelysk_node::{ModelFolder, usage};
 use obelysk_protocol::circuit::segment_count;
-use obelysk_protocol::transcript::HashSuite as _;
-use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::registration::{Codewords, committed_bytes};
 use process::{Process, Usage, command};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Fixed seed for the random weights.
-const WEIGHT_SEED: u64 = 70;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay between the start of generation and killing a pipeline stage (one node).
 const KILL_DELAY: Duration = Duration::from_secs(1);
-/// Memory cap of the coordinator and the client, unless the nodes' cap is lower.
+/// Nodes that use less than [`IDLE_CORE_SECONDS`] in this time have stopped loading.
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
+const IDLE_CORE_SECONDS: f64 = 0.2;
+/// Default memory cap of the coordinator and the client, unless the nodes' cap is lower.
 const SMALL_PROCESS_BYTES: u64 = 2_000_000_000;
 
 /// Arguments of `bench scale`.
@@ -49,15 +48,22 @@ pub struct ScaleArgs {
     layers: Option<u32>,
     /// Use this registered 16-bit decoder instead of a shape. It is pushed to the coordinator, and
     /// the nodes download their layers.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["trees", "groups", "cache"])]
     model: Option<String>,
+    #[command(flatten)]
+    layout: LayoutArgs,
+    /// Keep the random model's hash trees in this folder, so that later runs skip registering.
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
     /// Number of node processes.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
     nodes: u32,
-    /// Memory cap of each node, in MB. The coordinator and the client get the same cap, up to 2,000
-    /// MB.
+    /// Memory cap of each node, in MB. The client gets the same cap, up to 2,000 MB.
     #[arg(long, value_name = "MB", default_value_t = 11_000, value_parser = clap::value_parser!(u64).range(100..=100_000_000))]
     node_memory: u64,
+    /// Memory cap of the coordinator, in MB [default: the client's].
+    #[arg(long, value_name = "MB", value_parser = clap::value_parser!(u64).range(100..=100_000_000))]
+    coordinator_memory: Option<u64>,
     /// Number of prompt tokens.
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..=4095))]
     prompt_tokens: u32,
@@ -67,7 +73,7 @@ pub struct ScaleArgs {
     /// Proof mode, as for `prove`.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
     mode: Option<u8>,
-    /// Kill the second pipeline stage during generation, to test recovery.
+    /// Kill the second pipeline stage, or the only one, during generation, to test recovery.
     #[arg(long)]
     kill: bool,
     /// Also prove in a single process without a memory cap, and require an identical proof.
@@ -87,7 +93,12 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
     let model = match &args.model {
         Some(name) => crate::cli::register::open(out, home, name)
             .and_then(crate::cli::register::with_weights)?,
-        None => register_random(out, args, &work_dir.path().join("random"))?,
+        None => model::open_or_register(
+            out,
+            home,
+            args,
+            args.cache.as_deref().unwrap_or(work_dir.path()),
+        )?,
     };
     let register_core_seconds = usage::cpu_time().as_secs_f64();
     let descriptor = &model.registered.descriptor;
@@ -99,16 +110,24 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
     out.field(
         "model",
         format_args!(
-            "{:.2} G weights, {}",
+            "{:.2} G weights, {}, {}",
             weights as f64 / 1e9,
             // Each 16-bit weight takes two bytes.
-            format_size(2 * weights)
+            format_size(2 * weights),
+            layout::describe(&model.registered)
         ),
     );
     let mut cluster = CappedCluster::start(args, &model, work_dir.path())?;
     let started = Instant::now();
+    if args.model.is_some() {
+        cluster.wait_for_weights()?;
+    }
+    let coordinator_before = cluster.coordinator_cost()?;
+    let nodes_before = cluster.node_core_seconds();
     let client_output = cluster.prove(args, &model)?;
     let seconds = started.elapsed().as_secs_f64();
+    let coordinator = cluster.coordinator_cost()?.since(coordinator_before);
+    let node_core_seconds = cluster.node_core_seconds() - nodes_before;
     cluster.processes.clear();
     if args.compare {
         compare_with_single_process(args, &model, work_dir.path())?;
@@ -123,6 +142,8 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
     out.json(&json!({
         "weights": weights, "register_core_seconds": register_core_seconds, "seconds": seconds, "proof_bytes": client_output["proof_bytes"],
         "phases": phases, "forward_items": has_forward_items, "processes": cluster.usage, "same_as_one_process": args.compare.then_some(true),
+        "trees": Trees::of(&model.registered).name(), "groups": model.registered.groups().count(),
+        "coordinator": coordinator, "node_core_seconds": node_core_seconds,
     }));
     out.field(
         "proof",
@@ -143,6 +164,9 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
             "none: the stages' rows were used"
         },
     );
+    out.field("coordinator", coordinator);
+    out.field("nodes", format_args!("{node_core_seconds:.1} core-s"));
+    out.heading("Each process, since its start");
     for Usage {
         name,
         core_seconds,
@@ -161,56 +185,6 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
         out.field("one process", "gives the same tokens and proof bytes");
     }
     Ok(())
-}
-
-/// Registers a random model whose folder holds a seed and the hash trees, but no weights.
-fn register_random(out: &Out, args: &ScaleArgs, folder: &Path) -> Result<ModelFolder, Failure> {
-    let text = args.shape.as_deref().unwrap_or_default();
-    let shape = if text.contains(',') {
-        text.parse::<Shape>().code(Code::Input)?
-    } else {
-        Shape::from(&preset::named(text)?)
-    };
-    let model = RandomModel::int16(
-        &Shape {
-            layers: args.layers.unwrap_or(shape.layers),
-            ..shape
-        },
-        WEIGHT_SEED,
-    );
-    std::fs::create_dir(folder)?;
-    let needed_bytes: u64 = (0..model.segments())
-        .map(|i| committed_bytes(model.descriptor(), Codewords::Recomputed, i))
-        .sum();
-    if needed_bytes > space::free(folder)? {
-        return Err(Failure::input(format!(
-            "the hash trees need {} of disk space: free some, or pass a --home on another disk",
-            format_size(needed_bytes)
-        )));
-    }
-    model.save_seed(folder)?;
-    let bar = out.bar(model.segments(), "registering");
-    let security = SecurityParams::standard(model.descriptor().blowup_log());
-    let progress = |done: usize| bar.set_position(done as u64);
-    let registered = local_prover::register(
-        NodeSuite::ID,
-        &model,
-        security,
-        // A random model has no tokenizer or other files, so its manifest digest is zero.
-        [0; 32],
-        (folder, Codewords::Recomputed),
-        &progress,
-    );
-    bar.finish_and_clear();
-    std::fs::write(
-        folder.join(REGISTERED_FILE),
-        registered.code(Code::Input)?.write(),
-    )?;
-    out.field(
-        "registered",
-        format_args!("{:.1} core-s", usage::cpu_time().as_secs_f64()),
-    );
-    Ok(ModelFolder::open_any(folder)?)
 }
 
 /// Adds the arguments of the proof that is measured.
@@ -273,7 +247,10 @@ impl CappedCluster {
         let home = work_dir.join("coordinator");
         let is_pushed = args.model.is_some();
         let registration = work_dir.join("registration");
-        let mut serve_command = command(&home, Some(small_process_cap(args)))?;
+        let cap = args
+            .coordinator_memory
+            .map_or(small_process_cap(args), |mb| mb * 1_000_000);
+        let mut serve_command = command(&home, Some(cap))?;
         serve_command.args([
             "coordinator",
             "serve",
@@ -374,6 +351,62 @@ impl CappedCluster {
         })
     }
 
+    /// Waits until the nodes have downloaded a pushed model, so that this does not count as the
+    /// job's traffic. Nodes stop early if their disks are full.
+    fn wait_for_weights(&mut self) -> Result<(), Failure> {
+        runtime()?.block_on(async {
+            let admin_client = self.admin_client().await?;
+            let mut stream = admin_client
+                .dialer()?
+                .open(placement::SERVICE)
+                .await
+                .code(Code::Cluster)?;
+            admin_client.close();
+            let mut core_seconds = 0.0;
+            let mut last_active = Instant::now();
+            while last_active.elapsed() < IDLE_PERIOD
+                && !is_loaded(&placement::shares(&mut stream).await.code(Code::Cluster)?)
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                self.require_running(None)?;
+                if self.node_core_seconds() > core_seconds + IDLE_CORE_SECONDS {
+                    core_seconds = self.node_core_seconds();
+                    last_active = Instant::now();
+                }
+            }
+            stream.close().await;
+            Ok(())
+        })
+    }
+
+    /// Samples all processes, and returns what the coordinator has used since its start.
+    fn coordinator_cost(&mut self) -> Result<CoordinatorCost, Failure> {
+        let status = runtime()?.block_on(async {
+            let admin_client = self.admin_client().await?;
+            let status = admin_client.status().await;
+            admin_client.close();
+            status
+        })?;
+        for process in &mut self.processes {
+            process.sample_usage();
+        }
+        let coordinator = &self.processes[0];
+        Ok(CoordinatorCost {
+            core_seconds: coordinator.usage().core_seconds,
+            traffic_bytes: status.received_bytes + status.sent_bytes,
+            disk_write_bytes: coordinator.written_bytes(),
+            peak_memory_bytes: coordinator.usage().peak_memory_bytes,
+        })
+    }
+
+    /// Returns the nodes' CPU time at the last sample.
+    fn node_core_seconds(&self) -> f64 {
+        self.processes[1..]
+            .iter()
+            .map(|node| node.usage().core_seconds)
+            .sum()
+    }
+
     /// Samples the resource usage of all processes, and fails if any has exited other than the
     /// `killed` one.
     fn require_running(&mut self, killed: Option<&str>) -> Result<(), Failure> {
@@ -384,8 +417,13 @@ impl CappedCluster {
         {
             if !process.sample_usage() {
                 let name = process.usage().name;
+                let role = if name == "coordinator" {
+                    "coordinator"
+                } else {
+                    "node"
+                };
                 return Err(anyhow!(
-                    "{name} has ended, probably at its memory cap; raise --node-memory"
+                    "{name} has ended, probably at its memory cap; raise --{role}-memory"
                 ))
                 .code(Code::Cluster);
             }
@@ -428,7 +466,10 @@ impl CappedCluster {
                     if is_generating(&shares)
                         && generating_since.get_or_insert_with(Instant::now).elapsed() > KILL_DELAY
                     {
-                        killed = shares.get(1).map(|share| share.node_name.clone());
+                        killed = stages(&shares)
+                            .take(2)
+                            .last()
+                            .map(|share| share.node_name.clone());
                         self.processes
                             .iter_mut()
                             .filter(|node| Some(node.usage().name) == killed)
@@ -454,16 +495,24 @@ impl CappedCluster {
     }
 }
 
-/// Returns whether all nodes have loaded their segments for generation. A `Share` describes the
-/// segments assigned to one node; `resident` counts those that are in its memory.
-fn is_generating(shares: &[Share]) -> bool {
-    shares
-        .iter()
-        .all(|share| share.loaded as usize == share.segments.len())
-        && shares.iter().any(|share| share.resident > 0)
+/// Returns the nodes of the first replica, which generates a single request.
+fn stages(shares: &[Share]) -> impl Iterator<Item = &Share> {
+    shares.iter().filter(|share| share.replica == Some(0))
 }
 
-/// Returns the memory cap of the coordinator and the client, in bytes.
+/// Returns whether all nodes have loaded their segments, and a stage has some in memory.
+fn is_generating(shares: &[Share]) -> bool {
+    is_loaded(shares) && stages(shares).any(|share| share.stage_resident > 0)
+}
+
+fn is_loaded(shares: &[Share]) -> bool {
+    !shares.is_empty()
+        && shares
+            .iter()
+            .all(|share| share.loaded as usize == share.segments.len())
+}
+
+/// Returns the client's memory cap in bytes, which is also the coordinator's default.
 fn small_process_cap(args: &ScaleArgs) -> u64 {
     SMALL_PROCESS_BYTES.min(args.node_memory * 1_000_000)
 }

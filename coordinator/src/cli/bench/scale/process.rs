@@ -93,6 +93,14 @@ impl Process {
         matches!(self.child.try_wait(), Ok(None))
     }
 
+    /// Returns the bytes that the running process has written to files, if the system counts them.
+    pub fn written_bytes(&self) -> Option<u64> {
+        let counters = std::fs::read_to_string(format!("/proc/{}/io", self.child.id())).ok()?;
+        counters
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar:")?.trim().parse().ok())
+    }
+
     pub fn usage(&self) -> Usage {
         self.usage.clone()
     }

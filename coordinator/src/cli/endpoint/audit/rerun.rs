@@ -304,9 +304,10 @@ impl<'a> ModelAnswers<'a> {
                 .iter()
                 .flat_map(|(_, _, body)| body.ids.clone())
                 .collect();
-            // Only registrations with hidden weights have an epoch. Nodes cannot prove their joint
-            // opening, so they are proved in mode 1.
-            let mode = if self.model.registered.epoch.is_some() {
+            // Only registrations with hidden weights have an epoch. Without layer groups, nodes
+            // cannot prove their joint opening, so they are proved in mode 1.
+            let registered = &self.model.registered;
+            let mode = if registered.epoch.is_some() && !registered.is_grouped() {
                 MODE_FORKED
             } else {
                 MODE_JOINT_OPENING

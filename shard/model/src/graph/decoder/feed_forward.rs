@@ -1,12 +1,12 @@
 //! Reads the matrices of a feed-forward block, or only the inner channels of one slice.
 
 use super::feed_forward_layout::{BiasTensors, FeedForwardTensors, MatrixRef};
-use super::{DecoderGraph, DecoderLayer};
+use super::{DecoderLayer, FloatDecoder};
 use crate::import::slices::Part;
 use crate::import::{ImportError, Region};
 use std::ops::Range;
 
-impl DecoderGraph {
+impl FloatDecoder {
     /// Reads `gate`, `up` and `down` into `weights`, with any router and the experts' biases.
     pub(super) fn read_feed_forward(
         &self,

@@ -1,7 +1,7 @@
 //! Maps a feed-forward block, dense or with experts, to checkpoint tensors.
 
 use super::layout::{DecoderLayerTensors, TensorRef, part_name, whole_tensor};
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 use crate::import::slices::{Block, Part};
 
 /// The location of one matrix, which may share its tensor with others.
@@ -52,7 +52,7 @@ pub(super) struct FeedForwardTensors {
 
 impl FeedForwardTensors {
     /// Returns the locations of the block that `part` belongs to. `layer` has those of a dense one.
-    pub fn locate(config: &DecoderConfig, part: &Part, layer: &DecoderLayerTensors) -> Self {
+    pub fn locate(config: &DecoderSpec, part: &Part, layer: &DecoderLayerTensors) -> Self {
         if let Some(experts) = config.experts().filter(|_| part.block == Block::Experts) {
             return Self::locate_experts(config, part, experts.count);
         }
@@ -65,7 +65,7 @@ impl FeedForwardTensors {
         }
     }
 
-    fn locate_experts(config: &DecoderConfig, part: &Part, count: usize) -> Self {
+    fn locate_experts(config: &DecoderSpec, part: &Part, count: usize) -> Self {
         let width = config.width;
         let inner = config.bias_channel().unwrap_or(part.inner);
         let tensor = |name: &str, shape: &[usize]| whole_tensor(part_name(part.layer, name), shape);

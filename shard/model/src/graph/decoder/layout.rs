@@ -2,7 +2,7 @@
 //! family.
 
 use super::feed_forward_layout::FeedForwardTensors;
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 use crate::import::slices::Block;
 use std::ops::Range;
 
@@ -70,7 +70,7 @@ pub struct DecoderLayerTensors {
 }
 
 /// Locations of the tensors outside the layers. Shapes are as in
-/// [`DecoderGraph`](super::DecoderGraph).
+/// [`FloatDecoder`](super::FloatDecoder).
 pub(super) struct OuterTensors {
     pub embed: TensorRef,
     pub positions: Option<TensorRef>,
@@ -117,7 +117,7 @@ pub(super) fn whole_tensor(name: String, shape: &[usize]) -> TensorRef {
 }
 
 /// Returns the locations of the tensors outside the layers.
-pub(super) fn outer_tensors(config: &DecoderConfig) -> OuterTensors {
+pub(super) fn outer_tensors(config: &DecoderSpec) -> OuterTensors {
     let vocab = config.vocab;
     let width = config.width;
     let part = |name: &str, shape: &[usize]| whole_tensor(name.to_owned(), shape);
@@ -143,7 +143,7 @@ pub(super) fn outer_tensors(config: &DecoderConfig) -> OuterTensors {
 }
 
 /// Returns the locations of the tensors of layer `l`.
-pub(super) fn layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
+pub(super) fn layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
     if config.position_table {
         return gpt2_layer(config, l);
     }
@@ -167,7 +167,7 @@ pub(super) fn layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
 }
 
 /// Returns the location of the attention sinks of layer `l`, if it has any.
-pub(super) fn sinks(config: &DecoderConfig, l: usize) -> Option<TensorRef> {
+pub(super) fn sinks(config: &DecoderSpec, l: usize) -> Option<TensorRef> {
     let name = part_name(config.transformer_layer(l), "self_attn.sinks");
     (config.has_sinks() && config.has_attention(l)).then(|| whole_tensor(name, &[config.heads]))
 }
@@ -178,7 +178,7 @@ pub(super) fn part_name(layer: usize, part: &str) -> String {
 }
 
 /// Returns a layer in the Llama layout, including the additions of related families.
-fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
+fn llama_layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
     let width = config.width;
     let feed_forward = config.feed_forward_part(l);
     let ffn_width = feed_forward.as_ref().map_or(config.ffn, |part| part.inner);
@@ -278,7 +278,7 @@ fn llama_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
 
 /// Returns a layer in the GPT-2 layout: q, k and v are fused, matrices are stored as
 /// `[inputs, outputs]`, and everything has a bias.
-fn gpt2_layer(config: &DecoderConfig, l: usize) -> DecoderLayerTensors {
+fn gpt2_layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
     let width = config.width;
     let ffn_width = config.ffn;
     let part =

@@ -18,8 +18,8 @@ use super::stats::LayerStats;
 use crate::bounds;
 use crate::calibrate::{Moments, Ranges};
 use crate::graph::decoder::DecoderLayer as FloatLayer;
-use crate::graph::decoder_float::Stage;
-use crate::import::{DecoderConfig, HiddenAct};
+use crate::graph::decoder_forward::Stage;
+use crate::import::{DecoderSpec, HiddenAct};
 use crate::tables::{gate_table, gelu, gelu_tanh, score_cap_table, silu};
 use crate::weights::{Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{
@@ -59,7 +59,7 @@ const BRANCH_NORM_BITS: i32 = 22;
 /// The inputs needed to quantise one layer, and the list in which its scales are reported.
 pub(super) struct LayerQuantiser<'a> {
     pub layer_index: usize,
-    pub config: &'a DecoderConfig,
+    pub config: &'a DecoderSpec,
     pub descriptor: &'a Decoder,
     pub float_layer: &'a FloatLayer,
     pub stats: &'a LayerStats,

@@ -15,9 +15,9 @@ use super::{QuantiseError, QuantiseOptions, Quantised, TensorScale, norm_unit};
 use crate::bounds;
 use crate::calibrate::{Moments, Ranges};
 use crate::check::check;
-use crate::graph::decoder::DecoderGraph;
-use crate::graph::decoder_float::{Stage, embed, logits};
-use crate::import::DecoderConfig;
+use crate::graph::decoder::FloatDecoder;
+use crate::graph::decoder_forward::{Stage, embed, logits};
+use crate::import::DecoderSpec;
 use crate::weights::{IntegerModel, Matrix, SegmentWeights, Weights, decoder_shapes};
 use obelysk_protocol::circuit::descriptor::{
     Branch, Decoder, DecoderLayer, Descriptor, Head, NormSpec, Stop, TokenEmbed,
@@ -52,8 +52,8 @@ pub type Progress<'a> = dyn Fn(usize, usize) + 'a;
 /// # Errors
 /// Fails if an option is out of range, the float model cannot be run, no scale satisfies the
 /// bounds, or the result fails the registration check.
-pub fn quantise_decoder(
-    graph: &DecoderGraph,
+pub fn quantise_int8(
+    graph: &FloatDecoder,
     sequences: &[Vec<u32>],
     options: &QuantiseOptions,
     progress: &Progress<'_>,
@@ -95,13 +95,13 @@ struct PartialModel {
 
 /// Estimates the sum of fractional and dropped bits for the first attempt, from the largest
 /// residual stream value on a few sequences.
-fn initial_scale_log(graph: &DecoderGraph, sequences: &[Vec<u32>]) -> Result<i32, QuantiseError> {
+fn initial_scale_log(graph: &FloatDecoder, sequences: &[Vec<u32>]) -> Result<i32, QuantiseError> {
     let mut largest = 1e-3f64;
     for ids in sequences.iter().take(2) {
         let mut x = embed(graph, ids)?;
         let tokens = ids.len();
         for l in 0..graph.config.layers {
-            x = crate::graph::decoder_float::layer(
+            x = crate::graph::decoder_forward::layer(
                 &graph.config,
                 l,
                 &graph.layer(l)?,
@@ -119,7 +119,7 @@ fn initial_scale_log(graph: &DecoderGraph, sequences: &[Vec<u32>]) -> Result<i32
 
 /// Calibrates and quantises all segments for one candidate scale of the residual stream.
 fn quantise_at_scale(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     sequences: &[Vec<u32>],
     options: &QuantiseOptions,
     stream_scale_log: i32,
@@ -195,7 +195,7 @@ impl PartialModel {
     }
 
     /// Sets the shifts, and the norms' epsilons, which depend on the residual stream's scale.
-    fn finish(&mut self, graph: &DecoderGraph, fraction: i32, shift: u8) {
+    fn finish(&mut self, graph: &FloatDecoder, fraction: i32, shift: u8) {
         let eps = graph.config.norm_eps;
         let width = graph.config.width;
         let norm = stream_norm(eps, width, fraction);
@@ -227,7 +227,7 @@ fn stream_norm(eps: f64, width: usize, fraction: i32) -> NormSpec {
 }
 
 /// Returns a descriptor with the model's dimensions and commitment layout, but no scales or layers.
-pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptions) -> Decoder {
+pub(crate) fn initial_descriptor(config: &DecoderSpec, options: &QuantiseOptions) -> Decoder {
     let mut descriptor = Decoder {
         name: options.name.clone(),
         vocab: config.vocab as u32,
@@ -315,7 +315,7 @@ pub(crate) fn radians_to_turns(radians: f64) -> u64 {
 
 /// Quantises the embedding table to one or two int8 limbs, with one scale per channel.
 fn quantise_embedding(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     descriptor: &Decoder,
     stream_scale_log: i32,
 ) -> Result<(TokenEmbed, Vec<Matrix>), QuantiseError> {
@@ -391,7 +391,7 @@ fn quantise_embedding(
 /// a common unit times the row's multiplier, so the logits (multiplier times clipped accumulator)
 /// are comparable across tokens.
 fn quantise_head(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     descriptor: &Decoder,
     streams: &[(Vec<f32>, usize)],
     options: &QuantiseOptions,

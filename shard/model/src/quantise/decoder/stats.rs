@@ -4,8 +4,8 @@
 use super::order;
 use crate::calibrate::{Moments, Ranges};
 use crate::graph::decoder::DecoderLayer;
-use crate::graph::decoder_float::{Stage, layer};
-use crate::import::DecoderConfig;
+use crate::graph::decoder_forward::{Stage, layer};
+use crate::import::DecoderSpec;
 use std::collections::BTreeMap;
 
 /// Value ranges by stage of the layer, and the moments of its four distinct matrix inputs.
@@ -39,7 +39,7 @@ impl LayerStats {
     /// Runs one float layer on every sequence's residual stream (`width x tokens`), updating it in
     /// place, and returns the statistics.
     pub fn collect(
-        config: &DecoderConfig,
+        config: &DecoderSpec,
         layer_index: usize,
         weights: &DecoderLayer,
         mix_order: &[usize],

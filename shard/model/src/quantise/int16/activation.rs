@@ -1,6 +1,6 @@
 //! Tabulates a feed-forward block's activation function.
 
-use crate::import::{DecoderConfig, HiddenAct};
+use crate::import::{DecoderSpec, HiddenAct};
 use crate::tables::{gelu, gelu_tanh, silu};
 
 /// Number of activation table entries on each side of zero.
@@ -19,7 +19,7 @@ pub(super) struct ActivationCurve {
 
 impl ActivationCurve {
     /// Evaluates the activation at input steps of `unit`, limiting its magnitude to `clamp`.
-    pub fn new(config: &DecoderConfig, unit: f64, clamp: f64) -> Self {
+    pub fn new(config: &DecoderSpec, unit: f64, clamp: f64) -> Self {
         let plain = match config.activation {
             HiddenAct::Gelu => gelu,
             HiddenAct::GeluTanh => gelu_tanh,

@@ -3,7 +3,7 @@
 //! precision. The norms' gains must already be folded into the matrices.
 
 use crate::graph::decoder::DecoderLayer;
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 use obelysk_parallel::prelude::*;
 
 /// Largest factor by which a row grows or shrinks. It keeps almost empty rows finite.
@@ -12,7 +12,7 @@ const MAX_FACTOR: f64 = 4096.0;
 const MAX_COLUMN_BOOST: f64 = 8.0;
 
 /// Balances queries against keys, and values against the output projection.
-pub(super) fn balance_attention(config: &DecoderConfig, layer: &mut DecoderLayer) {
+pub(super) fn balance_attention(config: &DecoderSpec, layer: &mut DecoderLayer) {
     let width = config.width;
     if !config.qk_norm && !config.position_table {
         let [q, k] = query_key_factors(
@@ -34,7 +34,7 @@ pub(super) fn balance_attention(config: &DecoderConfig, layer: &mut DecoderLayer
 }
 
 /// Balances the up projection against the down projection. A clamp ties all rows to one unit.
-pub(super) fn balance_feed_forward(config: &DecoderConfig, layer: &mut DecoderLayer) {
+pub(super) fn balance_feed_forward(config: &DecoderSpec, layer: &mut DecoderLayer) {
     if !config.gated || config.clamped_swiglu().is_some() || layer.expert_biases(config).is_some() {
         return;
     }
@@ -47,7 +47,7 @@ pub(super) fn balance_feed_forward(config: &DecoderConfig, layer: &mut DecoderLa
 }
 
 /// Multiplies the rows of the up projection by `factors`, and divides the columns of `down`.
-fn scale_inner_channels(config: &DecoderConfig, layer: &mut DecoderLayer, factors: &[f32]) {
+fn scale_inner_channels(config: &DecoderSpec, layer: &mut DecoderLayer, factors: &[f32]) {
     scale_outputs(&mut layer.up, None, factors);
     let inverses: Vec<f32> = factors.iter().map(|factor| 1.0 / factor).collect();
     // Each expert has its own down matrix.
@@ -76,7 +76,7 @@ fn short_column_factors(matrix: &[f32], inputs: usize) -> Vec<f32> {
 /// Returns a factor for each query channel and for each key channel, given their magnitudes. The
 /// factors preserve all scores, and give the queries and the keys of each rotary pair the same
 /// largest magnitude.
-pub(super) fn query_key_factors(config: &DecoderConfig, q: &[f64], k: &[f64]) -> [Vec<f32>; 2] {
+pub(super) fn query_key_factors(config: &DecoderSpec, q: &[f64], k: &[f64]) -> [Vec<f32>; 2] {
     let half = config.head_dim.div_ceil(2);
     let key_pair = |channel: usize| channel / config.head_dim * half + channel % half;
     let query_pair = |channel: usize| key_pair(key_channel(config, channel));
@@ -97,7 +97,7 @@ pub(super) fn query_key_factors(config: &DecoderConfig, q: &[f64], k: &[f64]) ->
 }
 
 /// Returns the channel of the keys and values that belongs to a channel of the queries.
-fn key_channel(config: &DecoderConfig, channel: usize) -> usize {
+fn key_channel(config: &DecoderSpec, channel: usize) -> usize {
     let dim = config.head_dim;
     channel / dim / (config.heads / config.kv_heads) * dim + channel % dim
 }

@@ -5,8 +5,8 @@
 
 use super::balance::{balance_attention, balance_feed_forward, scale_inputs};
 use super::rotation::Rotation;
-use crate::graph::decoder::{DecoderGraph, DecoderLayer};
-use crate::import::{DecoderConfig, ImportError};
+use crate::graph::decoder::{DecoderLayer, FloatDecoder};
+use crate::import::{DecoderSpec, ImportError};
 use crate::quantise::feedback::DAMPING;
 
 /// Smallest width at which a rotated model without layer features is refined.
@@ -18,13 +18,13 @@ const EXTENDED_DAMPING: f64 = 0.5;
 /// Returns whether a model gets *refined rounding*: balanced channels in either basis, error
 /// feedback for queries, keys and the head, and a finer activation table. Other models are rounded
 /// as before, which keeps their ids.
-pub(crate) fn is_refined(config: &DecoderConfig, is_rotated: bool) -> bool {
+pub(crate) fn is_refined(config: &DecoderSpec, is_rotated: bool) -> bool {
     let is_wide = is_rotated && config.width >= MIN_REFINED_WIDTH;
     !config.layer_norm && (is_wide || super::first_feature(config).is_some())
 }
 
 /// Returns the operation that ties a model to its original basis, if it has one.
-pub(crate) fn obstacle_to_rotation(config: &DecoderConfig) -> Option<&'static str> {
+pub(crate) fn obstacle_to_rotation(config: &DecoderSpec) -> Option<&'static str> {
     let post_norms = config.post_norms.then_some("norms after its branches");
     post_norms.or(config.layer_norm.then_some("LayerNorm"))
 }
@@ -32,7 +32,7 @@ pub(crate) fn obstacle_to_rotation(config: &DecoderConfig) -> Option<&'static st
 /// A float model, and the rotation of its residual stream unless it keeps the original basis.
 #[derive(Clone, Copy)]
 pub(crate) struct FloatModel<'a> {
-    pub graph: &'a DecoderGraph,
+    pub graph: &'a FloatDecoder,
     pub rotation: Option<&'a Rotation>,
     /// See [`Plan::with_extended_precision`](crate::steps::Plan::with_extended_precision).
     pub is_extended: bool,
@@ -55,7 +55,7 @@ impl FloatModel<'_> {
 
     /// Returns whether the down projection is scaled to the check's tighter bound, by blocks of
     /// channels. Models that earlier releases can register keep the looser one, and their ids.
-    pub(super) fn bounds_by_block(&self, config: &DecoderConfig) -> bool {
+    pub(super) fn bounds_by_block(&self, config: &DecoderSpec) -> bool {
         config.gated
             && config.experts().is_none()
             && (self.rotation.is_some() || super::first_feature(config).is_some())

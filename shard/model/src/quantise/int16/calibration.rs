@@ -7,7 +7,7 @@ use super::experts::ExpertInputs;
 use super::post_norm::BranchOutput;
 use super::scan::{LayerCalibration, ResidualStreams, stream_stats};
 use crate::graph::decoder::DecoderLayer;
-use crate::graph::decoder_float::{self, Stage, branch_inputs};
+use crate::graph::decoder_forward::{self, Stage, branch_inputs};
 
 /// The statistics of a layer's inner values. The default has no error feedback.
 #[derive(Default)]
@@ -38,7 +38,7 @@ impl Observations {
         let run = |(x, token_weights): (&Vec<f32>, &Vec<f64>)| {
             let tokens = token_weights.len();
             if let Some(inputs) = &mut expert_inputs {
-                let (mix, routed) = decoder_float::routes(config, index, layer, x, tokens);
+                let (mix, routed) = decoder_forward::routes(config, index, layer, x, tokens);
                 inputs.add(&routed, token_weights);
                 return [mix, Vec::new()];
             }
@@ -51,7 +51,7 @@ impl Observations {
                 Stage::Gate | Stage::Product => inputs[1] = values.to_vec(),
                 _ => BranchOutput::observe(&mut out.branch_outputs, config, stage, values),
             };
-            decoder_float::layer(config, index, layer, x, tokens, &mut observe);
+            decoder_forward::layer(config, index, layer, x, tokens, &mut observe);
             inputs
         };
         let in_stream = &calibration.token_weights;

@@ -8,7 +8,7 @@ use super::folded::{finest_scale, round_biases, zero_matrix};
 use super::logit_cap::{LogitFormat, proved_logit_cap};
 use super::normed_projection::{NormedProjection, centre};
 use super::scan::ResidualStreams;
-use crate::graph::decoder::DecoderGraph;
+use crate::graph::decoder::FloatDecoder;
 use crate::weights::{Matrix, SegmentWeights, split_into_digits};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Int16Head, Int16Model, NormSpec, SoftCap};
@@ -29,7 +29,7 @@ enum Table {
 impl Table {
     /// Returns the token embedding, followed by the position embedding if the model has learned
     /// positions.
-    fn all(graph: &DecoderGraph) -> impl Iterator<Item = Self> + use<> {
+    fn all(graph: &FloatDecoder) -> impl Iterator<Item = Self> + use<> {
         std::iter::once(Self::Embedding).chain(graph.positions.is_some().then_some(Self::Positions))
     }
 

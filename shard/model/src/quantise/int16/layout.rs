@@ -3,7 +3,7 @@
 
 use super::super::decoder::{radians_to_turns, row_log};
 use super::super::{NormSpec, QuantiseOptions};
-use crate::import::{DecoderConfig, ExpertConfig};
+use crate::import::{DecoderSpec, ExpertConfig};
 use crate::weights::int16_segment_shapes;
 use obelysk_protocol::circuit::descriptor::{
     Bias, Descriptor, Experts, Int16Head, Int16Model, Sections,
@@ -16,7 +16,7 @@ const MAX_ROUTER_TILE_LOG: u8 = 7;
 
 /// Returns a descriptor with everything filled in except the residual stream's bit width, the
 /// layers and the head.
-pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptions) -> Int16Model {
+pub(crate) fn initial_descriptor(config: &DecoderSpec, options: &QuantiseOptions) -> Int16Model {
     let mut descriptor = Int16Model {
         name: options.name.clone(),
         vocab: config.vocab as u32,
@@ -35,7 +35,7 @@ pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptio
         hidden_weights: options.hidden_weights,
         hidden_biases: 0,
         learned_positions: config.position_table,
-        frequencies: to_turns(config.base_rope()),
+        frequencies: to_turns(&config.rope),
         layers: Vec::new(),
         head: Int16Head {
             norm: NormSpec { eps: 0 },
@@ -62,14 +62,14 @@ pub(crate) fn initial_descriptor(config: &DecoderConfig, options: &QuantiseOptio
 }
 
 /// Returns indices that cover every shape of a layer. Only slices differ in shape.
-pub(crate) fn distinct_layers(config: &DecoderConfig) -> std::ops::Range<usize> {
+pub(crate) fn distinct_layers(config: &DecoderSpec) -> std::ops::Range<usize> {
     0..if config.is_sliced() { config.layers } else { 1 }
 }
 
 /// Returns a layer's rotary frequencies, if they differ from the model's.
-pub(super) fn layer_frequencies(config: &DecoderConfig, layer_index: usize) -> Option<Vec<u64>> {
+pub(super) fn layer_frequencies(config: &DecoderSpec, layer_index: usize) -> Option<Vec<u64>> {
     let own = config.layer_rope(layer_index);
-    (own != config.base_rope()).then(|| to_turns(own))
+    (own != config.rope).then(|| to_turns(own))
 }
 
 fn to_turns(radians: &[f64]) -> Vec<u64> {
@@ -103,7 +103,7 @@ pub(crate) fn choose_commitment_layout(
 
 /// Returns the number of integer weights in a layer, with padding and the matrices of features.
 pub(crate) fn stored_layer_weights(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     descriptor: &Int16Model,
     index: usize,
 ) -> usize {
@@ -135,7 +135,7 @@ pub(crate) fn stored_layer_weights(
 }
 
 /// Returns the number of weights in a layer's projections, with the padding between experts.
-fn projection_weights(layer: &DecoderConfig, descriptor: &Int16Model, index: usize) -> usize {
+fn projection_weights(layer: &DecoderSpec, descriptor: &Int16Model, index: usize) -> usize {
     let feed_forward = feed_forward_weights(descriptor, layer.ffn, layer.gated, layer.experts());
     usize::from(layer.has_attention(index)) * attention_weights(descriptor)
         + usize::from(layer.has_feed_forward(index)) * feed_forward

@@ -4,7 +4,7 @@
 use super::embedding_and_head::MAX_LOGIT_FRACTION;
 use super::folded::{FoldedMatrix, finest_scale};
 use super::{first_feature, publishable_scale};
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 use obelysk_protocol::circuit::descriptor::{Int16Model, SoftCap};
 use obelysk_protocol::circuit::int16::CAPPED_LOGIT_BOUND;
 
@@ -36,7 +36,7 @@ impl LogitFormat {
 
 /// Returns the cap if the integer model applies it, which takes layer features and a head without
 /// biases.
-pub(crate) fn proved_logit_cap(config: &DecoderConfig) -> Option<f64> {
+pub(crate) fn proved_logit_cap(config: &DecoderSpec) -> Option<f64> {
     config
         .logit_cap
         .filter(|_| first_feature(config).is_some() && !config.layer_norm)

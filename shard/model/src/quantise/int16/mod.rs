@@ -34,8 +34,8 @@ use super::{QuantiseError, QuantiseOptions, Quantised, TensorScale};
 use crate::biases;
 use crate::bounds;
 use crate::check::{CheckError, check};
-use crate::graph::decoder::{DecoderGraph, DecoderLayer};
-use crate::import::{DecoderConfig, Imported};
+use crate::graph::decoder::{DecoderLayer, FloatDecoder};
+use crate::import::{DecoderSpec, ImportedModel};
 use crate::weights::{IntegerModel, SegmentWeights, Weights, expert_bias_matrix};
 use calibration::Observations;
 use layout::layer_frequencies;
@@ -64,12 +64,12 @@ pub(crate) const CALIBRATION_SEQUENCE_TOKENS: usize = 256;
 /// result.
 pub(crate) const MAX_CALIBRATION_SEQUENCES: usize = 16;
 
-/// The float model that [`measure_decoder`](crate::fidelity::measure_decoder) compares an integer
+/// The float model that [`compare_decoder`](crate::fidelity::compare_decoder) compares an integer
 /// model with.
 #[derive(Clone, Debug)]
-pub struct Reference {
+pub struct FloatReference {
     /// The float model.
-    pub graph: DecoderGraph,
+    pub graph: FloatDecoder,
     /// Fractional bits of an integer logit.
     pub logit_fraction: i32,
 }
@@ -81,13 +81,13 @@ pub struct Reference {
 /// # Errors
 /// Fails if the model cannot be read or the text cannot be tokenised, or as [`quantise_int16`]
 /// does.
-pub fn quantise_imported(
-    imported: &Imported,
+pub fn quantise_with_text(
+    imported: &ImportedModel,
     calibration: &str,
     options: &QuantiseOptions,
     progress: &Progress<'_>,
-) -> Result<(IntegerModel, Reference), QuantiseError> {
-    let graph = DecoderGraph::build(imported)?;
+) -> Result<(IntegerModel, FloatReference), QuantiseError> {
+    let graph = FloatDecoder::build(imported)?;
     let sequences = imported.tokenizer.encode_chunks(
         calibration,
         CALIBRATION_SEQUENCE_TOKENS.min(graph.config.positions),
@@ -100,7 +100,7 @@ pub fn quantise_imported(
         .map_or(0, |s| s.fraction);
     Ok((
         model,
-        Reference {
+        FloatReference {
             graph,
             logit_fraction,
         },
@@ -117,7 +117,7 @@ pub fn quantise_imported(
 /// Fails if an option is out of range, an operation is unsupported, `sequences` is empty, the float
 /// model cannot be run, no scale satisfies the bounds, or the result fails the registration check.
 pub fn quantise_int16(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     sequences: &[Vec<u32>],
     options: &QuantiseOptions,
     progress: &Progress<'_>,
@@ -192,7 +192,7 @@ pub fn quantise_int16(
 ///
 /// # Errors
 /// [`QuantiseError::Step`] names an operation that int16 inference does not support.
-pub(crate) fn check_supported(config: &DecoderConfig) -> Result<(), QuantiseError> {
+pub(crate) fn check_supported(config: &DecoderSpec) -> Result<(), QuantiseError> {
     if config.gated && (config.layer_norm || config.inner_bias) {
         return Err(QuantiseError::Step {
             architecture: config.architecture.clone(),
@@ -204,7 +204,7 @@ pub(crate) fn check_supported(config: &DecoderConfig) -> Result<(), QuantiseErro
 
 /// Refuses hidden weights for a model of which some would stay public.
 pub(crate) fn check_can_hide(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     options: &QuantiseOptions,
 ) -> Result<(), QuantiseError> {
     if !options.hidden_weights {
@@ -223,7 +223,7 @@ pub(crate) fn check_can_hide(
 }
 
 /// Names an operation for which the model's int16 decoder needs layer features, if there is one.
-pub(crate) fn first_feature(config: &DecoderConfig) -> Option<&'static str> {
+pub(crate) fn first_feature(config: &DecoderSpec) -> Option<&'static str> {
     [
         (config.experts().is_some(), "a mixture of experts"),
         (config.is_sliced(), "sliced layers"),
@@ -299,7 +299,7 @@ fn layer_scales(layer_index: usize, spec: &Int16Layer, stream: StreamFormat) -> 
 struct LayerContext<'a> {
     layer_index: usize,
     /// The configuration as this layer or slice has it.
-    config: &'a DecoderConfig,
+    config: &'a DecoderSpec,
     descriptor: &'a Int16Model,
     float_layer: &'a DecoderLayer,
     /// Largest activation observed in calibration.
@@ -423,14 +423,14 @@ fn publishable_scale(descriptor: &Int16Model, scale: f64) -> f64 {
 
 /// Returns the norm, with its integer epsilon, for a residual stream with `fraction` fractional
 /// bits.
-pub(crate) fn norm_spec(config: &DecoderConfig, fraction: i32) -> NormSpec {
+pub(crate) fn norm_spec(config: &DecoderSpec, fraction: i32) -> NormSpec {
     NormSpec {
         eps: integer_epsilon(config, config.width, 2f64.powi(fraction)),
     }
 }
 
 /// Returns the epsilon of a norm over `channels` integers that are `scale` times the real values.
-fn integer_epsilon(config: &DecoderConfig, channels: usize, scale: f64) -> u64 {
+fn integer_epsilon(config: &DecoderSpec, channels: usize, scale: f64) -> u64 {
     let eps = (config.norm_eps * channels as f64 * (scale * scale)).round() as u64;
     eps.clamp(bounds::NORM_EPS_MIN, bounds::NORM_EPS_MAX)
 }

@@ -2,7 +2,7 @@
 
 use super::super::norm_unit;
 use super::folded::FoldedMatrix;
-use crate::import::DecoderConfig;
+use crate::import::DecoderSpec;
 
 /// A projection of a norm's output with the norm's gain and bias folded in, before rounding.
 pub(super) struct NormedProjection<'a> {
@@ -15,7 +15,7 @@ impl<'a> NormedProjection<'a> {
     /// Folds `norm`, a (gain, bias) pair, into a checkpoint matrix of shape `[outputs, width]` and
     /// its optional `bias`.
     pub fn new(
-        config: &DecoderConfig,
+        config: &DecoderSpec,
         weight: &'a [f32],
         bias: Option<&[f32]>,
         norm: (&[f32], Option<&[f32]>),

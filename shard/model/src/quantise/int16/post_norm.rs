@@ -6,8 +6,8 @@ use super::super::norm_unit;
 use super::scan::stream_stats;
 use super::stream::{StreamFormat, StreamFormatSet};
 use super::{LayerContext, norm_spec};
-use crate::graph::decoder_float::Stage;
-use crate::import::DecoderConfig;
+use crate::graph::decoder_forward::Stage;
+use crate::import::DecoderSpec;
 use crate::weights::Matrix;
 use obelysk_protocol::circuit::descriptor::{FeatureMatrix, PostNorm};
 use obelysk_protocol::circuit::int16::high_top;
@@ -28,7 +28,7 @@ pub(super) struct BranchOutput {
 
 impl BranchOutput {
     /// Records one sequence's `values`, if `stage` is the input of a norm after a branch.
-    pub fn observe(outputs: &mut [Self; 2], config: &DecoderConfig, stage: Stage, values: &[f32]) {
+    pub fn observe(outputs: &mut [Self; 2], config: &DecoderSpec, stage: Stage, values: &[f32]) {
         if config.post_norms && matches!(stage, Stage::AttnOut | Stage::Down) {
             let output = &mut outputs[usize::from(stage == Stage::Down)];
             let (largest, squares) = stream_stats(values, values.len() / config.width, false);

@@ -10,8 +10,8 @@ use super::scan::ResidualStreams;
 use super::scores::SCORE_FRACTION;
 use crate::check::int16::singular_value_bound;
 use crate::graph::decoder::DecoderLayer;
-use crate::graph::decoder_float::{Stage, attention_block, attention_output};
-use crate::import::DecoderConfig;
+use crate::graph::decoder_forward::{Stage, attention_block, attention_output};
+use crate::import::DecoderSpec;
 use crate::quantise::norm_unit;
 use crate::tables::NORM_L2;
 use obelysk_parallel::prelude::*;
@@ -38,7 +38,7 @@ struct Candidate {
 
 /// Scales the saturated heads of layer `index`, if that pays. Its norm's gain must be folded in.
 pub(super) fn soften(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     index: usize,
     layer: &mut DecoderLayer,
     input: &ResidualStreams,
@@ -88,7 +88,7 @@ pub(super) fn soften(
 
 impl Candidate {
     /// Scales and rounds queries or keys, roughly as the integer model would.
-    fn round(&self, config: &DecoderConfig, values: &[f32]) -> Vec<f32> {
+    fn round(&self, config: &DecoderSpec, values: &[f32]) -> Vec<f32> {
         let step =
             (ROUNDING_UNITS * (score_unit(self.shift) / config.attention_scale).sqrt()) as f32;
         let mut values = values.to_vec();
@@ -124,7 +124,7 @@ fn list_candidates(bounds: &[f64]) -> Vec<Candidate> {
 }
 
 /// Bounds the scores of each key/value head in nats, as the registration check will.
-fn score_bounds(config: &DecoderConfig, layer: &DecoderLayer) -> Vec<f64> {
+fn score_bounds(config: &DecoderSpec, layer: &DecoderLayer) -> Vec<f64> {
     let dim = config.head_dim;
     let lengths = |matrix: &[f32], bias: &Option<Vec<f32>>| -> Vec<f64> {
         let length = |(head, weights): (usize, &[f32])| {

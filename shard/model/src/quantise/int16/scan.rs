@@ -11,8 +11,8 @@ use super::stream::{StreamFormat, StreamFormatSet};
 use super::stream_scales::StreamScales;
 use super::{LayerContext, embedding_and_head};
 use crate::graph::FloatError;
-use crate::graph::decoder_float::{Stage, embed, layer};
-use crate::import::DecoderConfig;
+use crate::graph::decoder_forward::{Stage, embed, layer};
+use crate::import::DecoderSpec;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 
 /// The residual stream of each sequence, `width x tokens`, followed by any norm that slices share.
@@ -160,7 +160,7 @@ pub(crate) fn scan_layer(
 /// Returns each segment's scales of the residual stream, and each layer's calibration data. Scales
 /// differ only with `per_segment`, which needs layer features.
 pub(crate) fn choose_stream_scales(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     embedding: &EmbeddingScan,
     scans: Vec<LayerScan>,
     per_segment: bool,

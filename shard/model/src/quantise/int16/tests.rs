@@ -2,8 +2,8 @@
 //! check and closely match their float models.
 
 use super::*;
-use crate::fidelity::{DecoderFidelity, measure_decoder};
-use crate::import::import;
+use crate::fidelity::{DecoderFidelity, compare_decoder};
+use crate::import::import_model;
 use crate::tiny::{self, Family, Options, Rope, WeightFormat};
 use crate::toy::Prng;
 use safetensors::SafeTensors;
@@ -35,7 +35,7 @@ fn tiny_graph(
     family: Family,
     options: &Options,
     changes: &[(&str, usize, f32)],
-) -> (TempDir, DecoderGraph) {
+) -> (TempDir, FloatDecoder) {
     let folder = tempfile::tempdir().unwrap();
     tiny::write(
         family,
@@ -55,7 +55,7 @@ fn tiny_graph(
             value,
         );
     }
-    let graph = DecoderGraph::build(&import(folder.path()).unwrap()).unwrap();
+    let graph = FloatDecoder::build(&import_model(folder.path()).unwrap()).unwrap();
     (folder, graph)
 }
 
@@ -72,7 +72,7 @@ fn set_weight(file: &Path, tensor: &str, entry: usize, value: f32) {
     std::fs::write(file, bytes).unwrap();
 }
 
-fn quantise_with_defaults(graph: &DecoderGraph) -> Result<Quantised, QuantiseError> {
+fn quantise_with_defaults(graph: &FloatDecoder) -> Result<Quantised, QuantiseError> {
     quantise_int16(
         graph,
         &random_sequences(1, 4, 64),
@@ -81,7 +81,7 @@ fn quantise_with_defaults(graph: &DecoderGraph) -> Result<Quantised, QuantiseErr
     )
 }
 
-fn measure_fidelity(graph: &DecoderGraph, result: &Quantised) -> DecoderFidelity {
+fn measure_fidelity(graph: &FloatDecoder, result: &Quantised) -> DecoderFidelity {
     // The number of fractional bits of a logit.
     let fraction = result
         .scales
@@ -89,7 +89,7 @@ fn measure_fidelity(graph: &DecoderGraph, result: &Quantised) -> DecoderFidelity
         .find(|s| s.name == "head")
         .unwrap()
         .fraction;
-    measure_decoder(graph, &result.model, fraction, &random_sequences(2, 4, 128)).unwrap()
+    compare_decoder(graph, &result.model, fraction, &random_sequences(2, 4, 128)).unwrap()
 }
 
 fn assert_matches_float_model(family: Family, options: &Options) {
@@ -248,13 +248,13 @@ fn an_imported_model_is_measured_against_its_reference() {
         &Options::for_family(Family::Gpt2),
     )
     .unwrap();
-    let imported = import(folder.path()).unwrap();
+    let imported = import_model(folder.path()).unwrap();
     let text = crate::calibrate::builtin_sentences()
         .collect::<Vec<_>>()
         .join("\n");
     let (model, reference) =
-        quantise_imported(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
-    let report = measure_decoder(
+        quantise_with_text(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
+    let report = compare_decoder(
         &reference.graph,
         &model,
         reference.logit_fraction,

@@ -24,9 +24,10 @@ use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_shard::hiding::{EdgeKeys, ProofKeys, SegmentKeys, SegmentSecret};
 
-const MAGIC: [u8; 4] = *b"OBKG";
+pub(super) const MAGIC: [u8; 4] = *b"OBKG";
 const FORMAT: u8 = 1;
 
 /// The part of a job with hidden weights that a node receives for one segment.
@@ -104,8 +105,7 @@ impl Share {
             .concat(),
         );
         out.extend(self.edges.boundaries.iter().flat_map(Key::bytes));
-        out.push(self.edges.text.is_some().into());
-        put_text(&mut out, self.edges.text.as_ref());
+        put_optional_text(&mut out, self.edges.text.as_ref());
         out.extend(self.grant.bytes());
         out
     }
@@ -141,15 +141,10 @@ impl Share {
             reader.digest().map_err(&to_error)?,
         ]
         .map(Key::new);
-        let has_text = reader.u8().map_err(&to_error)?;
-        let hidden_count = job.input().hidden_tokens();
-        if job.permit.is_some() || has_text > u8::from(hidden_count > 0) {
-            return refuse(
-                "it contains a permit, or hidden tokens that its statement does not omit",
-            );
+        if job.permit.is_some() {
+            return refuse("it contains a permit");
         }
-        let text =
-            read_text(&mut reader, hidden_count * usize::from(has_text)).map_err(&to_error)?;
+        let text = read_optional_text(what, &mut reader, job.input().hidden_tokens())?;
         let grant = Grant::read(&mut reader).map_err(&to_error)?;
         expect_end(what, &reader)?;
         Ok(Some(Self {
@@ -197,6 +192,28 @@ impl Share {
             edges: self.edges.clone(),
         })
     }
+}
+
+/// Appends whether a segment gets the hidden tokens, and if so the tokens with their salt.
+pub(super) fn put_optional_text(out: &mut Vec<u8>, text: Option<&TextOpening>) {
+    out.push(text.is_some().into());
+    put_text(out, text);
+}
+
+/// Reads what [`put_optional_text`] wrote, for a statement that omits this many tokens.
+pub(super) fn read_optional_text(
+    what: &'static str,
+    reader: &mut Reader<'_>,
+    hidden_tokens: usize,
+) -> Result<Option<TextOpening>, JobBytesError> {
+    let has_text = reader.u8().map_err(decode_error(what))?;
+    if has_text > u8::from(hidden_tokens > 0) {
+        return Err(JobBytesError::Content {
+            what,
+            cause: "it contains hidden tokens that its statement does not omit".to_owned(),
+        });
+    }
+    read_text(reader, hidden_tokens * usize::from(has_text)).map_err(decode_error(what))
 }
 
 /// Seals or unseals a segment's per-proof key with a one-time pad. Each ticket corresponds to one

@@ -7,6 +7,7 @@ use crate::internal::home::write_atomic;
 use crate::internal::host::Host;
 use obelysk_model::StoredModel;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::registration::JointRegistrar;
 use std::path::Path;
@@ -20,11 +21,14 @@ pub(super) struct JointCommit<'a> {
     pub host: &'a dyn Host,
     pub encoder: &'a Encoder<'a>,
     pub model: &'a StoredModel,
+    /// The layer groups, or `None` for one tree of all weights.
+    pub groups: Option<&'a Groups>,
     pub security: SecurityParams,
     pub manifest: Digest,
-    /// The folder that receives the tree.
+    /// The folder that receives the trees.
     pub dest: &'a Path,
-    /// The file of the checkpoint. It must be removed whenever the weights change.
+    /// The file of the checkpoint, to which each group adds an extension. These files must be
+    /// removed whenever the weights change.
     pub checkpoint: Option<&'a Path>,
 }
 
@@ -39,6 +43,9 @@ impl JointCommit<'_> {
     }
 
     fn run_with<S: HashSuite>(&self, progress: &dyn Fn(usize)) -> Result<Registered, Error> {
+        if let Some(groups) = self.groups {
+            return self.run_groups::<S>(groups, progress);
+        }
         let mut registrar = JointRegistrar::<S>::new(self.model)?;
         let saved = self.checkpoint.and_then(|path| std::fs::read(path).ok());
         if let Some(segments) = saved.and_then(|saved| registrar.resume(&saved)) {

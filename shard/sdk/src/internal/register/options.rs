@@ -61,6 +61,7 @@ pub struct RegisterOptions {
     pub(super) format: Option<Format>,
     pub(super) security: Security,
     pub(super) trees: Option<Trees>,
+    pub(super) groups: Option<usize>,
     pub(super) row_log: Option<u8>,
     /// The index of the GPU that encodes and hashes the weights.
     pub(super) gpu: Option<usize>,
@@ -83,6 +84,7 @@ impl Default for RegisterOptions {
             format: None,
             security: Security::default(),
             trees: None,
+            groups: None,
             row_log: None,
             gpu: None,
             gpu_only: false,
@@ -187,17 +189,26 @@ impl RegisterOptions {
         self
     }
 
-    /// Sets whether all segments share their Merkle trees. It is part of the model id. Without this
+    /// Sets which segments share their Merkle trees. It is part of the model id. Without this
     /// option, a name that is already registered keeps its trees, as does a source that is a
-    /// registered model. Otherwise they are joint, except with hidden weights, the Poseidon252
-    /// suite or stored codewords.
+    /// registered model. Otherwise they are [`Trees::Groups`], except with the Poseidon252 suite,
+    /// stored codewords or the defaults of an earlier release.
     #[must_use]
     pub fn trees(mut self, trees: impl Into<Option<Trees>>) -> Self {
         self.trees = trees.into();
         self
     }
 
-    /// Gives joint trees rows of `2^row_log` cells, instead of a length that follows from the
+    /// Divides the layers into this many groups, instead of a number that follows from the model's
+    /// shape. One proof uses at most one node per group, and each group makes it larger. One group
+    /// means [`Trees::Joint`]. It is part of the model id.
+    #[must_use]
+    pub fn groups(mut self, count: impl Into<Option<usize>>) -> Self {
+        self.groups = count.into();
+        self
+    }
+
+    /// Gives shared trees rows of `2^row_log` cells, instead of a length that follows from the
     /// model's shape. Longer rows make the proofs of large models smaller, and take more memory. It
     /// is part of the model id.
     #[must_use]

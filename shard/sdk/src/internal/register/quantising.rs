@@ -18,10 +18,12 @@ use obelysk_model::IntegerModel;
 use obelysk_model::calibrate::{self, calibrate};
 use obelysk_model::fidelity::{self, LowFidelity, stored_report, with_source_format};
 use obelysk_model::graph::Graph;
-use obelysk_model::graph::decoder::DecoderGraph;
-use obelysk_model::import::{Config, Imported, dequantised_from, import, omits_vision_tower};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::import::{
+    ImportedModel, ModelConfig, dequantised_from, import_model, omits_vision_tower,
+};
 use obelysk_model::manifest::{Texts, write_generation_files};
-use obelysk_model::quantise::{QuantiseOptions, quantise, quantise_decoder};
+use obelysk_model::quantise::{QuantiseOptions, quantise, quantise_int8};
 use obelysk_model::steps::Plan;
 use obelysk_model::validate;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -143,7 +145,7 @@ impl<'a> Quantiser<'a> {
         options.blowup_log = request.blowup_log.unwrap_or(options.blowup_log);
         options.hidden_weights = request.hidden;
         let spinner = self.host.spinner("reading weights");
-        let imported = import(self.source);
+        let imported = import_model(self.source);
         spinner.finish();
         let imported = imported?;
         let source_format = dequantised_from(self.source)?;
@@ -158,8 +160,8 @@ impl<'a> Quantiser<'a> {
                 .note("the vision tower is left out: this model reads only text");
         }
         let is_rotated = request.basis == Some(Basis::Rotated);
-        let is_int8 =
-            request.weights == Some(Weights::Int8) || matches!(imported.config, Config::Encoder(_));
+        let is_int8 = request.weights == Some(Weights::Int8)
+            || matches!(imported.config, ModelConfig::Encoder(_));
         if is_rotated && is_int8 {
             return Err(RegistrationError::BasisNeedsFloatDecoder.into());
         }
@@ -182,14 +184,14 @@ impl<'a> Quantiser<'a> {
                 .slice(plan, request.slice_weights, request.format)
         };
         let quantised = match imported.config {
-            Config::Encoder(_) if request.hidden => {
+            ModelConfig::Encoder(_) if request.hidden => {
                 return Err(RegistrationError::HiddenEncoder.into());
             }
-            Config::Encoder(_) => self.quantise_encoder(&imported, &options)?,
-            Config::Decoder(_) if request.weights == Some(Weights::Int8) => {
+            ModelConfig::Encoder(_) => self.quantise_encoder(&imported, &options)?,
+            ModelConfig::Decoder(_) if request.weights == Some(Weights::Int8) => {
                 self.quantise_int8_decoder(&imported, &options)?
             }
-            Config::Decoder(_) => match read_plan() {
+            ModelConfig::Decoder(_) => match read_plan() {
                 Err(error) if may_use_int8 && streaming::is_unsupported(&error) => {
                     self.quantise_int8_decoder(&imported, &options)?
                 }
@@ -245,7 +247,7 @@ impl<'a> Quantiser<'a> {
     fn quantise_streaming(
         &mut self,
         plan: Plan,
-        imported: &Imported,
+        imported: &ImportedModel,
         request: QuantiseRequest,
         dest: &Path,
     ) -> Result<QuantiseOutput, Error> {
@@ -302,10 +304,10 @@ impl<'a> Quantiser<'a> {
 
     fn quantise_encoder(
         &self,
-        imported: &Imported,
+        imported: &ImportedModel,
         options: &QuantiseOptions,
     ) -> Result<InMemoryModel, Error> {
-        let graph = Graph::build(imported)?;
+        let graph = Graph::from_imported(imported)?;
         let bar = self
             .host
             .bar(calibrate::builtin_sentences().count(), "calibrating");
@@ -340,10 +342,10 @@ impl<'a> Quantiser<'a> {
     /// present, and the built-in texts otherwise.
     fn quantise_int8_decoder(
         &self,
-        imported: &Imported,
+        imported: &ImportedModel,
         options: &QuantiseOptions,
     ) -> Result<InMemoryModel, Error> {
-        let graph = DecoderGraph::build(imported)?;
+        let graph = FloatDecoder::build(imported)?;
         let disk = self.progress_path.parent().unwrap_or(Path::new("."));
         super::check_disk(
             self.host,
@@ -360,7 +362,7 @@ impl<'a> Quantiser<'a> {
         let bar = self
             .host
             .bar(graph.config.layers, "calibrating and rounding weights");
-        let quantised = quantise_decoder(&graph, &calibration, options, &|done, _| {
+        let quantised = quantise_int8(&graph, &calibration, options, &|done, _| {
             bar.set_position(done as u64)
         });
         bar.finish();
@@ -371,7 +373,7 @@ impl<'a> Quantiser<'a> {
             .find(|s| s.name == "head")
             .map_or(0, |s| s.fraction);
         let spinner = self.host.spinner("measuring fidelity");
-        let report = fidelity::measure_decoder(
+        let report = fidelity::compare_decoder(
             &graph,
             &quantised.model,
             fraction,

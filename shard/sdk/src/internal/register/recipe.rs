@@ -14,6 +14,8 @@ pub struct Recipe {
     pub format: Format,
     /// The trees of public weights in the default suite.
     pub trees: Trees,
+    /// The trees of hidden weights.
+    pub hidden_trees: Trees,
     /// The basis of an int16 decoder's residual stream.
     pub basis: Option<Basis>,
     /// The precision of an int16 decoder's intermediate values.
@@ -27,14 +29,13 @@ pub struct Recipe {
 impl Recipe {
     /// Returns the trees of a new registration for which the user chose none.
     ///
-    /// Nodes cannot prove hidden weights with joint trees, and contracts of earlier releases refuse
-    /// such proofs.
+    /// Contracts refuse layer groups, and those of earlier releases refuse joint trees too.
     #[must_use]
     pub fn trees_for(self, suite: Suite, hidden: bool) -> Trees {
-        if suite == Suite::Blake2s && !hidden {
-            self.trees
-        } else {
-            Trees::Separate
+        match suite {
+            Suite::Blake2s if hidden => self.hidden_trees,
+            Suite::Blake2s => self.trees,
+            Suite::Poseidon252 => Trees::Separate,
         }
     }
 

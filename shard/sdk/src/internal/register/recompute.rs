@@ -1,11 +1,12 @@
 //! Registers a source (a folder with a float or an integer model) in a temporary folder, with the
 //! options of an existing registration. The caller compares the two.
 
+use super::layout::has_chosen_rate;
 use super::{
     Basis, CommitOptions, Format, Precision, Purpose, QuantiseRequest, Quantiser, Security,
     TestText, check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
 };
-use super::{Trees, Weights, slices, trees};
+use super::{LayoutRequest, Weights, slices};
 use crate::Error;
 use crate::internal::encoder::Encoder;
 use crate::internal::home::HomeFolder;
@@ -42,9 +43,10 @@ pub fn recompute(
         codewords: Codewords::Recomputed,
         // The level changes neither the descriptor nor the roots, which the caller compares.
         security: Security::default(),
-        trees: Trees::of(&claimed.registered),
-        joint_row_log: trees::joint_row_log(&claimed.registered),
+        hidden: false,
     };
+    let layout = LayoutRequest::like(&claimed.registered);
+    let quantised_rate = (!has_chosen_rate(&claimed.registered)).then_some(descriptor.blowup_log());
     std::fs::create_dir_all(home.cache())?;
     let staging = tempfile::Builder::new()
         .prefix(".check-")
@@ -54,14 +56,14 @@ pub fn recompute(
     // A source with a descriptor is already an integer model, and needs no quantising.
     if source.join("descriptor.bin").is_file() {
         check_disk_for_copy(host, source, dest)?;
-        copy_integer_model(source, dest, Some(descriptor.blowup_log()))?;
-        commit_integer_model(host, &cpu, commit_options, false, dest, None)?;
+        copy_integer_model(source, dest, quantised_rate)?;
+        commit_integer_model(host, &cpu, commit_options, &layout, dest, None)?;
     } else {
         let request = QuantiseRequest {
-            blowup_log: Some(descriptor.blowup_log()),
+            blowup_log: quantised_rate,
             weights: matches!(descriptor, Descriptor::Decoder(_)).then_some(Weights::Int8),
-            commit_options: commit_options.while_quantising(),
-            trees: commit_options.trees,
+            commit_options: commit_options.while_quantising(layout.trees()),
+            trees: layout.trees(),
             test_text: Some(test_text),
             basis: Some(basis),
             precision: Some(Precision::of(descriptor)),
@@ -77,7 +79,7 @@ pub fn recompute(
                 .join(format!("check-{}", hex::encode(claimed.id))),
         );
         let written = quantiser.quantise(request, dest).and_then(|quantised| {
-            write_registration(host, &cpu, quantised, commit_options, false, dest)
+            write_registration(host, &cpu, quantised, commit_options, &layout, dest)
         });
         quantiser.finish(written.is_ok());
         written?;

@@ -2,14 +2,16 @@
 //! model's largest statement still reaches it (`docs/soundness.md` §8).
 
 use crate::error::{Error, RegistrationError};
-use obelysk_model::import::Config;
+use obelysk_model::import::ModelConfig;
 use obelysk_model::validate;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::input::HIDDEN_ID;
+use obelysk_protocol::circuit::merge::merge;
 use obelysk_protocol::circuit::table::MAX_TUPLE;
-use obelysk_protocol::circuit::{self, exp_tables, segment_count};
+use obelysk_protocol::circuit::{self, Circuit, exp_tables, segment_count};
 use obelysk_protocol::field::P;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
+use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_protocol::verifier::hiding::max_pads;
 use obelysk_protocol::verifier::opening::{MAX_ORACLES, MAX_POW, OpeningParams};
 use obelysk_protocol::verifier::plan::item_count;
@@ -40,7 +42,7 @@ pub enum Security {
     Bits128,
 }
 
-/// Upper bounds over all segments of all statements of a model.
+/// Upper bounds over all spans of all statements of a model.
 struct WorstCase {
     /// log2 of the leaves of a lookup tree.
     tree_log: u32,
@@ -49,7 +51,8 @@ struct WorstCase {
 }
 
 impl WorstCase {
-    fn of(descriptor: &Descriptor) -> Result<Self, RegisterError> {
+    /// `grouped` is the registration, if it has layer groups.
+    fn of(descriptor: &Descriptor, grouped: Option<&Registered>) -> Result<Self, RegisterError> {
         let max_rows = match descriptor.encoder() {
             Some(encoder) => descriptor.max_tokens().min(encoder.positions as usize),
             None => descriptor.max_tokens(),
@@ -57,15 +60,30 @@ impl WorstCase {
         let exponentials = exp_tables();
         let mut tree_log = 0;
         let mut degree = MAX_POINT_DEGREE;
+        let mut include = |circuit: &Circuit| {
+            tree_log = tree_log.max(circuit.tree_log() as u32);
+            degree = degree.max(item_count(circuit)).max(circuit.products.len());
+        };
         for rows in [max_rows.min(ROWS_OF_MOST_BLOCKS), max_rows] {
             let mut input = blank_input(descriptor, rows);
             if has_hidden_weights(descriptor) {
                 input.ids.fill(HIDDEN_ID);
             }
             for segment in 0..segment_count(descriptor) {
-                let circuit = circuit::build(descriptor, &exponentials, &input, segment)?;
-                tree_log = tree_log.max(circuit.tree_log() as u32);
-                degree = degree.max(item_count(&circuit)).max(circuit.products.len());
+                include(&circuit::build(descriptor, &exponentials, &input, segment)?);
+            }
+        }
+        // Short statements merge several layers into one circuit, which can be the largest of all.
+        for (rows, layout) in grouped
+            .iter()
+            .flat_map(|model| merged_layouts(model, max_rows))
+        {
+            let input = blank_input(descriptor, rows);
+            for span in layout.spans().filter(|span| span.len() > 1) {
+                let layers =
+                    span.map(|layer| circuit::build(descriptor, &exponentials, &input, layer));
+                let layers = layers.collect::<Result<_, _>>()?;
+                include(&merge(layers, descriptor.row_log().into())?.circuit);
             }
         }
         // One bit covers other kinds of statement, such as sampled ones. If one sequence cannot
@@ -76,6 +94,24 @@ impl WorstCase {
             degree: degree << margin_log,
         })
     }
+}
+
+/// Returns each layout that merges layers, with the numbers of rows at which its circuits are
+/// largest. Spans only get shorter as statements grow.
+fn merged_layouts(model: &Registered, max_rows: usize) -> Vec<(usize, ProofLayout)> {
+    let mut found = Vec::new();
+    let mut layout = ProofLayout::for_tokens(model, 1);
+    for rows in 1..=max_rows {
+        if layout.spans().all(|span| span.len() == 1) {
+            break;
+        }
+        let next = ProofLayout::for_tokens(model, rows + 1);
+        if next != layout || [ROWS_OF_MOST_BLOCKS, max_rows].contains(&rows) {
+            found.push((rows, layout));
+        }
+        layout = next;
+    }
+    found
 }
 
 impl Security {
@@ -100,7 +136,7 @@ impl Security {
     /// Refuses a level that a float model with these dimensions cannot reach, before any work is
     /// spent on quantising it.
     #[doc(hidden)]
-    pub fn check_config(self, config: &Config, suite: u8) -> Result<(), Error> {
+    pub fn check_config(self, config: &ModelConfig, suite: u8) -> Result<(), Error> {
         match validate::default_outline(config) {
             Ok(outline) => self.parameters(&outline, suite).map(|_| ()),
             // The quantiser reports why it does not support the architecture.
@@ -108,14 +144,34 @@ impl Security {
         }
     }
 
-    /// Returns the parameters of this level for a model and the hash suite with this id.
+    /// Returns the parameters of this level for a model without layer groups, and the hash suite
+    /// with this id.
     #[doc(hidden)]
     pub fn parameters(self, descriptor: &Descriptor, suite: u8) -> Result<SecurityParams, Error> {
+        self.solve(descriptor, suite, None)
+    }
+
+    /// Returns the parameters of this level for a registration's descriptor, suite and groups.
+    #[doc(hidden)]
+    pub fn parameters_for(self, model: &Registered) -> Result<SecurityParams, Error> {
+        self.solve(
+            &model.descriptor,
+            model.suite(),
+            model.is_grouped().then_some(model),
+        )
+    }
+
+    fn solve(
+        self,
+        descriptor: &Descriptor,
+        suite: u8,
+        grouped: Option<&Registered>,
+    ) -> Result<SecurityParams, Error> {
         if self == Self::Bits100 {
             return Ok(default_parameters(descriptor));
         }
         self.check_suite(suite)?;
-        let worst = WorstCase::of(descriptor)?;
+        let worst = WorstCase::of(descriptor, grouped)?;
         self.derive(descriptor, suite, &worst).map_err(|cause| {
             let possible = match Self::Bits110.derive(descriptor, suite, &worst) {
                 Ok(_) => Self::Bits110,

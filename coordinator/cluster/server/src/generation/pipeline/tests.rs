@@ -10,6 +10,7 @@ use super::*;
 fn pipeline(hosts: &[u64]) -> Pipeline {
     let shape = ModelShape {
         segment_bytes: vec![1; 4],
+        groups: Vec::new(),
         can_generate: true,
         widths: vec![1; 4],
         proof_rows: 900,
@@ -44,11 +45,15 @@ fn route(hosts: &[u64]) -> Vec<Hop> {
 
 /// Answers a pass as a mock stage would, and returns the pipeline's outputs.
 fn answer_pass(pipeline: &mut Pipeline, pass: &Pass) -> Vec<PipelineOutput> {
-    let token_requests = pass
-        .chunks
-        .iter()
-        .filter(|chunk| chunk.kind == ChunkKind::Greedy);
-    let tokens: Vec<i32> = token_requests.map(|chunk| chunk.rows.end as i32).collect();
+    let tokens_of = |chunk: &Chunk| {
+        let count = match chunk.kind {
+            ChunkKind::Greedy => 1,
+            ChunkKind::Drafted { draft_tokens, .. } => draft_tokens + 1,
+            _ => 0,
+        };
+        (chunk.rows.end + 1 - count) as i32..=chunk.rows.end as i32
+    };
+    let tokens: Vec<i32> = pass.chunks.iter().flat_map(tokens_of).collect();
     let output = if pass.hop.segments.end == 4 {
         to_payload(&tokens)
     } else {
@@ -86,6 +91,7 @@ fn tokens_of(outputs: &[PipelineOutput], wanted_sequence: u64) -> Vec<(u32, bool
             sequence,
             id,
             is_last: last,
+            ..
         } if sequence == wanted_sequence => Some((id, last)),
         _ => None,
     };
@@ -170,7 +176,7 @@ fn padding_passes_every_stage_and_gets_no_token() {
     let mut pipeline = pipeline(&[1, 2]);
     let sequence = pipeline.start_padding(Prefix::new(77, 3), 40);
     let (outputs, rounds) = run_until_idle(&mut pipeline);
-    assert_eq!(outputs, [PipelineOutput::Padding { sequence }]);
+    assert!(outputs.is_empty() && pipeline.has_rows(Prefix::new(sequence, 40)));
     assert!(
         rounds
             .iter()
@@ -264,4 +270,23 @@ fn wrong_lists_advance_no_sequence_of_their_pass() {
         assert_eq!(tokens_of(&outputs, generated), [(1, true)]);
         assert_eq!(outputs.len(), 2);
     }
+}
+
+#[test]
+fn drafts_save_round_trips_unless_a_stage_is_too_old_for_them() {
+    // The prompt contains its own completion, 30 to 54, with one wrong token.
+    let mut prompt: Vec<u32> = (30..60).collect();
+    prompt[15] = 7;
+    let expected: Vec<_> = (30..=54).map(|id| (id, id == 54)).collect();
+    let round_trips = [false, true].map(|can_speculate| {
+        let mut pipeline = pipeline(&[1]);
+        pipeline.can_speculate = can_speculate;
+        let sequence = pipeline.start(Prompt::new(prompt.clone(), 99, None), vec![54]);
+        pipeline.set_draft_source(sequence, Source::Prompt);
+        let (outputs, rounds) = run_until_idle(&mut pipeline);
+        assert_eq!(tokens_of(&outputs, sequence), expected);
+        assert_eq!(pipeline.reserved_rows(), 54);
+        rounds.len()
+    });
+    assert_eq!(round_trips, [25, 9]);
 }

@@ -6,11 +6,11 @@
 //! outside the vocabulary and more tokens than positions are rejected.
 
 use super::attention::causal_attention;
-use super::decoder::{DecoderGraph, DecoderLayer};
+use super::decoder::{DecoderLayer, FloatDecoder};
 use super::experts::{self, Routed};
 use super::float::FloatError;
 use super::matmul::PackedMatrix;
-use crate::import::{DecoderConfig, HiddenAct, ImportError};
+use crate::import::{DecoderSpec, HiddenAct, ImportError};
 use crate::tables::gelu;
 use crate::vector::exp_in_place;
 use obelysk_parallel::prelude::*;
@@ -83,7 +83,7 @@ pub type Observer<'a> = dyn FnMut(usize, Stage, &[f32], usize) + 'a;
 /// # Errors
 /// See [`FloatError`].
 pub fn forward(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     ids: &[u32],
     observer: &mut Observer,
 ) -> Result<Vec<f32>, FloatError> {
@@ -97,7 +97,7 @@ pub fn forward(
 /// # Errors
 /// See [`FloatError`].
 pub fn forward_from(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     first: usize,
     mut x: Vec<f32>,
     tokens: usize,
@@ -122,7 +122,7 @@ pub fn forward_from(
 ///
 /// # Errors
 /// See [`FloatError`].
-pub fn embed(graph: &DecoderGraph, ids: &[u32]) -> Result<Vec<f32>, FloatError> {
+pub fn embed(graph: &FloatDecoder, ids: &[u32]) -> Result<Vec<f32>, FloatError> {
     let vocab = graph.config.vocab;
     let d = graph.config.width;
     let tokens = ids.len();
@@ -149,10 +149,10 @@ pub fn embed(graph: &DecoderGraph, ids: &[u32]) -> Result<Vec<f32>, FloatError> 
 }
 
 /// Runs layer `l` on the state `x` and returns the state after it. The state is the residual stream
-/// (`d x tokens`), which a [shared norm](DecoderConfig::state_width) follows between some slices.
+/// (`d x tokens`), which a [shared norm](DecoderSpec::state_width) follows between some slices.
 /// Slices report [`Stage::Mid`], [`Stage::Out`] and the stages of their own block.
 pub fn layer(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     l: usize,
     weights: &DecoderLayer,
     x: &[f32],
@@ -176,7 +176,7 @@ pub fn layer(
 }
 
 fn stream_after_attention(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     l: usize,
     weights: &DecoderLayer,
     state: &[f32],
@@ -200,7 +200,7 @@ struct FeedForwardInput {
 
 impl FeedForwardInput {
     fn new(
-        config: &DecoderConfig,
+        config: &DecoderSpec,
         l: usize,
         weights: &DecoderLayer,
         state: &[f32],
@@ -234,7 +234,7 @@ impl FeedForwardInput {
 /// Returns the inputs of layer `l`'s output projection and down projection, each `inputs x tokens`.
 /// The down projection itself is not computed. The input of a slice's absent block is empty.
 pub(crate) fn branch_inputs(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     l: usize,
     weights: &DecoderLayer,
     x: &[f32],
@@ -257,7 +257,7 @@ pub(crate) fn branch_inputs(
 
 /// Like [`branch_inputs`] for a mixture of experts, whose routes it returns too.
 pub(crate) fn routes(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     l: usize,
     weights: &DecoderLayer,
     x: &[f32],
@@ -270,7 +270,7 @@ pub(crate) fn routes(
 
 /// Returns the inputs of layer `l`'s output projection and feed-forward block.
 fn mix_and_ffn_input(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     l: usize,
     weights: &DecoderLayer,
     x: &[f32],
@@ -293,7 +293,7 @@ fn mix_and_ffn_input(
 /// # Errors
 /// See [`FloatError`].
 pub fn logits(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     x: &[f32],
     tokens: usize,
     observer: &mut Observer,
@@ -323,7 +323,7 @@ pub fn logits(
 
 /// Like [`logits`], for a caller that has read the whole `head`. Returns `vocab x tokens` values.
 pub(crate) fn logits_by_id(
-    graph: &DecoderGraph,
+    graph: &FloatDecoder,
     head: &[f32],
     x: &[f32],
     tokens: usize,
@@ -334,13 +334,13 @@ pub(crate) fn logits_by_id(
     Ok(logits)
 }
 
-fn final_norm(graph: &DecoderGraph, x: &[f32], tokens: usize) -> Result<Vec<f32>, FloatError> {
+fn final_norm(graph: &FloatDecoder, x: &[f32], tokens: usize) -> Result<Vec<f32>, FloatError> {
     let gain = graph.final_norm()?;
     let bias = graph.final_norm_bias()?;
     Ok(norm(&graph.config, x, &gain, bias.as_deref(), tokens))
 }
 
-fn cap_logits(config: &DecoderConfig, logits: &mut [f32]) {
+fn cap_logits(config: &DecoderSpec, logits: &mut [f32]) {
     if let Some(cap) = config.logit_cap {
         logits
             .par_iter_mut()
@@ -348,7 +348,7 @@ fn cap_logits(config: &DecoderConfig, logits: &mut [f32]) {
     }
 }
 
-fn check_token_count(config: &DecoderConfig, tokens: usize) -> Result<(), FloatError> {
+fn check_token_count(config: &DecoderSpec, tokens: usize) -> Result<(), FloatError> {
     let positions = config.positions;
     match tokens {
         0 => Err(FloatError::Empty),
@@ -359,7 +359,7 @@ fn check_token_count(config: &DecoderConfig, tokens: usize) -> Result<(), FloatE
 
 /// Returns attention's output projection, given the rotated queries and keys, and the values.
 pub(crate) fn attention_output(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     l: usize,
     weights: &DecoderLayer,
     qkv: [&[f32]; 3],
@@ -381,7 +381,7 @@ pub(crate) fn attention_output(
 
 /// Returns what attention adds to the stream `x`.
 pub(crate) fn attention_block(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     l: usize,
     weights: &DecoderLayer,
     x: &[f32],
@@ -430,7 +430,7 @@ pub(crate) fn attention_block(
 
 /// Computes the input of a dense block's down projection.
 fn down_input(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     weights: &DecoderLayer,
     normed: &[f32],
     tokens: usize,
@@ -451,7 +451,7 @@ fn down_input(
 }
 
 fn feed_forward_block(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     weights: &DecoderLayer,
     normed: &[f32],
     tokens: usize,
@@ -514,7 +514,7 @@ fn silu(values: &mut [f32]) {
 
 /// Computes `x / rms(x) * gain + bias` for each token. For LayerNorm, the mean is subtracted first.
 fn norm(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     x: &[f32],
     gain: &[f32],
     bias: Option<&[f32]>,
@@ -568,7 +568,7 @@ fn norm_in_place(x: &mut [f32], gain: &[f32], eps: f64, tokens: usize) {
 
 /// Returns the rotary cosine and sine, scaled by the amplitude, for each frequency (outer index)
 /// and position.
-fn rotary_table(config: &DecoderConfig, l: usize, tokens: usize) -> Vec<(f64, f64)> {
+fn rotary_table(config: &DecoderSpec, l: usize, tokens: usize) -> Vec<(f64, f64)> {
     let angles = config
         .layer_rope(l)
         .iter()
@@ -581,7 +581,7 @@ fn rotary_table(config: &DecoderConfig, l: usize, tokens: usize) -> Vec<(f64, f6
 /// Normalises the heads if the family has such a norm, then rotates channel `i` with channel
 /// `i + head_dim / 2` if it uses rotary embeddings.
 fn apply_head_norm_and_rotary(
-    config: &DecoderConfig,
+    config: &DecoderSpec,
     x: &mut [f32],
     gain: Option<&[f32]>,
     rotations: &[(f64, f64)],

@@ -1,0 +1,234 @@
+//! Hands the rows of finished sequences to their proof.
+//!
+//! A layer group may be proved by another node than its stage. Nodes have no open port, so the rows
+//! that enter such a group are *mirrored*: relayed to that node as they are generated. No proof then
+//! waits for a state to travel.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Instant;
+
+use obelysk_net::identity::Id;
+use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::stages::{Prefix, ToNode};
+
+use super::Deployment;
+use crate::generation::export::{CachedState, Export, ExportRequest};
+use crate::generation::pipeline::{Hop, Pipeline, fed_rows};
+use crate::generation::{HostId, Hosts};
+
+impl Deployment {
+    /// Returns the nodes that get mirrored rows from a route, by the first segment of their group.
+    pub(super) fn mirrors(&self, route: &[Hop]) -> BTreeMap<u32, HostId> {
+        let mirror = |group: &Range<u32>| {
+            let prover = self
+                .provers
+                .iter()
+                .find(|share| share.segments.contains(&group.start))?;
+            let has_rows = |hop: &Hop| {
+                hop.host == prover.host
+                    && (hop.segments.start..=hop.segments.end).contains(&group.start)
+            };
+            (!route.iter().any(has_rows)).then_some((group.start, prover.host))
+        };
+        self.shape
+            .groups
+            .iter()
+            .skip(1)
+            .filter_map(mirror)
+            .collect()
+    }
+
+    /// Relays the rows of a pass to the node that will prove `segment`, if that node keeps up.
+    pub(super) fn mirror_rows(
+        &mut self,
+        from: HostId,
+        pass: u64,
+        segment: u32,
+        mut payload: &[u8],
+        hosts: &Hosts,
+    ) {
+        let found = self
+            .replicas
+            .iter()
+            .find_map(|replica| Some((replica, replica.chunks_in_flight(from, pass, segment)?)));
+        let Some((replica, chunks)) = found else {
+            return;
+        };
+        let mirror = self
+            .mirrors(&replica.route())
+            .remove(&segment)
+            .and_then(|id| hosts.get_key_value(&id));
+        let Some((id, host)) = mirror.filter(|(_, host)| !host.is_congested()) else {
+            return;
+        };
+        self.visited_hosts.insert(*id);
+        for chunk in chunks {
+            let rows = payload.split_off(..chunk.rows.len() * self.shape.row_bytes(segment - 1));
+            if let Some(rows) = rows.filter(|_| replica.contains(chunk.sequence)) {
+                let frame = ToNode::Rows {
+                    model: Id(self.model),
+                    segment,
+                    sequence: chunk.sequence,
+                    start: chunk.rows.start,
+                };
+                host.send(frame, rows.to_vec());
+            }
+        }
+    }
+
+    /// Starts collecting a job's forward results if the stages have the rows of all its texts.
+    /// Otherwise drops the request. The replica with most of the rows recomputes the others.
+    pub(in crate::generation) fn export(&mut self, request: ExportRequest, hosts: &Hosts) {
+        let find = |replica: &Pipeline, text: &Prompt| {
+            replica
+                .find_retained(text)
+                .find(|sequence| !self.is_exporting(*sequence))
+        };
+        let found: Vec<Vec<Option<u64>>> = self
+            .replicas
+            .iter()
+            .map(|replica| {
+                request
+                    .texts
+                    .iter()
+                    .map(|text| find(replica, text))
+                    .collect()
+            })
+            .collect();
+        let missing_rows = |&replica: &usize| -> usize {
+            let texts = request.texts.iter().zip(&found[replica]);
+            texts
+                .filter(|(_, sequence)| sequence.is_none())
+                .map(|(text, _)| fed_rows(text))
+                .sum()
+        };
+        let Some(replica) = (0..found.len()).min_by_key(missing_rows) else {
+            return;
+        };
+        let needs_memory = missing_rows(&replica) > 0;
+        let anywhere = |text: usize| found.iter().find_map(|sequences| sequences[text]);
+        let originals: Option<Vec<u64>> = (0..request.texts.len()).map(anywhere).collect();
+        let Some(originals) = originals.filter(|originals| !originals.is_empty()) else {
+            return;
+        };
+        let mut prefixes = Vec::new();
+        for ((text, sequence), original) in request.texts.iter().zip(&found[replica]).zip(originals)
+        {
+            let sequence = sequence.unwrap_or_else(|| {
+                self.release(original);
+                self.replicas[replica].start_prefill(text)
+            });
+            self.retained_at.insert(sequence, Instant::now());
+            prefixes.push(Prefix::new(sequence, fed_rows(text)));
+        }
+        self.export_count += 1;
+        self.exports.insert(
+            self.export_count,
+            Export::new(request, prefixes.clone(), &self.shape.widths),
+        );
+        let capacity = self
+            .capacity(&self.replicas[replica].route(), hosts)
+            .unwrap_or(0);
+        if needs_memory && !self.evict_until_fits(replica, 0, capacity, None) {
+            prefixes
+                .iter()
+                .for_each(|prefix| self.release(prefix.sequence));
+        }
+    }
+
+    /// Takes the next step of each export whose rows have passed all stages.
+    pub(super) fn advance_exports(&mut self, hosts: &Hosts) {
+        for (number, mut export) in std::mem::take(&mut self.exports) {
+            if let Some(&last) = export.prefixes.last() {
+                // If the rows were lost, forward items compute the results instead.
+                let Some(replica) = self.replica_of(last.sequence) else {
+                    continue;
+                };
+                let replica = &mut self.replicas[replica];
+                if export
+                    .prefixes
+                    .iter()
+                    .all(|prefix| replica.has_rows(*prefix))
+                {
+                    // A proof works on whole blocks of rows, so filler rows must follow the texts.
+                    match std::mem::take(&mut export.request.padding_rows) {
+                        0 => {
+                            let route = replica.route();
+                            self.request_results(number, &mut export, &route, hosts);
+                        }
+                        rows => export
+                            .prefixes
+                            .push(Prefix::new(replica.start_padding(last, rows), rows)),
+                    }
+                }
+            }
+            self.exports.insert(number, export);
+        }
+    }
+
+    fn request_results(&mut self, number: u64, export: &mut Export, route: &[Hop], hosts: &Hosts) {
+        let mirrors = self.mirrors(route).into_values().map(|host| (host, 0..0));
+        let mut ranges: BTreeMap<HostId, Range<u32>> = mirrors.collect();
+        ranges.retain(|id, _| self.layout.is_usable(*id, hosts) && !hosts[id].is_congested());
+        ranges.extend(route.iter().map(|hop| (hop.host, hop.segments.clone())));
+        let nodes = ranges
+            .iter()
+            .map(|(id, segments)| (hosts[id].caller.node, segments.clone()));
+        let is_grouped = !self.shape.groups.is_empty();
+        let prefixes = if is_grouped {
+            export.expect_caches(nodes.collect())
+        } else {
+            export.expect_uploads(nodes)
+        };
+        prefixes
+            .iter()
+            .for_each(|prefix| self.release(prefix.sequence));
+        let model = Id(self.model);
+        for (id, segments) in ranges {
+            let prefixes = prefixes.clone();
+            let frame = if is_grouped {
+                ToNode::Cache {
+                    model,
+                    export: number,
+                    prefixes,
+                    is_stage: !segments.is_empty(),
+                }
+            } else {
+                ToNode::Export {
+                    model,
+                    export: number,
+                    prefixes,
+                }
+            };
+            hosts[&id].send(frame, Vec::new());
+        }
+    }
+
+    /// Asks a stage to upload a cached state. Drops the request if the node has left.
+    pub(in crate::generation) fn fetch_state(
+        &mut self,
+        state: CachedState,
+        request: ExportRequest,
+        hosts: &Hosts,
+    ) {
+        let Some(host) = hosts.values().find(|host| host.caller.node == state.node) else {
+            return;
+        };
+        tracing::info!(
+            node = host.caller.name,
+            bytes = state.blob.length,
+            "fetching a state from its stage"
+        );
+        self.export_count += 1;
+        self.exports
+            .insert(self.export_count, Export::of_cached(request, state));
+        let fetch = ToNode::Fetch {
+            model: Id(self.model),
+            export: self.export_count,
+            digest: Id(state.blob.digest),
+            length: state.blob.length,
+        };
+        host.send(fetch, Vec::new());
+    }
+}

@@ -1,0 +1,219 @@
+//! Keeps a deployment's replicas on the planned routes, and chooses the replica of each sequence.
+
+use std::collections::BTreeMap;
+
+use obelysk_net::identity::Id;
+use obelysk_net::service::generate::Prompt;
+
+use super::{Deployment, MAX_RUNNING};
+use crate::generation::host::Host;
+use crate::generation::layout::Demand;
+use crate::generation::pipeline::{Hop, Pipeline};
+use crate::generation::routes::{Occupied, Route};
+use crate::generation::{HostId, Hosts};
+
+impl Deployment {
+    /// Returns the most rows that each running or waiting sequence can reach.
+    fn requested_rows(&self) -> impl Iterator<Item = usize> {
+        let waiting = self
+            .waiting
+            .iter()
+            .map(|(_, prompt)| self.shape.max_rows(prompt));
+        self.replicas
+            .iter()
+            .flat_map(Pipeline::running_rows)
+            .chain(waiting)
+    }
+
+    /// Asks for one replica more than are busy, so that one is ready for a failure or more load.
+    pub(in crate::generation) fn update_demand(&mut self, occupied: BTreeMap<HostId, Occupied>) {
+        let busy = self
+            .replicas
+            .iter()
+            .filter(|replica| replica.running_count() > 0)
+            .count();
+        self.layout.set_demand(Demand {
+            rows: self.requested_rows().max().unwrap_or(0),
+            replicas: busy.max(1) + 1,
+            occupied,
+        });
+    }
+
+    /// Returns the number of nodes whose memory the weights and the current requests need. Spare
+    /// nodes do not raise it, or an autoscaler would never stop.
+    pub(in crate::generation) fn nodes_needed(&self, hosts: &Hosts) -> usize {
+        let Some(route) = self.layout.routes().first().filter(|_| self.is_busy()) else {
+            return usize::from(self.is_busy());
+        };
+        let capacity = self.capacity(route, hosts).unwrap_or(usize::MAX).max(1);
+        let by_memory = self
+            .requested_rows()
+            .map(|rows| rows.min(capacity))
+            .sum::<usize>()
+            .div_ceil(capacity);
+        let replicas = by_memory.max(self.requested_rows().count().div_ceil(MAX_RUNNING));
+        self.layout.nodes_to_fit().unwrap_or(replicas * route.len())
+    }
+
+    /// Returns whether requests would pause if a draining node left now.
+    pub(in crate::generation) fn needs_host(&self, id: HostId, host: &Host) -> bool {
+        let awaits_successor = self.needs_memory() && !self.layout.is_empty();
+        let depends_on_host = |replica: &Pipeline| {
+            replica.route().iter().any(|hop| hop.host == id)
+                && (awaits_successor || replica.running_count() > 0)
+        };
+        self.replicas.iter().any(depends_on_host)
+            || self
+                .exports
+                .values()
+                .any(|export| export.awaits(host.caller.node))
+    }
+
+    /// Switches to the planned routes as they load. Until one has, the old routes stay in use,
+    /// unless they have lost a node.
+    pub(super) fn follow_layout(&mut self, hosts: &Hosts) {
+        let current: Vec<Route> = self.replicas.iter().map(Pipeline::route).collect();
+        let is_intact = |route: &&Route| {
+            !route.is_empty()
+                && route
+                    .iter()
+                    .all(|hop| self.layout.is_usable(hop.host, hosts))
+        };
+        let is_staying = |route: &&Route| route.iter().all(|hop| !hosts[&hop.host].is_draining);
+        let mut next: Vec<Route> = self
+            .layout
+            .loaded_routes()
+            .filter(is_intact)
+            .filter(is_staying)
+            .cloned()
+            .collect();
+        if next.is_empty() {
+            next.extend(current.iter().filter(is_intact).cloned());
+        }
+        if next.is_empty() && !current.is_empty() {
+            next.push(Route::new());
+        }
+        let mut new_routes = next.iter().filter(|route| !current.contains(route));
+        for (mut replica, route) in std::mem::take(&mut self.replicas).into_iter().zip(&current) {
+            if next.contains(route) {
+                self.replicas.push(replica);
+            } else if let Some(route) = new_routes.next() {
+                // The sequences keep their numbers, so unchanged stages need not recompute them.
+                self.add_replica(replica, route, hosts);
+            } else {
+                replica.set_route(Route::new());
+                self.requeue_beyond(&mut replica, 0);
+                self.released.extend(replica.take_released());
+            }
+        }
+        for route in new_routes {
+            self.add_replica(Pipeline::new(self.shape.clone()), route, hosts);
+        }
+    }
+
+    fn add_replica(&mut self, mut replica: Pipeline, route: &[Hop], hosts: &Hosts) {
+        tracing::info!(model = %Id(self.model), stages = route.len(), "generation pipeline changed");
+        replica.set_route(route.to_vec());
+        replica.can_speculate = route.iter().all(|hop| hosts[&hop.host].can_verify_drafts);
+        // With fewer nodes, each sequence takes more of a node's memory.
+        self.requeue_beyond(
+            &mut replica,
+            self.capacity(route, hosts).unwrap_or(usize::MAX),
+        );
+        self.replicas.push(replica);
+    }
+
+    /// Moves a replica's latest sequences to the front of the queue, until the rest fit `rows`.
+    fn requeue_beyond(&mut self, replica: &mut Pipeline, rows: usize) {
+        while replica.reserved_rows() > rows
+            && let Some((sequence, prompt)) = replica.preempt()
+        {
+            if let Some(listener) = self.running.remove(&sequence) {
+                self.waiting.push_front((listener, prompt));
+            }
+        }
+    }
+
+    /// Returns the number of rows that every stage of a route has memory for.
+    pub(super) fn capacity(&self, route: &[Hop], hosts: &Hosts) -> Option<usize> {
+        let rows = |hop: &Hop| {
+            Some(
+                self.shape
+                    .rows_within(&hop.segments, hosts.get(&hop.host)?.sequence_bytes),
+            )
+        };
+        route.iter().map(rows).min().flatten()
+    }
+
+    /// Makes room for a prompt, and returns its replica: that of `sibling` if possible, and
+    /// otherwise the one with the least product of latency and load.
+    pub(super) fn find_replica(
+        &mut self,
+        prompt: &Prompt,
+        sibling: Option<u64>,
+        hosts: &Hosts,
+    ) -> Option<usize> {
+        // The last nodes are draining, and only finish what they have.
+        if self.layout.is_empty() {
+            return None;
+        }
+        let can_score = |replica: &Pipeline| {
+            replica
+                .route()
+                .last()
+                .and_then(|hop| hosts.get(&hop.host))
+                .is_some_and(|host| host.can_score)
+        };
+        let needs_scorer = prompt.scoring.is_some() && self.replicas.iter().any(can_score);
+        let seconds = |hop: &Hop| {
+            Some(
+                hosts
+                    .get(&hop.host)?
+                    .latency
+                    .seconds(self.shape.weight_bytes(&hop.segments)),
+            )
+        };
+        let delay_us = |replica: &Pipeline| {
+            if sibling.is_some_and(|sequence| replica.contains(sequence)) {
+                return 0;
+            }
+            let latency: f64 = replica.route().iter().filter_map(seconds).sum();
+            (latency * 1e6) as usize * (replica.running_count() + 1)
+        };
+        let mut order: Vec<usize> = (0..self.replicas.len())
+            .filter(|&i| !needs_scorer || can_score(&self.replicas[i]))
+            .collect();
+        order.sort_by_cached_key(|&i| delay_us(&self.replicas[i]));
+        let rows = self.shape.max_rows(prompt);
+        order
+            .into_iter()
+            .find(|&i| self.make_room(i, rows, None, hosts))
+    }
+
+    /// Evicts retained sequences other than `spared`, and returns whether a sequence can start.
+    pub(super) fn make_room(
+        &mut self,
+        replica: usize,
+        rows: usize,
+        spared: Option<u64>,
+        hosts: &Hosts,
+    ) -> bool {
+        let capacity = self
+            .capacity(&self.replicas[replica].route(), hosts)
+            .unwrap_or(0);
+        let running = self.replicas[replica].running_count();
+        // One sequence may exceed the model's share, or a long one would never start beside
+        // another model.
+        let is_alone = running == 0 && self.exports.is_empty();
+        rows <= capacity
+            && running < MAX_RUNNING
+            && (self.evict_until_fits(replica, rows, capacity / self.active_models, spared)
+                || is_alone)
+    }
+
+    pub(super) fn replica_of(&self, sequence: u64) -> Option<usize> {
+        self.replicas
+            .iter()
+            .position(|replica| replica.contains(sequence))
+    }
+}

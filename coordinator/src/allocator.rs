@@ -1,0 +1,45 @@
+//! Wraps the program's allocator, so that a node can say when it runs out of memory.
+
+use std::alloc::{GlobalAlloc, Layout};
+
+use mimalloc::MiMalloc;
+
+/// mimalloc, with a report of every failed allocation.
+pub struct ReportingAllocator;
+
+#[inline]
+fn reported(pointer: *mut u8, bytes: usize) -> *mut u8 {
+    if pointer.is_null() {
+        obelysk_node::out_of_memory::report(bytes);
+    }
+    pointer
+}
+
+// SAFETY: every call passes its arguments to mimalloc, and returns its result unchanged. The report
+// does not unwind.
+#[expect(unsafe_code, reason = "an allocator has no safe interface")]
+unsafe impl GlobalAlloc for ReportingAllocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller has the same obligations.
+        reported(unsafe { MiMalloc.alloc(layout) }, layout.size())
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller has the same obligations.
+        reported(unsafe { MiMalloc.alloc_zeroed(layout) }, layout.size())
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+        // SAFETY: the caller has the same obligations.
+        reported(unsafe { MiMalloc.realloc(pointer, layout, bytes) }, bytes)
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        // SAFETY: the caller has the same obligations.
+        unsafe { MiMalloc.dealloc(pointer, layout) }
+    }
+}

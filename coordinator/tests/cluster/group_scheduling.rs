@@ -1,0 +1,183 @@
+//! Tests which leases the scheduler grants for a job with layer groups.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use obelysk_coordinator::core::{Effect, Fact, Input, JobId, NodeId, Policy, State, Work};
+use obelysk_node::{Verdict, WorkKind};
+use obelysk_protocol::wire::BlobRef;
+
+const MODEL: [u8; 32] = [7; 32];
+const JOB: JobId = JobId([1; 32]);
+/// The node of each group. The first generated the text.
+const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
+const GROUP_BYTES: u64 = 100;
+
+fn result_of(work: Work) -> BlobRef {
+    BlobRef::of(work.to_string().as_bytes())
+}
+
+fn done(node: NodeId, epoch: u64, output: BlobRef) -> Input {
+    Input::WorkDone {
+        node,
+        epoch,
+        output,
+        core_us: 1,
+        peak_bytes: 1,
+    }
+}
+
+fn failed(node: NodeId, epoch: u64) -> Input {
+    Input::WorkFailed {
+        node,
+        epoch,
+        disagrees: false,
+        reason: "it failed".to_owned(),
+    }
+}
+
+/// Runs a generated text's job as far as it gets. `fault` may replace the answer to a lease.
+fn run(
+    gpu_bytes: [u64; 2],
+    mut fault: impl FnMut(NodeId, u64, Work) -> Option<Vec<Input>>,
+) -> Vec<Effect> {
+    let mut state = State::new(Policy {
+        lease_ms: 60_000,
+        away_grace_ms: 1000,
+        wait_deadline_ms: 60_000,
+        retry_pause_ms: 0,
+    });
+    for (node, bytes) in NODES.into_iter().zip(gpu_bytes) {
+        state.apply(
+            0,
+            Input::NodeJoined {
+                node,
+                models: BTreeSet::from([MODEL]),
+                cores: 1,
+                held: BTreeSet::new(),
+            },
+        );
+        state.set_gpu_memory(node, bytes);
+    }
+    state.mark_grouped(MODEL);
+    state.place_model(MODEL, NODES.into());
+    let states = [0, 1].map(|group| (NODES[0], result_of(Work::new(WorkKind::Forward, group))));
+    state.offer_forward_results(JOB, states.into());
+    let blob = BlobRef::of(b"any");
+    let mut inputs = VecDeque::from([
+        Input::JobSized {
+            job: JOB,
+            priority: 5,
+            peak_bytes: vec![GROUP_BYTES; 2],
+        },
+        Input::JobSubmitted {
+            job: JOB,
+            model: MODEL,
+            spec: blob,
+            segments: 2,
+        },
+    ]);
+    let mut effects = Vec::new();
+    while let Some(input) = inputs.pop_front() {
+        for effect in state.apply(0, input) {
+            match effect.clone() {
+                Effect::Assign {
+                    node, epoch, work, ..
+                } => inputs.extend(
+                    fault(node, epoch, work)
+                        .unwrap_or_else(|| vec![done(node, epoch, result_of(work))]),
+                ),
+                Effect::Check {
+                    job, work, epoch, ..
+                } => {
+                    assert!(!state.checks_states(job, work));
+                    inputs.push_back(Input::CheckResult {
+                        job,
+                        work,
+                        epoch,
+                        verdict: Verdict::Accept,
+                    });
+                }
+                Effect::DeriveChallenge { job, commits, .. } => {
+                    inputs.push_back(Input::ChallengeDerived {
+                        job,
+                        commits,
+                        result: Ok(blob),
+                    })
+                }
+                Effect::Finish { job, .. } => inputs.push_back(Input::Finished {
+                    job,
+                    result: Ok(blob),
+                }),
+                _ => {}
+            }
+            effects.push(effect);
+        }
+        assert_eq!(state.audit(), Ok(()));
+    }
+    effects
+}
+
+/// Lists the leases as `ITEM@NODE`, with any quarantines and the job's end.
+fn history(effects: &[Effect]) -> String {
+    let describe = |effect: &Effect| match effect {
+        Effect::Assign { node, work, .. } => Some(format!("{work}@{}", node.0)),
+        Effect::Quarantine { node, .. } => Some(format!("quarantine@{}", node.0)),
+        Effect::Publish { .. } => Some("proved".to_owned()),
+        Effect::FailJob { .. } => Some("failed".to_owned()),
+        _ => None,
+    };
+    effects
+        .iter()
+        .filter_map(describe)
+        .collect::<Vec<_>>()
+        .join(" ")
+}
+
+#[test]
+fn a_group_takes_two_leases_and_its_states_stay_out_of_the_log() {
+    let effects = run([0, 0], |_, _, _| None);
+    assert_eq!(
+        history(&effects),
+        "commit/0@1 commit/1@2 prove/0@1 prove/1@2 proved"
+    );
+    let logs_state = |effect: &Effect| matches!(effect, Effect::Record(Fact::Accepted { work, .. }) if work.kind == WorkKind::Forward);
+    assert!(!effects.iter().any(logs_state));
+}
+
+#[test]
+fn a_lost_state_is_recomputed_and_must_be_the_one_that_was_committed() {
+    let forward = Work::new(WorkKind::Forward, 0);
+    let blob = result_of(forward);
+    let recomputed_as = |output| {
+        let mut is_lost = true;
+        history(&run([0, 0], |node, epoch, work| {
+            if work == Work::new(WorkKind::Prove, 1) && std::mem::take(&mut is_lost) {
+                return Some(vec![Input::BlobLost { blob }, failed(node, epoch)]);
+            }
+            (work == forward && node == NODES[0]).then(|| vec![done(node, epoch, output)])
+        }))
+    };
+    let honest = recomputed_as(blob);
+    assert!(
+        honest.ends_with("forward/0@1 prove/0@1 prove/1@2 proved"),
+        "{honest}"
+    );
+    let lying = recomputed_as(BlobRef::of(b"another state"));
+    assert!(
+        lying.contains("forward/0@1 quarantine@1") && lying.ends_with("proved"),
+        "{lying}"
+    );
+}
+
+#[test]
+fn a_gpu_that_is_too_small_gets_no_group_or_a_single_attempt() {
+    let effects = run([GROUP_BYTES - 1, GROUP_BYTES], |_, _, _| None);
+    assert_eq!(
+        history(&effects),
+        "commit/0@2 commit/1@2 prove/0@2 prove/1@2 proved"
+    );
+    let effects = run([GROUP_BYTES - 1; 2], |node, epoch, work| {
+        (work.segment == 0).then(|| vec![failed(node, epoch)])
+    });
+    assert_eq!(history(&effects), "commit/0@1 commit/1@2 commit/0@2 failed");
+}

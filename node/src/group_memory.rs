@@ -1,0 +1,50 @@
+//! Estimates the memory of a layer group's work items. A node streams a group, so it needs little
+//! more than for the group's largest span.
+
+use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
+use obelysk_protocol::field::QM31;
+use obelysk_protocol::verifier::groups::{Group, ProofLayout};
+use obelysk_protocol::verifier::registered::Registered;
+
+/// Bytes per committed value: the value, and the data that it is computed from.
+const VALUE_BYTES: u64 = 8;
+/// Bytes per leaf of a LogUp tree, for all levels above it.
+const LEAF_BYTES: u64 = 32;
+/// A span leaves one folded row of weights, and one of values, for its group's opening.
+const FOLDED_ROWS: u64 = 2;
+
+/// Returns the peak memory of each group of a proof, given that of each single segment.
+#[must_use]
+pub fn peak_bytes(
+    model: &Registered,
+    tokens: usize,
+    segment_bytes: &dyn Fn(usize) -> u64,
+) -> Vec<u64> {
+    let layout = ProofLayout::for_tokens(model, tokens);
+    let merged_bytes = if layout.spans().any(|span| span.len() > 1) {
+        merged_layer_bytes(model, tokens)
+    } else {
+        0
+    };
+    let folded_bytes = (FOLDED_ROWS * size_of::<QM31>() as u64) << model.descriptor.row_log();
+    let group_bytes = |group: &Group| {
+        let spans = group.spans().iter();
+        let largest = spans
+            .map(|span| segment_bytes(span.start) + (span.len() as u64 - 1) * merged_bytes)
+            .max();
+        largest.unwrap_or(0) + (group.spans().len() as u64 - 1) * folded_bytes
+    };
+    layout.groups().iter().map(group_bytes).collect()
+}
+
+/// Returns the memory that one more layer adds to a span.
+fn merged_layer_bytes(model: &Registered, tokens: usize) -> u64 {
+    let estimate = ResourceEstimate::estimate(&model.descriptor, 1, tokens, DEFAULT_RATE);
+    estimate
+        .iter()
+        .flat_map(|estimate| &estimate.segments)
+        .filter(|segment| segment.name == "layer")
+        .map(|layer| VALUE_BYTES * layer.values + LEAF_BYTES * layer.leaves + layer.weight_bytes)
+        .max()
+        .unwrap_or(0)
+}

@@ -1,0 +1,45 @@
+//! Lets a node say that it ran out of memory, before the failed allocation aborts its process.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use quinn::Connection;
+use tokio::sync::Notify;
+
+use crate::machine::memory;
+use crate::transport::CLOSE_DONE;
+
+/// Time for which the failing thread waits, so that the reason reaches the coordinator.
+const REPORT_TIME: Duration = Duration::from_secs(1);
+
+/// Whether this process has connected to a cluster as a node.
+static IS_NODE: AtomicBool = AtomicBool::new(false);
+static FAILED_BYTES: AtomicUsize = AtomicUsize::new(0);
+static FAILURE: Notify = Notify::const_new();
+
+/// Reports that the allocator could not provide `bytes`. It does nothing outside a node.
+pub fn report(bytes: usize) {
+    if IS_NODE.load(Ordering::Relaxed) {
+        // Only the first failure wakes the sessions, because waking them may allocate.
+        if FAILED_BYTES.swap(bytes, Ordering::SeqCst) == 0 {
+            FAILURE.notify_waiters();
+        }
+        std::thread::sleep(REPORT_TIME);
+    }
+}
+
+/// Waits for a failed allocation, and then closes the connection with that as the reason.
+pub(crate) async fn close_on_failure(connection: Connection) {
+    let limit_mib = memory().total >> 20;
+    let failure = FAILURE.notified();
+    FAILED_BYTES.store(0, Ordering::SeqCst);
+    IS_NODE.store(true, Ordering::Relaxed);
+    failure.await;
+    let reason = format!(
+        "the node ran out of memory: {} more bytes do not fit its {limit_mib} MiB; give it more \
+         memory, or prove fewer tokens at once",
+        FAILED_BYTES.load(Ordering::SeqCst)
+    );
+    connection.close(CLOSE_DONE, reason.as_bytes());
+    tracing::error!("{reason}");
+}

@@ -1,0 +1,387 @@
+//! Runs the work items of a layer group through [`GroupProver`], as a single process does. Commit
+//! returns the group's root, and prove its piece of the proof.
+
+use super::gpu_states::{self, StateId};
+use super::group_cache::WaitingGroup;
+use super::hidden_weights::engine_error;
+use super::{ProverEngine, check_root, job_error, malformed};
+use crate::engine::{EngineError, WorkKind, WorkRequest};
+use crate::hidden::{GroupPermit, GroupShare};
+use crate::job_bytes::{
+    Challenge, CommitBlob, JobSpec, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
+};
+use obelysk_model::bounded_cache::Key;
+use obelysk_parallel::WorkMeter;
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::transcript::HashSuite;
+use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::aggregate::{LazyStatement, check_input};
+use obelysk_protocol::verifier::groups::{Group, ProofLayout};
+use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice};
+use obelysk_shard::hidden;
+use obelysk_shard::job::{Backend, JobError, LoadedModel};
+use obelysk_shard::prover::group_tree::GroupTree;
+use std::panic::resume_unwind;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, OnceLock};
+
+/// The progress at which an item's first pass over its segments starts, after the model is loaded.
+const START_PERMILLE: usize = 100;
+/// The progress of one such pass. A prove item takes two if it must commit again.
+const PASS_PERMILLE: usize = 350;
+/// A cached piece counts as at least this large, which bounds their number.
+const MIN_PIECE_BYTES: usize = 1 << 18;
+
+/// A callback that receives the number of segments in each finished span.
+type OnSpan<'a> = dyn Fn(usize) + Sync + 'a;
+
+/// A group's work item with its inputs decoded.
+struct GroupItem<'a, S: HashSuite, B: Backend> {
+    engine: &'a ProverEngine<S, B>,
+    model: &'a LoadedModel<S, B>,
+    request: &'a WorkRequest,
+    spec: JobSpec,
+    input: PublicInput,
+    group: Group,
+    /// The group's keys, if the model has hidden weights.
+    share: Option<GroupShare>,
+    permit: Option<GroupPermit>,
+    /// The encoded hidden state that enters the group; empty for the first.
+    input_blob: &'a [u8],
+    /// A digest of the specification, the group's index and that state.
+    cache_key: Key,
+}
+
+impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
+    /// Runs a work item of a model with layer groups, and returns its result.
+    pub(super) fn run_group(
+        &self,
+        model: &LoadedModel<S, B>,
+        request: &WorkRequest,
+        inputs: &[Vec<u8>],
+        progress: &dyn Fn(u32),
+    ) -> Result<Vec<u8>, EngineError> {
+        let item = GroupItem::decode(self, model, request, inputs)?;
+        relay_progress(
+            item.group.segments().len(),
+            progress,
+            &|on_span| match request.kind {
+                WorkKind::Forward => item.forward(on_span),
+                WorkKind::Commit => item.commit(on_span),
+                WorkKind::Prove => item.prove(on_span),
+                WorkKind::Open => Ok(Vec::new()),
+                WorkKind::Joint => Err(EngineError::Malformed(
+                    "layer groups have no joint steps".to_owned(),
+                )),
+            },
+        )
+    }
+}
+
+impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
+    fn decode(
+        engine: &'a ProverEngine<S, B>,
+        model: &'a LoadedModel<S, B>,
+        request: &'a WorkRequest,
+        inputs: &'a [Vec<u8>],
+    ) -> Result<Self, EngineError> {
+        let share = GroupShare::decode(&request.spec).map_err(malformed)?;
+        let spec = match &share {
+            Some(share) => share.job().clone(),
+            None => JobSpec::decode(&request.spec).map_err(malformed)?,
+        };
+        let input = spec.input();
+        check_input(&model.registered.descriptor, &input).map_err(invalid_statement)?;
+        let index = request.segment as usize;
+        let layout = ProofLayout::new(&model.registered, &input);
+        let Some(group) = layout
+            .groups()
+            .get(index)
+            .filter(|_| spec.model == request.model)
+        else {
+            return Err(EngineError::Malformed(format!(
+                "group {index} of a job for another model"
+            )));
+        };
+        // The coordinator's own engine gets the whole permit.
+        let share = share.or_else(|| GroupShare::for_group(&spec, group.registered()));
+        let input_blob = inputs
+            .first()
+            .filter(|_| index > 0)
+            .map_or(&[][..], Vec::as_slice);
+        let cache_key = blake3::Hasher::new()
+            .update(&request.spec)
+            .update(&request.segment.to_le_bytes())
+            .update(input_blob)
+            .finalize();
+        Ok(Self {
+            permit: engine.group_permit(model, share.as_ref(), group)?,
+            group: group.clone(),
+            cache_key: cache_key.into(),
+            engine,
+            model,
+            request,
+            spec,
+            input,
+            share,
+            input_blob,
+        })
+    }
+
+    fn is_last(&self) -> bool {
+        self.group.segments().end == self.model.registered.segments(&self.input).count()
+    }
+
+    fn input_state(&self) -> Result<Vec<i32>, EngineError> {
+        let descriptor = &self.model.registered.descriptor;
+        let share = self.share.as_ref().filter(|_| self.group.index() > 0);
+        let bytes =
+            strip_salt(self.input_blob, share.map(GroupShare::incoming_key)).map_err(malformed)?;
+        let len = hidden::state_len(descriptor, &self.input, self.group.segments().start);
+        hidden_from_bytes(descriptor, bytes, len).map_err(malformed)
+    }
+
+    /// Encodes the hidden state after the group as a forward result.
+    fn state_blob(&self, state: &[i32]) -> Vec<u8> {
+        if self.is_last() {
+            return Vec::new();
+        }
+        let mut blob = hidden_to_bytes(&self.model.registered.descriptor, state);
+        blob.extend(
+            self.share
+                .iter()
+                .flat_map(|share| state_salt(share.outgoing_key())),
+        );
+        blob
+    }
+
+    fn state_id(&self, group: usize) -> StateId {
+        StateId {
+            job: self.request.job,
+            group,
+        }
+    }
+
+    fn locate_input(&self, values: Vec<i32>) -> HiddenState<B> {
+        gpu_states::locate(self.state_id(self.group.index()), values)
+    }
+
+    /// Encodes the group's output. A GPU also retains it for the next group, unless it is secret.
+    fn hand_over(&self, state: HiddenState<B>) -> Vec<u8> {
+        let blob = self.state_blob(state.values());
+        if self.engine.backend().own_memory().is_some() && self.permit.is_none() && !self.is_last()
+        {
+            self.engine
+                .caches
+                .gpu_states
+                .offer(self.state_id(self.group.index() + 1), state);
+        }
+        blob
+    }
+
+    fn forward(&self, on_span: &OnSpan<'_>) -> Result<Vec<u8>, EngineError> {
+        // No group waits for the last one, and its commit checks the text.
+        if self.is_last() {
+            return Ok(Vec::new());
+        }
+        let Self {
+            engine,
+            model,
+            input,
+            ..
+        } = self;
+        let mut state = self.input_state()?;
+        let Some(permit) = &self.permit else {
+            let output = self.with_prover(on_span, |prover| {
+                prover.forward(input, self.locate_input(state))
+            });
+            return Ok(self.hand_over(output.map_err(job_error)?));
+        };
+        engine.fit_caches(model, input.tokens());
+        let masking = permit.masking(&*engine.hidden_backend, &model.registered, &*model.model);
+        for segment in self.group.segments() {
+            state = masking.forward(input, segment, &state).map_err(job_error)?;
+            on_span(1);
+        }
+        Ok(self.state_blob(&state))
+    }
+
+    /// Runs a step with a prover whose witnesses fit beside those of the waiting groups.
+    fn with_prover<T>(
+        &self,
+        on_span: &OnSpan<'_>,
+        step: impl FnOnce(GroupProver<'_, S, B>) -> Result<T, JobError>,
+    ) -> Result<T, JobError> {
+        let Self { engine, model, .. } = *self;
+        let witnesses = engine.fit_caches(model, self.input.tokens());
+        let devices = [ProverDevice {
+            backend: engine.backend(),
+            model,
+        }];
+        let masking = self.permit.as_ref().map(|permit| {
+            permit.masking(&*engine.hidden_backend, &model.registered, &*model.model)
+        });
+        let mut prover = match &masking {
+            Some(masking) => GroupProver::masked(masking, &self.group),
+            None => GroupProver::new(&devices, &self.group)?,
+        };
+        // On a GPU, the prover measures the free memory itself.
+        if engine.backend().own_memory().is_none() {
+            prover = prover.with_cache_bytes(witnesses.limit_bytes);
+        }
+        step(
+            prover
+                .with_reserved_bytes(witnesses.waiting_bytes)
+                .with_progress(on_span),
+        )
+    }
+
+    /// Takes the committed group from the cache, or computes it.
+    fn take_or_commit(&self, on_span: &OnSpan<'_>) -> Result<WaitingGroup<B>, EngineError> {
+        let caches = &self.engine.caches;
+        if let Some(waiting) = caches.groups.take(&self.cache_key) {
+            return Ok(waiting);
+        }
+        let input_state = self.locate_input(self.input_state()?);
+        let after = OnceLock::new();
+        let on_output = |state: HiddenState<B>| {
+            after.get_or_init(|| blake3::hash(&self.hand_over(state)));
+        };
+        let committed = self
+            .with_prover(on_span, |prover| {
+                prover.commit(&self.input, input_state, &on_output)
+            })
+            .map_err(job_error)?;
+        caches.commit_count.fetch_add(1, Ordering::Relaxed);
+        let (&[root], Some(&after)) = (committed.roots(), after.get()) else {
+            return Err(EngineError::Internal(
+                "a group's commitment is incomplete".to_owned(),
+            ));
+        };
+        let registered = &self.model.registered;
+        // The passes of a layer share most of their input.
+        let states = self.group.spans().len().min(self.group.registered().len());
+        let state_bytes =
+            size_of::<i32>() * hidden::hidden_len(&registered.descriptor, &self.input);
+        Ok(WaitingGroup {
+            key: self.cache_key,
+            commit: CommitBlob {
+                root,
+                after: after.into(),
+                output: committed.output().unwrap_or_default().to_vec(),
+            },
+            committed,
+            base_bytes: GroupTree::bytes(registered.opening().log_n()) as usize
+                + states * state_bytes,
+        })
+    }
+
+    fn commit(&self, on_span: &OnSpan<'_>) -> Result<Vec<u8>, EngineError> {
+        let waiting = self.take_or_commit(on_span)?;
+        let result = waiting.commit.encode();
+        self.engine
+            .caches
+            .groups
+            .insert(waiting, self.engine.limits.waiting_group_bytes());
+        Ok(result)
+    }
+
+    /// Returns the group's piece. It is cached, because the coordinator asks for it again if
+    /// another group's failure overtakes it.
+    fn prove(&self, on_span: &OnSpan<'_>) -> Result<Vec<u8>, EngineError> {
+        let key = blake3::Hasher::new()
+            .update(&self.cache_key)
+            .update(&self.request.job)
+            .update(&self.request.extra)
+            .finalize();
+        let piece = self.engine.caches.pieces.get_or_compute(key.into(), || {
+            let piece = self.compute_piece(on_span)?;
+            let bytes = piece.len().max(MIN_PIECE_BYTES);
+            Ok((piece, bytes))
+        });
+        piece.map(Arc::unwrap_or_clone)
+    }
+
+    fn compute_piece(&self, on_span: &OnSpan<'_>) -> Result<Vec<u8>, EngineError> {
+        let registered = &self.model.registered;
+        let challenge = Challenge::decode(&self.request.extra).map_err(malformed)?;
+        let input = self.spec.input_with_output(&challenge.output);
+        let statement = LazyStatement::new::<S>(registered, input, self.spec.mode)
+            .map_err(invalid_statement)?;
+        let seed = ProofSeed::<S>::from_nonce(
+            registered,
+            &statement,
+            &challenge.roots,
+            challenge.seed_nonce,
+        )
+        .map_err(invalid_statement)?;
+        let WaitingGroup {
+            commit, committed, ..
+        } = self.take_or_commit(on_span)?;
+        check_root(
+            challenge.roots.get(self.group.index()).copied(),
+            commit.root,
+        )?;
+        if self.is_last() && commit.output != challenge.output {
+            return Err(EngineError::Disagrees(
+                "the pooled output does not match".to_owned(),
+            ));
+        }
+        if let Some(permit) = &self.permit {
+            permit.bind_seed(seed.seed()).map_err(engine_error)?;
+        }
+        match self.with_prover(on_span, |prover| prover.prove(&statement, &seed, committed)) {
+            Ok((proof, _)) => Ok(proof.write()),
+            // The opening is the first step to compare the weights with their tree. A GPU's
+            // failure is repeated on the CPU before the files are blamed.
+            Err(error @ (JobError::Aggregate(_) | JobError::Opening(_)))
+                if self.engine.backend().own_memory().is_none() =>
+            {
+                Err(EngineError::Model(format!(
+                    "{error}: fetch or register the model again"
+                )))
+            }
+            Err(error) => Err(job_error(error)),
+        }
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn invalid_statement(error: VerifyError) -> EngineError {
+    EngineError::Malformed(error.to_string())
+}
+
+/// The work of an item, which reports its spans.
+type ItemWork<'a> = dyn Fn(&OnSpan<'_>) -> Result<Vec<u8>, EngineError> + Sync + 'a;
+
+/// Runs `work` on another thread, because only this one may call `progress`. If that unwinds to
+/// cancel the item, the work stops too.
+fn relay_progress(
+    segments: usize,
+    progress: &dyn Fn(u32),
+    work: &ItemWork<'_>,
+) -> Result<Vec<u8>, EngineError> {
+    let meter = WorkMeter::of_this_thread();
+    let span = tracing::Span::current();
+    std::thread::scope(|scope| {
+        let (sender, reports) = sync_channel(0);
+        let worker = std::thread::Builder::new().spawn_scoped(scope, move || {
+            // The second message gets through only if `progress` has returned from the first.
+            let on_span = |finished| {
+                if sender.send(finished).and_then(|()| sender.send(0)).is_err() {
+                    resume_unwind(Box::new(()));
+                }
+            };
+            span.in_scope(|| meter.measure(|| work(&on_span)))
+        });
+        let worker = worker
+            .map_err(|error| EngineError::Resources(format!("memory or threads ({error})")))?;
+        let mut done = 0;
+        for finished in reports.into_iter().filter(|finished| *finished > 0) {
+            done += finished;
+            progress((START_PERMILLE + PASS_PERMILLE * done / segments) as u32);
+        }
+        worker.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
+}
