@@ -49,6 +49,7 @@ mod nodes;
 mod observe;
 mod onchain;
 mod pool;
+mod receipts;
 mod registering;
 mod relay;
 mod replication;

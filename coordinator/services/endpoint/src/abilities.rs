@@ -22,6 +22,15 @@ pub struct Abilities {
 }
 
 impl Abilities {
+    /// The abilities with which a request is read if its model is unknown. With 20 fraction bits,
+    /// every temperature can be sampled.
+    pub const ALL: Self = Self {
+        logit_fraction: Some(20),
+        can_truncate: true,
+        can_score: true,
+        upstream: None,
+    };
+
     /// Returns the abilities of a running model, given those of sampling.
     pub fn of(model: &Model, logit_fraction: Option<u8>) -> Self {
         let registered = &model.about.registered;

@@ -321,6 +321,7 @@ impl Generation {
                 self.answer.finish = Finish::Stop.name();
             }
             if !text.is_empty() {
+                let delivered_length = self.answer.text.len();
                 self.answer.text += &text;
                 let chunk = Chunk::Text {
                     text,
@@ -330,6 +331,8 @@ impl Generation {
                     .await
                     .is_err()
                 {
+                    // The log must have the text that the receipt covers.
+                    self.answer.text.truncate(delivered_length);
                     self.answer.finish = CANCELLED;
                     return Ok(ids);
                 }

@@ -153,7 +153,11 @@ impl LogKey {
         }
     }
 
-    fn verify_signature(&self, text: &str, signature: &[u8]) -> Result<(), CheckpointError> {
+    pub(crate) fn verify_signature(
+        &self,
+        text: &str,
+        signature: &[u8],
+    ) -> Result<(), CheckpointError> {
         let key = UnparsedPublicKey::new(&ED25519, self.public_key);
         key.verify(text.as_bytes(), signature)
             .map_err(|_| CheckpointError::Forged)
@@ -240,17 +244,21 @@ impl Signer {
         &self.key
     }
 
+    /// Signs a text, whose first line must say what kind of message it is.
+    pub(crate) fn sign_text(&self, text: &str) -> Vec<u8> {
+        self.key_pair.sign(text.as_bytes()).as_ref().to_vec()
+    }
+
     /// Signs a checkpoint.
     #[must_use]
     pub fn sign(&self, size: u64, root: &Digest, unix_s: u64) -> String {
         let name = &self.key.name;
         let text = format!("{name}\n{size}\n{}\n", BASE64.encode(root));
-        let signature_of = |text: &str| self.key_pair.sign(text.as_bytes()).as_ref().to_vec();
-        let plain = [&self.key.key_id(TEXT_SIGNATURE)[..], &signature_of(&text)].concat();
+        let plain = [&self.key.key_id(TEXT_SIGNATURE)[..], &self.sign_text(&text)].concat();
         let timestamped = [
             &self.key.key_id(TIMESTAMPED_SIGNATURE)[..],
             &unix_s.to_be_bytes(),
-            &signature_of(&format!("{COSIGNATURE_HEADER}{unix_s}\n{text}")),
+            &self.sign_text(&format!("{COSIGNATURE_HEADER}{unix_s}\n{text}")),
         ]
         .concat();
         format!(

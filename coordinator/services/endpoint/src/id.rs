@@ -27,6 +27,22 @@ pub fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     (!text.bytes().any(|digit| digit.is_ascii_uppercase())).then_some(bytes)
 }
 
+/// Serialises digests as hexadecimal strings.
+pub mod in_hex {
+    use obelysk_protocol::transcript::Digest;
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(digest: &Digest, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&hex::encode(digest))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Digest, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        super::parse_hex(&text).ok_or_else(|| D::Error::custom("64 hexadecimal digits are needed"))
+    }
+}
+
 /// Identifies the proof of one answer. It is assigned before the first token is generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProofId(pub [u8; 16]);

@@ -31,6 +31,7 @@ mod page;
 mod parameters;
 pub mod proofs;
 mod rebuild;
+pub mod receipt;
 mod request;
 mod response;
 mod responses;

@@ -7,6 +7,7 @@ use crate::log::Kind;
 use crate::model::Model;
 use crate::request::{Prompt, Request};
 use crate::sampling_json::SamplingJson;
+use obelysk_model::import::TextTokenizer;
 use obelysk_net::identity::unix_now;
 use serde_json::{Map, Value, json};
 
@@ -87,14 +88,10 @@ impl ResponseBuilder {
             proofs["top_k"] = json!(truncation.top_k());
             proofs["top_p"] = json!(truncation.top_p());
         }
-        let echo = |((prompt, _), ids): (&(Prompt, Value), &Vec<u32>)| match prompt {
-            Prompt::Text(text) => text.clone(),
-            _ => model.about.tokenizer.decode(ids, false).unwrap_or_default(),
-        };
+        let echo = |(prompt, _): &(Prompt, Value)| echo_text(prompt, &model.about.tokenizer);
         let echoed = request
             .answer_prompts()
-            .zip(&prompts)
-            .filter(|_| request.token_options.echo);
+            .filter(|_| request.token_options.echo && request.kind == Kind::Completion);
         Self {
             echoes: echoed.map(echo).collect(),
             id: format!("{prefix}{}", digits.unwrap_or_default()),
@@ -110,8 +107,15 @@ impl ResponseBuilder {
         }
     }
 
+    /// Adds the receipt to everything that is built from now on.
+    pub fn set_receipt(&mut self, receipt: Option<Value>) {
+        if let Some(receipt) = receipt {
+            self.proofs["receipt"] = receipt;
+        }
+    }
+
     /// Returns the text that comes before an answer.
-    fn echo(&self, index: usize) -> &str {
+    pub fn echo(&self, index: usize) -> &str {
         self.echoes.get(index).map_or("", String::as_str)
     }
 
@@ -260,7 +264,13 @@ impl ResponseBuilder {
         let (text, ids, finish) = match event {
             Chunk::Text { text, ids } => (text.as_str(), ids, None),
             Chunk::End { finish, ids, .. } => ("", ids, Some(finish)),
-            Chunk::Failed(error) => return error.json(),
+            Chunk::Failed(error) => {
+                let mut chunk = error.json();
+                if self.proofs.get("receipt").is_some() {
+                    chunk["obelysk"] = self.proofs.clone();
+                }
+                return chunk;
+            }
         };
         let logprobs = match event {
             Chunk::End { logprobs, .. } => logprobs,
@@ -293,5 +303,14 @@ impl ResponseBuilder {
         chunk.insert("usage".to_owned(), self.usage(tokens));
         chunk.insert("obelysk".to_owned(), self.proofs.clone());
         self.include_usage.then_some(Value::Object(chunk))
+    }
+}
+
+/// Returns the text with which `echo` repeats a prompt.
+pub fn echo_text(prompt: &Prompt, tokenizer: &TextTokenizer) -> String {
+    match prompt {
+        Prompt::Text(text) => text.clone(),
+        Prompt::Ids(ids) => tokenizer.decode(ids, false).unwrap_or_default(),
+        Prompt::Messages(_) | Prompt::Conversation(_) => String::new(),
     }
 }

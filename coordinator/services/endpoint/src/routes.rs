@@ -3,8 +3,8 @@
 use crate::admission::{Caller, admit};
 use crate::error::{ApiError, json_response};
 use crate::id::{ProofId, random};
-use crate::log::Kind;
 use crate::page;
+use crate::receipt::Api;
 use crate::service::Service;
 use axum::Router;
 use axum::body::Body;
@@ -28,7 +28,7 @@ const MAX_WAIT_S: u64 = 60;
 const MAX_LISTED_PROOFS: usize = 100;
 /// Model files that verifiers can download. They need not be trusted, because the model id covers
 /// them all.
-const MODEL_FILES: [&str; 7] = [
+const MODEL_FILES: [&str; 8] = [
     "registered.obr",
     "manifest.json",
     "tokenizer.json",
@@ -36,6 +36,7 @@ const MODEL_FILES: [&str; 7] = [
     "chat_template.jinja",
     "generation_config.json",
     "config.json",
+    "sentence.json",
 ];
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -54,7 +55,7 @@ pub fn router(service: Arc<Service>) -> Router {
         .route("/v1/responses", post(responses))
         .route("/v1/embeddings", post(embeddings))
         .route("/v1/proofs", get(proofs))
-        .route("/v1/proofs/{id}", get(proof))
+        .route("/v1/proofs/{id}", get(proof).post(demand_proof))
         .route("/v1/proofs/{id}/entry", get(entry))
         .route("/v1/proofs/{id}/proof.obk", get(proof_file))
         .fallback(not_found)
@@ -159,7 +160,7 @@ async fn chat(
     Extension(caller): CallerExtension,
     body: Body,
 ) -> HandlerResult {
-    service.handle_request(&caller, Kind::Chat, body).await
+    service.handle_request(&caller, Api::Chat, body).await
 }
 
 async fn completions(
@@ -168,7 +169,7 @@ async fn completions(
     body: Body,
 ) -> HandlerResult {
     service
-        .handle_request(&caller, Kind::Completion, body)
+        .handle_request(&caller, Api::Completions, body)
         .await
 }
 
@@ -185,7 +186,7 @@ async fn embeddings(
     Extension(caller): CallerExtension,
     body: Body,
 ) -> HandlerResult {
-    service.handle_request(&caller, Kind::Embedding, body).await
+    service.handle_request(&caller, Api::Embeddings, body).await
 }
 
 async fn proofs(
@@ -238,6 +239,26 @@ async fn proof(
     query: Result<Query<WaitQuery>, QueryRejection>,
 ) -> HandlerResult {
     let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
+    Ok(json_response(
+        &wait_for_proof(&service, &caller, id, query).await?,
+    ))
+}
+
+/// Queues the proof of an answer that has none, and then responds like [`proof`].
+async fn demand_proof(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    Path(id): Path<String>,
+    query: Result<Query<WaitQuery>, QueryRejection>,
+) -> HandlerResult {
+    let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
+    let state = service
+        .recorder
+        .proofs
+        .state(id, caller.id())
+        .ok_or_else(proof_not_found)?;
+    let model_id = state["model_id"].as_str().unwrap_or_default();
+    service.demand_proof(&caller, id, model_id).await?;
     Ok(json_response(
         &wait_for_proof(&service, &caller, id, query).await?,
     ))

@@ -209,6 +209,7 @@ impl Endpoint {
                 text_parts,
             },
             responses: ResponseStore::default(),
+            demand_lock: Arc::default(),
             started_unix_s: unix_now(),
             config,
         };

@@ -11,6 +11,7 @@ use crate::fields::Fields;
 use crate::id::{ProofId, random};
 use crate::log::Kind;
 use crate::model::Model;
+use crate::receipt::{Api, DeliveredAnswer, ReceiptIssuer};
 use crate::request::{self, Request, RequestRules};
 use crate::response::{FinishedAnswer, ResponseBuilder};
 use crate::responses::{self, ResponseStore, ResponseWriter};
@@ -67,6 +68,8 @@ pub struct Service {
     pub request_rules: RequestRules,
     /// Recent responses of the Responses API.
     pub responses: ResponseStore,
+    /// Serialises demands for proofs, each of which scans the log.
+    pub demand_lock: Arc<tokio::sync::Mutex<()>>,
     /// The server's start time.
     pub started_unix_s: u64,
 }
@@ -121,7 +124,7 @@ impl Service {
             "id": model.about.name, "object": "model", "created": self.started_unix_s, "owned_by": "obelysk",
             "obelysk": {
                 "model_id": hex::encode(model.id), "kind": kind, "max_tokens": model.longest,
-                "upstream": model.upstream_name(),
+                "upstream": model.upstream_name(), "log_key": self.recorder.log.signer().key().to_string(),
                 "seed_key": supports_sampling.then(|| self.seed_signer.key()), "accepts_raw_seed": supports_sampling && self.accepts_raw_seed(model),
             },
         })
@@ -198,11 +201,7 @@ impl Service {
         if !self.recorder.log.can_try_append() {
             return Err(ApiError::log_unavailable());
         }
-        let waiting = self.recorder.proofs.unproved();
-        if waiting + answers > self.config.max_unproved && self.config.prove != Prove::None {
-            let text = format!("{waiting} answers wait for their proofs: retry later");
-            return Err(ApiError::too_many_requests("proof_queue_full", 60, text));
-        }
+        self.check_proof_queue(answers)?;
         let busy = || {
             ApiError::too_many_requests(
                 "server_busy",
@@ -211,6 +210,53 @@ impl Service {
             )
         };
         self.slots.try_acquire(caller.id(), slots).ok_or_else(busy)
+    }
+
+    /// Checks that the proof queue has room for this many answers.
+    fn check_proof_queue(&self, answers: usize) -> Result<(), ApiError> {
+        let waiting = self.recorder.proofs.unproved();
+        if waiting + answers > self.config.max_unproved && self.config.prove != Prove::None {
+            let text = format!("{waiting} answers wait for their proofs: retry later");
+            return Err(ApiError::too_many_requests("proof_queue_full", 60, text));
+        }
+        Ok(())
+    }
+
+    /// Queues the proof of one of the caller's answers, unless it has one or waits for one.
+    ///
+    /// # Errors
+    /// The server makes no proofs, no longer serves the model, or has a full queue.
+    pub async fn demand_proof(
+        &self,
+        caller: &Caller,
+        id: ProofId,
+        model_id: &str,
+    ) -> Result<(), ApiError> {
+        let guard = self.demand_lock.clone().lock_owned().await;
+        let proofs = self.recorder.proofs.clone();
+        if !proofs.can_demand(id) {
+            return Ok(());
+        }
+        if self.config.prove == Prove::None {
+            let text = "this server proves answers only in audits: send the saved response to its \
+                        operator, for `obelysk audit --receipts`";
+            return Err(ApiError::new(
+                StatusCode::FORBIDDEN,
+                "proofs_disabled",
+                text,
+            ));
+        }
+        self.model(&format!("{MODEL_ID_PREFIX}{model_id}"), caller)?;
+        self.check_proof_queue(1)?;
+        let demand = move || {
+            let _guard = guard;
+            proofs.demand(id)
+        };
+        let outcome = tokio::task::spawn_blocking(demand).await;
+        outcome.map_err(ApiError::internal)?.map_err(|error| {
+            tracing::error!(%error, "cannot read an answer whose proof is demanded");
+            ApiError::internal("the answer cannot be read from the log: tell the operator")
+        })
     }
 
     fn should_prove(&self, request: &Request) -> bool {
@@ -228,11 +274,11 @@ impl Service {
     pub async fn handle_request(
         &self,
         caller: &Caller,
-        kind: Kind,
+        api: Api,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
-        self.answer(caller, kind, &read_body(body).await?, None)
-            .await
+        let sent = read_body(body).await?;
+        self.answer(caller, api, &sent, &sent, None).await
     }
 
     /// Handles a request to the Responses API, as a chat request.
@@ -244,12 +290,19 @@ impl Service {
         caller: &Caller,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
-        let mut fields = Fields::read(&read_body(body).await?)?;
+        let sent = read_body(body).await?;
+        let mut fields = Fields::read(&sent)?;
         let context =
             responses::to_chat_request(&mut fields, &|id| self.responses.get(caller.id(), id))?;
         let writer = ResponseWriter::new(context, self.responses.clone(), caller.id());
         let response = self
-            .answer(caller, Kind::Chat, &fields.into_body(), Some(writer))
+            .answer(
+                caller,
+                Api::Responses,
+                &sent,
+                &fields.into_body(),
+                Some(writer),
+            )
             .await;
         response.map_err(|mut error| {
             if error.param.as_deref() == Some("messages") {
@@ -259,13 +312,16 @@ impl Service {
         })
     }
 
+    /// Answers the request `body`, which the client sent as `sent`.
     async fn answer(
         &self,
         caller: &Caller,
-        kind: Kind,
+        api: Api,
+        sent: &[u8],
         body: &[u8],
         writer: Option<ResponseWriter>,
     ) -> Result<Response<Body>, ApiError> {
+        let kind = api.kind();
         let abilities = |name: &str| {
             let model = self.model(name, caller);
             model.map_or_else(
@@ -318,13 +374,15 @@ impl Service {
             .into_iter()
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
             .collect();
+        let sent = serde_json::from_slice(sent).map_err(ApiError::internal)?;
+        let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request);
         if kind == Kind::Embedding {
-            self.handle_embeddings(&model, caller, &request, &prompts)
+            self.handle_embeddings(&model, caller, &request, &prompts, issuer)
                 .await
         } else {
             request.derivations = self.derive_seeds(&model, &request, &prompts).await?;
             let adapter = Adapter::new(&request, writer);
-            self.handle_completions(&model, caller, &request, prompts, slot, adapter)
+            self.handle_completions(&model, caller, &request, prompts, slot, adapter, issuer)
                 .await
         }
     }
@@ -337,6 +395,7 @@ impl Service {
         prompts: Vec<Vec<u32>>,
         slot: SlotGuard,
         adapter: Adapter,
+        mut issuer: ReceiptIssuer,
     ) -> Result<Response<Body>, ApiError> {
         let prove = self.should_prove(request);
         let AnswerStream {
@@ -359,10 +418,19 @@ impl Service {
             return Err(error);
         }
         let builder = ResponseBuilder::new(request, model, prompts, &proofs, prove);
+        for (index, id) in proofs.iter().enumerate() {
+            issuer.open(*id, builder.echo(index));
+        }
         let mut response = if request.stream {
-            sse_response(ResponseStream::new(builder, adapter, chunks, proofs.len()))
+            sse_response(ResponseStream::new(
+                builder,
+                adapter,
+                issuer,
+                chunks,
+                proofs.len(),
+            ))
         } else {
-            let response = collect_response(&builder, chunks, proofs.len()).await?;
+            let response = collect_response(builder, issuer, chunks, proofs.len()).await?;
             error::json_response(&adapter.response(response))
         };
         add_proof_id_header(&mut response, &proofs);
@@ -375,6 +443,7 @@ impl Service {
         caller: &Caller,
         request: &Request,
         texts: &[Vec<u32>],
+        mut issuer: ReceiptIssuer,
     ) -> Result<Response<Body>, ApiError> {
         let width = model
             .about
@@ -429,11 +498,11 @@ impl Service {
             };
             data.push(json!({ "object": "embedding", "index": index, "embedding": embedding }));
             proofs.push(id);
+            issuer.add(index, id, &DeliveredAnswer::of_vector(&vector));
         }
-        let mut response = error::json_response(
-            &ResponseBuilder::new(request, model, texts.to_vec(), &proofs, prove)
-                .embeddings_response(&data),
-        );
+        let mut builder = ResponseBuilder::new(request, model, texts.to_vec(), &proofs, prove);
+        builder.set_receipt(issuer.sign());
+        let mut response = error::json_response(&builder.embeddings_response(&data));
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
     }
@@ -473,7 +542,8 @@ type ChunkReceiver = tokio::sync::mpsc::Receiver<(usize, Chunk)>;
 
 /// Waits for all answers to finish and builds a non-streaming response.
 async fn collect_response(
-    builder: &ResponseBuilder,
+    mut builder: ResponseBuilder,
+    mut issuer: ReceiptIssuer,
     mut chunks: ChunkReceiver,
     answers: usize,
 ) -> Result<Value, ApiError> {
@@ -484,6 +554,7 @@ async fn collect_response(
             .recv()
             .await
             .ok_or_else(|| ApiError::internal("generation ended unexpectedly"))?;
+        issuer.push(i, &chunk);
         match chunk {
             Chunk::Text { text, ids } => {
                 choices[i].text += &text;
@@ -503,6 +574,7 @@ async fn collect_response(
             Chunk::Failed(error) => return Err(error),
         }
     }
+    builder.set_receipt(issuer.sign());
     Ok(builder.full_response(&choices))
 }
 
@@ -510,6 +582,7 @@ async fn collect_response(
 struct ResponseStream {
     builder: ResponseBuilder,
     adapter: Adapter,
+    issuer: ReceiptIssuer,
     chunks: ChunkReceiver,
     /// Number of unfinished answers.
     remaining_answers: usize,
@@ -523,6 +596,7 @@ impl ResponseStream {
     fn new(
         builder: ResponseBuilder,
         mut adapter: Adapter,
+        issuer: ReceiptIssuer,
         chunks: ChunkReceiver,
         remaining: usize,
     ) -> Self {
@@ -534,6 +608,7 @@ impl ResponseStream {
         Self {
             builder,
             adapter,
+            issuer,
             chunks,
             remaining_answers: remaining,
             completion_tokens: 0,
@@ -556,6 +631,15 @@ impl ResponseStream {
                 )
             };
             let (i, chunk) = self.chunks.recv().await.unwrap_or_else(unexpected_end);
+            self.issuer.push(i, &chunk);
+            let is_last = match chunk {
+                Chunk::Text { .. } => false,
+                Chunk::End { .. } => self.remaining_answers == 1,
+                Chunk::Failed(_) => true,
+            };
+            if is_last {
+                self.builder.set_receipt(self.issuer.sign());
+            }
             self.ready_events
                 .extend(self.adapter.events(self.builder.stream_chunk(i, &chunk)));
             match chunk {

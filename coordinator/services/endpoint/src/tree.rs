@@ -60,6 +60,11 @@ impl Tree {
         self.hash(0, self.levels.first()?.len().max(1))
     }
 
+    /// Returns the root of the tree that ends with this leaf.
+    pub(crate) fn root_after(&self, leaf: usize) -> Option<Digest> {
+        self.hash(0, leaf.checked_add(1)?)
+    }
+
     /// Returns the inclusion path of a leaf, from the bottom up.
     #[must_use]
     pub fn path(&self, leaf: usize) -> Option<Vec<Digest>> {
@@ -116,11 +121,26 @@ pub struct LeafPosition {
 /// path has the wrong length.
 #[must_use]
 pub fn root_from_path(leaf: Digest, position: LeafPosition, path: &[Digest]) -> Option<Digest> {
+    roots_from_path(leaf, position, path).map(|roots| roots.whole)
+}
+
+/// The roots that an inclusion path determines.
+pub struct PathRoots {
+    /// The root of all leaves.
+    pub whole: Digest,
+    /// The root of the tree that ends with the path's leaf.
+    pub prefix: Digest,
+}
+
+/// Like [`root_from_path`], but also folds the left siblings alone, as the verification of a
+/// consistency proof does (RFC 9162, 2.1.4.2).
+pub fn roots_from_path(leaf: Digest, position: LeafPosition, path: &[Digest]) -> Option<PathRoots> {
     let LeafPosition { mut index, size } = position;
     let mut last_index = size
         .checked_sub(1)
         .filter(|last_index| index <= *last_index)?;
     let mut hash = leaf;
+    let mut prefix = leaf;
     // `index` and `last_index` are the positions of the current node and of the last node on its
     // level.
     for sibling in path {
@@ -129,6 +149,7 @@ pub fn root_from_path(leaf: Digest, position: LeafPosition, path: &[Digest]) -> 
         }
         if index % 2 == 1 || index == last_index {
             hash = hash_node(sibling, &hash);
+            prefix = hash_node(sibling, &prefix);
             // A last node without a sibling moves up unchanged, so those levels are skipped.
             while index.is_multiple_of(2) && index != 0 {
                 index /= 2;
@@ -140,7 +161,10 @@ pub fn root_from_path(leaf: Digest, position: LeafPosition, path: &[Digest]) -> 
         index /= 2;
         last_index /= 2;
     }
-    (last_index == 0).then_some(hash)
+    (last_index == 0).then_some(PathRoots {
+        whole: hash,
+        prefix,
+    })
 }
 
 #[cfg(test)]

@@ -207,6 +207,19 @@ pub struct SeedPolicyArgs {
     pub allow_seeds: Option<AllowSeedsArg>,
 }
 
+/// Arguments that tie the audited log to what clients and auditors saw earlier.
+#[derive(Debug, Args)]
+pub struct HistoryArgs {
+    /// Clients' saved responses, as JSON Lines with `request` and `response`. All must be in the
+    /// log, and the sample is selected from them. They also confirm seeds. Can be repeated.
+    #[arg(long, value_name = "FILE", conflicts_with = "requests")]
+    pub receipts: Vec<PathBuf>,
+    /// An earlier root of the log, such as the last audit's. The log must only have grown since.
+    /// Can be repeated.
+    #[arg(long, value_name = "ANSWERS:HASH", value_parser = parse_entry)]
+    pub since: Vec<(u64, String)>,
+}
+
 /// Values of `--allow-seeds`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum AllowSeedsArg {
@@ -296,6 +309,16 @@ pub enum LogCommand {
         /// The server's state folder, or a folder with an unpacked `log export` archive.
         #[command(flatten)]
         of: StateArgs,
+    },
+    /// Check, as a client, that the server signed the responses that you saved; exits with 1
+    /// otherwise.
+    Receipts {
+        /// JSON Lines, each with a `request` and its `response`.
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+        /// The log's public key: `obelysk.log_key` in the server's list of models.
+        #[arg(long, value_name = "KEY")]
+        log_key: LogKey,
     },
     /// Export a range of logged answers as an archive, without revealing the other answers;
     /// `log check` can check it once unpacked.
@@ -408,6 +431,9 @@ pub struct AuditArgs {
     /// Options that decide which sampled answers pass.
     #[command(flatten)]
     pub seeds: SeedPolicyArgs,
+    /// Clients' receipts and earlier roots.
+    #[command(flatten)]
+    pub history: HistoryArgs,
     /// Number of local prover processes.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: u32,
@@ -500,7 +526,8 @@ pub struct CheckArgs {
     /// `--root`.
     #[arg(long, value_name = "FILE", group = "log_root", requires_all = ["log_key", "randomness"])]
     pub checkpoint: Option<PathBuf>,
-    /// The log's public key, as printed by `log check`. The checkpoint must be signed with it.
+    /// The log's public key, as printed by `log check`. The checkpoint and the receipts must be
+    /// signed with it.
     #[arg(long, value_name = "KEY")]
     pub log_key: Option<LogKey>,
     /// File from `age-keygen` with your secret key, for an encrypted report [default: the key in
@@ -522,6 +549,9 @@ pub struct CheckArgs {
     /// Options that decide which sampled answers pass.
     #[command(flatten)]
     pub seeds: SeedPolicyArgs,
+    /// Clients' receipts and earlier roots.
+    #[command(flatten)]
+    pub history: HistoryArgs,
 }
 
 /// The unpredictable bytes that select an audit's sample.

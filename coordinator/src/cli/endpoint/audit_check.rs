@@ -4,17 +4,17 @@
 use super::args::{CheckArgs, Randomness};
 use super::audit::private::ENCRYPTED_SUFFIX;
 use super::audit::{Assessor, Verdict, escape_control_chars, open_models};
-use super::randomness;
+use super::{log, randomness};
 use crate::cli::encryption::{Key, decrypt_bytes, is_encrypted, key_for};
-use crate::cli::exit::{Code, Failure};
-use crate::cli::home::{Home, read_bounded, write_atomic};
+use crate::cli::exit::Failure;
+use crate::cli::home::{Home, name_of, read_bounded, write_atomic};
 use crate::cli::home_key;
 use crate::cli::output::{Out, hex};
 use obelysk_endpoint::audit::{
-    Challenge, Report, Scope, check_within, folder_reader, render, render_rejection,
+    Challenge, HistoryProof, Report, Scope, check_with_receipts, folder_reader, render,
+    render_rejection,
 };
 use obelysk_endpoint::checkpoint::Checkpoint;
-use serde_json::json;
 use std::path::Path;
 
 /// Maximum size of a report file; larger than a report on 100,000 long answers.
@@ -29,7 +29,20 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     } else {
         Scope::AuditorWithoutChallenge
     };
-    let assessor = Assessor::new(home, &models, &args.seeds, scope)?;
+    let reject = |reason: String| {
+        let reason = escape_control_chars(&reason);
+        // Overwrite the page, so that the result of an earlier check does not remain.
+        if let Some(page) = &args.page {
+            let names: Vec<String> = models.iter().map(name_of).collect();
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
+            if let Err(error) = write_atomic(page, render_rejection(&names, &reason).as_bytes()) {
+                return error;
+            }
+        }
+        log::reject(out, reason)
+    };
+    let mut assessor = Assessor::new(home, &models, &args.seeds, scope)?;
+    let history = assessor.read_history(&args.history, args.log_key.as_ref(), &reject)?;
     let path = &args.report;
     let invalid_report = |error: &dyn std::fmt::Display| {
         Failure::input(format!(
@@ -52,6 +65,8 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         file_key = Some(key);
     }
     let mut report: Report =
+        serde_json::from_slice(&bytes).map_err(|error| invalid_report(&error))?;
+    let paths: HistoryProof =
         serde_json::from_slice(&bytes).map_err(|error| invalid_report(&error))?;
     drop(bytes);
     // Clap requires `--log-key` whenever `--checkpoint` is given.
@@ -77,38 +92,31 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
             .map_err(|failure| failure.error.to_string())
     };
     let tolerance = args.tolerance.unwrap_or_default();
-    let result = expected_challenge(&report, args, checkpoint)
+    let checked = expected_challenge(&report, args, checkpoint)
         .map_err(|error| error.to_string())
         .and_then(|challenge| report.check_challenge(&challenge))
-        .and_then(|()| check_within(&report, &read_file, &registered, tolerance));
-    match result {
-        Ok(checked) => {
-            let assessment = assessor.assess(&report, &checked);
-            if let Some(page) = &args.page {
-                write_atomic(page, render(&report, &assessment).as_bytes())?;
-            }
-            Verdict::new(&report, &assessment, path).print(out)
-        }
-        Err(reason) => {
-            let reason = escape_control_chars(&reason);
-            // Overwrite the page, so that the result of an earlier check does not remain.
-            if let Some(page) = &args.page {
-                write_atomic(
-                    page,
-                    render_rejection(&assessor.model_names(), &reason).as_bytes(),
-                )?;
-            }
-            out.json(&json!({ "holds": false, "reason": reason }));
-            out.line(format_args!(
-                "{}: {reason}",
-                console::style("failed").red().bold()
-            ));
-            Err(Failure {
-                code: Code::Rejected,
-                error: anyhow::anyhow!(reason),
-            })
-        }
+        .and_then(|()| {
+            history
+                .check(&report, &paths)
+                .map_err(|error| error.to_string())
+        })
+        .and_then(|()| {
+            check_with_receipts(
+                &report,
+                &read_file,
+                &registered,
+                tolerance,
+                assessor.receipts(),
+            )
+        })
+        .map_err(reject)?;
+    let assessment = assessor.assess(&report, &checked);
+    if let Some(page) = &args.page {
+        write_atomic(page, render(&report, &assessment).as_bytes())?;
     }
+    Verdict::new(&report, &assessment, path)
+        .extending(&args.history.since)
+        .print(out)
 }
 
 /// The reason why a report cannot be compared with the auditor's challenge.

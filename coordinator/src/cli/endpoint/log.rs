@@ -31,6 +31,7 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
             let key = log_key::unlock(home, &state, identity.as_deref())?;
             run_check(out, &state.join("log"), key.as_ref(), entry)
         }
+        LogCommand::Receipts { files, log_key } => super::receipts::run(out, files, log_key),
         LogCommand::Export {
             from,
             to,
@@ -65,6 +66,19 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
             );
             Ok(())
         }
+    }
+}
+
+/// Prints why a log, a receipt or an audit report fails as a whole, and returns the rejection.
+pub fn reject(out: &Out, reason: String) -> Failure {
+    out.json(&json!({ "holds": false, "reason": reason }));
+    out.line(format_args!(
+        "{}: {reason}",
+        console::style("failed").red().bold()
+    ));
+    Failure {
+        code: Code::Rejected,
+        error: anyhow::anyhow!(reason),
     }
 }
 
@@ -116,17 +130,6 @@ fn run_check(
     data_key: Option<&DataKey>,
     entries: &[(u64, String)],
 ) -> Result<(), Failure> {
-    let reject = |reason: String| {
-        out.json(&json!({ "holds": false, "reason": reason }));
-        out.line(format_args!(
-            "{}: {reason}",
-            console::style("failed").red().bold()
-        ));
-        Err(Failure {
-            code: Code::Rejected,
-            error: anyhow::anyhow!(reason),
-        })
-    };
     let verified_log = match read_and_verify(folder, data_key) {
         Ok(verified) => verified,
         Err(
@@ -135,7 +138,7 @@ fn run_check(
             | LogError::Signed { .. }
             | LogError::Checkpoint { .. }),
         ) => {
-            return reject(error.to_string());
+            return Err(reject(out, error.to_string()));
         }
         Err(error) => return Err(error.into()),
     };
@@ -146,8 +149,9 @@ fn run_check(
             .find(|(line, _)| line.n == *number)
             .is_none_or(|(_, actual_hash)| hex(actual_hash) != *hash)
         {
-            return reject(format!(
-                "answer {number} is not the one with the hash {hash}"
+            return Err(reject(
+                out,
+                format!("answer {number} is not the one with the hash {hash}"),
             ));
         }
     }

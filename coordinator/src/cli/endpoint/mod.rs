@@ -11,6 +11,7 @@ pub mod log_append;
 mod log_key;
 mod prover;
 mod randomness;
+mod receipts;
 pub mod upstream;
 
 use super::cluster::runtime;

@@ -3,23 +3,29 @@
 
 use super::assert_superset;
 use super::session::{Request, Session, copy_private, expect_str, poll_until};
+use crate::toy::TestHome;
 use serde_json::{Value, json};
 
+fn register(sandbox: &TestHome, folder: &str, name: &str) {
+    sandbox
+        .run(&[
+            "model", "register", folder, "--name", name, "--trees", "separate",
+        ])
+        .expect(0);
+}
+
 /// Registers an encoder as `words`, including the tokenizer that `serve` requires.
-fn register_encoder(session: &Session) {
-    session.sandbox.save_integer_toy("source", 5);
+pub fn register_encoder(sandbox: &TestHome) {
+    sandbox.save_integer_toy("source", 5);
     let model = json!({ "type": "WordLevel", "vocab": { "[UNK]": 0, "a": 1, "b": 2 }, "unk_token": "[UNK]" });
     let tokenizer = json!({ "version": "1.0", "added_tokens": [], "pre_tokenizer": { "type": "Whitespace" }, "model": model });
-    session
-        .sandbox
-        .write("source/tokenizer.json", tokenizer.to_string().as_bytes());
-    session.json("model register source --name words --trees separate");
+    sandbox.write("source/tokenizer.json", tokenizer.to_string().as_bytes());
+    register(sandbox, "source", "words");
 }
 
 /// Registers a copy of `tiny` as `tools`. With the tool `H` and the message `i`, its prompt is
 /// `Hi`. The answer begins with a byte that is not UTF-8, which its tokenizer decodes as a call.
-fn register_tool_model(session: &Session) {
-    let sandbox = &session.sandbox;
+pub fn register_tool_model(sandbox: &TestHome) {
     copy_private(&sandbox.path("home/models/tiny"), &sandbox.path("calling"));
     let template = "<s>{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}\
         {% for message in messages %}{{ message.content }}{% for call in message.tool_calls %}\
@@ -36,11 +42,11 @@ fn register_tool_model(session: &Session) {
     for file in ["manifest.json", "registered.obr"] {
         std::fs::remove_file(sandbox.path("calling").join(file)).expect("removed");
     }
-    session.json("model register calling --name tools --trees separate");
+    register(sandbox, "calling", "tools");
 }
 
 /// Returns requests that together get every optional key of a response, each with its route.
-fn generation_requests(seed_key: &Value) -> [(&'static str, Value); 7] {
+pub fn generation_requests(seed_key: &Value) -> [(&'static str, Value); 7] {
     let messages = json!([{ "role": "user", "content": "Hi" }]);
     let function = json!({ "type": "function", "name": "H", "description": "d", "parameters": { "type": "object" } });
     [
@@ -84,8 +90,8 @@ fn generation_requests(seed_key: &Value) -> [(&'static str, Value); 7] {
 #[test]
 fn endpoint_routes_are_backward_compatible() {
     let mut session = Session::empty().and_decoder();
-    register_encoder(&session);
-    register_tool_model(&session);
+    register_encoder(&session.sandbox);
+    register_tool_model(&session.sandbox);
     session.sandbox.write("serve.toml", b"batch_wait_s = 0\n");
     session.record("key create", "spare --ttl 1h --model tiny --per-minute 5");
     session.record("key renew", "spare");

@@ -3,7 +3,7 @@
 
 mod adapters;
 mod cluster;
-mod endpoint;
+pub mod endpoint;
 mod environment;
 mod help;
 mod local;

@@ -8,6 +8,7 @@ use super::texts::{AuditedModel, CompletionMatch, DecodedText, Ending, PromptMat
 use super::{CheckedReport, Finding, Gap, GapSummary, Report, ReportEntry};
 use crate::log::{Body, Kind, Line};
 use crate::messages::CONCATENATED_WARNING;
+use crate::receipt::ClientReceipts;
 use crate::seed::SeedKey;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +42,24 @@ pub struct Criteria {
     pub models: BTreeMap<String, AuditedModel>,
     /// Warnings about these inputs, to be shown with the verdict.
     pub warnings: Vec<String>,
+    /// The clients' receipts, if the sample is selected from their answers.
+    pub(super) receipts: Option<ClientReceipts>,
+}
+
+impl Criteria {
+    /// Requires every selected answer to match its receipt. The receipts' requests replace
+    /// [`Self::requests`].
+    pub fn set_receipts(&mut self, receipts: ClientReceipts) {
+        self.requests = ClientRequests::of_receipts(&receipts);
+        self.warnings.extend(receipts.warnings());
+        self.receipts = Some(receipts);
+    }
+
+    /// Returns the clients' receipts, if there are any.
+    #[must_use]
+    pub const fn receipts(&self) -> Option<&ClientReceipts> {
+        self.receipts.as_ref()
+    }
 }
 
 /// Decodes an answer's token ids, given its log entry: the line holds the metadata, and the body
@@ -85,6 +104,8 @@ pub struct Assessment {
     pub model_names: BTreeMap<String, String>,
     /// The gaps of all answers that an upstream served, if there are any.
     pub gaps: Option<GapSummary>,
+    /// Number of answers with a receipt, if the sample was selected from those.
+    pub receipts: Option<u64>,
     /// Caveats that limit the verdict.
     pub warnings: Vec<String>,
 }
@@ -119,6 +140,9 @@ impl Assessment {
             answers,
             model_names,
             gaps: None,
+            receipts: criteria
+                .receipts()
+                .map(|receipts| receipts.entries().len() as u64),
             warnings,
         }
     }
@@ -299,14 +323,15 @@ fn assess_answer(
         .models
         .get(&line.model_id)
         .unwrap_or(&default_model);
-    if let Some(decoded) = decode(&line, &body) {
-        answer.completion_match = model.match_completion(&line, &body, &decoded);
+    let decoded = decode(&line, &body);
+    if let Some(decoded) = &decoded {
+        answer.completion_match = model.match_completion(&line, &body, decoded);
         if answer.completion_match == CompletionMatch::Differs {
             answer.failure.get_or_insert_with(|| {
                 "the answer's text in the log is not the text of its tokens".to_owned()
             });
         }
-        answer.prompt_match = model.match_prompt(&line, &body, &decoded);
+        answer.prompt_match = model.match_prompt(&line, &body, decoded);
         answer.is_concatenated = model
             .concatenated_prompt(&body.asked, &line, &body)
             .is_some();
@@ -318,17 +343,24 @@ fn assess_answer(
                 "the tokens go on after an end-of-sequence token".to_owned()
             });
         }
-        answer.decoded = proved.then_some(decoded);
     }
     let derivation = logged_derivation(entry, &line).ok().flatten();
     answer.seed_key = derivation.as_ref().map(|derivation| derivation.key);
-    answer.seed = matcher.match_entry(&CheckedEntry {
+    let checked = CheckedEntry {
         line: &line,
         body: &body,
         derivation: derivation.as_ref(),
         truncation: entry.decoding().and_then(|decoding| decoding.truncation),
         model,
-    });
+    };
+    if let Some(receipts) = criteria.receipts()
+        && let Err(mismatch) =
+            super::receipts::compare(receipts, criteria, &checked, decoded.as_ref())
+    {
+        answer.failure.get_or_insert_with(|| mismatch.to_string());
+    }
+    answer.decoded = decoded.filter(|_| proved);
+    answer.seed = matcher.match_entry(&checked);
     if let Some(refusal) = answer
         .seed
         .and_then(|status| criteria.allow_seeds.failure_reason(status))

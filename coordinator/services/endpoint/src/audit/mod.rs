@@ -3,13 +3,15 @@
 //! registration to verify.
 //!
 //! The operator first publishes the root, then the auditor chooses randomness, and the two
-//! determine the sample ([`sample`]). An audit cannot detect answers that were never logged.
+//! determine the sample ([`sample`]). Only clients' receipts tie the log to what they received.
 
 mod assessment;
 pub mod drand;
 mod error;
 mod gaps;
+mod history;
 mod page;
+mod receipts;
 mod requests;
 mod sample;
 mod seeds;
@@ -17,10 +19,12 @@ mod texts;
 
 use crate::id::parse_hex;
 use crate::log::{self, Body, DataKey, Decoding, Kind, Line, LogError};
+use crate::receipt::ClientReceipts;
 use crate::tree::{LeafPosition, Tree, root_from_path};
 pub use assessment::{AssessedAnswer, Assessment, Criteria, Decode, Scope};
 pub use error::{AnswerError, InvalidRequest, RequestsError};
 pub use gaps::{CheckedReport, GapSummary};
+pub use history::{HistoryError, HistoryProof, KnownHistory};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
@@ -31,7 +35,7 @@ pub use requests::ClientRequests;
 pub use sample::{detectable_fraction, sample};
 pub use seeds::{AllowSeeds, SeedStatus};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 pub use texts::{AuditedModel, DecodedText};
@@ -43,6 +47,9 @@ pub use crate::compat::audit::*;
 const FORMAT: &str = "obelysk.audit/1";
 /// Format identifier of reports with encrypted texts and proofs, which older releases cannot read.
 const ENCRYPTED_FORMAT: &str = "obelysk.audit/2";
+/// The same two formats, for a sample of the answers that have receipts.
+const RECEIPTS_FORMAT: &str = "obelysk.audit/3";
+const ENCRYPTED_RECEIPTS_FORMAT: &str = "obelysk.audit/4";
 /// Size limit of a proof file, far above any real proof.
 const MAX_PROOF_BYTES: u64 = 1 << 30;
 
@@ -50,6 +57,7 @@ const MAX_PROOF_BYTES: u64 = 1 << 30;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// The format identifier: `obelysk.audit/1`, or `obelysk.audit/2` if the report is encrypted.
+    /// With receipts, the numbers are 3 and 4.
     pub format: String,
     /// Creation time.
     pub made_unix_s: u64,
@@ -208,6 +216,41 @@ pub fn sample_log_with_key(
     randomness: &[u8],
     count: u64,
 ) -> Result<Report, LogError> {
+    sample_log_with_receipts(folder, key, size, randomness, count, None)
+}
+
+/// Selects entries below `size`: among those with receipts if there are any, so that entries which
+/// the operator added cannot dilute the sample.
+fn select(
+    root: &Digest,
+    size: u64,
+    randomness: &[u8],
+    count: u64,
+    receipts: Option<&ClientReceipts>,
+) -> BTreeSet<u64> {
+    let Some(entries) = receipts.map(ClientReceipts::entries) else {
+        return sample(root, size, randomness, count);
+    };
+    let positions = sample(root, entries.len() as u64, randomness, count);
+    positions
+        .into_iter()
+        .map(|position| entries[position as usize])
+        .filter(|entry| *entry < size)
+        .collect()
+}
+
+/// As [`sample_log_with_key`], but with `receipts` the sample is selected from their answers.
+///
+/// # Errors
+/// As [`sample_log_with_key`].
+pub fn sample_log_with_receipts(
+    folder: &Path,
+    key: Option<&DataKey>,
+    size: Option<u64>,
+    randomness: &[u8],
+    count: u64,
+    receipts: Option<&ClientReceipts>,
+) -> Result<Report, LogError> {
     let mut lines = log::check_with_key(folder, key)?;
     let size = size.unwrap_or(lines.len() as u64);
     if size > lines.len() as u64 {
@@ -220,7 +263,11 @@ pub fn sample_log_with_key(
     let tree = Tree::new(lines.iter().map(|(_, hash)| *hash).collect());
     let root = tree.root().unwrap_or_default();
     let erased = log::erased(folder)?;
-    let texts = log::texts_with_key(folder, key, sample(&root, size, randomness, count))?;
+    let texts = log::texts_with_key(
+        folder,
+        key,
+        select(&root, size, randomness, count, receipts),
+    )?;
     let entry = |(number, (line, body)): (u64, (String, String))| {
         let path = tree
             .path(usize::try_from(number).unwrap_or(usize::MAX))
@@ -238,7 +285,7 @@ pub fn sample_log_with_key(
         }
     };
     Ok(Report {
-        format: FORMAT.to_owned(),
+        format: receipts.map_or(FORMAT, |_| RECEIPTS_FORMAT).to_owned(),
         made_unix_s: unix_now(),
         size,
         root: hex::encode(root),
@@ -254,12 +301,22 @@ impl Report {
     /// Whether texts and proofs are encrypted.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
-        self.format == ENCRYPTED_FORMAT
+        self.format == ENCRYPTED_FORMAT || self.format == ENCRYPTED_RECEIPTS_FORMAT
+    }
+
+    fn has_receipts(&self) -> bool {
+        self.format == RECEIPTS_FORMAT || self.format == ENCRYPTED_RECEIPTS_FORMAT
     }
 
     /// Marks the texts and proofs as encrypted or not.
     pub fn set_sealed(&mut self, sealed: bool) {
-        self.format = if sealed { ENCRYPTED_FORMAT } else { FORMAT }.to_owned();
+        self.format = match (self.has_receipts(), sealed) {
+            (false, false) => FORMAT,
+            (false, true) => ENCRYPTED_FORMAT,
+            (true, false) => RECEIPTS_FORMAT,
+            (true, true) => ENCRYPTED_RECEIPTS_FORMAT,
+        }
+        .to_owned();
     }
 
     /// Checks that the report's size, root, randomness and sample size match the auditor's
@@ -332,14 +389,34 @@ pub fn check_within(
     models: &[&Registered],
     tolerance: Tolerance,
 ) -> Result<CheckedReport, String> {
+    check_with_receipts(report, files, models, tolerance, None)
+}
+
+/// As [`check_within`], but with `receipts` the sample must be selected from their answers.
+///
+/// # Errors
+/// As [`check`], or only one of operator and auditor used receipts.
+///
+/// # Soundness
+/// The caller must also give the receipts to [`KnownHistory`] and [`Criteria`].
+pub fn check_with_receipts(
+    report: &Report,
+    files: &dyn Fn(&str) -> Result<Vec<u8>, String>,
+    models: &[&Registered],
+    tolerance: Tolerance,
+    receipts: Option<&ClientReceipts>,
+) -> Result<CheckedReport, String> {
     if report.is_sealed() {
         return Err("its texts are encrypted: decrypt them first".to_owned());
     }
-    if report.format != FORMAT {
+    if report.format != FORMAT && !report.has_receipts() {
         return Err(format!(
             "the report has the format `{}`, but this release reads `{FORMAT}`",
             report.format
         ));
+    }
+    if report.has_receipts() != receipts.is_some() {
+        return Err("`audit` and `audit check` must be given the same --receipts".to_owned());
     }
     let root: Digest = parse_hex(&report.root).ok_or("its root is not a valid hash")?;
     let randomness = hex::decode(&report.randomness)
@@ -348,13 +425,17 @@ pub fn check_within(
         .ok_or("its randomness is not in hexadecimal")?;
     // Checked before sampling: the sizes in a report are untrusted and may be huge.
     let found = report.entries.len();
-    let expected = report.sample.min(report.size);
+    let population = receipts.map_or(report.size, |receipts| receipts.entries().len() as u64);
+    let expected = report.sample.min(population);
     if found as u64 != expected {
         return Err(format!(
             "it has {found} answers, but the sample needs {expected}"
         ));
     }
-    let selected = sample(&root, report.size, &randomness, report.sample);
+    let selected = select(&root, report.size, &randomness, report.sample, receipts);
+    if selected.len() != found {
+        return Err("its log ends before an answer that has a receipt".to_owned());
+    }
     let ids: Vec<Digest> = models.iter().map(|model| model.id()).collect();
     let models: BTreeMap<String, _> = ids
         .iter()

@@ -159,6 +159,11 @@ fn summary(report: &Report, assessment: &Assessment) -> String {
         (Scope::AuditorWithoutChallenge, _) => {
             format!("<strong>Every answer in this report was {result}.</strong>")
         }
+        _ if assessment.receipts.is_some() => format!(
+            "<strong>Of the {} answers for which clients gave receipts, {selected} were selected at \
+             random and {result}.</strong> They are what the clients received.",
+            assessment.receipts.unwrap_or_default()
+        ),
         (_, 0) => "<strong>The log has no answers.</strong>".to_owned(),
         (_, 1) if selected == size => {
             format!("<strong>The log's only answer was {result}.</strong>")

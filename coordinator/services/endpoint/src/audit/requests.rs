@@ -9,6 +9,7 @@ use crate::abilities::Abilities;
 use crate::fields::Fields;
 use crate::log::{Body, Kind, Line};
 use crate::messages::CONCATENATED_WARNING;
+use crate::receipt::ClientReceipts;
 use crate::request::{self, Prompt, Request, RequestRules};
 use crate::responses;
 use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
@@ -18,9 +19,6 @@ use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Number of logit fraction bits at which every temperature can be sampled. Needed because requests
-/// are parsed without knowing their model.
-const PERMISSIVE_FRACTION_BITS: u8 = 20;
 /// JSON key that a client adds to its copy of a request. It lists the log entry number of each
 /// answer.
 pub(super) const LOG_ENTRIES: &str = "log_entries";
@@ -95,6 +93,37 @@ impl ClientRequests {
             }
         }
         Ok(self.requests.len() - count_before)
+    }
+
+    /// Returns the requests in receipts that fix a seed, with the signed entry numbers.
+    pub(super) fn of_receipts(receipts: &ClientReceipts) -> Self {
+        let mut clients = Self::default();
+        for exchange in receipts.exchanges() {
+            let Ok(request) = &exchange.request else {
+                continue;
+            };
+            let fixes_seed = match request.seed_source {
+                SeedSource::Server => false,
+                // With hidden weights, the server derives the seed with a key of its own choice.
+                SeedSource::Client => !exchange.has_derived_seeds,
+                SeedSource::Nonce { .. } => true,
+            };
+            if !fixes_seed || exchange.receipt.ignores("temperature") {
+                continue;
+            }
+            for signed in &exchange.receipt.answers {
+                let requested = RequestedAnswer {
+                    request_index: clients.requests.len(),
+                    answer_index: signed.index,
+                };
+                clients.by_entry.insert(signed.entry, requested);
+            }
+            clients.requests.push(RecordedRequest {
+                request: request.clone(),
+                has_entry_numbers: true,
+            });
+        }
+        clients
     }
 
     fn add_one(&mut self, body: &Value) -> Result<(), InvalidRequest> {
@@ -427,12 +456,7 @@ fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
                 responses::to_chat_request(&mut fields, &|_| None)?;
             }
             let rules = RequestRules::default();
-            request::read_for(kind, &fields.into_body(), rules, |_| Abilities {
-                logit_fraction: Some(PERMISSIVE_FRACTION_BITS),
-                can_truncate: true,
-                can_score: true,
-                upstream: None,
-            })
+            request::read_for(kind, &fields.into_body(), rules, |_| Abilities::ALL)
         });
     Ok(
         Some(request.map_err(|error| InvalidRequest::Refused(error.message))?)

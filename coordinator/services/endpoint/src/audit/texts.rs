@@ -7,10 +7,12 @@ use crate::conversation;
 use crate::engine::Finish;
 use crate::log::{Body, Kind, Line};
 use crate::messages::TextParts;
+use crate::receipt::DeliveredAnswer;
 use crate::request::{self, Prompt, RequestRules};
 use crate::text::Detokeniser;
 use obelysk_model::chat::{ChatTemplate, Message};
 use obelysk_model::import::TextTokenizer;
+use obelysk_protocol::transcript::Digest;
 use serde_json::{Value, json};
 
 /// A model's name, and the files that give its token ids a meaning. The model id must cover those
@@ -36,6 +38,8 @@ pub struct DecodedText {
     /// Text of the end token that ended the completion; empty if there is none.
     end_token: String,
     pub(super) ending: Ending,
+    /// For an embedding, the digest that its receipt must have.
+    pub(super) embedding_digest: Option<Digest>,
 }
 
 /// The way a completion's tokens end.
@@ -60,6 +64,16 @@ impl DecodedText {
             completion,
             end_token: String::new(),
             ending: Ending::Unknown,
+            embedding_digest: None,
+        }
+    }
+
+    /// Records the vector of an embedding.
+    #[must_use]
+    pub fn with_embedding(self, vector: &[f32]) -> Self {
+        Self {
+            embedding_digest: Some(DeliveredAnswer::of_vector(vector).digest()),
+            ..self
         }
     }
 

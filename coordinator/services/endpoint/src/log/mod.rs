@@ -29,10 +29,11 @@ pub use erased::{erased, mark_for_erasure, overwrite};
 pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
 pub(crate) use line::{BodyExtension, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
 pub use reader::{bodies, complete_lines, texts};
-pub(crate) use reader::{bodies_with_decodings, texts_with_key};
+pub(crate) use reader::{bodies_with_decodings, line_of, texts_with_key};
 pub use signed::{Inclusion, key, read as checkpoint, read_verified as signed};
 pub use writer::Entry;
 
+use crate::checkpoint::Signer;
 use crate::seed::Derivation;
 use obelysk_net::identity::{private_folder, unix_now};
 use obelysk_protocol::transcript::Digest;
@@ -155,6 +156,7 @@ pub struct Log {
     last_failure: Arc<AtomicU64>,
     /// The Merkle tree and latest signed checkpoint, for inclusion proofs.
     history: Arc<History>,
+    signer: Arc<Signer>,
 }
 
 impl Log {
@@ -197,12 +199,14 @@ impl Log {
         let last_failure = Arc::new(AtomicU64::new(0));
         let writer_failure = last_failure.clone();
         let history = checkpointer.history.clone();
+        let signer = checkpointer.signer.clone();
         std::thread::spawn(move || run_writer(writer, checkpointer, &pending, &writer_failure));
         Ok((
             Self {
                 answers,
                 last_failure,
                 history,
+                signer,
             },
             chain.lines,
         ))
@@ -213,6 +217,16 @@ impl Log {
     #[must_use]
     pub fn inclusion(&self, number: u64) -> Option<Inclusion> {
         self.history.inclusion(number)
+    }
+
+    /// Returns the root of the log that ends with this answer.
+    pub(crate) fn root_after(&self, number: u64) -> Option<Digest> {
+        self.history.root_after(number)
+    }
+
+    /// Returns the key that signs checkpoints and receipts.
+    pub(crate) fn signer(&self) -> &Signer {
+        &self.signer
     }
 
     /// Whether the latest write succeeded.
@@ -373,12 +387,15 @@ fn run_writer(
             match outcome {
                 // The answer stays in the log even if its caller has stopped waiting.
                 Ok(entries) => {
-                    let leaves: Vec<Digest> = entries.iter().map(|entry| entry.hash).collect();
+                    // A receipt needs the new root as soon as the append returns.
+                    entries
+                        .iter()
+                        .for_each(|entry| checkpointer.push(entry.hash));
                     entries
                         .into_iter()
                         .zip(reply_senders)
                         .for_each(|(entry, reply)| drop(reply.send(Ok(entry))));
-                    leaves.into_iter().for_each(|leaf| checkpointer.push(leaf));
+                    checkpointer.sign_if_due();
                 }
                 Err(error) => {
                     tracing::error!(%error, "answers cannot be written to the log");

@@ -6,7 +6,7 @@
 
 use super::encryption::{DataKey, body_context, require_key};
 use super::line::{Body, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash, leaf};
-use super::{BODIES_PER_FILE, CHAIN_FILE, Decoding, LogError, body_file};
+use super::{BODIES_PER_FILE, CHAIN_FILE, Decoding, Entry, LogError, body_file};
 use obelysk_protocol::transcript::Digest;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,6 +86,27 @@ pub fn read(folder: &Path, first_number: u64) -> Result<Chain, LogError> {
         chain.length = end;
     }
     Ok(chain)
+}
+
+/// Reads the line of one entry, without holding the others in memory.
+///
+/// # Errors
+/// The line is missing or changed.
+pub fn line_of(folder: &Path, entry: Entry) -> Result<Line, LogError> {
+    let path = folder.join(CHAIN_FILE);
+    let read = || {
+        let mut reader = BufReader::new(File::open(&path)?);
+        for _ in 0..entry.number {
+            reader.skip_until(b'\n')?;
+        }
+        reader.lines().next().transpose()
+    };
+    let text = read().map_err(|source| LogError::File { path, source })?;
+    text.filter(|text| leaf(text) == entry.hash)
+        .and_then(|text| serde_json::from_str(&text).ok())
+        .ok_or(LogError::Changed {
+            number: entry.number,
+        })
 }
 
 /// Returns the length in bytes of the committed bodies in the newest body file, for a log of

@@ -57,6 +57,11 @@ impl History {
         }
     }
 
+    /// Returns the root of the log that ends with this answer.
+    pub fn root_after(&self, number: u64) -> Option<Digest> {
+        self.lock().0.root_after(number.try_into().ok()?)
+    }
+
     /// Returns the inclusion proof of this answer, if a checkpoint covers it.
     pub fn inclusion(&self, number: u64) -> Option<Inclusion> {
         let (tree, signed) = &*self.lock();
@@ -71,7 +76,8 @@ impl History {
 /// Tracks the log's growth and signs checkpoints.
 pub struct Checkpointer {
     folder: PathBuf,
-    signer: Signer,
+    /// Shared with the issuers of receipts.
+    pub signer: Arc<Signer>,
     /// Shared with the readers of inclusion proofs.
     pub history: Arc<History>,
     /// Arrival time of the oldest answer that no checkpoint covers.
@@ -84,7 +90,7 @@ impl Checkpointer {
     /// # Errors
     /// The key is missing or different, or the log does not extend its last checkpoint.
     pub fn open(folder: &Path, leaves: impl Iterator<Item = Digest>) -> Result<Self, LogError> {
-        let signer = load_or_create_signer(folder)?;
+        let signer = Arc::new(load_or_create_signer(folder)?);
         let (text, previous) = read(folder)?.unzip();
         let mut tree = Tree::default();
         let mut consistent = previous.is_none();
@@ -114,10 +120,14 @@ impl Checkpointer {
         Ok(checkpointer)
     }
 
-    /// Adds the leaf of a newly logged answer, and signs a checkpoint if one is due.
+    /// Adds the leaf of a newly logged answer.
     pub fn push(&mut self, leaf: Digest) {
         self.history.lock().0.push(leaf);
         self.unsigned_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Signs a checkpoint if enough answers wait for one.
+    pub fn sign_if_due(&mut self) {
         if self.history.state().unsigned_count >= ANSWERS_PER_CHECKPOINT {
             self.sign();
         }

@@ -4,6 +4,7 @@
 //! made after the restart, from the answers in the log and the outcomes in `proofs.jsonl`.
 
 mod batch;
+mod demand;
 mod forget;
 mod outcome;
 mod worker;
@@ -150,6 +151,7 @@ pub struct Proofs {
     /// because identical proofs share a file.
     files_lock: Mutex<()>,
     folder: PathBuf,
+    log_folder: PathBuf,
     batching: Batching,
     /// The key of an encrypted log, which also encrypts the proof files.
     data_key: Option<DataKey>,
@@ -281,6 +283,7 @@ impl Proofs {
             outcomes,
             files_lock: Mutex::new(()),
             folder: proofs_folder,
+            log_folder: log.to_owned(),
             data_key: data_key.cloned(),
             batching,
         }))

@@ -2,7 +2,7 @@
 //! last line that names an answer gives its state.
 
 use super::{State, StoredProof};
-use crate::id::ProofId;
+use crate::id::{ProofId, in_hex};
 use crate::log::{LogError, complete_lines};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
@@ -62,23 +62,6 @@ impl Event {
             Self::Failed { reason } => tracing::error!(ids, reason, "giving up on a proof"),
             Self::Expired => {}
         }
-    }
-}
-
-/// Serialises digests as hexadecimal strings.
-mod in_hex {
-    use super::Digest;
-    use serde::de::Error as _;
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub fn serialize<S: Serializer>(digest: &Digest, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&hex::encode(digest))
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Digest, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        crate::id::parse_hex(&text)
-            .ok_or_else(|| D::Error::custom("64 hexadecimal digits are needed"))
     }
 }
 

@@ -56,14 +56,14 @@ impl ResponseWriter {
 
     /// Translates the next chunk to events. The chunk with `usage` ends the response.
     pub fn events(&mut self, chunk: &Value) -> Vec<Value> {
-        if let Some(error) = chunk.get("error") {
-            self.fail(error);
-            return std::mem::take(&mut self.events);
-        }
         for name in ["obelysk", "prompt_token_ids"] {
             if let Some(value) = chunk.get(name) {
                 self.response[name] = value.clone();
             }
+        }
+        if let Some(error) = chunk.get("error") {
+            self.fail(error);
+            return std::mem::take(&mut self.events);
         }
         if self.digits.is_empty() {
             self.start(chunk);

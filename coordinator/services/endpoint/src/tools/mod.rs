@@ -4,14 +4,13 @@
 mod parser;
 mod reply;
 
-pub use parser::CallRules;
+pub use parser::{CallParser, CallRules};
 pub use reply::CallExtractor;
 
 use crate::error::ApiError;
 use crate::fields::Fields;
 use obelysk_model::chat::{ChatTemplate, Conversation, PromptEnd};
 use obelysk_model::import::TextTokenizer;
-use parser::CallParser;
 use serde_json::{Value, json};
 
 /// Maximum number of tools in a request, as at OpenAI.

@@ -1,7 +1,8 @@
 //! Collects the local inputs for assessing an audit report: the auditor's options, and the models'
 //! names, tokenizers and chat templates.
 
-use crate::cli::endpoint::args::SeedPolicyArgs;
+use crate::cli::endpoint::args::{HistoryArgs, SeedPolicyArgs};
+use crate::cli::endpoint::receipts;
 use crate::cli::exit::Failure;
 use crate::cli::home::{Home, name_of, read_bounded};
 use crate::cli::model_files::ModelFiles;
@@ -9,9 +10,11 @@ use crate::cli::output::hex;
 use crate::cli::texts::{CompletionEnd, TextDecoder};
 use crate::cli::verify::model_warnings;
 use obelysk_endpoint::audit::{
-    Assessment, AuditedModel, CheckedReport, Criteria, DecodedText, Report, Scope,
+    Assessment, AuditedModel, CheckedReport, Criteria, DecodedText, KnownHistory, Report, Scope,
 };
+use obelysk_endpoint::checkpoint::LogKey;
 use obelysk_endpoint::log::{Body, Kind, Line};
+use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_model::embedding::embedding;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
@@ -101,13 +104,39 @@ impl<'a> Assessor<'a> {
         })
     }
 
-    /// Returns the names of the models.
-    pub fn model_names(&self) -> Vec<&str> {
-        self.criteria
-            .models
-            .values()
-            .map(|model| model.name.as_str())
-            .collect()
+    /// Reads the clients' receipts, which then decide the sample. Returns the states that the log
+    /// must extend. `reject` reports an invalid receipt.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read, a receipt is invalid, or there are receipts but no key.
+    pub fn read_history(
+        &mut self,
+        args: &HistoryArgs,
+        key: Option<&LogKey>,
+        reject: &dyn Fn(String) -> Failure,
+    ) -> Result<KnownHistory, Failure> {
+        let mut history = KnownHistory::default();
+        for (size, text) in &args.since {
+            let mut root = [0; 32];
+            hex::decode_to_slice(text, &mut root).map_err(Failure::input)?;
+            history.add_root(*size, root);
+        }
+        if !args.receipts.is_empty() {
+            let key = key.ok_or_else(|| {
+                Failure::input(
+                    "--receipts needs the log's key: --log-key, or the operator's key.pub",
+                )
+            })?;
+            let receipts = receipts::read(&args.receipts, key, reject)?;
+            history.add_receipts(&receipts);
+            self.criteria.set_receipts(receipts);
+        }
+        Ok(history)
+    }
+
+    /// Returns the clients' receipts, if there are any.
+    pub const fn receipts(&self) -> Option<&ClientReceipts> {
+        self.criteria.receipts()
     }
 
     /// Assesses a report that is not encrypted, given the findings on its proofs.
@@ -124,10 +153,9 @@ impl<'a> Assessor<'a> {
     fn decode(&self, line: &Line, body: &Body) -> Option<DecodedText> {
         let (model, decoder) = self.decoders.get(&line.model_id)?;
         if line.kind == Kind::Embedding {
-            return Some(DecodedText::new(
-                decoder.text(&body.ids)?.text,
-                format_embedding(model, body)?,
-            ));
+            let vector = logged_embedding(model, body)?;
+            let text = DecodedText::new(decoder.text(&body.ids)?.text, format_embedding(&vector));
+            return Some(text.with_embedding(&vector));
         }
         let sequence = line.sequence();
         // An entry without a proof may state any lengths.
@@ -175,8 +203,8 @@ impl<'a> Assessor<'a> {
     }
 }
 
-/// Formats the first components of an embedding, with the values that the client received.
-fn format_embedding(model: &ModelFolder, body: &Body) -> Option<String> {
+/// Computes an embedding, with the values that the client received.
+fn logged_embedding(model: &ModelFolder, body: &Body) -> Option<Vec<f32>> {
     let encoder = model
         .registered
         .descriptor
@@ -184,7 +212,16 @@ fn format_embedding(model: &ModelFolder, body: &Body) -> Option<String> {
         .filter(|_| !body.sums.is_empty())?;
     let settings = ModelFiles::of(model).sentence_settings().ok()?.content;
     // `sums` are the integer outputs that the proof states, from which the vector is computed.
-    let vector = embedding(settings, &encoder.output, &body.sums, body.ids.len());
+    Some(embedding(
+        settings,
+        &encoder.output,
+        &body.sums,
+        body.ids.len(),
+    ))
+}
+
+/// Formats the first components of an embedding.
+fn format_embedding(vector: &[f32]) -> String {
     let shown_components: Vec<String> = vector
         .iter()
         .take(SHOWN_COMPONENTS)
@@ -195,9 +232,9 @@ fn format_embedding(model: &ModelFolder, body: &Body) -> Option<String> {
     } else {
         ""
     };
-    Some(format!(
+    format!(
         "a vector of {} numbers: {}{ellipsis}",
         vector.len(),
         shown_components.join(", ")
-    ))
+    )
 }

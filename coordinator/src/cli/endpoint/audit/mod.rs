@@ -23,9 +23,11 @@ use crate::cli::secrets::loaded;
 use crate::cli::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 pub use assess::Assessor;
 use obelysk_endpoint::audit::{
-    Assessment, Report, Scope, check_within, folder_reader, render, sample_log_with_key,
+    Assessment, HistoryProof, Report, Scope, check_with_receipts, folder_reader, render,
+    sample_log_with_receipts,
 };
 use obelysk_endpoint::log::{self, DataKey, LogError};
+use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_node::ModelFolder;
 use private::ReportEncryption;
 use rerun::ModelAnswers;
@@ -70,7 +72,7 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         client_file: args.client.clone(),
     };
     let stores = Stores::open(&args.keep, !recipients.is_empty(), &cluster)?;
-    let assessor = Assessor::new(
+    let mut assessor = Assessor::new(
         home,
         &models,
         &args.seeds,
@@ -82,12 +84,38 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
     )?;
     let state = state_folder(home, args.folder.as_ref().or(args.state.as_ref()));
     let data_key = log_key::unlock(home, &state, args.identity.as_deref())?;
-    let report = select_sample(out, &state.join("log"), data_key.as_ref(), args, randomness)?;
+    let log_folder = state.join("log");
+    let reject = |reason| super::log::reject(out, reason);
+    let public_key = if args.history.receipts.is_empty() {
+        None
+    } else {
+        log::key(&log_folder)?
+    };
+    let history = assessor.read_history(&args.history, public_key.as_ref(), &reject)?;
+    let report = select_sample(
+        out,
+        &log_folder,
+        data_key.as_ref(),
+        args,
+        randomness,
+        assessor.receipts(),
+    )?;
+    let paths = history.prove(&log_folder, &report)?;
+    history
+        .check(&report, &paths)
+        .map_err(|error| reject(error.to_string()))?;
     let encryption = stores
         .is_private()
         .then(|| ReportEncryption::new(out, home, &args.recipient));
     let encryption = encryption.transpose()?;
-    let digest = inputs_digest(&report, &models, args, &assessor, encryption.as_ref())?;
+    let digest = inputs_digest(
+        &report,
+        &paths,
+        &models,
+        args,
+        &assessor,
+        encryption.as_ref(),
+    )?;
     let upload = |manifest: &mut StorageManifest| {
         let model_names: Vec<String> = models.iter().map(name_of).collect();
         let mut uploaded = stores.upload(out, &args.out, manifest, &model_names.join(", "))?;
@@ -115,7 +143,7 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         .map(|model| ModelAnswers::from_sample(model, &report.entries).placed(remote.as_ref()))
         .collect::<Result<Vec<_>, _>>()?;
     if !stores.is_empty() {
-        stores.check_capacity(out, estimate_size(&report, &models, args)?)?;
+        stores.check_capacity(out, estimate_size(&report, &paths, &models, args)?)?;
     }
     std::fs::create_dir_all(&args.out)?;
     let protection = Protection {
@@ -130,7 +158,7 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         args,
         &protection,
         &assessor,
-        report,
+        ReportFile { report, paths },
     )?;
     previous_manifest
         .iter()
@@ -188,6 +216,7 @@ pub fn open_models(
 /// Returns a digest of all inputs that determine the report, except the time.
 fn inputs_digest(
     report: &Report,
+    paths: &HistoryProof,
     models: &[ModelFolder],
     args: &AuditArgs,
     assessor: &Assessor<'_>,
@@ -211,6 +240,9 @@ fn inputs_digest(
     if verdict::count_with_temperature(&report) > 0 {
         inputs.extend(assessor.seed_policy_digest.as_bytes());
     }
+    if !paths.is_empty() {
+        inputs.extend(serde_json::to_vec(&(paths, &args.history.since))?);
+    }
     if let Some(tolerance) = args.tolerance {
         inputs.extend(format!("tolerance {tolerance}").as_bytes());
     }
@@ -224,11 +256,15 @@ fn inputs_digest(
 /// answers.
 fn estimate_size(
     report: &Report,
+    paths: &HistoryProof,
     models: &[ModelFolder],
     args: &AuditArgs,
 ) -> Result<ReportSize, Failure> {
     // `report.html` shows the same texts as `report.json`.
     let mut size = ReportSize::default().with_files(2, serde_json::to_vec(report)?.len() as u64);
+    if !paths.is_empty() {
+        size = size.with_files(1, serde_json::to_vec_pretty(paths)?.len() as u64);
+    }
     for file in &args.proof {
         size = size.with_files(
             1,
@@ -241,6 +277,15 @@ fn estimate_size(
         }
     }
     Ok(size)
+}
+
+/// The contents of `report.json`.
+#[derive(serde::Serialize)]
+struct ReportFile {
+    #[serde(flatten)]
+    report: Report,
+    #[serde(flatten)]
+    paths: HistoryProof,
 }
 
 /// The encryption that a report gets.
@@ -261,7 +306,7 @@ fn build_report(
     args: &AuditArgs,
     protection: &Protection<'_>,
     assessor: &Assessor<'_>,
-    mut report: Report,
+    ReportFile { mut report, paths }: ReportFile,
 ) -> Result<(Verdict, Vec<String>), Failure> {
     let recipients = protection.recipients;
     // With recipients, proofs stay in a temporary folder until they are encrypted.
@@ -298,25 +343,34 @@ fn build_report(
         }
     }
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
-    let mut checked = check_within(&report, &folder_reader(proof_dir), &registered, tolerance)
-        .map_err(Failure::input)?;
+    let mut checked = check_with_receipts(
+        &report,
+        &folder_reader(proof_dir),
+        &registered,
+        tolerance,
+        assessor.receipts(),
+    )
+    .map_err(Failure::input)?;
     for (number, score) in rerun_scores {
         checked.add_rerun(number, score);
     }
     let mut assessment = assessor.assess(&report, &checked);
     warn_of_remote_rerun(&mut assessment, &on_cluster);
     warn_of_remote_names(&mut assessment, home, models, &args.model);
-    let verdict =
-        Verdict::new(&report, &assessment, &args.out.join(REPORT_FILE)).with_checks(&report);
+    let verdict = Verdict::new(&report, &assessment, &args.out.join(REPORT_FILE))
+        .extending(&args.history.since)
+        .with_checks(&report);
     if !recipients.is_empty() {
         encrypt_report(&mut report, recipients, proof_dir, &args.out)?;
     } else if protection.is_private {
         private::number_proofs(&mut report, &args.out)?;
     }
+    let file = ReportFile { report, paths };
     write_atomic(
         &args.out.join(REPORT_FILE),
-        &serde_json::to_vec_pretty(&report)?,
+        &serde_json::to_vec_pretty(&file)?,
     )?;
+    let report = file.report;
     write_atomic(
         &args.out.join(PAGE_FILE),
         render(&report, &assessment).as_bytes(),
@@ -405,6 +459,7 @@ fn select_sample(
     data_key: Option<&DataKey>,
     args: &AuditArgs,
     randomness_choice: &Randomness,
+    receipts: Option<&ClientReceipts>,
 ) -> Result<Report, Failure> {
     let signed_checkpoint = match (&args.checkpoint, randomness_choice) {
         (Some(path), _) => {
@@ -435,12 +490,13 @@ fn select_sample(
         signature: args.drand_signature.as_deref(),
     };
     let (randomness, drand) = randomness::resolve(out, randomness_choice, source, checkpoint)?;
-    let report = sample_log_with_key(
+    let report = sample_log_with_receipts(
         log,
         data_key,
         checkpoint.map(|signed| signed.size).or(size),
         &randomness,
         args.sample,
+        receipts,
     )?;
     if args
         .root

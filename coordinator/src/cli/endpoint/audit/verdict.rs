@@ -27,6 +27,12 @@ pub struct Verdict {
     size: u64,
     /// Merkle root of those answers, in hexadecimal.
     root: String,
+    /// The earlier roots that the log extends, as `ANSWERS:HASH`.
+    #[serde(default)]
+    since: Vec<String>,
+    /// Number of answers with a receipt, if the sample was selected from those.
+    #[serde(default)]
+    receipts: Option<u64>,
     /// Number of answers that the audit selected.
     sampled: usize,
     /// Number of selected answers that have a valid proof.
@@ -90,6 +96,8 @@ impl Verdict {
             models: models.collect(),
             size: report.size,
             root: report.root.clone(),
+            since: Vec::new(),
+            receipts: assessment.receipts,
             sampled: answers.len(),
             proved: answers.iter().filter(|answer| answer.proved).count(),
             drawn: count_with_temperature(report),
@@ -100,12 +108,23 @@ impl Verdict {
             gaps: assessment.gaps,
             wrong: failures.collect(),
             warnings: assessment.warnings.clone(),
-            finds_share: (assessment.scope != Scope::AuditorWithoutChallenge)
-                .then(|| detectable_fraction(report.size, answers.len() as u64)),
+            finds_share: (assessment.scope != Scope::AuditorWithoutChallenge).then(|| {
+                detectable_fraction(
+                    assessment.receipts.unwrap_or(report.size),
+                    answers.len() as u64,
+                )
+            }),
             failed_checks: BTreeMap::new(),
             stored: None,
             uploaded: None,
         }
+    }
+
+    /// Adds the earlier roots that the log was shown to extend.
+    pub fn extending(mut self, roots: &[(u64, String)]) -> Self {
+        self.since
+            .extend(roots.iter().map(|(size, root)| format!("{size}:{root}")));
+        self
     }
 
     /// Adds the results of the content checks, for the operator who ran them.
@@ -152,9 +171,20 @@ impl Verdict {
             out.field("model", format_args!("{} {}", model.name, model.model_id))
         });
         out.field("root", format_args!("{}:{}", self.size, self.root));
+        self.since
+            .iter()
+            .for_each(|root| out.field("only grew since", root));
+        match self.receipts {
+            Some(count) => out.field("receipts", format_args!("{count} answers, all in the log")),
+            None => out.field(
+                "receipts",
+                "none, so this covers the operator's log, not what clients received",
+            ),
+        }
+        let population = self.receipts.unwrap_or(self.size);
         out.field(
             "selected",
-            format_args!("{} of {} answers", self.sampled, self.size),
+            format_args!("{} of {population} answers", self.sampled),
         );
         out.field("proved", self.proved);
         if let Some(gaps) = self.gaps {
@@ -192,7 +222,9 @@ impl Verdict {
                 "not checked",
                 "how the answers were selected: give your own --root and --randomness",
             ),
-            Some(_) if self.sampled as u64 == self.size => {
+            Some(_) if self.receipts == Some(self.sampled as u64) => out.field("coverage", "all answers with receipts"),
+Some(share) if self.receipts.is_some() => out.field("coverage", format_args!("detects {share:.2} % false answers among those with receipts with probability 99 %")),
+Some(_) if self.sampled as u64 == self.size => {
                 out.field("coverage", "all answers in the log")
             }
             Some(share) => out.field(
