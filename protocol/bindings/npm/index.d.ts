@@ -83,7 +83,10 @@ export interface AcceptedTexts extends Accepted {
   tokenTexts: Record<number, string>;
 }
 
+/** An unknown option is an error, and so is a `modelId`, or the `seed` of a sampled answer, that is `null` or `undefined`. */
 export interface VerifyOptions {
+  /** Require that the registration has this id, 64 hexadecimal digits. */
+  modelId?: string;
   /** Require that answers were sampled at this temperature; 0 means greedy. Without `seed` this gives a warning. */
   temperature?: number;
   /** Require this seed, which the prover must not have chosen. Needs `temperature`. */

@@ -20,6 +20,7 @@ export const MODEL_FILES = Object.freeze([
 const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored"];
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", "topK", "topP"];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
+const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "modelId"];
 
 /**
  * Creates a verifier for one model's proofs.
@@ -32,9 +33,13 @@ export async function createVerifier(registration, module) {
   const { model_id: modelId, manifest } = proofs.invoke("obelysk_model", registrationBytes);
   const inspect = (proof) => camelCaseKeys(proofs.invoke("obelysk_inspect", bytesOf(proof, "the proof")));
 
-  function verify(proof, options = {}) {
+  function verify(proof, given = {}) {
+    const options = readOptions(given);
     const unchecked = TEXT_OPTIONS.find((name) => name in options);
     if (unchecked) throw new TypeError(`${unchecked} needs the model's tokenizer: use the verifier that withFiles returns`);
+    if ("modelId" in options && options.modelId.toLowerCase() !== modelId) {
+      throw Object.assign(new Rejected(`the registration is of model ${modelId}, not of the one that you gave`), { inexact: false });
+    }
     return camelCaseKeys(proofs.invoke("obelysk_verify_with_options", registrationBytes, bytesOf(proof, "the proof"), optionBytes(options)));
   }
 
@@ -42,7 +47,7 @@ export async function createVerifier(registration, module) {
     const { listing, contents } = concatenate(files);
     const texts = await Library.of(textModule ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
     function verifyTexts(proof, options = {}) {
-      const { expected, others } = splitOptions(options);
+      const { expected, others } = splitOptions(readOptions(options));
       const accepted = verify(proof, others);
       const { ids, sequences, scored, scores } = accepted;
       const request = { manifest, files: listing, ids, sequences, scored, expected, named_ids: namedIds(scores), time: Math.floor(Date.now() / 1000) };
@@ -68,20 +73,32 @@ function concatenate(files) {
   return { listing: names.map((name, i) => ({ name, bytes: parts[i].length })), contents };
 }
 
+/** Copies the options, including inherited ones. No misspelt name, missing value or wrong type may skip a check. */
+function readOptions(given) {
+  if (Object.prototype.toString.call(given) !== "[object Object]") throw new TypeError("the options must be an object");
+  for (const name in given) {
+    if (!OPTIONS.includes(name)) throw new TypeError(`there is no option ${name}`);
+  }
+  const options = Object.fromEntries(OPTIONS.filter((name) => name in given).map((name) => [name, given[name]]));
+  for (const [name, value] of Object.entries(options)) {
+    // Without a value, each of the other options is at its strictest.
+    const isRequirement = TEXT_OPTIONS.includes(name) || (name === "seed" && (options.temperature || options.drawn));
+    if (isRequirement && (value === undefined || value === null)) throw new TypeError(`${name} is ${value}: give a value, or leave the option out`);
+    // The string "false" must not remove a warning or admit an answer.
+    const needsBoolean = name === "ended" || (FLAG_OPTIONS.includes(name) && value);
+    if (needsBoolean && typeof value !== "boolean") throw new TypeError(`${name} must be true or false`);
+    if (name === "modelId" && !(typeof value === "string" && /^[0-9a-f]{64}$/i.test(value))) throw new TypeError("modelId must be 64 hexadecimal digits");
+  }
+  return options;
+}
+
 /** Separates the expected texts from the options that concern the proof. */
 function splitOptions(options) {
   const expected = {};
   const others = {};
   for (const [name, value] of Object.entries(options)) {
-    // A misspelt name or a missing value must not skip a comparison.
-    if (TEXT_OPTIONS.includes(name)) {
-      if (value === undefined || value === null) throw new TypeError(`${name} is ${value}: give a value, or leave the option out`);
-      expected[name] = name === "stop" ? [value].flat() : value;
-    } else if (FLAG_OPTIONS.includes(name) || NUMBER_OPTIONS.includes(name)) {
-      others[name] = value;
-    } else {
-      throw new TypeError(`there is no option ${name}`);
-    }
+    if (TEXT_OPTIONS.includes(name)) expected[name] = name === "stop" ? [value].flat() : value;
+    else others[name] = value;
   }
   if (others.sequence !== undefined && others.sequence !== null) {
     expected.sequence = Number(others.sequence);
@@ -145,10 +162,6 @@ function call(exports, name, inputs) {
 
 /** Encodes the options for the module, which validates their values. */
 function optionBytes(options) {
-  // The string "false" must not remove a warning or admit an answer.
-  for (const name of ["weightsChecked", "scored"]) {
-    if (options[name] !== undefined && typeof options[name] !== "boolean") throw new TypeError(`${name} must be true or false`);
-  }
   const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
   const words = FLAG_OPTIONS.filter((name) => options[name]).map(snakeCase);
   for (const name of NUMBER_OPTIONS) {

@@ -82,12 +82,30 @@ class Verdicts(unittest.TestCase):
             (ValueError, {"top_k": 5}),
             (ValueError, {"prompt": "Hi"}),
             (TypeError, {"scored": "false"}),
+            (TypeError, {"hidden": "false"}),
+            (TypeError, {"drawn": "false"}),
+            (TypeError, {"ended": None}),
+            (TypeError, {"temperature": 1, "seed": None}),
+            (TypeError, {"seed_signature": "00"}),
             (TypeError, {"weights_checked": "false"}),
             (TypeError, {"temperature": "1 weights_checked"}),
         ]
         for error, options in invalid:
             with self.subTest(options), self.assertRaises(error):
                 obelysk.verify(proof, registration, **options)
+
+    def test_no_missing_or_false_value_switches_a_check_off(self) -> None:
+        """A proof that passes without an option fails with any empty value of it."""
+        row = next(row for row in TEXTS if row["name"] == "true chat")
+        proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
+        obelysk.verify(proof, registration, model_id=obelysk.model_id(registration).upper(), temperature=None, seed=None)
+        with self.assertRaises(obelysk.Rejected):
+            obelysk.verify(proof, registration, model_id="0" * 64)
+        values: list[Any] = [None, False, 0, "", []]
+        for name in ("prompt", "messages", "completion", "text", "model_id"):
+            for value in values:
+                with self.subTest(name, value=value), self.assertRaises((TypeError, ValueError, obelysk.Rejected)):
+                    obelysk.verify(proof, registration, files=row["folder"], **{name: value})
 
     def test_invalid_registration_is_an_error(self) -> None:
         """An invalid registration raises ValueError or TypeError, not Rejected."""

@@ -42,6 +42,22 @@ test("a misspelt option or a missing text does not skip a comparison", async () 
   assert.throws(() => verifier.verify(readFileSync(proof), { completion: 5 }), { name: "Error" });
 });
 
+test("no missing or false value switches a check off", async () => {
+  const { folder, proof } = rowNamed("true chat");
+  const bytes = readFileSync(proof);
+  const invalid = [{ seedSignature: "00" }, { hidden: "false" }, { drawn: "false" }, { temperature: 1, seed: null }, { drawn: true, seed: undefined }];
+  invalid.push({ ended: 0 }, { ended: null }, new Map([["prompt", "a"]]), Promise.resolve({}), null, false);
+  for (const verifier of [await createVerifier(readFileSync(join(folder, "registered.obr"))), await verifierFor(folder)]) {
+    verifier.verify(bytes, { modelId: verifier.modelId.toUpperCase(), temperature: undefined, seed: undefined, hidden: undefined });
+    assert.throws(() => verifier.verify(bytes, { modelId: "0".repeat(64) }), { name: "Rejected" });
+    assert.throws(() => verifier.verify(bytes, Object.create({ completion: "another answer" })));
+    for (const options of invalid) assert.throws(() => verifier.verify(bytes, options), TypeError);
+    for (const name of ["prompt", "messages", "completion", "text", "modelId"]) {
+      for (const value of [undefined, null, false, 0, "", []]) assert.throws(() => verifier.verify(bytes, { [name]: value }), Error, `${name}: ${value}`);
+    }
+  }
+});
+
 /** Returns the function that the page's worker provides, and the turn of a chat that shows this row's texts. */
 async function pageOf(name) {
   const { folder, proof, options } = rowNamed(name);

@@ -22,7 +22,7 @@ export async function judgeTurn(verify, turn, sequence, tolerance) {
   const { temperature, seed } = turn.sampling ?? {};
   // The server may have generated more tokens before it noticed a stop.
   const completion = turn.stopped ? {} : { completion: turn.text };
-  const options = { ...turn.input, sequence, temperature, seed, tolerance };
+  const options = { ...turn.input, sequence, temperature, ...(seed === undefined ? {} : { seed }), tolerance };
   const index = sequence ?? 0;
   const result = await verify({ ...options, ...completion });
   if (!result.accepted) {

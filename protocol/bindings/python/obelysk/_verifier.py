@@ -1,15 +1,17 @@
 """A thin ctypes wrapper. All verification happens in the shared library next to this file."""
 
 import ctypes
+import functools
 import json
 import os
+import re
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from numbers import Real
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, ParamSpec
 
 _LIBRARIES = {"win32": "obelysk_verify.dll", "darwin": "libobelysk_verify.dylib"}
 _LENGTH_BYTES = 4
@@ -33,6 +35,7 @@ MODEL_FILES = (
 
 Bytes = bytes | bytearray | memoryview
 Files = Mapping[str, Bytes] | str | os.PathLike[str]
+_Parameters = ParamSpec("_Parameters")
 
 
 class Rejected(Exception):
@@ -164,6 +167,23 @@ class Header:
     sampling: list[Sampling | None]
 
 
+def _refuse_missing_values(function: Callable[_Parameters, Accepted]) -> Callable[_Parameters, Accepted]:
+    """Tell an explicit None from an omitted option, where None would skip a check. A tool call's `content` is None."""
+
+    @functools.wraps(function)
+    def checked(*arguments: _Parameters.args, **options: _Parameters.kwargs) -> Accepted:
+        requirements = ["prompt", "messages", "completion", "text", "model_id"]
+        if options.get("temperature") or options.get("drawn"):
+            requirements.append("seed")
+        for name in requirements:
+            if name in options and options[name] is None:
+                raise TypeError(f"{name} is None: give a value, or leave the option out")
+        return function(*arguments, **options)
+
+    return checked
+
+
+@_refuse_missing_values
 def verify(
     proof: Bytes,
     registration: Bytes,
@@ -185,9 +205,11 @@ def verify(
     stop: str | Iterable[str] | None = None,
     ended: bool = False,
     text: str | None = None,
+    model_id: str | None = None,
 ) -> Accepted:
     """Verify a proof against `registration`, the contents of the model's `registered.obr` file.
 
+    `model_id` requires that the registration has this id.
     `temperature` and `seed` require an answer sampled with them; the prover must not have chosen the seed. Without `seed`, or
     with `drawn`, which accepts any sampling, the result has a warning. `sequence` applies this to one sequence of a batch only.
     `hidden` accepts proofs that leave prompts or completions out: their ids are -1.
@@ -200,11 +222,12 @@ def verify(
     with its end token, or an encoder's `text`. The texts apply to `sequence`, or else to the first sequence.
 
     Raises Rejected with the reason, and ValueError for an invalid registration, invalid options or files that the model id does
-    not cover.
+    not cover. Raises TypeError if a text, the model id or the seed of a sampled answer is given as None.
     """
     # The string "false" must not remove a warning or admit an answer.
-    for name, flag in {"weights_checked": weights_checked, "scored": scored}.items():
-        if not isinstance(flag, bool):
+    flags = {"drawn": drawn, "hidden": hidden, "weights_checked": weights_checked, "scored": scored}
+    for name, flag in {**flags, "ended": ended}.items():
+        if (flag or name == "ended") and not isinstance(flag, bool):
             raise TypeError(f"{name} must be True or False")
     texts = {
         "prompt": prompt,
@@ -223,11 +246,13 @@ def verify(
         # As in `obelysk verify`, the other requirements apply to the sequence whose texts are compared.
         sequence = 0
     options = _options(
-        {"drawn": drawn, "hidden": hidden, "weights_checked": weights_checked, "scored": scored},
+        flags,
         {"temperature": temperature, "seed": seed, "sequence": sequence, "tolerance": tolerance, "top_k": top_k, "top_p": top_p},
     )
     # The texts must be checked under the same bytes as the proof, even if the caller's buffer changes meanwhile.
     registration = _bytes(registration)
+    if model_id is not None:
+        _check_model(registration, model_id)
     verdict = _call("obelysk_verify_with_options", registration, proof, options)
     if files is not None:
         verdict |= _check_texts(verdict, registration, files, expected)
@@ -244,6 +269,13 @@ def inspect(proof: Bytes) -> Header:
 def model_id(registration: Bytes) -> str:
     """Return the id of a registered model, 64 hexadecimal digits. Raises ValueError if the registration is invalid."""
     return str(_call("obelysk_model", registration)["model_id"])
+
+
+def _check_model(registration: bytes, expected: object) -> None:
+    if not isinstance(expected, str) or not re.fullmatch(r"[0-9a-fA-F]{64}", expected):
+        raise TypeError("model_id must be 64 hexadecimal digits")
+    if (found := model_id(registration)) != expected.lower():
+        raise Rejected(f"the registration is of model {found}, not of the one that you gave")
 
 
 def _options(flags: dict[str, bool], numbers: dict[str, float | None]) -> bytes:
