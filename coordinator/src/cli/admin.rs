@@ -472,7 +472,7 @@ async fn list_tokens(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Fa
     out.json(&tokens.iter().map(to_json).collect::<Vec<_>>());
     for entry in &tokens {
         let seconds_left = entry.expires_unix_s.saturating_sub(now);
-        out.line(format_args!(
+        out.row(format_args!(
             "{}  {:8} {} of {} uses left, {seconds_left} s",
             Id(entry.token),
             state(entry),
@@ -499,7 +499,7 @@ pub fn run_node_list(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Fa
         };
         out.json(&nodes.iter().map(to_json).collect::<Vec<_>>());
         for entry in &nodes {
-            out.line(format_args!(
+            out.row(format_args!(
                 "{}  {:11} {} {}",
                 Id(entry.node),
                 state(entry),
@@ -585,7 +585,9 @@ pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> R
                 manifest
                     .files
                     .get(bar.position() as usize)
-                    .map_or_else(String::new, |file| file.name.clone()),
+                    .map_or_else(String::new, |file| {
+                        super::output::escape::one_line(&file.name)
+                    }),
             );
             // `offer` uploads a blob. Its lease epoch is 0, because no lease is involved.
             offer(&admin_client.connection, 0, file)

@@ -680,6 +680,10 @@ pub struct VerifyArgs {
     /// prover's choice, not the model's answer.
     #[arg(long)]
     pub scored: bool,
+    /// Require that the proof scores exactly these continuations of the prompt, in this order and
+    /// in their usual tokens. Can be repeated.
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, requires_all = ["scored", "prompt"])]
+    pub continuation: Vec<String>,
     /// Require these prompt token ids. The file has one JSON array per line, for every
     /// sequence in the proof.
     #[arg(long, value_name = "FILE")]

@@ -4,7 +4,7 @@
 use super::cluster::runtime;
 use super::exit::{Code, Failure};
 use super::home::{Home, read_bounded};
-use super::output::{Out, heartbeat};
+use super::output::{Out, escape, heartbeat};
 use super::verify::{self, MAX_PROOF_BYTES};
 use obelysk_pool::PoolError;
 use obelysk_pool::command::{Confirm, Invocation};
@@ -93,9 +93,9 @@ pub fn run_pool_command(out: &Out, home: &Home, invocation: &Invocation) -> Resu
 /// Prints a report in a single write. Unlike [`Out`], it returns write errors.
 fn print_report(out: &Out, report: &Report) -> std::io::Result<()> {
     let text = if out.json {
-        format!("{}\n", report.json)
+        format!("{}\n", escape::json(&report.json.to_string()))
     } else {
-        format!("{}\n", report.text)
+        format!("{}\n", escape::lines(&report.text))
     };
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(text.as_bytes())?;
@@ -131,6 +131,7 @@ fn interactive_terminal() -> Option<console::Term> {
 /// Prompts for confirmation. Anything other than `y` or `yes` means no, including a closed
 /// terminal.
 fn confirm(question: &str) -> bool {
+    let question = escape::lines(question);
     let _pause = heartbeat::pause();
     let mut answer = String::new();
     let read_result = write!(std::io::stderr(), "{question} [y/N] ")

@@ -383,10 +383,11 @@ impl JobBar {
     }
 
     fn update(&mut self, phase: &str, done: u32, total: u32, text: &str, should_print_text: bool) {
-        self.0.set_message(phase.to_owned());
+        self.0.set_message(super::output::escape::one_line(phase));
         self.0.set_position(self.1.record(phase, done, total));
         if should_print_text {
-            self.0.suspend(|| eprintln!("{}", text.trim()));
+            self.0
+                .suspend(|| eprintln!("{}", super::output::escape::lines(text.trim())));
         }
     }
 }

@@ -37,12 +37,12 @@ fn list(out: &Out, state: &Path) -> Result<(), Failure> {
                 } else {
                     "wrong"
                 };
-                out.line(format_args!("{}", folder.display()));
+                out.row(format_args!("{}", folder.display()));
                 let node = recorded_charge
                     .node
                     .get(..16)
                     .unwrap_or(&recorded_charge.node);
-                out.line(format_args!(
+                out.row(format_args!(
                     "    {} ({node}): {} of segment {}, {finding}: {}",
                     recorded_charge.name,
                     recorded_charge.kind,
@@ -99,7 +99,7 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
         Verdict::Accept => (false, "correct: the charge is false".to_owned()),
     };
     out.json(&serde_json::json!({ "holds": is_confirmed, "verdict": text, "charge": case.charge }));
-    out.line(format_args!(
+    out.row(format_args!(
         "{} of segment {} by {}: {text}",
         case.charge.kind, case.charge.segment, case.charge.name
     ));

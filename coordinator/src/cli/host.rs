@@ -61,7 +61,8 @@ impl Stage for StageBar<'_> {
     }
 
     fn set_message(&self, message: &str) {
-        self.bar.set_message(message.to_owned());
+        self.bar
+            .set_message(super::output::escape::one_line(message));
     }
 
     fn note(&self, text: &str) {

@@ -92,7 +92,7 @@ fn list(out: &Out, jobs: &[JobEntry], all: bool) {
             "-".to_owned()
         };
         let submitted_at = submitted_at.split('.').next().unwrap_or_default();
-        out.line(format_args!(
+        out.row(format_args!(
             "{}  {:9} {submitted_at}  {}",
             short_id(&job.job),
             state_name(job),
@@ -212,13 +212,13 @@ async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Fai
             String::new()
         };
         let disputed = if item.disputed { ", disputed" } else { "" };
-        out.line(format_args!(
+        out.row(format_args!(
             "  {:12} {phase}{node}{progress}{tries}{disputed}",
             work_label(item.kind, item.segment)
         ));
     }
     for entry in &accepted {
-        out.line(format_args!(
+        out.row(format_args!(
             "  {:12} {} {}",
             entry.work,
             short_id(&entry.digest.digest),

@@ -48,6 +48,7 @@ mod output;
 mod prompts;
 mod prove;
 mod raft_membership;
+mod ranking;
 mod referee;
 mod register;
 mod register_cluster;
@@ -254,7 +255,7 @@ fn log_to_stderr(default_filter: &str, format: LogFormat) {
         .with_writer(std::io::stderr)
         .with_ansi(ansi);
     let log_layer = match format {
-        LogFormat::Text => log_layer.boxed(),
+        LogFormat::Text => log_layer.fmt_fields(output::escape::EscapedFields).boxed(),
         LogFormat::Json => log_layer.json().flatten_event(true).boxed(),
     };
     let subscriber = tracing_subscriber::registry().with(log_layer.with_filter(filter));

@@ -199,7 +199,7 @@ fn fetch(
         out.field("revision", revision);
     }
     for file in &record.files {
-        out.line(format_args!(
+        out.row(format_args!(
             "  {} {:>12}  {}",
             file.sha256,
             format_size(file.size),
@@ -306,20 +306,18 @@ fn verify_same_weights(
     }));
     match outcome {
         Ok(bits) => {
-            out.line(format_args!(
-                "{}: both registrations have the same weights",
-                console::style("accepted").green().bold()
-            ));
+            out.verdict(
+                true,
+                "accepted",
+                ": both registrations have the same weights",
+            );
             out.field("security", format_args!("{bits:.1} bits"));
             out.field("old", hex(&old.id));
             out.field("new", hex(&new.id));
             Ok(())
         }
         Err(reason) => {
-            out.line(format_args!(
-                "{}: {reason}",
-                console::style("rejected").red().bold()
-            ));
+            out.verdict(false, "rejected", format_args!(": {reason}"));
             Err(Failure {
                 code: Code::Rejected,
                 error: reason.into(),
@@ -384,7 +382,7 @@ fn list(out: &Out, home: &Home) -> Result<(), Failure> {
         };
         let source = model.repository.as_deref().unwrap_or("built in");
         let gated = if model.gated { " (needs HF_TOKEN)" } else { "" };
-        out.line(format_args!(
+        out.row(format_args!(
             "{:<24} {:<9} {parameters:>6}  {source}{gated}",
             model.name, model.kind
         ));
@@ -409,7 +407,7 @@ fn list_registered(out: &Out, home: &Home) -> Result<Value, Failure> {
         ));
     }
     for (model, name) in &models {
-        out.line(format_args!("{name:<24} {}", hex(&model.id)));
+        out.row(format_args!("{name:<24} {}", hex(&model.id)));
     }
     for name in home.unfinished_names() {
         let folder = home.unfinished_folder(&name);
@@ -609,7 +607,7 @@ fn print_security(out: &Out, budget: &[soundness::Entry]) {
         }
     }
     for entry in weakest_per_kind {
-        out.line(format_args!(
+        out.row(format_args!(
             "  {:>6.1} + {:>2} bits  {} ({})",
             entry.bits, entry.grinding, entry.challenge, entry.segment
         ));

@@ -228,16 +228,14 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         "passed": passed, "model_id": hex(&model.id), "source": args.source, "source_folder": source_path, "source_kind": kind,
         "checks": checks,
     }));
-    let verdict = if passed {
-        console::style("passed").green()
-    } else {
-        console::style("failed").red()
-    };
-    out.line(format_args!(
-        "{}: this registration {}",
-        verdict.bold(),
-        verdict_text(args.source.as_deref().zip(kind), &checks)
-    ));
+    out.verdict(
+        passed,
+        if passed { "passed" } else { "failed" },
+        format_args!(
+            ": this registration {}",
+            verdict_text(args.source.as_deref().zip(kind), &checks)
+        ),
+    );
     source_path
         .iter()
         .for_each(|path| out.field("source", path.display()));
@@ -253,7 +251,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
             Outcome::Failed => "FAILED ",
             Outcome::Skipped => "skipped",
         };
-        out.line(format_args!("  {outcome} {name:<23} {detail}"));
+        out.row(format_args!("  {outcome} {name:<23} {detail}"));
     }
     if passed {
         Ok(())

@@ -157,9 +157,7 @@ pub fn format_time_left(job: &JobEntry) -> String {
 
 /// Replaces control characters with spaces, so that text from a peer cannot control the terminal.
 pub fn strip_control_chars(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect()
+    text.replace(super::output::escape::controls_display, " ")
 }
 
 /// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC.

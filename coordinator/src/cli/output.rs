@@ -1,10 +1,13 @@
 //! Prints command output. Results go to stdout as human-readable text or JSON. Progress and errors
 //! go to stderr. Progress bars appear only on a terminal; elsewhere, [`heartbeat`] prints plain
 //! progress lines instead.
+//!
+//! Everything that is printed passes through [`escape`], so styles are given apart from texts.
 
+pub mod escape;
 pub mod heartbeat;
 
-use console::style;
+use console::{Style, style};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
@@ -131,9 +134,60 @@ impl Out {
         bar
     }
 
-    /// Prints a human-readable line, except with `--json`. A closed pipe is ignored, because the
-    /// reader chose to stop reading.
+    /// Prints human-readable text, except with `--json`. It may have several lines, so a value
+    /// from somebody else belongs in [`Self::field`] or [`Self::row`].
     pub fn line(&self, text: impl std::fmt::Display) {
+        self.write_line(escape::lines(text));
+    }
+
+    /// Prints exactly one line, except with `--json`.
+    pub fn row(&self, text: impl std::fmt::Display) {
+        self.write_line(escape::one_line(text));
+    }
+
+    /// Prints one line that begins with a styled text, except with `--json`.
+    pub fn styled(
+        &self,
+        style: &Style,
+        start: impl std::fmt::Display,
+        rest: impl std::fmt::Display,
+    ) {
+        self.write_line(format!(
+            "{}{}",
+            style.apply_to(escape::one_line(start)),
+            escape::one_line(rest)
+        ));
+    }
+
+    /// Prints a verdict in green or red, followed by `rest`, except with `--json`.
+    pub fn verdict(&self, passed: bool, verdict: &str, rest: impl std::fmt::Display) {
+        let bold = Style::new().bold();
+        self.styled(
+            &if passed { bold.green() } else { bold.red() },
+            verdict,
+            rest,
+        );
+    }
+
+    /// Prints a warning that belongs to the result, except with `--json`.
+    pub fn warning(&self, text: &str) {
+        self.styled(
+            &Style::new().yellow(),
+            format_args!("{:<16} {text}", "warning"),
+            "",
+        );
+    }
+
+    /// Prints the lines that a step held back.
+    pub fn replay(&self, capture: &StepOutput) {
+        capture
+            .take_lines()
+            .into_iter()
+            .for_each(|line| self.write_line(line));
+    }
+
+    /// Prints an escaped line. A closed pipe is ignored, because the reader chose to stop reading.
+    fn write_line(&self, text: String) {
         if self.json {
             return;
         }
@@ -142,7 +196,7 @@ impl Out {
                 .lines
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .push(text.to_string());
+                .push(text);
             return;
         }
         let _ = writeln!(std::io::stdout(), "{text}");
@@ -154,15 +208,16 @@ impl Out {
 
     /// Prints a labelled value, except with `--json`.
     pub fn field(&self, name: &str, value: impl std::fmt::Display) {
-        self.line(format_args!(
-            "{} {value}",
-            style(format!("{name:<16}")).dim()
-        ));
+        self.styled(
+            &Style::new().dim(),
+            format_args!("{name:<16}"),
+            format_args!(" {value}"),
+        );
     }
 
     /// Prints a heading, except with `--json`.
     pub fn heading(&self, text: &str) {
-        self.line(style(text).bold());
+        self.write_line(style(escape::lines(text)).bold().to_string());
     }
 
     /// Prints the result as JSON if `--json` is set. For a step of another command, it stores the
@@ -179,12 +234,13 @@ impl Out {
         if self.json && !self.silent {
             let text =
                 serde_json::to_string(value).unwrap_or_else(|e| format!("{{\"error\":\"{e}\"}}"));
-            let _ = writeln!(std::io::stdout(), "{text}");
+            let _ = writeln!(std::io::stdout(), "{}", escape::json(&text));
         }
     }
 
     /// Prints an error on stderr.
     pub fn error(&self, text: &str) {
+        let text = escape::lines(text);
         let _ = writeln!(
             std::io::stderr(),
             "{} {text}",
@@ -194,6 +250,7 @@ impl Out {
 
     /// Prints a note on stderr.
     pub fn note(&self, text: &str) {
+        let text = escape::lines(text);
         heartbeat::note_output();
         let _ = writeln!(
             std::io::stderr(),
@@ -219,7 +276,9 @@ impl Out {
     /// Starts a progress bar that counts bytes, with a time estimate. It is drawn only if stderr is
     /// a terminal.
     pub fn byte_bar(&self, label: String) -> ProgressBar {
-        let bar = self.attach_bar(ProgressBar::new(0)).with_prefix(label);
+        let bar = self
+            .attach_bar(ProgressBar::new(0))
+            .with_prefix(escape::one_line(label));
         let template =
             "{spinner} {prefix} [{bar:30}] {binary_bytes}/{binary_total_bytes} left {eta}  {msg}";
         bar.set_style(
@@ -233,7 +292,7 @@ impl Out {
     pub fn spinner(&self, label: impl Into<String>) -> ProgressBar {
         let bar = self
             .attach_bar(ProgressBar::new_spinner())
-            .with_message(label.into());
+            .with_message(escape::one_line(label.into()));
         bar.set_style(
             ProgressStyle::with_template("{spinner} {msg} {elapsed}")
                 .unwrap_or_else(|_| ProgressStyle::default_spinner()),

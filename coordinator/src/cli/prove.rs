@@ -169,7 +169,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         "ids": ids, "sequences": sequence_lengths(&spec.sequences), "sampling": sampling_params(&spec.sequences), "texts": texts.decode_sequences(&ids, &spec.sequences),
         "ends": texts.completion_ends(&ids, &spec.sequences), "refused": skipped, "ignored": ignored, "lines": lines,
     }));
-    scored.print(out, &texts, &[], None);
+    scored.print(out, &texts);
     out.field("proof", args.out.display());
     if let Some(path) = opening {
         out.field(

@@ -156,7 +156,7 @@ pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
         "proof_bytes": proved.as_ref().map(|proved| proved.proof.len()),
         "core_seconds": proved.as_ref().map(|proved| proved.core_seconds),
     }));
-    scored.print(out, &decoder, &[], None);
+    scored.print(out, &decoder);
     match args.out.as_ref().zip(proved) {
         Some((path, proved)) => {
             out.field("proof", path.display());

@@ -1,11 +1,11 @@
 //! Shows the gaps and log-probabilities of completions, for `prove`, `score` and `verify`.
 
 use super::output::Out;
+use super::ranking::Ranking;
 use super::texts::{self, TextDecoder, split_sequences};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_sdk::{CompletionScore, TokenScore, Tolerance, Truncation};
 use serde_json::{Value, json};
-use std::ops::Range;
 
 /// Sequences with the scores of their completions.
 #[derive(Clone, Copy)]
@@ -16,16 +16,6 @@ pub struct ScoredSequences<'a> {
     pub sequences: &'a [Sequence],
     /// One score for each sequence, or none.
     pub scores: &'a [CompletionScore],
-}
-
-/// The likeliest of several scored continuations of one prompt.
-struct Likeliest {
-    candidates: Range<usize>,
-    sequence: usize,
-    /// Its log-probability minus that of the next likeliest.
-    margin: f64,
-    /// Whether the errors of the log-probabilities cannot change the winner.
-    is_certain: bool,
 }
 
 impl ScoredSequences<'_> {
@@ -47,46 +37,17 @@ impl ScoredSequences<'_> {
 
     /// Returns the value of the JSON key `likeliest`.
     pub fn likeliest_json(&self) -> Value {
-        let entry = |likeliest: Likeliest| {
-            json!({
-                "candidates": likeliest.candidates.collect::<Vec<_>>(), "sequence": likeliest.sequence,
-                "margin": likeliest.margin, "certain": likeliest.is_certain,
-            })
-        };
-        self.likeliest().into_iter().map(entry).collect()
+        Ranking::new(self).json()
     }
 
-    /// Compares each run of consecutive scored sequences that share their prompt.
-    fn likeliest(&self) -> Vec<Likeliest> {
-        let prompts = split_sequences(self.ids, self.sequences).map(|(prompt, _)| prompt);
-        let prompts: Vec<(usize, &[u32])> = prompts.enumerate().collect();
-        let compare = |run: &[(usize, &[u32])]| {
-            let candidates = run[0].0..run[0].0 + run.len();
-            let logprob = |index: usize| Some((self.scores.get(index)?.logprob()?, index));
-            let mut ranked: Vec<_> = candidates.clone().map(logprob).collect::<Option<_>>()?;
-            ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-            let (&(best, sequence), others) = ranked.split_first()?;
-            let error = |index: usize| {
-                let score = &self.scores[index];
-                score.logprob_error().unwrap_or(0.0) * score.tokens().len() as f64
-            };
-            Some(Likeliest {
-                candidates,
-                sequence,
-                margin: best - others.first()?.0,
-                is_certain: others
-                    .iter()
-                    .all(|&(other, index)| best - error(sequence) > other + error(index)),
-            })
-        };
-        prompts
-            .chunk_by(|a, b| a.1 == b.1)
-            .filter_map(compare)
-            .collect()
+    /// Prints each sequence with its scores, and the likeliest of those with one prompt.
+    pub fn print(&self, out: &Out, decoder: &TextDecoder) {
+        self.print_unranked(out, decoder, &[], None);
+        Ranking::new(self).print(out);
     }
 
     /// Prints each sequence with its scores. `tolerance` is the one that the verifier applied.
-    pub fn print(
+    pub fn print_unranked(
         &self,
         out: &Out,
         decoder: &TextDecoder,
@@ -121,27 +82,6 @@ impl ScoredSequences<'_> {
                 )
             };
             print_score(out, score, tolerance, &token_text);
-        }
-        for Likeliest {
-            candidates,
-            sequence,
-            margin,
-            is_certain,
-        } in self.likeliest()
-        {
-            let doubt = if is_certain {
-                ""
-            } else {
-                ", which is within the error: too close to call"
-            };
-            out.field(
-                "likeliest",
-                format_args!(
-                    "sequence {sequence} of {} to {}, by {margin:.3} nats{doubt}",
-                    candidates.start,
-                    candidates.end - 1
-                ),
-            );
         }
     }
 

@@ -245,15 +245,17 @@ fn print_report(
         }
     ));
     for check in &validation.checks {
-        let mark = match check.outcome {
-            Outcome::Passed => console::style("passed ").green(),
-            Outcome::Failed => console::style("FAILED ").red().bold(),
-            Outcome::Skipped => console::style("skipped").dim(),
+        let style = console::Style::new();
+        let (mark, style) = match check.outcome {
+            Outcome::Passed => ("  passed ", style.green()),
+            Outcome::Failed => ("  FAILED ", style.red().bold()),
+            Outcome::Skipped => ("  skipped", style.dim()),
         };
-        out.line(format_args!(
-            "  {mark}  {:<20} {}",
-            check.name, check.detail
-        ));
+        out.styled(
+            &style,
+            mark,
+            format_args!("  {:<20} {}", check.name, check.detail),
+        );
     }
     if let Some(estimate) = &validation.needs {
         print_estimates(out, estimate, costs);

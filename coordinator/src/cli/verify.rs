@@ -10,6 +10,7 @@ use super::expectations::{self, explain_rejection};
 use super::generate::{sampling_params, sequence_lengths};
 use super::home::{Home, read_bounded};
 use super::output::{Out, format_size, hex};
+use super::ranking::{Ranking, check_candidates};
 use super::scores::ScoredSequences;
 use super::texts::TextDecoder;
 use super::{hidden_text, register, request_prompt};
@@ -62,10 +63,21 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         // With `--seed-key`, check that the server derived the sampling seed from the user's nonce.
         args.derived_seed
             .check(&model.id, verdict.accepted(), args.sequence)?;
+        if !args.continuation.is_empty() {
+            check_candidates(verdict.accepted(), decoder, &args.continuation)?;
+        }
         Ok(verdict)
     });
     let verdict = outcome.as_ref().ok();
     let statement = verdict.map(Verdict::accepted);
+    let mut ranking = verdict
+        .map(|verdict| Ranking::new(&sequences_of(verdict)))
+        .unwrap_or_default();
+    let has_own_candidates = !args.continuation.is_empty()
+        || (args.prompt_ids.is_some() && args.completion_ids.is_some());
+    if let Some(statement) = statement.filter(|_| !has_own_candidates) {
+        caveats.extend(ranking.distrust(statement, decoder));
+    }
     out.json(&serde_json::json!({
         "accepted": statement.is_some(),
         "security_bits": statement.map(|statement| statement.security_bits),
@@ -79,7 +91,7 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         "tolerance": verdict.and_then(used_tolerance).map(Tolerance::nats),
         "scored": verdict.map(scored_sequences),
         "scores": verdict.map(|verdict| sequences_of(verdict).scores_json()),
-        "likeliest": verdict.map(|verdict| sequences_of(verdict).likeliest_json()),
+        "likeliest": verdict.map(|_| ranking.json()),
         "uncompared_seeds": verdict.map(Verdict::uncompared_seeds),
         "ids": statement.map(|statement| hidden_text::json_ids(&statement.ids)),
         "sequences": statement.map(|statement| sequence_lengths(&statement.sequences)),
@@ -92,17 +104,15 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     }));
     match outcome {
         Ok(verdict) => {
-            out.line(console::style(headline(&verdict)).green().bold());
+            out.verdict(true, &headline(&verdict), "");
             print(out, model, decoder, &verdict, proof_bytes.len(), seconds);
+            ranking.print(out);
             print_warnings(out, &caveats);
             Ok(())
         }
         Err(reason) => {
             caveats.iter().for_each(|caveat| out.note(caveat));
-            out.line(format_args!(
-                "{}: {reason}",
-                console::style("rejected").red().bold()
-            ));
+            out.verdict(false, "rejected", format_args!(": {reason}"));
             Err(Failure {
                 code: Code::Rejected,
                 error: reason,
@@ -195,9 +205,7 @@ pub fn model_warnings(home: &Home, model: &ModelFolder) -> Vec<String> {
 
 /// Prints warnings on stdout, so that they stay with the result that they qualify.
 pub fn print_warnings(out: &Out, warnings: &[String]) {
-    warnings
-        .iter()
-        .for_each(|warning| out.field("warning", console::style(warning).yellow()));
+    warnings.iter().for_each(|warning| out.warning(warning));
 }
 
 /// Prints the statement of an accepted proof, and the verdict's warnings.
@@ -242,7 +250,7 @@ pub fn print(
             format_args!("[{}, …]", leading_values.join(", ")),
         );
     }
-    sequences_of(verdict).print(
+    sequences_of(verdict).print_unranked(
         out,
         decoder,
         verdict.uncompared_seeds(),

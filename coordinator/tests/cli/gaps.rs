@@ -221,6 +221,49 @@ fn a_scored_text_is_never_taken_for_the_models_answer() {
 }
 
 #[test]
+fn a_prover_cannot_choose_the_likeliest_continuation() {
+    let home = home_with(MODEL);
+    let honest = "--prompt Hi --continuation ab --continuation c";
+    let scored = run(&home, &format!("score {honest} --out p.obk --json"))
+        .expect(0)
+        .json();
+    let verify = |flags: &str| {
+        run(
+            &home,
+            format!("verify p.obk --scored --json {flags}").trim(),
+        )
+    };
+    let checked = verify(honest).expect(0);
+    assert_eq!(checked.json()["likeliest"], scored["likeliest"]);
+    assert!(!checked.stdout.contains("chose the candidates"));
+    assert_says(&verify("").expect(0), "chose the candidates");
+    assert_says(
+        &verify(&format!("{honest} --continuation d")).expect(1),
+        "scores 2 texts",
+    );
+
+    // The rival gets an end token, tokens that its text does not have, or another prompt.
+    let rival = &scored["scores"][1]["tokens"][0]["id"];
+    for (prompt, ids) in [
+        ("Hi", json!([rival, 1])),
+        ("Hi", json!([rival, 258])),
+        ("Ho", json!([rival])),
+    ] {
+        let lines = [
+            json!({ "prompt": "Hi", "continuations": ["ab"] }),
+            json!({ "prompt": prompt, "completion_ids": ids }),
+        ];
+        home.write(
+            "batch.jsonl",
+            format!("{}\n{}\n", lines[0], lines[1]).as_bytes(),
+        );
+        run(&home, "score --batch batch.jsonl --out p.obk").expect(0);
+        assert_eq!(verify("").expect(0).json()["likeliest"], json!([]), "{ids}");
+        assert_says(&verify(honest).expect(1), "sequence 1 is not");
+    }
+}
+
+#[test]
 fn unsuitable_models_and_completions_are_refused_with_their_cause() {
     for (model, cause) in [
         ("d021971/home/models/hidden", "hidden weights"),

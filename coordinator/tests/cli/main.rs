@@ -25,6 +25,7 @@ mod endpoint;
 #[expect(dead_code, reason = "tests of the endpoint use the rest")]
 #[path = "../support/engine_server.rs"]
 mod engine_server;
+mod escaping;
 mod faults;
 mod gaps;
 mod generation;

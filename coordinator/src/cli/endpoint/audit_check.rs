@@ -3,13 +3,13 @@
 
 use super::args::{CheckArgs, Randomness};
 use super::audit::private::ENCRYPTED_SUFFIX;
-use super::audit::{Assessor, Verdict, escape_control_chars, open_models};
+use super::audit::{Assessor, Verdict, open_models};
 use super::{log, randomness};
 use crate::cli::encryption::{Key, decrypt_bytes, is_encrypted, key_for};
 use crate::cli::exit::Failure;
 use crate::cli::home::{Home, name_of, read_bounded, write_atomic};
 use crate::cli::home_key;
-use crate::cli::output::{Out, hex};
+use crate::cli::output::{Out, escape, hex};
 use obelysk_endpoint::audit::{
     Challenge, HistoryProof, Report, Scope, check_with_receipts, folder_reader, render,
     render_rejection,
@@ -30,7 +30,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         Scope::AuditorWithoutChallenge
     };
     let reject = |reason: String| {
-        let reason = escape_control_chars(&reason);
+        let reason = escape::one_line(reason);
         // Overwrite the page, so that the result of an earlier check does not remain.
         if let Some(page) = &args.page {
             let names: Vec<String> = models.iter().map(name_of).collect();

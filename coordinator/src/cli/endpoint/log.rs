@@ -72,10 +72,7 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
 /// Prints why a log, a receipt or an audit report fails as a whole, and returns the rejection.
 pub fn reject(out: &Out, reason: String) -> Failure {
     out.json(&json!({ "holds": false, "reason": reason }));
-    out.line(format_args!(
-        "{}: {reason}",
-        console::style("failed").red().bold()
-    ));
+    out.verdict(false, "failed", format_args!(": {reason}"));
     Failure {
         code: Code::Rejected,
         error: anyhow::anyhow!(reason),
@@ -164,7 +161,7 @@ fn run_check(
         "holds": true, "answers": verified_log.lines.len(), "first_unix_ms": first.map(|(line, _)| line.t), "last_unix_ms": last.map(|(line, _)| line.t),
         "hash": last.map(|(_, hash)| hex(hash)), "root": verified_log.root, "erased": verified_log.erased_count, "signed": verified_log.checkpoint_size, "key": key,
     }));
-    out.line(console::style("passed").green().bold());
+    out.verdict(true, "passed", "");
     out.field("answers", verified_log.lines.len());
     if let (Some((first, _)), Some((last, hash))) = (first, last) {
         out.field("from", format_timestamp(first.t));

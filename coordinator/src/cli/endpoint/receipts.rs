@@ -20,7 +20,7 @@ pub fn run(out: &Out, files: &[PathBuf], key: &LogKey) -> Result<(), Failure> {
     let entries = receipts.entries();
     let warnings = receipts.warnings();
     out.json(&json!({ "holds": true, "entries": entries, "warnings": warnings }));
-    out.line(console::style("passed").green().bold());
+    out.verdict(true, "passed", "");
     out.field("signed answers", entries.len());
     out.field(
         "not checked",

@@ -47,9 +47,7 @@ impl<'a> Reporter<'a> {
 
     /// Prints the text that the last command held back, which explains why it failed.
     fn print_captured_lines(&self) {
-        for line in self.capture.take_lines() {
-            self.out.line(line);
-        }
+        self.out.replay(&self.capture);
     }
 
     /// Takes the `--json` result of the last command.
@@ -71,17 +69,14 @@ impl<'a> Reporter<'a> {
             .iter()
             .take_while(|other| **other <= report_step)
             .count();
-        let title = console::style(format!(
-            "{number}/{} {:<10}",
-            self.steps.len(),
-            report_step.name()
-        ))
-        .bold();
+        let title = format!("{number}/{} {:<10}", self.steps.len(), report_step.name());
+        let bold = console::Style::new().bold();
         match state {
-            "running" => self
-                .out
-                .line(format_args!("{title} {}", report_step.description())),
-            "kept" => self.out.line(format_args!("{title} already done")),
+            "running" => {
+                self.out
+                    .styled(&bold, title, format_args!(" {}", report_step.description()))
+            }
+            "kept" => self.out.styled(&bold, title, " already done"),
             "failed" => self.print_captured_lines(),
             _ => {}
         }
@@ -93,7 +88,7 @@ impl<'a> Reporter<'a> {
     pub fn report_command(&self, line: &str) {
         self.capture.take_lines();
         self.step_out()
-            .line(console::style(format!("$ {line}")).dim());
+            .styled(&console::Style::new().dim(), format_args!("$ {line}"), "");
     }
 
     /// Prints the warnings among the machine checks that just ran, unless the full list was

@@ -4,7 +4,7 @@
 use super::backend::StoreError;
 use super::credentials::Credential;
 use super::store_url::StoreUrl;
-use crate::cli::endpoint::audit::escape_control_chars;
+use crate::cli::output::escape;
 use serde_json::Value;
 use std::io::Read;
 use std::time::Duration;
@@ -155,7 +155,7 @@ impl Client {
             Some(token) if !token.is_empty() => message.replace(token, "…"),
             _ => message.to_owned(),
         };
-        escape_control_chars(&message.chars().take(MAX_QUOTED_CHARS).collect::<String>())
+        escape::one_line(message.chars().take(MAX_QUOTED_CHARS).collect::<String>())
     }
 
     /// Converts an unexpected HTTP status into an error.

@@ -33,7 +33,7 @@ use private::ReportEncryption;
 use rerun::ModelAnswers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-pub use verdict::{Verdict, escape_control_chars};
+pub use verdict::Verdict;
 
 const REPORT_FILE: &str = "report.json";
 const PAGE_FILE: &str = "report.html";

@@ -150,11 +150,7 @@ impl Verdict {
     /// Returns a rejection if the audit failed.
     pub fn print(&self, out: &Out) -> Result<(), Failure> {
         out.json(self);
-        let status = if self.holds {
-            console::style("passed").green()
-        } else {
-            console::style("failed").red()
-        };
+        let status = if self.holds { "passed" } else { "failed" };
         let scope = if self.holds && self.finds_share.is_none() {
             " for the answers that it shows"
         } else {
@@ -166,7 +162,7 @@ impl Verdict {
             }
             _ => String::new(),
         };
-        out.line(format_args!("{}{tolerance}{scope}", status.bold()));
+        out.verdict(self.holds, status, format_args!("{tolerance}{scope}"));
         self.models.iter().for_each(|model| {
             out.field("model", format_args!("{} {}", model.name, model.model_id))
         });
@@ -203,10 +199,7 @@ impl Verdict {
             );
         }
         for wrong in self.wrong.iter().take(MAX_LISTED) {
-            out.field(
-                &format!("answer {}", wrong.number),
-                escape_control_chars(&wrong.reason),
-            );
+            out.field(&format!("answer {}", wrong.number), &wrong.reason);
         }
         if self.wrong.len() > MAX_LISTED {
             out.field(
@@ -267,18 +260,4 @@ pub fn count_with_temperature(report: &Report) -> usize {
                 .is_some_and(|(line, _)| line.sampling.is_some())
         })
         .count()
-}
-
-/// Escapes control characters. Reasons quote the report, whose author could otherwise overwrite the
-/// verdict in a terminal.
-pub fn escape_control_chars(text: &str) -> String {
-    text.chars()
-        .map(|c| {
-            if c.is_control() {
-                c.escape_default().to_string()
-            } else {
-                c.to_string()
-            }
-        })
-        .collect()
 }
