@@ -9,7 +9,8 @@ use super::home::{Home, name_of};
 use super::output::Out;
 use obelysk_node::error::TransportError;
 use obelysk_node::identity::{
-    Credential, Id, TokenSeed, coordinators, new_admin, new_client, send_request_within, unix_now,
+    Credential, Id, Token, TokenSeed, coordinators, new_admin, new_client, send_request_within,
+    unix_now,
 };
 use obelysk_node::models::ModelManifest;
 use obelysk_node::service::{Dialer, ServiceError, catalog};
@@ -282,6 +283,38 @@ impl AdminClient {
             .code(Code::Cluster)
     }
 
+    /// Creates a join token. Without `addresses`, it has those that the coordinators advertise.
+    pub async fn create_token(
+        &self,
+        ttl_s: u64,
+        uses: u32,
+        addresses: Vec<String>,
+    ) -> Result<Token, Failure> {
+        // The token's secret is generated here, and is never sent to the coordinator.
+        let seed = TokenSeed::generate().code(Code::Internal)?;
+        let request = TokenNew {
+            public_key: seed.public_key().code(Code::Internal)?,
+            ttl_s,
+            uses,
+        };
+        let created = match self.request(Message::TokenNew(request)).await? {
+            Message::TokenMade(created) => created,
+            other => return Err(unexpected_response(&other)),
+        };
+        let addresses = if addresses.is_empty() {
+            created.addresses
+        } else {
+            addresses
+        };
+        Ok(seed.build_token(
+            Id(created.cluster),
+            self.credential.pin,
+            Id(created.token),
+            created.expires_unix_s,
+            addresses,
+        ))
+    }
+
     /// Creates a new admin credential.
     pub async fn create_admin(&self) -> Result<Credential, Failure> {
         new_admin(&self.connection, &self.credential)
@@ -409,24 +442,12 @@ async fn create_token(out: &Out, home: &Home, args: TokenArgs) -> Result<(), Fai
     if args.address.len() > obelysk_protocol::wire::MAX_ADDRESSES {
         return Err(Failure::input("a token takes up to 8 addresses"));
     }
-    // The token's secret is generated here, and leaves this process only in the printed command.
-    let seed = TokenSeed::generate().code(Code::Internal)?;
-    let request = TokenNew {
-        public_key: seed.public_key().code(Code::Internal)?,
-        ttl_s: args.ttl,
-        uses: args.uses,
-    };
-    let created = match admin_client.request(Message::TokenNew(request)).await? {
-        Message::TokenMade(created) => created,
-        other => return Err(unexpected_response(&other)),
-    };
+    let token = admin_client
+        .create_token(args.ttl, args.uses, args.address)
+        .await?;
     admin_client.close();
-    let addresses = if args.address.is_empty() {
-        created.addresses
-    } else {
-        args.address
-    };
-    if let Some(address) = addresses
+    if let Some(address) = token
+        .addresses
         .iter()
         .find(|a| a.starts_with("0.0.0.0:") || a.starts_with("[::]:"))
     {
@@ -435,13 +456,6 @@ async fn create_token(out: &Out, home: &Home, args: TokenArgs) -> Result<(), Fai
              `advertise`"
         ));
     }
-    let token = seed.build_token(
-        Id(created.cluster),
-        pin,
-        Id(created.token),
-        created.expires_unix_s,
-        addresses,
-    );
     let line = token.to_line();
     out.json(&serde_json::json!({
         "token": line.as_str(), "id": token.id, "expires_unix_s": token.expires_unix_s, "uses": args.uses,

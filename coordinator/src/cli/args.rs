@@ -110,6 +110,8 @@ pub enum Command {
     /// Run a node, or manage a cluster's nodes.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Start and stop machines as a cluster's demand changes.
+    Autoscale(super::autoscale::args::AutoscaleArgs),
     /// Show a cluster's status.
     Status(StatusArgs),
     /// Monitor a cluster's nodes, jobs and work items live.

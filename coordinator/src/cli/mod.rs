@@ -8,6 +8,7 @@ mod admin;
 mod admins;
 mod alive;
 mod args;
+mod autoscale;
 mod batch;
 mod bench;
 mod chain;
@@ -98,6 +99,7 @@ pub fn main() -> ExitCode {
         Command::Serve(_) => "info,obelysk_coordinator_server=warn",
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
         | Command::Relay(RelayCommand::Serve { .. })
+        | Command::Autoscale(_)
         | Command::Node(NodeCommand::Join(_)) => "info",
         // The GPU backend warns when it falls back to something slower, which must not be silent.
         Command::Bench(_) => "error,obelysk_cuda=warn",
@@ -123,6 +125,7 @@ fn reports_progress(command: &Command) -> bool {
         | Command::Node(NodeCommand::Join(_))
         | Command::Relay(RelayCommand::Serve { .. })
         | Command::Top(_)
+        | Command::Autoscale(_)
         | Command::Job(JobCommand::Logs { follow: true, .. })
         | Command::Secrets(_) => false,
         Command::Shielded(invocation) => !matches!(
@@ -213,6 +216,7 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
             admin::drain_or_evict(out, home, &id, Some(reason), &admin)
         }
         Command::Node(NodeCommand::Doctor(args)) => doctor::run(out, home, &args),
+        Command::Autoscale(args) => autoscale::run(out, home, &args),
         Command::Status(args) => status::run(out, home, &args),
         Command::Top(args) => top::run(out, home, &args),
         Command::Job(command) => job::run(out, home, command),

@@ -3,6 +3,7 @@
 
 mod adapter;
 mod audits;
+mod autoscale;
 mod batches;
 mod benchmarks;
 mod bucket;

@@ -138,7 +138,7 @@ impl Replica {
 
 /// Polls until `poll` returns a value. Panics with `description` on timeout.
 #[track_caller]
-fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     while started.elapsed() < TIMEOUT {
         if let Some(found) = poll() {

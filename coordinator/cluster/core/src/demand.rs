@@ -1,9 +1,9 @@
 //! Estimates the number of nodes that the queued work would keep busy. The estimate is a pure
 //! function of a cluster view, the measured costs of earlier items, and a policy.
 //!
-//! This module only produces the number. An external autoscaler provisions the machines.
+//! This module only produces the number. `obelysk autoscale`, or another autoscaler, applies it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use obelysk_net::engine::WorkKind;
 
@@ -106,9 +106,9 @@ impl Demand {
         let mut demand = Self::default();
         for job in &view.jobs {
             let mut has_unmeasured_item = false;
-            let mut has_open_item = false;
+            let mut open_segments = BTreeSet::new();
             for item in job.items.iter().filter(needs_node) {
-                has_open_item = true;
+                open_segments.insert(item.work.segment);
                 match costs.mean(job.model, item.work.kind, |cost| cost.core_us) {
                     Some(mean) => {
                         demand.queued_core_us = demand.queued_core_us.saturating_add(mean)
@@ -117,10 +117,7 @@ impl Demand {
                 }
             }
             demand.unmeasured_jobs += u32::from(has_unmeasured_item);
-            demand.parallel =
-                demand
-                    .parallel
-                    .saturating_add(if has_open_item { job.segments } else { 0 });
+            demand.parallel = demand.parallel.saturating_add(open_segments.len() as u32);
         }
         demand
     }
@@ -186,11 +183,18 @@ impl FleetDemand {
     /// nodes.
     #[must_use]
     pub fn nodes(&self, cores: u32, policy: &ScalePolicy) -> u32 {
-        let by_cpu_time = self.cpu.nodes(cores, &ScalePolicy { min: 0, ..*policy });
+        // One node is enough to measure unknown work. One for each job would rent a whole fleet for
+        // a burst of jobs that may take seconds.
+        let cpu = Demand {
+            unmeasured_jobs: self.cpu.unmeasured_jobs.min(1),
+            ..self.cpu
+        };
+        let by_cpu_time = cpu.nodes(cores, &ScalePolicy { min: 0, ..*policy });
         let by_node_time =
             u32::try_from(self.queued_node_ms.div_ceil(policy.drain_target_ms.max(1)))
                 .unwrap_or(u32::MAX);
-        let proving = by_cpu_time.max(by_node_time.min(self.cpu.parallel));
+        // Work that was too quick to measure still needs a node.
+        let proving = by_cpu_time.max(by_node_time.max(1).min(self.cpu.parallel));
         proving
             .saturating_add(self.generating_nodes)
             .min(policy.max)

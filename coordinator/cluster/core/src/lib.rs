@@ -32,6 +32,8 @@ mod advance;
 mod agenda;
 mod apply;
 mod audit;
+#[doc(hidden)]
+pub mod autoscale;
 mod choose;
 mod compat;
 pub mod demand;

@@ -34,6 +34,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &[
             "coordinator",
             "node",
+            "autoscale",
             "token",
             "client",
             "admin",

@@ -92,6 +92,8 @@ struct Inner {
     desired_nodes: u32,
     demand: Demand,
     generating_nodes: u32,
+    /// The highest `generating_nodes` since the last update, so that short answers count too.
+    peak_generating_nodes: u32,
 }
 
 /// Collects metrics and job logs. Shared by the scheduler, the sessions and admin queries.
@@ -651,7 +653,9 @@ impl Observer {
     /// Recomputes the autoscaler's desired number of nodes from the current view.
     pub(super) fn update_desired_nodes(&self, view: &View, policy: &ScalePolicy) {
         let inner = &mut *self.inner();
-        let demand = FleetDemand::of(view, &inner.costs, inner.generating_nodes);
+        let generating =
+            std::mem::replace(&mut inner.peak_generating_nodes, inner.generating_nodes);
+        let demand = FleetDemand::of(view, &inner.costs, generating);
         inner.demand = demand.cpu();
         let wanted = demand.nodes(typical_cores(view), policy);
         inner.desired_nodes = inner.scaler.update(view.now_ms, wanted, policy);
@@ -660,7 +664,9 @@ impl Observer {
     /// Sets the number of nodes that are busy with generation stages. They are needed in addition
     /// to the proving nodes.
     pub(super) fn set_generating_nodes(&self, nodes: u32) {
-        self.inner().generating_nodes = nodes;
+        let mut inner = self.inner();
+        inner.generating_nodes = nodes;
+        inner.peak_generating_nodes = inner.peak_generating_nodes.max(nodes);
     }
 
     /// Returns the desired number of nodes and the queued core-microseconds, as of the last update.

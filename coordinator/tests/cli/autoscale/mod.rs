@@ -1,0 +1,101 @@
+//! Tests `obelysk autoscale` with the provider whose machines are local processes.
+
+mod simulation;
+
+use crate::nodes::{Running, coordinator_with};
+use crate::replication::wait_until;
+use crate::toy::TestHome;
+use std::fs::File;
+
+const LOCAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/autoscale/local");
+
+/// Starts an autoscaler that writes its output to the file `log`.
+fn autoscale(home: &TestHome, provider: &str, options: &str, log: &str) -> Running {
+    let log = File::create(home.path(log)).unwrap();
+    let mut command = home.command(&["autoscale", "--interval", "1s", "--provider", provider]);
+    command
+        .args(options.split(' '))
+        .env("OBELYSK", env!("CARGO_BIN_EXE_obelysk"))
+        .env("OBELYSK_HOME", home.path("home"))
+        .env("MACHINES", "machines")
+        // The nodes end by themselves if the test fails.
+        .env("NODE_ARGS", "--threads 1 --give-up-after 20")
+        .stdout(log.try_clone().unwrap())
+        .stderr(log);
+    Running::new(command.spawn().unwrap())
+}
+
+fn text(home: &TestHome, file: &str) -> String {
+    String::from_utf8_lossy(&home.read(file)).into_owned()
+}
+
+#[test]
+fn jobs_start_a_machine_and_a_restarted_autoscaler_releases_it() {
+    let home = TestHome::with_toy();
+    let expected = home.prove(&["--ids", "1,2,3"], "local.obk");
+    home.write("fast.toml", b"scale_settle_s = 1\n");
+    let (_coordinator, address) = coordinator_with(&home, &["--config", "fast.toml"]);
+    std::fs::create_dir_all(home.path("machines/database")).unwrap();
+    let machines = || std::fs::read_dir(home.path("machines")).unwrap().count();
+
+    let first = autoscale(&home, LOCAL, "--max 3 --cool-down 1h", "first.log");
+    std::thread::scope(|scope| {
+        let args = ["--ids", "1,2,3", "--coordinator", &address];
+        let home = &home;
+        let clients = ["a", "b", "c"].map(|out| scope.spawn(move || home.prove(&args, out)));
+        for client in clients {
+            assert!(client.join().unwrap() == expected);
+        }
+    });
+    assert_eq!(machines(), 2, "{}", text(&home, "first.log"));
+    let mut rival = autoscale(&home, LOCAL, "--max 3", "rival.log");
+    assert_eq!(rival.exit_code(), Some(2));
+    drop(first);
+
+    let mut plan = autoscale(&home, LOCAL, "--min 3 --max 3 --dry-run", "plan.log");
+    assert_eq!(plan.exit_code(), Some(0));
+    assert_eq!(text(&home, "plan.log").matches("would start").count(), 2);
+    assert_eq!(machines(), 2);
+
+    let mut second = autoscale(&home, LOCAL, "--max 3 --cool-down 1s", "second.log");
+    wait_until("the machine is stopped", || (machines() == 1).then_some(()));
+    second.signal("-TERM");
+    assert_eq!(second.exit_code(), Some(0));
+    let log = text(&home, "second.log");
+    assert!(
+        log.contains("it has drained") && !log.contains("start obk"),
+        "{log}"
+    );
+    assert!(home.path("machines/database").exists());
+}
+
+#[test]
+fn a_providers_failures_are_reported_without_the_token() {
+    let home = TestHome::empty();
+    let _coordinator = coordinator_with(&home, &[]);
+    for (start, expected) in [
+        (
+            "echo no quota for $OBELYSK_TOKEN >&2; exit 7",
+            "7): no quota for TOKEN",
+        ),
+        ("sleep 20", "did not end within 2 s"),
+    ] {
+        let provider = format!("cloud() {{ if [ $1 = start ]; then {start}; fi; }}; cloud");
+        let _running = autoscale(
+            &home,
+            &provider,
+            "--min 1 --max 1 --start-timeout 2s",
+            "log",
+        );
+        wait_until(expected, || {
+            let log = text(&home, "log");
+            (log.contains(expected) && log.contains("stop obk-")).then_some(())
+        });
+    }
+    for (options, code) in [("--max 1 --dry-run", 3), ("--min 2 --max 1", 2)] {
+        assert_eq!(
+            autoscale(&home, "false", options, "log").exit_code(),
+            Some(code)
+        );
+    }
+}

@@ -1,0 +1,307 @@
+//! Runs the demand metric and the autoscaler in a closed loop, on a simulated clock, with a model of
+//! the job queue and of a provider.
+
+use obelysk_coordinator::core::autoscale::{Autoscaler, Limits, Observation, Verb};
+use obelysk_coordinator::core::demand::{Costs, FleetDemand, ScalePolicy, Scaler};
+use obelysk_coordinator::core::view::{ItemState, ItemView, JobView, View};
+use obelysk_coordinator::core::{JobId, NodeId, Work};
+use obelysk_node::WorkKind;
+use obelysk_protocol::wire::NodeState;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const TICK_S: u64 = 5;
+const SEGMENTS: u32 = 4;
+/// Seconds for a segment's forward, commit, prove and open items. A job takes 200 in all.
+const ITEM_S: [u64; 4] = [5, 10, 30, 5];
+const MODEL: [u8; 32] = [1; 32];
+/// The coordinator's defaults.
+const POLICY: ScalePolicy = ScalePolicy {
+    drain_target_ms: 600_000,
+    min: 0,
+    max: 64,
+    settle_ms: 300_000,
+};
+
+struct Lease {
+    job: JobId,
+    item: usize,
+    ends_s: u64,
+}
+
+#[derive(Default)]
+struct Machine {
+    joins_s: u64,
+    is_draining: bool,
+    lease: Option<Lease>,
+}
+
+#[derive(Default)]
+struct World {
+    now_s: u64,
+    limits: Limits,
+    /// `None` until the next tick starts a new process.
+    autoscaler: Option<Autoscaler>,
+    view: View,
+    costs: Costs,
+    scaler: Scaler,
+    machines: BTreeMap<String, Machine>,
+    boot_s: u64,
+    /// A failing `start` leaves a machine that never joins; a failing `stop` does nothing.
+    failing: Option<Verb>,
+    submitted: u8,
+    starts: usize,
+    peak: usize,
+}
+
+impl World {
+    fn new() -> Self {
+        let mut limits = Limits::default();
+        limits.max = 64;
+        limits.nodes_per_machine = 1;
+        limits.cool_down = Duration::from_secs(60);
+        limits.start_timeout = Duration::from_secs(600);
+        limits.drain_timeout = Duration::from_secs(1800);
+        Self {
+            limits,
+            boot_s: 60,
+            ..Self::default()
+        }
+    }
+
+    fn submit(&mut self, jobs: usize) {
+        for _ in 0..jobs {
+            self.submitted = self.submitted.wrapping_add(1);
+            let works = WorkKind::ALL
+                .into_iter()
+                .flat_map(|kind| (0..SEGMENTS).map(move |segment| Work::new(kind, segment)));
+            let items = works.map(|work| ItemView {
+                work,
+                state: ItemState::Ready,
+                disputed: false,
+                tries: 0,
+            });
+            self.view.jobs.push(JobView {
+                job: JobId([self.submitted; 32]),
+                model: MODEL,
+                segments: SEGMENTS,
+                items: items.collect(),
+                challenged: false,
+                finishing: false,
+                waiting_since_ms: None,
+                core_us: [0; 4],
+            });
+        }
+    }
+
+    /// Ends the items that are due, and gives each free node the oldest item whose phase has begun.
+    fn work(&mut self) {
+        let node = NodeId(1);
+        let done = ItemState::Accepted { node };
+        let seconds = |item: &ItemView| ITEM_S[usize::from(item.work.kind.code())];
+        for machine in self.machines.values_mut() {
+            if let Some(lease) = machine.lease.take_if(|lease| lease.ends_s <= self.now_s) {
+                let job = self.view.jobs.iter_mut().find(|job| job.job == lease.job);
+                let item = &mut job.unwrap().items[lease.item];
+                item.state = done;
+                let wall_ms = seconds(item) * 1000;
+                self.costs
+                    .add(MODEL, item.work.kind, wall_ms * 1000, wall_ms);
+            }
+            if machine.lease.is_some() || machine.is_draining || machine.joins_s > self.now_s {
+                continue;
+            }
+            machine.lease = self.view.jobs.iter_mut().find_map(|job| {
+                let phase = job.items.iter().find(|item| item.state != done)?.work.kind;
+                let is_next =
+                    |item: &ItemView| item.state == ItemState::Ready && item.work.kind == phase;
+                let item = job.items.iter().position(is_next)?;
+                job.items[item].state = ItemState::Leased { node, permille: 0 };
+                Some(Lease {
+                    job: job.job,
+                    item,
+                    ends_s: self.now_s + seconds(&job.items[item]),
+                })
+            });
+        }
+        self.view
+            .jobs
+            .retain(|job| job.items.iter().any(|item| item.state != done));
+    }
+
+    fn tick(&mut self) {
+        self.now_s += TICK_S;
+        self.work();
+        let demand = FleetDemand::of(&self.view, &self.costs, 0).nodes(1, &POLICY);
+        let desired = self.scaler.update(self.now_s * 1000, demand, &POLICY);
+        let mut seen = Observation::new(desired, self.machines.keys().cloned().collect());
+        for (name, machine) in &self.machines {
+            let state = match machine.lease {
+                _ if machine.joins_s > self.now_s => continue,
+                _ if !machine.is_draining => NodeState::Here,
+                Some(_) => NodeState::Draining,
+                None => NodeState::Away,
+            };
+            seen.add_node(name, state, machine.lease.is_some());
+        }
+        let now = Duration::from_secs(self.now_s);
+        let autoscaler = self
+            .autoscaler
+            .get_or_insert_with(|| Autoscaler::new(self.limits, "own-".to_owned(), 0));
+        for action in autoscaler.step(now, &seen) {
+            let name = &action.machine;
+            let succeeds = self.failing != Some(action.verb);
+            match action.verb {
+                Verb::Start => {
+                    self.starts += 1;
+                    let joins_s = if succeeds {
+                        self.now_s + self.boot_s
+                    } else {
+                        u64::MAX
+                    };
+                    let machine = Machine {
+                        joins_s,
+                        ..Machine::default()
+                    };
+                    assert!(self.machines.insert(name.clone(), machine).is_none());
+                }
+                Verb::Drain => {
+                    self.machines.get_mut(name).unwrap().is_draining = true;
+                    continue;
+                }
+                Verb::Stop if succeeds => {
+                    if let Some(machine) = self.machines.remove(name) {
+                        let has_drained = machine.is_draining && machine.lease.is_none();
+                        assert!(has_drained || machine.joins_s > self.now_s, "{action:?}");
+                    }
+                }
+                Verb::Stop => {}
+            }
+            autoscaler.command_ended(now, name, succeeds);
+        }
+        self.peak = self.peak.max(self.machines.len());
+    }
+
+    fn run_for(&mut self, seconds: u64) {
+        (0..seconds / TICK_S).for_each(|_| self.tick());
+    }
+
+    #[track_caller]
+    fn run_until(&mut self, condition: impl Fn(&Self) -> bool) -> u64 {
+        while !condition(self) {
+            assert!(self.now_s < 20_000, "the loop does not settle");
+            self.tick();
+        }
+        self.now_s
+    }
+}
+
+#[test]
+fn a_burst_from_zero_nodes_ends_without_overshoot() {
+    let mut world = World::new();
+    // The first burst has no measured costs, and the second has.
+    for burst in ["first", "second"] {
+        let began_s = world.now_s;
+        world.starts = 0;
+        world.peak = 0;
+        world.submit(50);
+        let proved_s = world.run_until(|world| world.view.jobs.is_empty()) - began_s;
+        let zero_s = world.run_until(|world| world.machines.is_empty()) - began_s;
+        println!(
+            "{burst}: {} machines, done after {proved_s} s, none after {zero_s} s",
+            world.peak
+        );
+        // 10,000 s of work within 600 s takes 17 nodes, and a quarter more is 21.
+        assert!(world.starts <= 21 && proved_s <= 900 && zero_s <= proved_s + 700);
+    }
+}
+
+#[test]
+fn constant_load_settles_at_the_same_size_from_above_and_below() {
+    for initial in [0, 40] {
+        let mut world = World::new();
+        world
+            .machines
+            .extend((0..initial).map(|serial| (format!("own-{serial:08x}"), Machine::default())));
+        // A job every 50 s keeps four nodes busy.
+        for job in 0..120 {
+            world.submit(1);
+            world.run_for(50);
+            let size = world.machines.len();
+            assert!(job < 80 || size == 4, "{size} machines from {initial}");
+        }
+    }
+}
+
+#[test]
+fn restarts_leak_no_machine_and_spare_those_of_others() {
+    let others = ["database", "own-1", "own-zzzzzzzz"];
+    for period_s in [70, 115, 250] {
+        let mut world = World::new();
+        world.limits.max = 4;
+        for name in others {
+            world.machines.insert(
+                name.to_owned(),
+                Machine {
+                    joins_s: u64::MAX,
+                    ..Machine::default()
+                },
+            );
+        }
+        world.submit(15);
+        while world.now_s < 3000 {
+            world.run_for(period_s);
+            world.autoscaler = None;
+        }
+        assert!(world.view.jobs.is_empty() && world.machines.keys().eq(others));
+        assert_eq!(world.starts, 4);
+    }
+}
+
+#[test]
+fn other_nodes_and_several_nodes_per_machine_reduce_the_machines() {
+    let mut limits = World::new().limits;
+    limits.nodes_per_machine = 8;
+    let autoscaler = Autoscaler::new(limits, "own-".to_owned(), 0);
+    let mut seen = Observation::new(17, [].into());
+    seen.add_node("own-00000001-2", NodeState::Here, true);
+    seen.add_node("laptop", NodeState::Away, false);
+    assert_eq!(autoscaler.wanted_machines(&seen), 3);
+    seen.add_node("server", NodeState::Here, false);
+    assert_eq!(autoscaler.wanted_machines(&seen), 2);
+}
+
+#[test]
+fn a_failing_provider_gets_backoff_and_leaks_nothing() {
+    for failing in [Some(Verb::Start), None] {
+        let mut world = World::new();
+        world.limits.min = 8;
+        world.limits.max = 8;
+        world.failing = failing;
+        world.boot_s = 100_000;
+        world.run_for(3600);
+        assert!(
+            (10..30).contains(&world.starts) && world.machines.len() <= 1,
+            "{}",
+            world.starts
+        );
+        world.failing = None;
+        world.boot_s = 60;
+        world.run_for(1200);
+        assert_eq!(world.machines.len(), 8);
+
+        // One machine is preempted, and the node of another exits. Both are replaced.
+        let starts = world.starts;
+        world.machines.pop_first();
+        world.machines.values_mut().next().unwrap().is_draining = true;
+        world.run_for(300);
+        assert_eq!([world.starts - starts, world.peak], [2, 8]);
+
+        world.limits.min = 0;
+        world.autoscaler = None;
+        world.failing = Some(Verb::Stop);
+        world.run_for(1000);
+        world.failing = None;
+        world.run_until(|world| world.machines.is_empty());
+    }
+}
