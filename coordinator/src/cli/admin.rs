@@ -27,15 +27,8 @@ use std::path::PathBuf;
 /// Name of the admin credential file in a coordinator's state folder.
 pub const ADMIN_FILE: &str = "admin.toml";
 
-/// Maximum number of passes over all coordinators during a leader election. An election takes one
-/// to two seconds.
-const MAX_ELECTION_ROUNDS: u32 = 8;
-/// Pause between those passes.
-const ELECTION_PAUSE: std::time::Duration = std::time::Duration::from_millis(500);
-
-/// Connection timeouts: short if there are other coordinators to try, long if there is only one.
-const SHORT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
-const LONG_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+/// Timeout for connecting to one particular coordinator, as health probes do.
+const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Loads the admin credential from `--admin`, or by default from the home folder.
 pub fn load_admin_credential(home: &Home, args: &AdminArgs) -> Result<Credential, Failure> {
@@ -81,8 +74,8 @@ impl AdminClient {
             let cluster_view = coordinators(&connection).await?;
             Ok::<_, TransportError>((endpoint, connection, cluster_view.leads))
         };
-        let attempt = tokio::time::timeout(SHORT_TIMEOUT, attempt).await;
-        let attempt = attempt.unwrap_or(Err(TransportError::Timeout(SHORT_TIMEOUT.as_secs())));
+        let attempt = tokio::time::timeout(PROBE_TIMEOUT, attempt).await;
+        let attempt = attempt.unwrap_or(Err(TransportError::Timeout(PROBE_TIMEOUT.as_secs())));
         let (endpoint, connection, is_leader) = attempt.code(Code::Cluster)?;
         Ok((
             Self {
@@ -98,101 +91,28 @@ impl AdminClient {
     /// `require_leader`, it falls back to a follower.
     async fn connect(home: &Home, args: &AdminArgs, require_leader: bool) -> Result<Self, Failure> {
         let credential = load_admin_credential(home, args)?;
-        let mut addresses = credential.coordinator_addresses()?;
-        let mut tried_addresses = Vec::new();
-        let mut last_error = None;
-        let mut fallback = None;
-        let mut rounds = 0;
-        loop {
-            let Some(address) = addresses
-                .iter()
-                .find(|address| !tried_addresses.contains(*address))
-                .cloned()
-            else {
-                rounds += 1;
-                // The coordinators respond, but have not elected a leader yet.
-                let is_electing = matches!(last_error, Some(TransportError::Elsewhere { .. }))
-                    && rounds < MAX_ELECTION_ROUNDS;
-                match fallback.take() {
-                    Some((connection, endpoint)) if !require_leader => {
-                        return Ok(Self {
-                            credential,
-                            connection,
-                            _endpoint: endpoint,
-                        });
-                    }
-                    _ if is_electing => {
-                        tokio::time::sleep(ELECTION_PAUSE).await;
-                        tried_addresses.clear();
-                        continue;
-                    }
-                    _ => break,
-                }
-            };
-            tried_addresses.push(address.clone());
-            let attempt = async {
-                let (endpoint, connection) =
-                    connect(&address, Some(&credential.client_identity())).await?;
-                let cluster_view = coordinators(&connection).await?;
-                Ok::<_, TransportError>((endpoint, connection, cluster_view))
-            };
-            // An unreachable coordinator must not delay trying the others.
-            let timeout = if addresses.len() > 1 {
-                SHORT_TIMEOUT
-            } else {
-                LONG_TIMEOUT
-            };
-            let attempt = tokio::time::timeout(timeout, attempt).await;
-            match attempt.unwrap_or(Err(TransportError::Timeout(timeout.as_secs()))) {
-                Ok((endpoint, connection, cluster_view)) if cluster_view.leads => {
-                    return Ok(Self {
-                        credential,
-                        connection,
-                        _endpoint: endpoint,
-                    });
-                }
-                Ok((endpoint, connection, cluster_view)) => {
-                    fallback = Some((connection, endpoint));
-                    let parse_address = |address: &String| {
-                        CoordinatorAddress::from_host_port(address, credential.pin).ok()
-                    };
-                    // Try the leader first.
-                    let hint = parse_address(&cluster_view.leader)
-                        .filter(|hint| !addresses.contains(hint));
-                    addresses.splice(..0, hint);
-                    let new_addresses: Vec<_> = cluster_view
-                        .all
-                        .iter()
-                        .filter_map(parse_address)
-                        .filter(|address| !addresses.contains(address))
-                        .collect();
-                    addresses.extend(new_addresses);
-                    last_error = Some(TransportError::Elsewhere {
-                        leader: cluster_view.leader,
-                        all: cluster_view.all,
-                    });
-                }
-                Err(error) => last_error = last_error.or(Some(error)),
-            }
-        }
-        let last_error = last_error.unwrap_or_else(|| {
-            TransportError::Lost("the admin credential file lists no coordinator".to_owned())
-        });
-        if tried_addresses.len() < 2 {
-            return Err(last_error).code(Code::Cluster);
-        }
-        let address_list: Vec<String> = tried_addresses
-            .iter()
-            .map(|address| format!("{}:{}", address.host, address.port))
-            .collect();
-        let error = anyhow::anyhow!(
-            "no coordinator is accepting admin requests ({}): {last_error}",
-            address_list.join(", ")
+        let mut dialer = Dialer::new(
+            credential.coordinator_addresses()?,
+            Some(credential.client_identity()),
         );
-        Err(Failure {
-            code: Code::Cluster,
-            error,
-        })
+        let contact = if require_leader {
+            dialer.connect().await
+        } else {
+            dialer.connect_any().await
+        };
+        match contact {
+            Ok(contact) => Ok(Self {
+                credential,
+                connection: contact.connection,
+                _endpoint: contact.endpoint,
+            }),
+            Err(error) if credential.addresses.len() < 2 => Err(error).code(Code::Cluster),
+            Err(error) => Err(anyhow::anyhow!(
+                "no coordinator is accepting admin requests ({}): {error}",
+                credential.addresses.join(", ")
+            ))
+            .code(Code::Cluster),
+        }
     }
 
     /// Returns the credential that this client authenticates with.

@@ -50,6 +50,7 @@ mod models;
 mod nodes;
 mod observe;
 mod onchain;
+mod outages;
 mod pool;
 mod receipts;
 mod registering;

@@ -27,7 +27,9 @@ use crate::address::CoordinatorAddress;
 use crate::config::{NodeConfig, NodeSettings};
 use crate::engine::{Engine, EngineError, WorkOutput};
 use crate::error::{NodeError, TransportError};
-use crate::identity::{Identity, IdentityError, IdentityStore, Token, merge_addresses};
+use crate::identity::{
+    Identity, IdentityError, IdentityStore, NOT_A_MEMBER, NodeKey, Token, merge_addresses,
+};
 use crate::metrics::NodeMetrics;
 use crate::model_cache::{ModelCache, ModelStorage};
 use crate::preempt;
@@ -189,6 +191,7 @@ impl Node {
             let bound_address = scrape::serve(listen, Arc::new(move || source.text())).await?;
             tracing::info!(address = %bound_address, "metrics");
         }
+        let mut spare_token = token.clone();
         let mut node = NodeState::new(config, store, token, engine, storage, metrics)?;
         node.stage_host = stages.map(Arc::new);
         let mut attempt = 0;
@@ -216,7 +219,18 @@ impl Node {
             };
             let last_error = match session::serve(&mut node, &address, &mut stop).await {
                 SessionEnd::Exit(reason) => return Ok(reason),
-                SessionEnd::Fatal(error) => return Err(error),
+                SessionEnd::Fatal(error) => {
+                    let Some(token) = spare_token.take().filter(|_| node.is_forgotten(&error))
+                    else {
+                        return Err(error);
+                    };
+                    tracing::warn!("the cluster does not know this node; joining with the token");
+                    node.identity = Identity::New {
+                        token: Box::new(token),
+                        key: NodeKey::generate()?,
+                    };
+                    continue;
+                }
                 // Reconnect to advertise the new models. Running work continues.
                 SessionEnd::Reconnect => continue,
                 SessionEnd::Lost {
@@ -602,6 +616,16 @@ impl NodeState {
             }
             _ => error,
         }
+    }
+
+    /// Returns whether the cluster has no record of this node, as after a restore. An evicted node
+    /// gets another refusal.
+    fn is_forgotten(&self, error: &NodeError) -> bool {
+        let Identity::Member(credential) = &self.identity else {
+            return false;
+        };
+        let expected = format!("node {} {NOT_A_MEMBER}", credential.id());
+        matches!(error, NodeError::Transport(TransportError::Refused { reason, .. }) if reason.starts_with(&expected))
     }
 
     /// Returns the coordinator addresses to try, in order.

@@ -15,6 +15,8 @@ pub mod engine;
 pub mod error;
 pub mod http;
 pub mod identity;
+#[doc(hidden)]
+pub mod leader;
 pub mod metrics;
 pub mod models;
 pub mod scrape;

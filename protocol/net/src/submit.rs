@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 use crate::CoordinatorAddress;
 use crate::backoff::Backoff;
 use crate::error::TransportError;
-use crate::identity::coordinators;
+use crate::leader::{self, Contact};
 use crate::transport::{
-    CLOSE_DONE, ClientIdentity, connect, connection_error, fetch, read_message, store,
-    write_message,
+    CLOSE_DONE, ClientIdentity, connection_error, fetch, read_message, store, write_message,
 };
 use obelysk_protocol::wire::{
     BlobRef, ClientHello, Event, Goodbye, MAX_ADDRESSES, MAX_NAME_BYTES, Message, PhaseTime,
@@ -20,8 +19,6 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 /// Maximum time for which the client waits for a coordinator that accepted the job to come back. A
 /// restart takes seconds and a new machine takes minutes.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum number of consecutive redirects before the client backs off.
-const MAX_REDIRECTS: u32 = 3;
 /// Initial backoff before reconnecting.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 /// Maximum backoff.
@@ -94,7 +91,7 @@ pub struct Submitter<'a> {
 
 /// The state of one submission, across all its connections.
 struct Submission<'a> {
-    /// The cluster's coordinators, with the presumed leader first. Never empty.
+    /// The cluster's coordinators, with the given address first. Never empty.
     coordinators: Vec<CoordinatorAddress>,
     name: String,
     identity: Option<&'a ClientIdentity>,
@@ -141,8 +138,6 @@ pub async fn submit(
             .take(MAX_ADDRESSES)
             .cloned(),
     );
-    let mut untried_addresses = addresses.len();
-    let mut first_error = None;
     let mut submission = Submission {
         coordinators: addresses,
         name,
@@ -155,46 +150,26 @@ pub async fn submit(
     };
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     let mut retrying_since = None;
-    let mut redirects = 0;
     loop {
-        let is_given_address = submission.coordinators.first() == Some(address);
         let error = match submission.submit_once(&mut on_event).await {
+            // A wrong clock may be corrected, or be that of one coordinator only.
             Err(SubmitError::Transport(error))
-                if !error.is_permanent() || should_try_another(&error, is_given_address) =>
+                if !error.is_permanent() || error.is_clock_related() =>
             {
                 error
             }
             outcome => return outcome,
         };
-        if let TransportError::Elsewhere { leader, all } = &error {
-            submission.add_coordinators(all);
-            // The coordinators are reachable and about to elect a leader, although the one they
-            // name may be down.
+        if matches!(error, TransportError::Elsewhere { .. }) {
+            // The coordinators are reachable and about to elect a leader.
             retrying_since = retrying_since.or_else(|| Some(Instant::now()));
-            if submission.prefer_leader(leader) && redirects < MAX_REDIRECTS {
-                redirects += 1;
-                continue;
-            }
         }
-        redirects = 0;
         if std::mem::take(&mut submission.was_accepted) {
             backoff.reset();
             retrying_since = Some(Instant::now());
         }
-        // Try the next coordinator, because this one may be permanently down.
-        submission.coordinators.rotate_left(1);
-        untried_addresses = untried_addresses.saturating_sub(1);
-        // Do not skip a coordinator that was reachable and refused the job.
-        if retrying_since.is_none()
-            && untried_addresses > 0
-            && !matches!(error, TransportError::Refused { .. })
-        {
-            tracing::info!(%error, "trying the next coordinator");
-            first_error.get_or_insert(error);
-            continue;
-        }
         if retrying_since.is_none_or(|at| at.elapsed() > RECONNECT_TIMEOUT) {
-            return Err(first_error.unwrap_or(error).into());
+            return Err(error.into());
         }
         let text = format!(
             "no coordinator for a moment ({error}); the submitted job is not lost, calling again"
@@ -211,73 +186,19 @@ pub async fn submit(
     }
 }
 
-/// Returns whether another coordinator might succeed after this permanent error. A clock error may
-/// be specific to one coordinator. For an address that came from a file and not from the user, some
-/// errors only mean that the cluster is not at that address.
-fn should_try_another(error: &TransportError, is_given_address: bool) -> bool {
-    let wrong_server = matches!(
-        error,
-        TransportError::Setup(_)
-            | TransportError::WrongKey { .. }
-            | TransportError::ServerCertificate(_)
-            | TransportError::NoCommonVersion
-    );
-    error.is_clock_related() || (!is_given_address && wrong_server)
-}
-
 impl Submission<'_> {
-    fn parse_address(&self, address: &str) -> Option<CoordinatorAddress> {
-        CoordinatorAddress::from_host_port(address, self.coordinators.first()?.fingerprint).ok()
-    }
-
-    /// Adds the advertised coordinator addresses. A standalone coordinator stays at the address
-    /// where it was reached, whatever address it advertises.
-    fn add_coordinators(&mut self, all: &[String]) {
-        if all.len() < 2 {
-            return;
-        }
-        for address in all
-            .iter()
-            .filter_map(|address| self.parse_address(address))
-            .collect::<Vec<_>>()
-        {
-            if !self.coordinators.contains(&address) && self.coordinators.len() < 2 * MAX_ADDRESSES
-            {
-                self.coordinators.push(address);
-            }
-        }
-    }
-
-    /// Moves the leader to the front of the list. Returns `false` if the leader is unknown.
-    fn prefer_leader(&mut self, leader: &str) -> bool {
-        let leader = self.parse_address(leader).and_then(|leader| {
-            self.coordinators
-                .iter()
-                .position(|address| *address == leader)
-        });
-        if let Some(leader) = leader {
-            self.coordinators.swap(0, leader);
-        }
-        leader.is_some()
-    }
-
-    /// Connects to the first coordinator in the list, submits the job, and waits for its proof.
+    /// Connects to the leader, submits the job, and waits for its proof.
     async fn submit_once(
         &mut self,
         on_event: &mut impl FnMut(&Event),
     ) -> Result<JobResult, SubmitError> {
-        let address = self.coordinators[0].clone();
+        let contact = leader::find(&mut self.coordinators, self.identity).await?;
         // Keep the endpoint until the end, because it drives the connection.
-        let (endpoint, connection) = connect(&address, self.identity).await?;
-        let listing = coordinators(&connection).await?;
-        if !listing.leads {
-            return Err(TransportError::Elsewhere {
-                leader: listing.leader,
-                all: listing.all,
-            }
-            .into());
-        }
-        self.add_coordinators(&listing.all);
+        let Contact {
+            endpoint,
+            connection,
+            ..
+        } = contact.require_leader()?;
         let (mut send, mut recv) = connection
             .open_bi()
             .await
@@ -312,7 +233,7 @@ impl Submission<'_> {
                 Some(Message::JobAccepted(_)) => self.was_accepted = true,
                 Some(Message::Event(event)) => on_event(&event),
                 Some(Message::Coordinators(listing)) => {
-                    self.add_coordinators(&listing.all);
+                    leader::add_reported(&mut self.coordinators, &listing.all);
                 }
                 Some(Message::JobDone(done)) => break done,
                 Some(Message::JobFailed(failed)) => {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use obelysk_net::identity::{ClusterId, Id, NodeKeyId, TokenId};
+use obelysk_net::identity::{ClusterId, Id, NOT_A_MEMBER, NodeKeyId, TokenId};
 use serde::{Deserialize, Serialize};
 
 use super::storage::StorageError;
@@ -80,10 +80,7 @@ pub enum AdmissionError {
     )]
     NoCertificate,
     /// The peer has a certificate from this cluster's authority but is not in the registry.
-    #[error(
-        "node {0} is not a member of this cluster; remove this machine's identity, and join with \
-         a new token"
-    )]
+    #[error("node {0} {NOT_A_MEMBER}; remove this machine's identity, and join with a new token")]
     NotMember(NodeKeyId),
     /// The node was evicted.
     #[error(

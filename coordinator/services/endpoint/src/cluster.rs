@@ -6,7 +6,7 @@ use crate::error::ApiError;
 use axum::http::StatusCode;
 use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
 use obelysk_net::service::score::{self, TooFar};
-use obelysk_net::service::{Dialer, ServiceError};
+use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Digest;
 use std::sync::Arc;
@@ -76,6 +76,13 @@ pub(crate) fn unavailable(cause: &ServiceError) -> ApiError {
 }
 
 impl ClusterCompleter {
+    /// Checks that a coordinator leads and accepts this client.
+    pub(crate) async fn probe(&self) -> Result<(), ServiceError> {
+        let stream = self.dialer.clone().open(catalog::SERVICE).await?;
+        stream.close().await;
+        Ok(())
+    }
+
     /// Returns the token lists of given texts.
     pub(crate) async fn score(
         &self,

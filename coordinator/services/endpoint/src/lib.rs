@@ -21,6 +21,7 @@ mod engine;
 pub mod erase;
 mod error;
 mod fields;
+mod health;
 mod id;
 pub mod keys;
 pub mod log;

@@ -64,7 +64,7 @@ pub fn router(service: Arc<Service>) -> Router {
     let public_routes = Router::new()
         .route("/", get(page::index))
         .route("/assets/{*name}", get(page::asset))
-        .route("/health", get(health));
+        .merge(crate::health::routes());
     public_routes
         .merge(authenticated_routes)
         .with_state(service)
@@ -84,14 +84,6 @@ async fn with_request_id(request: Request, next: Next) -> Response<Body> {
         response.headers_mut().insert(REQUEST_ID, value);
     }
     response
-}
-
-async fn health(State(service): ServiceState) -> Response<Body> {
-    if service.recorder.log.is_healthy() {
-        json_response(&json!({ "status": "ok" }))
-    } else {
-        ApiError::log_unavailable().into_response()
-    }
 }
 
 async fn not_found() -> ApiError {

@@ -33,6 +33,11 @@ pub use token::{MAX_TOKEN_BYTES, Token, TokenError, TokenSeed};
 #[doc(hidden)]
 pub use crate::compat::identity::*;
 
+/// The words by which a node recognises, in a refusal, that the cluster has no record of it. They
+/// follow `node ID`, and are the same in every release.
+#[doc(hidden)]
+pub const NOT_A_MEMBER: &str = "is not a member of this cluster";
+
 #[cfg(test)]
 mod tests;
 

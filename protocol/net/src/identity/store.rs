@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use super::{
-    Credential, FolderLock, IdentityError, MAX_CREDENTIAL_BYTES, NodeKey, Token, read_private,
-    write_private,
+    Credential, FolderLock, IdentityError, MAX_CREDENTIAL_BYTES, NodeKey, Token, merge_addresses,
+    read_private, write_private,
 };
 
 const IDENTITY_FILE: &str = "identity.toml";
@@ -101,7 +101,8 @@ pub enum Identity {
 impl Identity {
     /// Chooses the identity to start with. A valid stored identity takes precedence over a token
     /// for the same cluster, so that a service restarted with a spent token can reconnect. The
-    /// token is used if the stored identity has expired or belongs to another cluster.
+    /// token is used if the stored identity has expired or belongs to another cluster. Its addresses
+    /// are used in any case, because the coordinator may have moved.
     ///
     /// # Errors
     /// [`IdentityError::None`] if there is neither an identity nor a token, or the error from
@@ -112,8 +113,17 @@ impl Identity {
                 path: store.location(),
             }),
             (Some(credential), None) => Ok(Self::Member(credential)),
-            (Some(credential), Some(token)) if !credential.is_superseded_by(&token) => {
-                tracing::info!(target: "obelysk_node", node = %credential.id(), "this machine is a member already; the token is not used");
+            (Some(mut credential), Some(token)) if !credential.is_superseded_by(&token) => {
+                tracing::info!(target: "obelysk_node", node = %credential.id(), "this machine is a member already; the token is not spent");
+                let mut new_addresses = token.addresses.clone();
+                new_addresses.retain(|address| !credential.addresses.contains(address));
+                if !new_addresses.is_empty() {
+                    credential.addresses =
+                        merge_addresses(&new_addresses, credential.addresses.clone());
+                    if let Err(error) = store.save(&credential) {
+                        tracing::warn!(target: "obelysk_node", %error, "cannot save the token's addresses");
+                    }
+                }
                 Ok(Self::Member(credential))
             }
             (_, Some(token)) => Ok(Self::New {

@@ -1,20 +1,21 @@
 //! Finds the leading coordinator and opens a service stream to it, for clients and administrators.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use obelysk_protocol::wire::MAX_ADDRESSES;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 
 use super::{ServiceError, open};
 use crate::address::CoordinatorAddress;
 use crate::error::TransportError;
-use crate::identity::coordinators;
-use crate::transport::{CLOSE_DONE, ClientIdentity, connect, with_close_reason};
+use crate::leader::{self, Contact};
+use crate::transport::{CLOSE_DONE, ClientIdentity};
 
 /// Maximum number of passes over all coordinators while they elect a leader, which takes one to two
 /// seconds.
 const MAX_ROUNDS: u32 = 8;
+/// No pass begins after this time. Passes are slow while a coordinator is down and none leads.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const ELECTION_PAUSE: Duration = Duration::from_millis(500);
 /// Time allowed for notifying the coordinator that a connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -59,80 +60,52 @@ impl Dialer {
         };
         addresses
             .into_iter()
-            .for_each(|address| dialer.add_address(address));
+            .for_each(|address| leader::add_address(&mut dialer.addresses, address));
         dialer
-    }
-
-    /// Remembers an address, unless it is already known or the list is full.
-    fn add_address(&mut self, address: CoordinatorAddress) {
-        // There is room for one full list of given addresses and one of reported addresses.
-        if !self.addresses.contains(&address) && self.addresses.len() < 2 * MAX_ADDRESSES {
-            self.addresses.push(address);
-        }
     }
 
     /// Opens a service at the leader, and remembers any other coordinators that are reported along
     /// the way.
     ///
     /// # Errors
-    /// The leader's refusal; if no leader is found, the error of the first address.
+    /// The leader's refusal; otherwise as [`Self::connect`].
     pub async fn open(&mut self, service: &str) -> Result<LeaderStream, ServiceError> {
-        let mut first_error = None;
-        for _ in 0..MAX_ROUNDS {
-            let mut is_electing = false;
-            let mut index = 0;
-            while let Some(address) = self.addresses.get(index).cloned() {
-                match self.connect_to_leader(&address).await {
-                    Ok((endpoint, connection)) => {
-                        self.addresses.swap(0, index);
-                        let (send, recv) = open(&connection, service).await?;
-                        return Ok(LeaderStream {
-                            send,
-                            recv,
-                            connection,
-                            endpoint,
-                        });
-                    }
-                    Err(error) => {
-                        is_electing |= matches!(error, TransportError::Elsewhere { .. });
-                        first_error.get_or_insert(error);
-                    }
-                }
-                index += 1;
-            }
-            if !is_electing {
-                break;
+        let Contact {
+            endpoint,
+            connection,
+            ..
+        } = self.connect().await?;
+        let (send, recv) = open(&connection, service).await?;
+        Ok(LeaderStream {
+            send,
+            recv,
+            connection,
+            endpoint,
+        })
+    }
+
+    /// Connects to the leader, waiting for an election in progress.
+    ///
+    /// # Errors
+    /// [`TransportError::Elsewhere`] if only followers answer; otherwise as [`Self::connect_any`].
+    pub async fn connect(&mut self) -> Result<Contact, TransportError> {
+        let started = Instant::now();
+        let mut rounds = 0;
+        loop {
+            let result = self.connect_any().await?.require_leader();
+            rounds += 1;
+            if result.is_ok() || rounds == MAX_ROUNDS || started.elapsed() > ELECTION_TIMEOUT {
+                return result;
             }
             tokio::time::sleep(ELECTION_PAUSE).await;
         }
-        Err(first_error
-            .unwrap_or_else(|| TransportError::Lost("no coordinator address was given".to_owned()))
-            .into())
     }
 
-    async fn connect_to_leader(
-        &mut self,
-        address: &CoordinatorAddress,
-    ) -> Result<(Endpoint, Connection), TransportError> {
-        let (endpoint, connection) = connect(address, self.identity.as_deref()).await?;
-        let listing = coordinators(&connection)
-            .await
-            .map_err(|error| with_close_reason(&connection, error))?;
-        // With a single coordinator, keep the address that worked and ignore the one that it
-        // advertises.
-        if listing.all.len() > 1 {
-            let others = listing.all.iter().filter_map(|other| {
-                CoordinatorAddress::from_host_port(other, address.fingerprint).ok()
-            });
-            others.for_each(|other| self.add_address(other));
-        }
-        if listing.leads {
-            Ok((endpoint, connection))
-        } else {
-            Err(TransportError::Elsewhere {
-                leader: listing.leader,
-                all: listing.all,
-            })
-        }
+    /// Connects to the leader, or to a follower if no coordinator leads.
+    ///
+    /// # Errors
+    /// A coordinator's refusal, or else the error of the first address.
+    pub async fn connect_any(&mut self) -> Result<Contact, TransportError> {
+        leader::find(&mut self.addresses, self.identity.as_deref()).await
     }
 }

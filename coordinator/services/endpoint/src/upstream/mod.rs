@@ -94,6 +94,12 @@ struct Connection {
 pub struct Upstream(Arc<Connection>);
 
 impl Upstream {
+    /// Checks that the engine answers.
+    pub(crate) async fn probe(&self) -> Result<(), UpstreamError> {
+        let models = self.0.client.get::<serde::de::IgnoredAny>("/v1/models");
+        models.await.map(|_| ())
+    }
+
     /// Finds out which engine answers at the address, and checks that its token ids have the same
     /// text as those of `tokenizer`. The weights are not compared.
     ///

@@ -1,0 +1,100 @@
+//! Tests how clients, nodes and `serve` behave when a coordinator or an engine is gone or has moved.
+
+use crate::endpoint::Server;
+use crate::engine_server::Dialect;
+use crate::nodes::{coordinator, node, token};
+use crate::replication::wait_until;
+use crate::toy::TestHome;
+use crate::upstream::{InexactEngine, decoder_home};
+use obelysk_node::identity::Credential;
+use obelysk_node::service::Dialer;
+use std::net::UdpSocket;
+use std::time::{Duration, Instant};
+
+/// Waits until a node is connected, and returns its id.
+pub fn connected_node(home: &TestHome) -> String {
+    wait_until("a node is connected", || {
+        let nodes = home.run(&["node", "list", "--json"]).expect(0).json();
+        let node = nodes
+            .as_array()?
+            .iter()
+            .find(|node| node["state"] == "here")?;
+        node["id"].as_str().map(str::to_owned)
+    })
+}
+
+#[tokio::test]
+async fn silent_coordinators_cost_no_timeout() {
+    let home = TestHome::empty();
+    let _coordinator = coordinator(&home);
+    let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let file = "home/coordinator/admin.toml";
+    let mut admin = Credential::from_text(&String::from_utf8_lossy(&home.read(file))).unwrap();
+    for socket in &silent {
+        admin
+            .addresses
+            .insert(0, socket.local_addr().unwrap().to_string());
+    }
+    home.write(file, admin.to_text().unwrap().as_bytes());
+    let started = Instant::now();
+    home.run(&["status"]).expect(0);
+    let dialer = Dialer::new(admin.coordinator_addresses().unwrap(), None);
+    for call in ["first", "second"] {
+        let started = Instant::now();
+        dialer.clone().connect().await.unwrap();
+        println!("{call} call: {:?}", started.elapsed());
+    }
+    assert!(started.elapsed() < Duration::from_secs(5));
+}
+
+#[test]
+fn a_new_token_leads_a_node_to_a_moved_coordinator_but_does_not_undo_an_eviction() {
+    let home = TestHome::empty();
+    let first = coordinator(&home);
+    let worker = node(&home, &token(&home), &[]);
+    let id = connected_node(&home);
+    drop((worker, first));
+
+    let _moved = coordinator(&home);
+    let new_token = token(&home);
+    let mut worker = node(&home, &new_token, &[]);
+    assert_eq!(connected_node(&home), id);
+    home.run(&["node", "evict", &id]).expect(0);
+    assert_eq!(worker.exit_code(), Some(3));
+    assert_eq!(node(&home, &new_token, &[]).exit_code(), Some(3));
+}
+
+#[track_caller]
+fn wait_for_health(server: &Server, status: u16) -> serde_json::Value {
+    assert_eq!(server.get("/live", &[]).status, 200);
+    wait_until("the health changes", || {
+        let response = server.get("/health", &[]);
+        (response.status == status).then(|| response.json()["error"]["code"].clone())
+    })
+}
+
+#[test]
+fn health_follows_the_cluster_even_without_nodes() {
+    let home = decoder_home();
+    let (leader, address) = coordinator(&home);
+    home.run(&["model", "push", "tiny"]).expect(0);
+    let server = Server::start(
+        &home,
+        &["--coordinator", &address, "--generate-on", "cluster"],
+    );
+    wait_for_health(&server, 200);
+    leader.signal("-STOP");
+    assert_eq!(wait_for_health(&server, 503), "cluster_unavailable");
+    leader.signal("-CONT");
+    wait_for_health(&server, 200);
+}
+
+#[test]
+fn health_follows_the_upstream_engine() {
+    let home = decoder_home();
+    let upstream = InexactEngine::start(&home, Dialect::Vllm);
+    let server = Server::start(&home, &["--upstream", &upstream.engine.url()]);
+    wait_for_health(&server, 200);
+    drop(upstream);
+    assert_eq!(wait_for_health(&server, 503), "upstream_unavailable");
+}
