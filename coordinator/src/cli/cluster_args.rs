@@ -1,6 +1,7 @@
 //! Defines the arguments of the cluster commands: `coordinator`, `token`, `client`, `admin` and
 //! `node`.
 
+use super::recovery::{BackupArgs, RecoverArgs, RestoreArgs};
 use clap::{Args, Subcommand};
 use obelysk_coordinator::onchain::SubmitSettings;
 use obelysk_starknet::command::AccountArgs;
@@ -45,6 +46,12 @@ pub enum CoordinatorCommand {
     },
     /// List node results that were rejected, or re-check one of them.
     Evidence(EvidenceArgs),
+    /// Copy a running cluster's state, models and proofs into a folder.
+    Backup(BackupArgs),
+    /// Create a coordinator's state folder from a backup.
+    Restore(RestoreArgs),
+    /// Make a stopped survivor the only coordinator, after a majority is lost for good.
+    Recover(RecoverArgs),
     /// Transfer leadership to another coordinator.
     Transfer {
         /// Id of the new leader, or a unique prefix of it.

@@ -50,6 +50,7 @@ mod prompts;
 mod prove;
 mod raft_membership;
 mod ranking;
+mod recovery;
 mod referee;
 mod register;
 mod register_cluster;
@@ -203,6 +204,15 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         }
         Command::Coordinator(CoordinatorCommand::Transfer { id, admin }) => {
             raft_membership::transfer(out, home, &id, &admin)
+        }
+        Command::Coordinator(CoordinatorCommand::Backup(args)) => {
+            recovery::backup(out, home, &args)
+        }
+        Command::Coordinator(CoordinatorCommand::Restore(args)) => {
+            recovery::restore(out, home, &args)
+        }
+        Command::Coordinator(CoordinatorCommand::Recover(args)) => {
+            recovery::recover(out, home, &args)
         }
         Command::Token(command) => admin::run_token(out, home, command),
         Command::Client(command) => client::run(out, home, command),

@@ -229,7 +229,7 @@ fn missing_peer_listen_error(state_folder: &Path) -> Failure {
 
 /// Opens the configured blob store. The exit code distinguishes invalid settings from a failure of
 /// the store.
-async fn open_blob_store(config: &CoordinatorConfig) -> Result<Blobs, Failure> {
+pub async fn open_blob_store(config: &CoordinatorConfig) -> Result<Blobs, Failure> {
     config.open_store().await.map_err(store_failure)
 }
 
@@ -243,6 +243,28 @@ fn store_failure(error: BlobError) -> Failure {
         code,
         error: error.into(),
     }
+}
+
+/// Sets the blob store: the argument, else the setting, else a folder in the state folder.
+pub fn select_store(
+    config: &mut CoordinatorConfig,
+    argument: Option<&str>,
+    state_folder: &Path,
+) -> Result<(), Failure> {
+    if let Some(store) = argument {
+        store.clone_into(&mut config.store);
+    }
+    if config.store.is_empty() {
+        let folder = state_folder.join("blobs");
+        let text = folder.to_str().ok_or_else(|| {
+            Failure::input(format!(
+                "{} is not valid UTF-8; set `store`",
+                folder.display()
+            ))
+        })?;
+        config.store = text.to_owned();
+    }
+    Ok(())
 }
 
 /// Merges the settings file with the arguments, and returns the configuration and the state folder.
@@ -271,17 +293,8 @@ fn load_config(home: &Home, args: &ServeArgs) -> Result<(CoordinatorConfig, Path
     }
     // This folder holds partial uploads when the blob store is a bucket.
     config.arriving = state_folder.join("parts");
-    config.store = args.store.clone().unwrap_or(config.store);
-    if config.store.is_empty() {
-        let folder = state_folder.join("blobs");
-        let text = folder.to_str().ok_or_else(|| {
-            Failure::input(format!(
-                "{} is not valid UTF-8; set `store`",
-                folder.display()
-            ))
-        })?;
-        config.store = text.to_owned();
-    }
+    select_store(&mut config, args.store.as_deref(), &state_folder)?;
+    obelysk_coordinator::server::recovery::check_finished(&state_folder)?;
     config.validate()?;
     // Reports are not replicated, so a change of leader would hide them from their owners.
     if args.relay.is_some() && !config.peer_listen.is_empty() {
@@ -350,6 +363,11 @@ async fn serve(
         .code(Code::Cluster)?;
     if let Some(relay) = &relay {
         handle.offer_relay(super::relay::key_issuer(relay));
+    }
+    if replica.is_none()
+        && let Err(error) = handle.offer_backups(&state_folder)
+    {
+        tracing::warn!(%error, "serving without backups");
     }
     if let Some(address) = args.fallback_listen {
         handle.listen_fallback(address).await.code(Code::Cluster)?;

@@ -908,9 +908,13 @@ pub struct SmallDisk<'p>(&'p Path);
 
 impl<'p> SmallDisk<'p> {
     pub fn mount(path: &'p Path) -> Option<Self> {
+        Self::mount_with(path, "size=256k")
+    }
+
+    pub fn mount_with(path: &'p Path, options: &str) -> Option<Self> {
         std::fs::create_dir_all(path).expect("a folder");
         let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=256k", "tmpfs"])
+            .args(["-t", "tmpfs", "-o", options, "tmpfs"])
             .arg(path)
             .stderr(Stdio::null())
             .status();

@@ -53,6 +53,7 @@ mod onchain;
 mod outages;
 mod pool;
 mod receipts;
+mod recovery;
 mod registering;
 mod relay;
 mod replication;

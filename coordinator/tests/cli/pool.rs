@@ -32,6 +32,15 @@ fn a_wallet_is_made_and_opened_and_the_main_network_is_refused() {
         ],
     );
     assert!(code == Some(0) && sandbox.path("home/wallet.obw").is_file());
+    let stored = sandbox.read("home/wallet.obw");
+    for password in ["correct horse", "battery staple"] {
+        let (code, repeated) = run(password, "wallet create");
+        assert!(
+            code == Some(2) && repeated["phrase"].is_null(),
+            "{repeated}"
+        );
+        assert!(sandbox.read("home/wallet.obw") == stored);
+    }
     assert_eq!(
         run("correct horse", "wallet info").1["address"],
         wallet["address"]

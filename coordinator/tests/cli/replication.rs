@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const IDS: &str = "3,1,4,1,5,9,2,6";
 
 /// One coordinator's state folder and ports, which persist across restarts of its process.
-struct Replica {
+pub struct Replica {
     state: String,
     /// Address on which nodes and clients connect.
     service_address: String,
@@ -26,7 +26,7 @@ struct Replica {
 }
 
 impl Replica {
-    fn new(name: &str) -> Self {
+    pub fn new(name: &str) -> Self {
         let free_address = || {
             UdpSocket::bind("127.0.0.1:0")
                 .and_then(|s| s.local_addr())
@@ -47,7 +47,7 @@ impl Replica {
 
     /// Starts the coordinator and waits until it prints the address that it serves on.
     #[track_caller]
-    fn start(&mut self, home: &TestHome, subcommand: &[&str]) -> Running {
+    pub fn start(&mut self, home: &TestHome, subcommand: &[&str]) -> Running {
         self.launch_count += 1;
         let out = self.output_file("out");
         let log = self.output_file("log");
@@ -96,7 +96,11 @@ impl Replica {
     }
 
     fn output_file(&self, kind: &str) -> String {
-        format!("{}.{}.{kind}", self.state, self.launch_count)
+        format!(
+            "{}.{}.{kind}",
+            self.state.replace('/', "-"),
+            self.launch_count
+        )
     }
 
     fn log(&self, home: &TestHome) -> String {
@@ -104,13 +108,13 @@ impl Replica {
     }
 
     /// Returns the address that clients connect to.
-    fn address(&self, home: &TestHome) -> String {
+    pub fn address(&self, home: &TestHome) -> String {
         let output: serde_json::Value =
             serde_json::from_slice(&home.read(&self.output_file("out"))).expect("JSON");
         output["address"].as_str().expect("an address").to_owned()
     }
 
-    fn id(&self, home: &TestHome) -> String {
+    pub fn id(&self, home: &TestHome) -> String {
         let output: serde_json::Value =
             serde_json::from_slice(&home.read(&self.output_file("out"))).expect("JSON");
         output["coordinator"].as_str().expect("an id").to_owned()
@@ -177,7 +181,7 @@ fn members(home: &TestHome, admin: &str) -> Vec<(String, bool, bool, bool)> {
 /// Waits until the group consists of `voters` live voters and has a leader. Returns the leader's
 /// address.
 #[track_caller]
-fn wait_for_group(home: &TestHome, admin: &str, voters: usize) -> String {
+pub fn wait_for_group(home: &TestHome, admin: &str, voters: usize) -> String {
     wait_until("the Raft group is formed", || {
         let members = members(home, admin);
         let is_complete =
@@ -190,7 +194,7 @@ fn wait_for_group(home: &TestHome, admin: &str, voters: usize) -> String {
 }
 
 /// Returns the digests of the blobs in a coordinator's state folder.
-fn blobs(home: &TestHome, state: &str) -> BTreeSet<String> {
+pub fn blobs(home: &TestHome, state: &str) -> BTreeSet<String> {
     let list = |path: &Path| {
         std::fs::read_dir(path)
             .expect("a folder")

@@ -11,6 +11,8 @@
 pub mod address;
 pub mod backoff;
 mod compat;
+#[doc(hidden)]
+pub mod disk_reserve;
 pub mod engine;
 pub mod error;
 pub mod http;

@@ -498,6 +498,12 @@ impl Blobs {
         }
     }
 
+    /// Returns the path of a blob in the local store at `folder`, without opening the store.
+    #[must_use]
+    pub fn path_in(folder: &Path, blob: BlobRef) -> std::path::PathBuf {
+        folder.join(key_of(blob))
+    }
+
     /// Returns the store's folder, if it is a local one.
     #[must_use]
     pub fn folder(&self) -> Option<std::path::PathBuf> {

@@ -111,6 +111,17 @@ impl Solo {
         Self::open_with(folder, machine, SNAPSHOT_AFTER_BYTES)
     }
 
+    /// Writes a log into a new folder. It begins with the state of `machine`, and its terms follow
+    /// `last_term`.
+    ///
+    /// # Errors
+    /// [`SoloError`] if the folder is in use or not writable.
+    pub fn create(folder: &Path, last_term: u64, machine: &dyn Machine) -> Result<(), SoloError> {
+        let _lock = FolderLock::take(folder)?;
+        write_private(&folder.join("term"), format!("{last_term}\n").as_bytes())?;
+        Log::open(folder)?.log.compact(&machine.snapshot())
+    }
+
     /// Like [`Solo::open`], with a custom log size in bytes after which a snapshot is taken.
     ///
     /// # Errors

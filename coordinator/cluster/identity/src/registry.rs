@@ -533,6 +533,26 @@ impl Registry {
         Ok(())
     }
 
+    /// Revokes all tokens and administrators.
+    pub fn revoke_tokens_and_admins(&mut self) {
+        self.admins.clear();
+        for token in self.tokens.values_mut() {
+            token.revoked = true;
+        }
+    }
+
+    /// Revokes all clients.
+    pub fn revoke_clients(&mut self) {
+        for client in self.clients.values_mut() {
+            client.revoked = true;
+        }
+    }
+
+    /// Forgets all nodes, so that they need new tokens. Evicted nodes stay evicted.
+    pub fn forget_nodes(&mut self) {
+        self.members.retain(|_, member| member.evicted.is_some());
+    }
+
     /// Returns whether `key` belongs to an administrator.
     #[must_use]
     pub fn is_admin(&self, key: NodeKeyId) -> bool {

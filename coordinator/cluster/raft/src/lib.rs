@@ -17,6 +17,8 @@ pub mod log;
 mod logger;
 pub mod member;
 mod reconfiguration;
+#[doc(hidden)]
+pub mod salvage;
 pub mod storage;
 pub mod transport;
 mod validation;

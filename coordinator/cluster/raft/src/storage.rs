@@ -7,6 +7,7 @@ use std::fs::OpenOptions;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
+use obelysk_net::disk_reserve::DiskReserve;
 use raft::eraftpb::{HardState, Snapshot};
 use redb::{
     Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable,
@@ -75,6 +76,7 @@ pub enum StoreError {
 pub struct Store {
     path: PathBuf,
     database: Database,
+    reserve: DiskReserve,
 }
 
 impl Store {
@@ -116,7 +118,11 @@ impl Store {
             .set_check_integrity_on_open(true);
         let backend = redb::backends::FileBackend::new(file);
         match backend.and_then(|backend| builder.create_with_backend(backend)) {
-            Ok(database) => Ok(Self { path, database }),
+            Ok(database) => Ok(Self {
+                reserve: DiskReserve::new(path.parent().unwrap_or(&path)),
+                path,
+                database,
+            }),
             Err(DatabaseError::DatabaseAlreadyOpen) => Err(StoreError::InUse(path)),
             Err(DatabaseError::Storage(redb::StorageError::Io(e)))
                 if e.kind() != std::io::ErrorKind::InvalidData =>
@@ -265,6 +271,9 @@ impl Store {
         if writes.is_empty() {
             return Ok(());
         }
+        let entries = writes.entries.iter().map(|entry| entry.data.len());
+        let snapshot = writes.snapshot.iter().map(|snapshot| snapshot.data.len());
+        self.reserve.make_room(entries.chain(snapshot).sum());
         let mut transaction = self
             .database
             .begin_write()

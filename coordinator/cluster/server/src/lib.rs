@@ -34,6 +34,8 @@ mod models;
 mod observer;
 mod progress;
 mod raft_membership;
+#[doc(hidden)]
+pub mod recovery;
 pub mod relay_access;
 pub mod replica;
 mod scheduler;
@@ -132,6 +134,8 @@ pub(crate) struct Shared {
     fallback: std::sync::OnceLock<String>,
     /// Issues the keys of this coordinator's relay, if it has one.
     relay: std::sync::OnceLock<relay_access::KeyIssuer>,
+    /// The secret without which a standalone coordinator refuses backups.
+    backup_key: std::sync::OnceLock<blake3::Hash>,
     /// This coordinator's Raft member, or `None` if it is standalone.
     raft: Option<Arc<RaftConsensus>>,
     role: watch::Receiver<Role>,
@@ -267,6 +271,7 @@ impl Coordinator {
             addresses: vec![advertised],
             fallback: std::sync::OnceLock::new(),
             relay: std::sync::OnceLock::new(),
+            backup_key: std::sync::OnceLock::new(),
             raft,
             role: role.clone(),
             evictions: broadcast::channel(MAX_EVICTIONS).0,

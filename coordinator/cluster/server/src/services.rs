@@ -12,6 +12,7 @@ use obelysk_net::service::{
 use obelysk_net::transport::quinn::{Connection, RecvStream, SendStream};
 
 use super::models::NodeGrants;
+use super::recovery::transfer;
 use super::{Shared, generation};
 
 /// The identity of a joined node, as passed to its service streams.
@@ -70,7 +71,8 @@ async fn dispatch(
             super::tasks::serve_node(shared, &node, send, recv).await
         }
         (tasks::SERVICE, Caller::Admin(_)) => super::tasks::serve_admin(shared, send, recv).await,
-        (tasks::SERVICE, Caller::Client) => {
+        (transfer::SERVICE, Caller::Admin(key)) => transfer::serve(shared, key, send, recv).await,
+        (tasks::SERVICE | transfer::SERVICE, Caller::Client) => {
             service::refuse(send, &AdmissionError::NotAdmin.to_string(), false).await
         }
         (stages::SERVICE, Caller::Node(node)) => {

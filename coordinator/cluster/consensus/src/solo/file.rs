@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use obelysk_net::disk_reserve::DiskReserve;
 use obelysk_net::identity::{read_private, write_private};
 
 use super::SoloError;
@@ -61,6 +62,7 @@ pub(super) struct RecoveredLog {
 #[derive(Debug)]
 pub(super) struct Log {
     folder: PathBuf,
+    reserve: DiskReserve,
     file: File,
     /// Checksum of the last batch, or of the header.
     last_checksum: [u8; 32],
@@ -129,6 +131,7 @@ impl Log {
         }
         let log = Self {
             folder: folder.to_owned(),
+            reserve: DiskReserve::new(folder),
             file,
             last_checksum: chain,
             next_index,
@@ -163,6 +166,7 @@ impl Log {
         let file = create_file().map_err(|e| disk_error(&path, &e))?;
         Ok(Self {
             folder: folder.to_owned(),
+            reserve: DiskReserve::new(folder),
             file,
             last_checksum: chain,
             next_index: base_index + 1,
@@ -189,6 +193,7 @@ impl Log {
         header_fields.extend_from_slice(&self.last_checksum);
         let digest = checksum(&header_fields, &content);
         let batch = [&header_fields[..], &digest, &content].concat();
+        self.reserve.make_room(batch.len());
         let write_result = self
             .file
             .write_all(&batch)
@@ -211,6 +216,7 @@ impl Log {
             path: path.display().to_string(),
             cause: e.to_string(),
         };
+        self.reserve.make_room(bytes.len());
         write_private(&path, &bytes).map_err(to_disk_error)?;
         *self = Self::create(&self.folder, last_index)?;
         Ok(())

@@ -13,18 +13,18 @@ use obelysk_net::identity::{
 use super::ReplicaError;
 
 /// The key and certificate that this coordinator presents to other coordinators.
-const CREDENTIAL_FILE: &str = "peer.toml";
+pub(crate) const CREDENTIAL_FILE: &str = "peer.toml";
 /// The key alone, until there is a certificate.
-const KEY_FILE: &str = "peer.key";
+pub(crate) const KEY_FILE: &str = "peer.key";
 /// The replicated log.
-const LOG_DIR: &str = "raft";
+pub(crate) const LOG_DIR: &str = "raft";
 /// Marker written before the log is started, so that a lost log is not mistaken for one that never
 /// existed.
-const LOG_MARKER_FILE: &str = "raft.begun";
+pub(crate) const LOG_MARKER_FILE: &str = "raft.begun";
 /// The seed peers: the coordinators whose messages are accepted until there is a log.
-const SEEDS_FILE: &str = "peer.seeds";
+pub(crate) const SEEDS_FILE: &str = "peer.seeds";
 /// The log of a standalone coordinator.
-const STANDALONE_LOG: &str = "ledger";
+pub(crate) const STANDALONE_LOG: &str = "ledger";
 /// The standalone log is moved here once the Raft log has replaced it. It contains the authority's
 /// key, and may be deleted.
 const RETIRED_LOG: &str = "ledger.moved";
@@ -45,7 +45,7 @@ pub(super) fn is_standalone(state_dir: &Path) -> bool {
     state_dir.join(STANDALONE_LOG).exists() || !is_replica(state_dir)
 }
 
-pub(super) fn has_log(state_dir: &Path) -> bool {
+pub(crate) fn has_log(state_dir: &Path) -> bool {
     fs::read_dir(state_dir.join(LOG_DIR)).is_ok_and(|mut files| files.next().is_some())
 }
 
@@ -107,7 +107,7 @@ pub(super) fn retire_standalone_log(state_dir: &Path) -> Result<(), ReplicaError
     }
 }
 
-pub(super) fn load_credential(state_dir: &Path) -> Result<Option<Credential>, ReplicaError> {
+pub(crate) fn load_credential(state_dir: &Path) -> Result<Option<Credential>, ReplicaError> {
     let path = state_dir.join(CREDENTIAL_FILE);
     let Some(bytes) = read_private(&path, MAX_CREDENTIAL_BYTES)? else {
         return Ok(None);

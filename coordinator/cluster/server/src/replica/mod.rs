@@ -6,7 +6,7 @@
 //! `raft` is the log, and `ledger` is the log of a standalone coordinator, which is imported.
 
 mod blobs;
-mod files;
+pub(crate) mod files;
 
 use std::net::SocketAddr;
 use std::path::Path;
