@@ -24,6 +24,11 @@ job "obelysk-node" {
   group "node" {
     count = 3
 
+    # Nomad rejects a job whose kill_timeout exceeds this deadline.
+    update {
+      progress_deadline = "45m"
+    }
+
     # Two nodes on one machine would compete for its cores.
     constraint {
       operator = "distinct_hosts"

@@ -28,4 +28,4 @@ setup: |
 # The cloud sends SIGTERM before preemption, which makes the node drain.
 run: |
   export LD_LIBRARY_PATH=~/nvrtc/nvidia/cuda_nvrtc/lib
-  exec ~/obelysk node join --device cuda:all --name "$(hostname | cut -c1-63)"
+  exec ~/obelysk node join --device cuda:all --name "${NODE_NAME:-$(hostname | cut -c1-63)}"

@@ -25,4 +25,4 @@ setup: |
 
 # The cloud sends SIGTERM before preemption, which makes the node drain.
 run: |
-  exec ~/obelysk node join --name "$(hostname | cut -c1-63)"
+  exec ~/obelysk node join --name "${NODE_NAME:-$(hostname | cut -c1-63)}"
