@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 // The source files that define the CLI's arguments.
 const ARGUMENTS: &str = "coordinator/src/cli/args.rs";
 const CLUSTER_ARGUMENTS: &str = "coordinator/src/cli/cluster_args.rs";
+const AUTOSCALE_ARGUMENTS: &str = "coordinator/src/cli/autoscale/args.rs";
+const RECOVERY_ARGUMENTS: &str = "coordinator/src/cli/recovery.rs";
 const OBSERVE_ARGUMENTS: &str = "coordinator/src/cli/observe_args.rs";
 const BENCH_ARGUMENTS: &str = "coordinator/src/cli/bench/args.rs";
 const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/endpoint/args.rs";

@@ -19,26 +19,26 @@ use std::path::PathBuf;
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     /// Folder to create or update. Keep it secret: it gives control of the cluster.
-    folder: PathBuf,
+    pub folder: PathBuf,
     /// The admin credential.
     #[command(flatten)]
-    admin: AdminArgs,
+    pub admin: AdminArgs,
 }
 
 /// Arguments of `coordinator restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     /// Folder that `coordinator backup` wrote.
-    backup: PathBuf,
+    pub backup: PathBuf,
     /// The coordinator's settings file, from which its blob store is read.
     #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Blob store, as for `coordinator serve` [default: inside the state folder].
     #[arg(long, value_name = "LOCATION")]
-    store: Option<String>,
+    pub store: Option<String>,
     /// The same options as for `coordinator recover`.
     #[command(flatten)]
-    target: RecoverArgs,
+    pub target: RecoverArgs,
 }
 
 /// Arguments of `coordinator recover`.
@@ -46,13 +46,13 @@ pub struct RestoreArgs {
 pub struct RecoverArgs {
     /// The coordinator's state folder [default: `coordinator` in the home folder].
     #[arg(long, value_name = "DIR")]
-    state: Option<PathBuf>,
+    pub state: Option<PathBuf>,
     /// Keep the clients' credentials valid, including any whose revocation was lost.
     #[arg(long)]
-    keep_clients: bool,
+    pub keep_clients: bool,
     /// Keep the nodes as members, including any whose eviction was lost.
     #[arg(long)]
-    keep_nodes: bool,
+    pub keep_nodes: bool,
 }
 
 impl RecoverArgs {

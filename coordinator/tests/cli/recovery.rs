@@ -1,7 +1,8 @@
 //! Follows the procedures of `docs/recovery.md`.
 
+use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 use crate::endpoint::SmallDisk;
-use crate::nodes::{Running, coordinator, node, token};
+use crate::nodes::{Running, coordinator, coordinator_with, node, token};
 use crate::outages::connected_node;
 use crate::replication::{Replica, blobs, wait_for_group, wait_until};
 use crate::seeds::{copy_private_folder, golden_path};
@@ -35,7 +36,13 @@ fn assert_refused(home: &TestHome, line: &str, code: i32, cause: &str) {
 /// Submits a job while there is no node, and returns its client.
 fn submit_waiting_job(home: &TestHome, address: &str) -> Running {
     let mut command = home.command(&PROVE.split(' ').chain([address]).collect::<Vec<_>>());
-    let client = Running::new(command.stderr(Stdio::null()).spawn().unwrap());
+    let client = Running::new(
+        command
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap(),
+    );
     wait_until("the job is open", || {
         run(home, "job list").json().get(0).map(|_| ())
     });
@@ -246,6 +253,39 @@ fn one_survivor_recovers_a_lost_majority() {
     fs::remove_dir_all(home.path("c2")).unwrap();
     let _follower = third.start(&home, &["join", "--admin", ADMIN]);
     wait_for_group(&home, ADMIN, 2);
+}
+
+#[test]
+#[ignore = "long: repeats a restore with a bucket"]
+fn a_restored_coordinator_refills_its_bucket_and_leads_despite_later_terms() {
+    let home = TestHome::with_toy();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let server = runtime.block_on(BucketServer::start(&home.path("s3"), None));
+    let settings = format!(
+        "store = 's3://{BUCKET}/cluster'\nstore_endpoint = '{}'\nstore_credentials = '{}'",
+        server.endpoint(),
+        key_file(&home.path(""), KEY_ID, SECRET)
+    );
+    home.write("s3.toml", settings.as_bytes());
+    let start = || {
+        let running = coordinator_with(&home, &["--config", "s3.toml"]);
+        wait_until("it leads", || {
+            (run(&home, "status").code == Some(0)).then_some(())
+        });
+        running
+    };
+    let running = start();
+    run(&home, "model push toy").expect(0);
+    let before = follow(&home, "coordinator backup BACKUP");
+    drop(running);
+    drop(start());
+    fs::remove_dir_all(home.path(STATE)).unwrap();
+    fs::remove_dir_all(home.path(&format!("s3/{BUCKET}/cluster/blobs"))).unwrap();
+
+    run(&home, "coordinator restore BACKUP --config s3.toml").expect(0);
+    let _running = start();
+    let after = run(&home, "coordinator backup again").expect(0).json();
+    assert_eq!(after["copied_bytes"], before["bytes"]);
 }
 
 fn survive_a_full_disk(start: impl FnOnce(&TestHome) -> (Running, String)) {

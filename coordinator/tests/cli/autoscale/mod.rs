@@ -70,6 +70,31 @@ fn jobs_start_a_machine_and_a_restarted_autoscaler_releases_it() {
 }
 
 #[test]
+#[ignore = "long: proves a dozen jobs"]
+fn a_burst_starts_several_processes_and_ends_with_none() {
+    let home = TestHome::with_toy();
+    let expected = home.prove(&["--ids", "1,2,3"], "local.obk");
+    home.write("fast.toml", b"scale_target_s = 1\nscale_settle_s = 3\n");
+    let (_coordinator, address) = coordinator_with(&home, &["--config", "fast.toml"]);
+    let _running = autoscale(&home, LOCAL, "--max 3 --cool-down 2s", "log");
+    std::thread::scope(|scope| {
+        let args = ["--ids", "1,2,3", "--coordinator", &address];
+        let home = &home;
+        let expected = &expected;
+        for job in 0..12 {
+            scope.spawn(move || assert!(home.prove(&args, &format!("{job}.obk")) == *expected));
+        }
+    });
+    wait_until("all machines are stopped", || {
+        (std::fs::read_dir(home.path("machines")).unwrap().count() == 0).then_some(())
+    });
+    let log = text(&home, "log");
+    println!("{log}");
+    let [starts, stops] = ["start obk", "stop obk"].map(|verb| log.matches(verb).count());
+    assert!(starts > 1 && starts == stops);
+}
+
+#[test]
 fn a_providers_failures_are_reported_without_the_token() {
     let home = TestHome::empty();
     let _coordinator = coordinator_with(&home, &[]);
