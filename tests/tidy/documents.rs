@@ -73,6 +73,8 @@ fn to_kebab_case(name: &str) -> String {
 fn argument_sources() -> String {
     read(ARGUMENTS)
         + &read(CLUSTER_ARGUMENTS)
+        + &read(AUTOSCALE_ARGUMENTS)
+        + &read(RECOVERY_ARGUMENTS)
         + &read(OBSERVE_ARGUMENTS)
         + &read(BENCH_ARGUMENTS)
         + &read(ENDPOINT_ARGUMENTS)
