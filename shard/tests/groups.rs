@@ -24,7 +24,7 @@ use obelysk_test_support::sample;
 use std::fs;
 use std::sync::Mutex;
 
-const GOLDEN: &str = "../tests/golden/groups-1/proofs";
+const GOLDEN: &str = "../../tests/golden/groups-1/proofs";
 
 fn grouped<S: HashSuite>(
     model: IntegerModel,
@@ -268,14 +268,14 @@ fn merged_features_give_the_golden_proof_of_the_expected_size() {
 #[ignore = "writes golden files"]
 fn write_golden_proof_with_groups() {
     let (model, input) = with_features();
-    fs::create_dir_all("../tests/golden/new").unwrap();
+    fs::create_dir_all("../../tests/golden/new").unwrap();
     fs::write(
-        "../tests/golden/new/registered.obr",
+        "../../tests/golden/new/registered.obr",
         model.registered.write(),
     )
     .unwrap();
     fs::write(
-        "../tests/golden/new/features-2.obk",
+        "../../tests/golden/new/features-2.obk",
         proof::<Blake2s>(&model, &input),
     )
     .unwrap();

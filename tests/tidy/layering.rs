@@ -34,6 +34,8 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-pool",
         "obelysk-version",
         "obelysk",
+        "obelysk-model-tests",
+        "obelysk-shard-tests",
         "obelysk-tests",
         "obelysk-compat",
     ],

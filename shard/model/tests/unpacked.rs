@@ -9,7 +9,7 @@ use tempfile::TempDir;
 /// Returns the path of a file that `tests/formats/make_files.py` wrote.
 pub fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../tests/formats/files")
+        .join("../../../tests/formats/files")
         .join(name)
 }
 

@@ -145,7 +145,7 @@ fn assert_verifies_when_hidden(model: IntegerModel) {
 }
 
 /// Tests run in their package's folder.
-const GOLDEN: &str = "../tests/golden";
+const GOLDEN: &str = "../../tests/golden";
 
 #[test]
 fn golden_proof_with_all_features_verifies() {

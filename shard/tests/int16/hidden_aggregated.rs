@@ -256,7 +256,7 @@ fn a_joint_prover_needs_its_own_weights_and_their_tree() {
 }
 
 fn golden_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/hidden-aggregated")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/hidden-aggregated")
 }
 
 #[test]

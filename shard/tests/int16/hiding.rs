@@ -616,7 +616,7 @@ fn masked_rows_open_from_a_file_as_from_memory() {
 /// that are sent.
 #[test]
 fn proofs_with_public_weights_match_the_golden_bytes() {
-    let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/f0d951a");
+    let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/f0d951a");
     let folder = release.join("home/models/decoder");
     let registered = Registered::read(&fs::read(folder.join("registered.obr")).unwrap()).unwrap();
     let loaded = LoadedModel::<Blake2s, Simd>::new(

@@ -32,7 +32,7 @@ pub fn assert_refused(folder: &Path, phrase: &str) {
 
 #[test]
 fn logits_match_transformers() {
-    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families");
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("families");
     // Only this model's tokenizer is kept.
     let folder = write_model(Variant::Granite);
     for line in std::fs::read_to_string(data.join("cases.jsonl"))
