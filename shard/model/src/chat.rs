@@ -59,6 +59,12 @@ impl ChatTemplate {
         Ok(Template::from_files(folder, files)?.map(Self))
     }
 
+    /// Makes the template insert the date of this Unix time instead of today's.
+    #[must_use]
+    pub fn at_time(self, unix_seconds: u64) -> Self {
+        Self(self.0.at_time(unix_seconds))
+    }
+
     /// Renders a conversation up to the point where the model's reply begins.
     ///
     /// # Errors

@@ -166,16 +166,18 @@ fn parse_prompt(kind: Kind, original: &Value, text_parts: TextParts) -> Option<P
 }
 
 impl AuditedModel {
-    /// Tokenises a prompt. Returns `None` if that fails or the required files are missing.
-    pub(super) fn encode(&self, request_prompt: &Prompt) -> Option<Vec<u32>> {
+    /// Tokenises a prompt as at this Unix time, because a template may insert the date. Returns `None`
+    /// if that fails or the required files are missing.
+    fn encode(&self, request_prompt: &Prompt, unix_seconds: u64) -> Option<Vec<u32>> {
+        let template = || Some(self.template.clone()?.at_time(unix_seconds));
         match request_prompt {
             Prompt::Ids(ids) => Some(ids.clone()),
             Prompt::Text(text) => self.tokenizer.as_ref()?.encode(text).ok(),
             Prompt::Conversation(parsed) => {
-                conversation::encode(parsed, self.template.as_ref()?, self.tokenizer.as_ref()?).ok()
+                conversation::encode(parsed, &template()?, self.tokenizer.as_ref()?).ok()
             }
             Prompt::Messages(messages) => {
-                let text = self.template.as_ref()?.render(messages).ok()?;
+                let text = template()?.render(messages).ok()?;
                 self.tokenizer.as_ref()?.encode_plain(&text).ok()
             }
         }
@@ -183,8 +185,13 @@ impl AuditedModel {
 
     /// Whether a prompt gives the prompt tokens of a log entry.
     pub(super) fn gives_tokens(&self, request_prompt: &Prompt, line: &Line, body: &Body) -> bool {
-        self.encode(request_prompt)
-            .is_some_and(|ids| body.ids.get(..line.prompt_tokens as usize) == Some(&ids[..]))
+        // A request that arrived before midnight may be logged after it.
+        const DAY_SECONDS: u64 = 86_400;
+        let logged_at = line.t / 1000;
+        [logged_at, logged_at.saturating_sub(DAY_SECONDS)]
+            .into_iter()
+            .filter_map(|time| self.encode(request_prompt, time))
+            .any(|ids| body.ids.get(..line.prompt_tokens as usize) == Some(&ids[..]))
     }
 
     /// Returns the messages `original` with their text parts concatenated, if only that gives the
@@ -362,6 +369,43 @@ mod tests {
             model.match_prompt(&line, &body, &decoded),
             PromptMatch::NotCompared
         );
+    }
+
+    #[test]
+    fn a_template_inserts_the_date_of_the_log_entry() {
+        let folder = tempfile::tempdir().unwrap();
+        tiny::write(
+            Family::Llama,
+            folder.path(),
+            1,
+            &Options::for_family(Family::Llama),
+        )
+        .unwrap();
+        std::fs::write(
+            folder.path().join("chat_template.jinja"),
+            "{{ 'a b ' * (strftime_now('%d') | int) }}",
+        )
+        .unwrap();
+        let tokenizer = TextTokenizer::read(&folder.path().join("tokenizer.json")).unwrap();
+        let ids = tokenizer.encode_plain("a b a b ").unwrap();
+        let model = AuditedModel {
+            tokenizer: Some(tokenizer),
+            template: ChatTemplate::read(folder.path()).unwrap(),
+            ..AuditedModel::default()
+        };
+        let messages = json!([{ "role": "user", "content": "Hi" }]);
+        let prompt = Prompt::Messages(serde_json::from_value(messages).unwrap());
+        let body = json!({ "n": 0, "nonce": "", "ids": ids, "asked": null, "text": "" });
+        let body = serde_json::from_value(body).unwrap();
+        let matches_on = |day: u64| {
+            let line = json!({
+                "v": 1, "n": 0, "prev": "", "t": (day - 1) * 86_400_000, "id": "", "key": "",
+                "model_id": "", "kind": "chat", "prompt_tokens": ids.len(), "completion_tokens": 0,
+                "finish": "length", "prove": false, "body": "",
+            });
+            model.gives_tokens(&prompt, &serde_json::from_value(line).unwrap(), &body)
+        };
+        assert_eq!([1, 2, 3, 4].map(matches_on), [false, true, true, false]);
     }
 
     #[test]
