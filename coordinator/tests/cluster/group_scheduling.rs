@@ -35,18 +35,15 @@ fn failed(node: NodeId, epoch: u64) -> Input {
     }
 }
 
-/// Runs a generated text's job as far as it gets. `fault` may replace the answer to a lease.
-fn run(
-    gpu_bytes: [u64; 2],
-    mut fault: impl FnMut(NodeId, u64, Work) -> Option<Vec<Input>>,
-) -> Vec<Effect> {
+/// Returns a scheduler with one node for each of these GPU sizes, and the groups on the first two.
+fn cluster(gpu_bytes: &[u64]) -> State {
     let mut state = State::new(Policy {
         lease_ms: 60_000,
         away_grace_ms: 1000,
         wait_deadline_ms: 60_000,
         retry_pause_ms: 0,
     });
-    for (node, bytes) in NODES.into_iter().zip(gpu_bytes) {
+    for (node, &bytes) in (1..).map(NodeId).zip(gpu_bytes) {
         state.apply(
             0,
             Input::NodeJoined {
@@ -60,24 +57,46 @@ fn run(
     }
     state.mark_grouped(MODEL);
     state.place_model(MODEL, NODES.into());
+    state
+}
+
+/// Runs a generated text's job as far as it gets. `fault` may replace the answer to a lease.
+fn run(
+    gpu_bytes: [u64; 2],
+    fault: impl FnMut(NodeId, u64, Work) -> Option<Vec<Input>>,
+) -> Vec<Effect> {
+    run_jobs(&mut cluster(&gpu_bytes), [JOB], fault)
+}
+
+/// Like [`run`], for jobs that are submitted together.
+fn run_jobs(
+    state: &mut State,
+    jobs: impl IntoIterator<Item = JobId>,
+    mut fault: impl FnMut(NodeId, u64, Work) -> Option<Vec<Input>>,
+) -> Vec<Effect> {
     let states = [0, 1].map(|group| (NODES[0], result_of(Work::new(WorkKind::Forward, group))));
-    state.offer_forward_results(JOB, states.into());
     let blob = BlobRef::of(b"any");
-    let mut inputs = VecDeque::from([
-        Input::JobSized {
-            job: JOB,
-            priority: 5,
-            peak_bytes: vec![GROUP_BYTES; 2],
-        },
-        Input::JobSubmitted {
-            job: JOB,
-            model: MODEL,
-            spec: blob,
-            segments: 2,
-        },
-    ]);
+    let submit = |job| {
+        [
+            Input::JobSized {
+                job,
+                priority: 5,
+                peak_bytes: vec![GROUP_BYTES; 2],
+            },
+            Input::JobSubmitted {
+                job,
+                model: MODEL,
+                spec: blob,
+                segments: 2,
+            },
+        ]
+    };
+    let mut inputs: VecDeque<_> = jobs.into_iter().flat_map(submit).collect();
     let mut effects = Vec::new();
     while let Some(input) = inputs.pop_front() {
+        if let Input::JobSubmitted { job, .. } = input {
+            state.offer_forward_results(job, states.into());
+        }
         for effect in state.apply(0, input) {
             match effect.clone() {
                 Effect::Assign {
@@ -180,4 +199,37 @@ fn a_gpu_that_is_too_small_gets_no_group_or_a_single_attempt() {
         (work.segment == 0).then(|| vec![failed(node, epoch)])
     });
     assert_eq!(history(&effects), "commit/0@1 commit/1@2 commit/0@2 failed");
+}
+
+#[test]
+fn spare_nodes_load_one_group_each_under_a_lasting_queue_but_not_in_a_burst() {
+    let mut state = cluster(&[0; 4]);
+    let mut jobs = (0..).map(|n| JobId([n; 32]));
+    // Proves some jobs whose items take five seconds, and returns each node's groups.
+    let mut groups_of_nodes = |count| {
+        let mut groups = [const { BTreeSet::new() }; 4];
+        let effects = run_jobs(
+            &mut state,
+            jobs.by_ref().take(count),
+            |node, epoch, work| {
+                groups[node.0 as usize - 1].insert(work.segment);
+                Some(vec![Input::WorkDone {
+                    node,
+                    epoch,
+                    output: result_of(work),
+                    core_us: 5_000_000,
+                    peak_bytes: 1,
+                }])
+            },
+        );
+        assert_eq!(history(&effects).matches("proved").count(), count);
+        groups
+    };
+    assert_eq!(groups_of_nodes(3).map(|groups| groups.len()), [1, 1, 0, 0]);
+    for _ in 0..3 {
+        groups_of_nodes(6);
+    }
+    let groups = groups_of_nodes(3);
+    assert_ne!(groups[2], groups[3]);
+    assert_eq!(groups.map(|groups| groups.len()), [1; 4]);
 }

@@ -37,7 +37,7 @@ pub struct Limits {
     pub drain_timeout: Duration,
 }
 
-/// What the cluster and the provider report at one moment.
+/// The state of the cluster and of the provider at one moment.
 #[derive(Debug)]
 pub struct Observation {
     desired_nodes: usize,
@@ -87,7 +87,7 @@ pub fn runs_on(node: &str, machine: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
 }
 
-/// What to do with a machine.
+/// An action on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
     /// Run the provider's `start`, and then call [`Autoscaler::command_ended`].
@@ -114,7 +114,7 @@ impl Verb {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Action {
-    /// What to do.
+    /// The action.
     pub verb: Verb,
     /// The machine's name.
     pub machine: String,

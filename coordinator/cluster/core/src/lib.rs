@@ -68,6 +68,7 @@ mod results;
 mod schedule;
 mod share_table;
 mod shares;
+mod spare_nodes;
 mod state;
 mod ticket_table;
 mod tickets;

@@ -1,7 +1,8 @@
 //! Estimates the cost of moving a segment of a large model to another node, which must load the
 //! segment's weights and commit to it again.
 //!
-//! For short items the estimate is skipped: a segment moves freely, and a placed layer group stays.
+//! For short items the estimate is skipped: a segment moves freely, and a placed layer group stays
+//! unless a [spare node](crate::spare_nodes) takes it.
 
 use obelysk_net::engine::WorkKind;
 
@@ -14,7 +15,7 @@ use crate::types::{JobId, NodeId, Work};
 const MIN_LARGE_COMMIT_US: u64 = 10_000_000;
 /// The time assumed for loading a placed layer group elsewhere, until a download has been timed.
 /// Nodes load their own groups outside leases, so usually none has.
-const UNTIMED_GROUP_LOAD_MS: u64 = 60_000;
+pub(super) const UNTIMED_GROUP_LOAD_MS: u64 = 60_000;
 
 impl State {
     /// Returns whether `node`, even if it must download the weights, would finish the item before
@@ -73,7 +74,9 @@ impl State {
                 .fleet
                 .mean_cost(job.model, WorkKind::Commit)
                 .is_some_and(|mean| mean >= MIN_LARGE_COMMIT_US);
-            if (std::mem::replace(&mut job.is_costly_to_move, is_large) || is_large)
+            // Whether a spare node takes a group depends on the other jobs too.
+            let is_placed = job.is_grouped && self.placements.contains_key(&job.model);
+            if (std::mem::replace(&mut job.is_costly_to_move, is_large) || is_large || is_placed)
                 && job.workers.has_free_node()
             {
                 job.agenda.mark_movable_hot();
@@ -92,6 +95,9 @@ impl State {
         node: NodeId,
         assigned_node: NodeId,
     ) -> bool {
+        if self.may_relieve(job, work, node) {
+            return true;
+        }
         if !job.is_costly_to_move {
             // A GPU commits to a group in under a second, but takes far longer to load its weights.
             return !self.has_placed_groups(job);
@@ -105,7 +111,7 @@ impl State {
         moved_ms <= self.duration_ms(self.backlog_us(assigned_node), assigned_node)
     }
 
-    fn has_placed_groups(&self, job: &Job) -> bool {
+    pub(super) fn has_placed_groups(&self, job: &Job) -> bool {
         job.is_grouped && self.placements.contains_key(&job.model)
     }
 
@@ -174,7 +180,7 @@ impl State {
     }
 
     /// Converts a cost in core-microseconds on the reference machine into milliseconds on `node`.
-    fn duration_ms(&self, core_us: u64, node: NodeId) -> u64 {
+    pub(super) fn duration_ms(&self, core_us: u64, node: NodeId) -> u64 {
         core_us.saturating_mul(REFERENCE_CORE_SPEED) / self.speed(node).max(1) / 1000
     }
 }

@@ -264,6 +264,7 @@ impl State {
             .iter_mut()
             .filter(|(other, job)| **other != id && job.agenda.queue_len(node) > 0);
         other_jobs.for_each(|(_, job)| job.agenda.mark_backlogged(node));
+        self.note_group_lease(id, work, node);
         out.push(Effect::Assign {
             node,
             epoch,

@@ -23,6 +23,8 @@ pub(super) struct WeightLocations {
     fetching: BTreeSet<(NodeId, ModelId)>,
     /// Moving average of the download time of one segment, in milliseconds, by model.
     fetch_ms: BTreeMap<ModelId, u64>,
+    /// The time for which jobs have waited for each layer group since a spare node last loaded it.
+    waited_ms: BTreeMap<(ModelId, u32), u64>,
 }
 
 impl WeightLocations {
@@ -50,6 +52,29 @@ impl WeightLocations {
     pub(super) fn record_fetch_time(&mut self, model: ModelId, duration_ms: u64) {
         let average = self.fetch_ms.entry(model).or_insert(duration_ms);
         *average = (average.saturating_mul(3).saturating_add(duration_ms) / 4).max(1);
+    }
+
+    /// Returns whether a node holds any of a model's weights.
+    pub(super) fn holds_any(&self, node: NodeId, model: ModelId) -> bool {
+        self.resident
+            .get(&(node, model))
+            .is_some_and(|segments| !segments.is_empty())
+    }
+
+    pub(super) fn waited_ms(&self, model: ModelId, group: u32) -> u64 {
+        self.waited_ms.get(&(model, group)).copied().unwrap_or(0)
+    }
+
+    pub(super) fn add_wait(&mut self, model: ModelId, group: u32, ms: u64) {
+        let total = self.waited_ms(model, group).saturating_add(ms);
+        if self.waited_ms.len() >= MAX_TRACKED {
+            self.waited_ms.pop_first();
+        }
+        self.waited_ms.insert((model, group), total);
+    }
+
+    pub(super) fn clear_wait(&mut self, model: ModelId, group: u32) {
+        self.waited_ms.remove(&(model, group));
     }
 
     /// Returns whether any node has downloaded a segment of the model.
