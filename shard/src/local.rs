@@ -100,7 +100,7 @@ pub(crate) fn prove_with_masking<S: HashSuite, B: Backend>(
     prove_groups(&provers, input, mode, progress)
 }
 
-/// What proves the groups: either devices with public weights, or a masking.
+/// The provers of the groups: either devices with public weights, or a masking.
 struct Provers<'a, S: HashSuite, B: Backend> {
     /// The backend that grinds for the seed.
     backend: &'a B,

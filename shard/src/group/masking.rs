@@ -287,7 +287,7 @@ impl<'a, B: Backend> Masking<'a, B> {
                 openings.push(open_oracle(backend, &params, &values, positions.wide()));
                 Ok(())
             })?;
-            // No segment is finished, but a node's lease must see that the work goes on.
+            // No segment is finished, but the callback may cancel the work.
             (prover.progress)(0);
         }
         let oracles = claims.iter().flat_map(BatchedSegment::oracles);

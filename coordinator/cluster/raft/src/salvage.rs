@@ -9,7 +9,7 @@ use crate::member::{Change, id_of};
 use crate::storage::Store;
 use crate::wire::{decode_change, decode_state};
 
-/// What a log says about its cluster.
+/// A cluster's state, as read from one log.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Salvaged {

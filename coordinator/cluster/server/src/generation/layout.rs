@@ -79,7 +79,7 @@ struct Assignment {
     advanced_at: Instant,
 }
 
-/// What a model's requests need of its routes.
+/// The requirements of a model's requests on its routes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Demand {
     /// Rows of the longest sequence.

@@ -99,7 +99,7 @@ pub struct Keep {
     pub nodes: bool,
 }
 
-/// What a backup or a rebuilt folder holds.
+/// The contents of a backup or a rebuilt folder.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Summary {

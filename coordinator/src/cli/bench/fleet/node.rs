@@ -77,7 +77,7 @@ impl Node {
                 free_bytes.clamp(0.0, witness_bytes)
             });
         if work.kind == WorkKind::Prove {
-            // What is not cached is recomputed for the proof, and again for the queries.
+            // An uncached witness is recomputed for the proof, and again for the queries.
             let evicted = 1.0 - std::mem::take(cached_bytes) / witness_bytes;
             seconds += 2.0 * evicted * costs.forward(unit);
         }

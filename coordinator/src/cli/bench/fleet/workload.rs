@@ -26,7 +26,7 @@ const MAX_CLAIMS_BYTES: usize = 1 << 26;
 /// A segment opens its weights and its values.
 const ORACLES_PER_SEGMENT: usize = 2;
 
-/// What one lease covers: a layer group, or in earlier formats a segment.
+/// The unit of one lease: a layer group, or in earlier formats a segment.
 #[derive(Clone, Default)]
 pub struct Unit {
     pub segments: Range<usize>,

@@ -356,7 +356,7 @@ impl<'a> ModelAnswers<'a> {
     }
 }
 
-/// What proves a model's answers.
+/// The prover of a model's answers.
 enum Prover<'a> {
     Local(Box<LocalCluster>),
     /// The running cluster with this address.

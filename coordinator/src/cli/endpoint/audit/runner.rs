@@ -12,7 +12,7 @@ use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::check_model;
 use obelysk_sdk::internal::score::measure_on_cluster;
 
-/// Where a model runs.
+/// The local or remote runner of a model.
 pub enum Runner<'a> {
     /// In this process, with these checked weights.
     Local(Box<StoredModel>),

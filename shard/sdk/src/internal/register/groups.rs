@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 /// Names the format of checkpoints in their checksum, so that one of another format is ignored.
 const CHECKPOINT_CONTEXT: &str = "obelysk group registration checkpoint 1";
 
-/// What a registration lists for one group.
+/// One group's entries in a registration.
 #[derive(Clone, Debug)]
 pub struct GroupDigests {
     root: Digest,

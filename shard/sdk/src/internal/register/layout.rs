@@ -24,7 +24,7 @@ const MAX_CODEWORD_LOG: u8 = 26;
 /// log2 of the longest rows that an opening supports.
 const MAX_ROW_LOG: u8 = 24;
 
-/// What the options and earlier registrations prescribe. The model's shape decides the rest.
+/// The choices of the options and earlier registrations. The model's shape decides the rest.
 #[derive(Clone, Debug)]
 pub struct LayoutRequest {
     trees: Trees,
