@@ -11,6 +11,8 @@ const AUTOSCALE_ARGUMENTS: &str = "coordinator/src/cli/autoscale/args.rs";
 const RECOVERY_ARGUMENTS: &str = "coordinator/src/cli/recovery.rs";
 const OBSERVE_ARGUMENTS: &str = "coordinator/src/cli/observe_args.rs";
 const BENCH_ARGUMENTS: &str = "coordinator/src/cli/bench/args.rs";
+const FLEET_ARGUMENTS: &str = "coordinator/src/cli/bench/fleet/mod.rs";
+const SCALE_ARGUMENTS: &str = "coordinator/src/cli/bench/scale/mod.rs";
 const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/endpoint/args.rs";
 const RELAY_ARGUMENTS: &str = "coordinator/src/cli/relay/args.rs";
 const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/secrets/args.rs";
@@ -77,6 +79,8 @@ fn argument_sources() -> String {
         + &read(RECOVERY_ARGUMENTS)
         + &read(OBSERVE_ARGUMENTS)
         + &read(BENCH_ARGUMENTS)
+        + &read(FLEET_ARGUMENTS)
+        + &read(SCALE_ARGUMENTS)
         + &read(ENDPOINT_ARGUMENTS)
         + &read(RELAY_ARGUMENTS)
         + &read(SECRETS_ARGUMENTS)

@@ -397,7 +397,8 @@ pub enum ModelCommand {
         /// Merkle trees of the weights and of proofs. They are part of the model id. A registered
         /// name keeps its trees unless you pass `--replace`, as does a source that is a registered
         /// model. New home folders use groups [default: joint; groups with the defaults of 0.2.0;
-        /// separate with `--suite poseidon252` or `--codewords cached`].
+        /// separate with `--suite poseidon252` or `--codewords cached`, and with `--hidden` before
+        /// 0.2.0].
         #[arg(long, value_enum)]
         trees: Option<super::register::Trees>,
         /// Divide the layers into N groups. One proof uses at most one node per group, and each
@@ -561,8 +562,9 @@ pub struct ProveArgs {
     pub draft: super::generation_device::DraftArgs,
     /// Proof mode. 1: each segment opens its own commitments. 2: one opening covers all segments,
     /// which gives a smaller proof. 0: like 1, but with the segments chained in order (for
-    /// compatibility; single process only). A model with joint trees has one opening in every mode
-    /// [default: 2 with joint trees, otherwise 1].
+    /// compatibility; on a cluster only with layer groups). Joint trees have one opening in every
+    /// mode, and layer groups, which are joint trees too, one each [default: 2 with joint trees,
+    /// otherwise 1].
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=2))]
     pub mode: Option<u8>,
     /// The device to use when proving in this process.

@@ -67,13 +67,19 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
     let case = Case::read(folder).code(Code::Input)?;
     if case.exhibits.spec.is_empty() {
         return Err(Failure::input(
-            "the job had hidden weights, so its case records only the accusation, not the node's \
-             result, and cannot be judged again",
+            "the job had hidden weights, or the node's result was too large, so its case records \
+             only the accusation and cannot be judged again",
         ));
     }
     let registered = home.open(model)?.registered;
     let input = JobSpec::decode(&case.exhibits.spec).map(|spec| spec.input());
-    let segments = registered.segments(&input.unwrap_or_default()).count();
+    let segments =
+        obelysk_node::job_bytes::items_per_kind(&registered, input.unwrap_or_default().tokens());
+    let unit = if registered.is_grouped() {
+        "group"
+    } else {
+        "segment"
+    };
     let checker = SuiteChecker::new([registered]);
     if checker.knows(&case.exhibits.spec).is_err() {
         return Err(Failure::input(format!(
@@ -82,7 +88,7 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
     }
     if case.charge.segment as usize >= segments {
         return Err(Failure::input(format!(
-            "{model} has {segments} segments; the case's description does not match its job"
+            "{model} has {segments} {unit}s; the case's description does not match its job"
         )));
     }
     let verdict = case.judge(&checker).ok_or_else(|| {
@@ -100,7 +106,7 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
     };
     out.json(&serde_json::json!({ "holds": is_confirmed, "verdict": text, "charge": case.charge }));
     out.row(format_args!(
-        "{} of segment {} by {}: {text}",
+        "{} of {unit} {} by {}: {text}",
         case.charge.kind, case.charge.segment, case.charge.name
     ));
     if is_confirmed {

@@ -85,7 +85,7 @@ function readOptions(given) {
     const isRequirement = TEXT_OPTIONS.includes(name) || (name === "seed" && (options.temperature || options.drawn));
     if (isRequirement && (value === undefined || value === null)) throw new TypeError(`${name} is ${value}: give a value, or leave the option out`);
     // The string "false" must not remove a warning or admit an answer.
-    const needsBoolean = name === "ended" || (FLAG_OPTIONS.includes(name) && value);
+    const needsBoolean = name === "ended" || (FLAG_OPTIONS.includes(name) && value && value !== 1);
     if (needsBoolean && typeof value !== "boolean") throw new TypeError(`${name} must be true or false`);
     if (name === "modelId" && !(typeof value === "string" && /^[0-9a-f]{64}$/i.test(value))) throw new TypeError("modelId must be 64 hexadecimal digits");
   }

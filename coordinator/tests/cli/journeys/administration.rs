@@ -111,6 +111,7 @@ fn every_administrative_command_works_with_three_voters() {
     shell.try_run(&prove).expect(2);
     run(&format!("client revoke {}", id(&run("client list")[0])));
     assert_eq!(run("client list")[0]["state"], "revoked");
+    run("coordinator backup saved");
     run("admin create other.toml");
     run("admin revoke-others");
     shell.try_run("token list --admin other.toml").expect(3);

@@ -227,14 +227,14 @@ def verify(
     # The string "false" must not remove a warning or admit an answer.
     flags = {"drawn": drawn, "hidden": hidden, "weights_checked": weights_checked, "scored": scored}
     for name, flag in {**flags, "ended": ended}.items():
-        if (flag or name == "ended") and not isinstance(flag, bool):
+        if (flag or name == "ended") and flag not in (True, False):
             raise TypeError(f"{name} must be True or False")
     texts = {
         "prompt": prompt,
         "messages": None if messages is None else [dict(message) for message in messages],
         "completion": completion,
         "stop": None if stop is None else [stop] if isinstance(stop, str) else list(stop),
-        "ended": ended or None,
+        "ended": bool(ended) or None,
         "text": text,
     }
     expected: dict[str, Any] = {name: value for name, value in texts.items() if value is not None}

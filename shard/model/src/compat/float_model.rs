@@ -1,7 +1,7 @@
 //! The released types that contain a [`DecoderConfig`], and the functions that take them. Each call
 //! converts its arguments, so changes to their public fields take effect.
 
-#![allow(missing_docs)]
+#![doc(hidden)]
 
 use super::decoder_config::DecoderConfig;
 use crate::IntegerModel;

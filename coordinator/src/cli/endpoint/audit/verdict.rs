@@ -215,9 +215,17 @@ impl Verdict {
                 "not checked",
                 "how the answers were selected: give your own --root and --randomness",
             ),
-            Some(_) if self.receipts == Some(self.sampled as u64) => out.field("coverage", "all answers with receipts"),
-Some(share) if self.receipts.is_some() => out.field("coverage", format_args!("detects {share:.2} % false answers among those with receipts with probability 99 %")),
-Some(_) if self.sampled as u64 == self.size => {
+            Some(_) if self.receipts == Some(self.sampled as u64) => {
+                out.field("coverage", "all answers with receipts")
+            }
+            Some(share) if self.receipts.is_some() => out.field(
+                "coverage",
+                format_args!(
+                    "detects {share:.2} % false answers among those with receipts with \
+                     probability 99 %"
+                ),
+            ),
+            Some(_) if self.sampled as u64 == self.size => {
                 out.field("coverage", "all answers in the log")
             }
             Some(share) => out.field(

@@ -57,10 +57,10 @@ impl Trees {
     }
 }
 
-/// The trees of a new registration with the default suite and public weights.
+/// Joint trees, as in release 7ca264fa. To get the home folder's default, set no trees.
 impl Default for Trees {
     fn default() -> Self {
-        LATEST.recipe.trees
+        Self::Joint
     }
 }
 
