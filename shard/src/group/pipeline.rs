@@ -708,7 +708,7 @@ fn prove_claims<S: HashSuite, B: Backend>(
     let (claims, mut fork) = phases.time("prove", || {
         job::prove_forked(backend, model, statement, seeds, segment, committed)
     })?;
-    // A group's piece is verified as a whole by whoever receives it.
+    // The receiver of a group's piece verifies all of it, so no replay is needed here.
     if backend.own_memory().is_none() && !model.registered.is_grouped() {
         fork = phases.time("open", || {
             job::replay_fork(model, statement, seeds, segment, committed, &claims)

@@ -28,7 +28,7 @@ pub struct BatchedFork {
     pub segment: BatchedSegment,
 }
 
-/// What a fork without its own opening sends after its claims and row rounds.
+/// The messages that follow the claims and row rounds of a fork without its own opening.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BatchedPads {
