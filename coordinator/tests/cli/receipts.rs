@@ -13,6 +13,7 @@ use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+const CHAT: &str = "/v1/chat/completions";
 const COMPLETIONS: &str = "/v1/completions";
 const RESPONSES: &str = "/v1/responses";
 const STATE: &str = "home/serve";
@@ -102,6 +103,9 @@ fn encode(value: &Value) -> Vec<u8> {
                 whole.unsigned_abs(),
                 Vec::new(),
             ),
+            None if number.as_f64().unwrap().fract() == 0.0 => {
+                (b'd', number.as_f64().unwrap().to_bits(), Vec::new())
+            }
             None => (
                 b'f',
                 (number.as_f64().unwrap() as f32).to_bits().into(),
@@ -134,10 +138,30 @@ fn sign_as_server(home: &TestHome, mut saved: Value) -> Value {
     let choice = &saved["response"]["choices"][0];
     let answer =
         digest(&json!({ "text": choice["text"], "calls": [], "end": choice["finish_reason"] }));
+    saved["response"]["obelysk"]["receipt"]["answers"][0]["digest"] = json!(answer);
+    sign_envelope(home, saved)
+}
+
+/// Signs a response anew with its request, id and time, and keeps the digests of its answers.
+fn sign_envelope(home: &TestHome, mut saved: Value) -> Value {
     let request = digest(&saved["request"]);
-    let receipt = &mut saved["response"]["obelysk"]["receipt"];
+    let mut last = match &mut saved["response"] {
+        Value::Array(events) => events.last_mut().unwrap(),
+        whole => whole,
+    };
+    if last["response"].is_object() {
+        last = &mut last["response"];
+    }
+    let id = json!(last["id"].as_str().unwrap().rsplit(['-', '_']).next());
+    let created = last
+        .get("created")
+        .unwrap_or(&last["created_at"])
+        .as_f64()
+        .unwrap();
+    let receipt = &mut last["obelysk"]["receipt"];
+    receipt["id"] = id;
+    receipt["created"] = json!(created as u64);
     receipt["request"] = json!(request);
-    receipt["answers"][0]["digest"] = json!(answer);
     receipt.as_object_mut().unwrap().remove("signature");
     let key = Ed25519KeyPair::from_pkcs8(&home.read("home/serve/log/signing.key")).unwrap();
     let message = format!("obelysk.receipt/1\n{}\n", digest(receipt));
@@ -217,11 +241,21 @@ fn every_route_gives_receipts_that_pass_an_audit_and_fit_no_other_response() {
         "/finish_reason",
         "/embedding",
         "/embedding/0",
+        "/id",
+        "/call_id",
+        "/item_id",
+        "/role",
+        "/refusal",
+        "/index",
+        "/output_index",
+        "/created",
+        "/created_at",
     ];
     for honest in &saved {
         for pointer in pointers("", honest) {
             let is_answer = answer_fields.iter().any(|name| pointer.ends_with(name))
-                && !pointer.contains("/tools/");
+                && !pointer.contains("/tools/")
+                && !pointer.contains("/proofs/");
             if is_answer || pointer.starts_with("/request") || pointer.contains("/receipt/") {
                 let mut changed = honest.clone();
                 let value = changed.pointer_mut(&pointer).unwrap();
@@ -291,6 +325,11 @@ fn a_server_that_sends_one_answer_and_logs_another_is_caught_from_one_receipt() 
             json!("stop"),
             "the log has another answer",
         ),
+        (
+            "/request/max_tokens",
+            json!(1),
+            "the log has another max_tokens",
+        ),
         ("/request/prompt", json!("Ho"), "the log has another prompt"),
         (
             "/request/temperature",
@@ -335,6 +374,102 @@ fn a_server_that_sends_one_answer_and_logs_another_is_caught_from_one_receipt() 
         home.write(FILE, malformed.as_bytes());
         check().expect(2);
     }
+}
+
+#[test]
+fn a_server_cannot_sign_away_what_was_requested() {
+    let home = decoder_home();
+    let server = Server::start(&home, &["--prove", "none"]);
+    let send = |fields| exchange(&server, COMPLETIONS, &with(&completion("Hi"), fields));
+    let save_as = |mut saved: Value, fields| {
+        saved["request"] = with(&completion("Hi"), fields);
+        save(&home, [&sign_as_server(&home, saved)]);
+    };
+    let honest = send(json!({}));
+    save_as(honest.clone(), json!({ "n": 2, "temperature": 1 }));
+    assert_fails(client_check(&home), "the 2 requested answers");
+
+    // The server ignores a stop sequence, or invents one.
+    let stop = json!({ "stop": honest["response"]["choices"][0]["text"] });
+    let stopped = send(stop.clone());
+    save_as(honest.clone(), stop);
+    assert_fails(operator_audit(&home, &[]), "another stop sequence");
+    save_as(stopped.clone(), json!({}));
+    assert_fails(operator_audit(&home, &[]), "another stop sequence");
+
+    let mut twin = stopped;
+    twin["response"]["id"] = honest["response"]["id"].clone();
+    save(&home, [&honest, &sign_as_server(&home, twin)]);
+    assert_fails(client_check(&home), "two different responses");
+
+    let mut seeded = send(json!({ "temperature": 1, "seed": 16_777_216.0 }));
+    assert_eq!(sign_as_server(&home, seeded.clone()), seeded);
+    seeded["request"]["seed"] = json!(16_777_217.0);
+    save(&home, [&seeded]);
+    assert_fails(client_check(&home), "another request");
+
+    // The server derives a seed although the weights are public.
+    let model = server.get("/v1/models/tiny", &[]).json();
+    let key = &model["obelysk"]["seed_key"];
+    let derived =
+        send(json!({ "temperature": 1, "seed_key": key, "seed_nonce": "0000000000000005" }));
+    save_as(derived, json!({ "temperature": 1, "seed": 5 }));
+    assert_fails(
+        operator_audit(&home, &[]),
+        "contradicts the client's request",
+    );
+}
+
+#[test]
+fn a_server_cannot_choose_the_date_of_a_prompt_unnoticed() {
+    let home = decoder_home();
+    copy_private_folder(&home.path("home/models/tiny"), &home.path("source"));
+    home.write(
+        "source/chat_template.jinja",
+        b"{{ strftime_now('%Y') }}{{ messages[0].content }}",
+    );
+    for file in ["manifest.json", "registered.obr"] {
+        std::fs::remove_file(home.path("source").join(file)).unwrap();
+    }
+    home.run(&[
+        "model", "register", "source", "--name", "dated", "--trees", "separate",
+    ])
+    .expect(0);
+    let model = ["--model", "dated"];
+    let server = Server::start(&home, &["--model", "dated", "--prove", "none"]);
+    let messages = json!([{ "role": "user", "content": "Hi" }]);
+    let request = json!({ "model": "dated", "messages": messages, "max_tokens": 1 });
+    let mut saved = exchange(&server, CHAT, &request);
+    let warns = |output: RunOutput| output.expect(0).stdout.contains("several dates");
+    assert!(warns(audit(
+        &home,
+        STATE,
+        &["--model", "dated", "--evaluate"]
+    )));
+    save(&home, [&saved]);
+    assert!(warns(operator_audit(&home, &model)));
+    saved["time"] = saved["response"]["created"].clone();
+    save(&home, [&saved]);
+    assert!(!warns(operator_audit(&home, &model)));
+
+    // The request was sent in another year than the prompt has.
+    saved["time"] = json!(1_000_000_000);
+    save(&home, [&saved]);
+    assert_fails(client_check(&home), "the saved `time`");
+    saved["response"]["created"] = saved["time"].clone();
+    save(&home, [&sign_envelope(&home, saved)]);
+    assert_fails(operator_audit(&home, &model), "the log has another date");
+}
+
+/// Keeps the log, and the responses as OpenAI's client saved them.
+#[test]
+#[ignore = "writes tests/golden/receipt-1/receipts.jsonl"]
+fn sign_the_stored_receipts_again() {
+    let home = golden_home();
+    let stored = String::from_utf8(home.read(FILE)).unwrap();
+    let sign = |line| sign_envelope(&home, serde_json::from_str(line).unwrap()).to_string() + "\n";
+    let signed: String = stored.lines().map(sign).collect();
+    std::fs::write(golden_path("receipt-1").join(FILE), signed).unwrap();
 }
 
 /// Returns a home with the stored log, and its clients' responses in [`FILE`].

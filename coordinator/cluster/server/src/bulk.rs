@@ -37,11 +37,19 @@ pub(super) async fn grant_access(
     message: &mut Message,
 ) -> Result<(), TransportError> {
     if let Message::Assign(assign) = message {
-        // A new leader may not have read the registration yet. If it cannot, the item fails.
-        let _ = shared
+        // A new leader may not have read the registration yet. Without it, a group's index
+        // would be read as a segment's, and the node would get another item's secrets.
+        shared
             .models
             .load_registration(&shared.checker, assign.model)
-            .await;
+            .await
+            .map_err(temporarily_unavailable)?;
+        if shared.checker.lacks(&assign.model) {
+            // The registration is lost, so a retry cannot help. An empty share fails the item.
+            assign.spec = grants.store_share(Vec::new());
+            grants.record_assignment(message);
+            return Ok(());
+        }
         let segments = match super::groups::weights_of(shared, assign) {
             Some(segments) => segments,
             None => {

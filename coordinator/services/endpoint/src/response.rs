@@ -107,6 +107,18 @@ impl ResponseBuilder {
         }
     }
 
+    /// Returns the response's id without its prefix.
+    pub fn id_digits(&self) -> &str {
+        self.id
+            .trim_start_matches(CHAT_PREFIX)
+            .trim_start_matches(COMPLETION_PREFIX)
+    }
+
+    /// Returns the response's time, in Unix seconds.
+    pub const fn created(&self) -> u64 {
+        self.created
+    }
+
     /// Adds the receipt to everything that is built from now on.
     pub fn set_receipt(&mut self, receipt: Option<Value>) {
         if let Some(receipt) = receipt {

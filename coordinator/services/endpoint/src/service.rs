@@ -501,7 +501,7 @@ impl Service {
             issuer.add(index, id, &DeliveredAnswer::of_vector(&vector));
         }
         let mut builder = ResponseBuilder::new(request, model, texts.to_vec(), &proofs, prove);
-        builder.set_receipt(issuer.sign());
+        builder.set_receipt(issuer.sign(&builder));
         let mut response = error::json_response(&builder.embeddings_response(&data));
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
@@ -574,7 +574,7 @@ async fn collect_response(
             Chunk::Failed(error) => return Err(error),
         }
     }
-    builder.set_receipt(issuer.sign());
+    builder.set_receipt(issuer.sign(&builder));
     Ok(builder.full_response(&choices))
 }
 
@@ -638,7 +638,7 @@ impl ResponseStream {
                 Chunk::Failed(_) => true,
             };
             if is_last {
-                self.builder.set_receipt(self.issuer.sign());
+                self.builder.set_receipt(self.issuer.sign(&self.builder));
             }
             self.ready_events
                 .extend(self.adapter.events(self.builder.stream_chunk(i, &chunk)));

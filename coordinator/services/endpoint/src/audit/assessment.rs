@@ -2,9 +2,12 @@
 //! sampling seed and logged texts. The operator runs the server; the auditor checks it. The
 //! terminal output, the JSON output and the HTML page all show this same assessment.
 
+use super::receipts::PromptDate;
 use super::requests::{CheckedEntry, ClientRequests, Matcher};
 use super::seeds::{AllowSeeds, SeedStatus, logged_derivation};
-use super::texts::{AuditedModel, CompletionMatch, DecodedText, Ending, PromptMatch};
+use super::texts::{
+    AuditedModel, CompletionMatch, DecodedText, Ending, PromptMatch, logged_request,
+};
 use super::{CheckedReport, Finding, Gap, GapSummary, Report, ReportEntry};
 use crate::log::{Body, Kind, Line};
 use crate::messages::CONCATENATED_WARNING;
@@ -85,6 +88,7 @@ pub struct AssessedAnswer {
     pub(super) prompt_match: PromptMatch,
     /// Whether its prompt concatenates the text parts of the logged messages.
     is_concatenated: bool,
+    prompt_date: PromptDate,
     pub(super) completion_match: CompletionMatch,
     /// `None` for an embedding, and without a tokenizer.
     ending: Option<Ending>,
@@ -251,6 +255,13 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
     });
     let caveats = [
         (
+            count_passing(answers, |answer| {
+                answer.prompt_date == PromptDate::Unconfirmed
+            }),
+            "the chat template inserts a date that no client's saved `time` fixes, so the \
+             operator could have tried several dates and kept the answer it preferred",
+        ),
+        (
             count_passing(answers, |answer| answer.is_concatenated),
             CONCATENATED_WARNING,
         ),
@@ -308,6 +319,7 @@ fn assess_answer(
         decoded: None,
         prompt_match: PromptMatch::Plain,
         is_concatenated: false,
+        prompt_date: PromptDate::Fixed,
         completion_match: CompletionMatch::Same,
         ending: None,
         seed_key: None,
@@ -353,14 +365,20 @@ fn assess_answer(
         truncation: entry.decoding().and_then(|decoding| decoding.truncation),
         model,
     };
-    if let Some(receipts) = criteria.receipts()
-        && let Err(mismatch) =
-            super::receipts::compare(receipts, criteria, &checked, decoded.as_ref())
+    answer.seed = matcher.match_entry(&checked);
+    if let Some(receipts) = criteria.receipts() {
+        match super::receipts::compare(receipts, criteria, &checked, decoded.as_ref()) {
+            Ok(date) => answer.prompt_date = date,
+            Err(mismatch) => {
+                answer.failure.get_or_insert_with(|| mismatch.to_string());
+            }
+        }
+    } else if matcher.dated_entries.contains(&line.n)
+        || logged_request(&line, &body).is_some_and(|prompt| model.uses_date(&prompt))
     {
-        answer.failure.get_or_insert_with(|| mismatch.to_string());
+        answer.prompt_date = PromptDate::Unconfirmed;
     }
     answer.decoded = decoded.filter(|_| proved);
-    answer.seed = matcher.match_entry(&checked);
     if let Some(refusal) = answer
         .seed
         .and_then(|status| criteria.allow_seeds.failure_reason(status))

@@ -3,10 +3,12 @@
 
 use super::assessment::Criteria;
 use super::requests::CheckedEntry;
-use super::texts::DecodedText;
-use crate::receipt::{Api, ClientReceipts, DeliveredAnswer, End, Exchange};
-use crate::request::Request;
+use super::texts::{DecodedText, Ending, decode_as_served};
+use crate::answers::CANCELLED;
+use crate::receipt::{Api, ClientReceipts, DeliveredAnswer, End, Exchange, MAX_SKEW_SECONDS};
+use crate::request::{Prompt, Request};
 use crate::response::echo_text;
+use obelysk_model::import::TextTokenizer;
 
 /// The reason why an entry is not shown to be what the client received.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +27,15 @@ pub(super) enum Mismatch {
     Other(&'static str),
 }
 
+/// The operator's influence on the date that a chat template inserts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PromptDate {
+    /// The prompt has no date, or the client's clock allows only this one.
+    Fixed,
+    /// The operator could have chosen another date.
+    Unconfirmed,
+}
+
 /// Checks an entry against its receipt. The caller compares the entry's text with its tokens, and
 /// checks its seed.
 pub(super) fn compare(
@@ -32,7 +43,7 @@ pub(super) fn compare(
     criteria: &Criteria,
     entry: &CheckedEntry<'_>,
     decoded: Option<&DecodedText>,
-) -> Result<(), Mismatch> {
+) -> Result<PromptDate, Mismatch> {
     let CheckedEntry {
         line, body, model, ..
     } = *entry;
@@ -63,11 +74,10 @@ pub(super) fn compare(
     else {
         return Err(Mismatch::NoFiles);
     };
-    require(
-        model.gives_tokens(prompt, line, body)
-            || model.concatenated_prompt(original, line, body).is_some(),
-        "prompt",
-    )?;
+    let concatenated = model.concatenated_prompt(original, line, body);
+    let served = concatenated.as_ref().unwrap_or(prompt);
+    require(model.gives_tokens(served, line, body), "prompt")?;
+    let date = check_date(exchange, served, entry)?;
     require(
         has_requested_sampling(exchange, request, entry),
         "temperature, top_k or top_p",
@@ -76,6 +86,7 @@ pub(super) fn compare(
     let digest = if api == Api::Embeddings {
         decoded.embedding_digest.ok_or(Mismatch::NoFiles)?
     } else {
+        check_limits(request, entry, tokenizer, decoded.ending)?;
         let echo = request
             .token_options
             .echo
@@ -89,7 +100,79 @@ pub(super) fn compare(
         };
         DeliveredAnswer::of_text(api, request.call_rules.as_ref(), &text, end).digest()
     };
-    require(digest == signed.digest, "answer")
+    require(digest == signed.digest, "answer")?;
+    Ok(date)
+}
+
+/// Compares the date in an entry's prompt with the signed time.
+fn check_date(
+    exchange: &Exchange,
+    prompt: &Prompt,
+    entry: &CheckedEntry<'_>,
+) -> Result<PromptDate, Mismatch> {
+    let CheckedEntry {
+        line, body, model, ..
+    } = *entry;
+    if !model.uses_date(prompt) {
+        return Ok(PromptDate::Fixed);
+    }
+    let created = exchange.receipt.created;
+    let fits = |time| model.gives_tokens_at(prompt, line, body, time);
+    // The prompt is rendered shortly before the response is created.
+    if created > line.t / 1000 + MAX_SKEW_SECONDS
+        || !(fits(created) || fits(created.saturating_sub(MAX_SKEW_SECONDS)))
+    {
+        return Err(Mismatch::Other("date"));
+    }
+    // All times that would have passed both this check and the client's are within this margin.
+    let margin = 3 * MAX_SKEW_SECONDS + 1;
+    let is_fixed =
+        exchange.has_client_time && fits(created.saturating_sub(margin)) && fits(created + margin);
+    Ok(if is_fixed {
+        PromptDate::Fixed
+    } else {
+        PromptDate::Unconfirmed
+    })
+}
+
+/// Checks that a generated answer obeys the request's `max_tokens` and `stop`.
+fn check_limits(
+    request: &Request,
+    entry: &CheckedEntry<'_>,
+    tokenizer: &TextTokenizer,
+    ending: Ending,
+) -> Result<(), Mismatch> {
+    let CheckedEntry { line, body, .. } = *entry;
+    let (prompt, completion) = body
+        .ids
+        .split_at_checked(line.prompt_tokens as usize)
+        .ok_or(Mismatch::Other("prompt"))?;
+    // An answer may be shorter, because the server has a limit of its own.
+    if request
+        .max_tokens
+        .is_some_and(|limit| completion.len() > limit)
+    {
+        return Err(Mismatch::Other("max_tokens"));
+    }
+    let ends_at_stop = || {
+        decode_as_served(tokenizer, prompt, completion)
+            .strip_prefix(&body.text)
+            .is_some_and(|rest| request.stops.iter().any(|stop| rest.starts_with(stop)))
+    };
+    let ends_at_end_token = || {
+        matches!(ending, Ending::AtEndToken | Ending::Unknown)
+            && completion
+                .split_last()
+                .is_some_and(|(_, before)| decode_as_served(tokenizer, prompt, before) == body.text)
+    };
+    // The stream of a client that stalls is cancelled without a stop sequence.
+    let claims_stop = End::of(&line.finish) == End::Stop && line.finish != CANCELLED;
+    if request.stops.iter().any(|stop| body.text.contains(stop))
+        || (claims_stop && !ends_at_end_token() && !ends_at_stop())
+    {
+        return Err(Mismatch::Other("stop sequence"));
+    }
+    Ok(())
 }
 
 /// Whether an entry was sampled as requested, apart from what the receipt lists as ignored.

@@ -26,6 +26,8 @@ pub(super) const LOG_ENTRIES: &str = "log_entries";
 /// Requests with a seed or a nonce, as the clients themselves recorded them.
 #[derive(Clone, Debug, Default)]
 pub struct ClientRequests {
+    /// Whether the requests are those of receipts.
+    has_receipts: bool,
     requests: Vec<RecordedRequest>,
     /// The requested answers, keyed by the entry number that the server gave the client.
     by_entry: BTreeMap<u64, RequestedAnswer>,
@@ -97,18 +99,16 @@ impl ClientRequests {
 
     /// Returns the requests in receipts that fix a seed, with the signed entry numbers.
     pub(super) fn of_receipts(receipts: &ClientReceipts) -> Self {
-        let mut clients = Self::default();
+        let mut clients = Self {
+            has_receipts: true,
+            ..Self::default()
+        };
         for exchange in receipts.exchanges() {
             let Ok(request) = &exchange.request else {
                 continue;
             };
-            let fixes_seed = match request.seed_source {
-                SeedSource::Server => false,
-                // With hidden weights, the server derives the seed with a key of its own choice.
-                SeedSource::Client => !exchange.has_derived_seeds,
-                SeedSource::Nonce { .. } => true,
-            };
-            if !fixes_seed || exchange.receipt.ignores("temperature") {
+            if request.seed_source == SeedSource::Server || exchange.receipt.ignores("temperature")
+            {
                 continue;
             }
             for signed in &exchange.receipt.answers {
@@ -297,6 +297,10 @@ pub(super) struct Matcher<'a> {
     ignored_truncations: usize,
     /// Number of confirmed entries whose prompt concatenates the text parts of their request.
     concatenated_prompts: usize,
+    /// Number of entries whose requested seed was replaced because the weights are hidden.
+    replaced_seeds: usize,
+    /// The confirmed entries whose requested prompt depends on the date.
+    pub dated_entries: BTreeSet<u64>,
 }
 
 impl<'a> Matcher<'a> {
@@ -306,6 +310,8 @@ impl<'a> Matcher<'a> {
             used_answers: BTreeSet::new(),
             ignored_truncations: 0,
             concatenated_prompts: 0,
+            replaced_seeds: 0,
+            dated_entries: BTreeSet::new(),
         }
     }
 
@@ -320,6 +326,16 @@ impl<'a> Matcher<'a> {
         };
         // `n` is the entry's number in the log.
         if let Some(&requested) = clients.by_entry.get(&entry.line.n) {
+            // With hidden weights, the server may derive the seed with a key of its own choice.
+            let request = &clients.requests[requested.request_index].request;
+            if clients.has_receipts
+                && entry.model.has_hidden_weights
+                && entry.derivation.is_some()
+                && request.seed_source == SeedSource::Client
+            {
+                self.replaced_seeds += 1;
+                return Some(SeedStatus::Derived);
+            }
             return Some(match clients.compare(requested, entry) {
                 Comparison::Same => {
                     self.used_answers.insert(requested);
@@ -361,6 +377,13 @@ impl<'a> Matcher<'a> {
         let request = &self.clients.requests[requested.request_index].request;
         self.ignored_truncations += usize::from(request.decoding.truncation != entry.truncation);
         self.concatenated_prompts += usize::from(self.clients.is_concatenated(requested, entry));
+        if request
+            .prompts
+            .iter()
+            .any(|(prompt, _)| entry.model.uses_date(prompt))
+        {
+            self.dated_entries.insert(entry.line.n);
+        }
         SeedStatus::Confirmed
     }
 
@@ -407,7 +430,7 @@ impl<'a> Matcher<'a> {
                 .iter()
                 .map(|recorded| answer_count(&recorded.request))
                 .sum::<usize>()
-                - self.used_answers.len()
+                .saturating_sub(self.used_answers.len() + self.replaced_seeds)
         } else {
             let unnumbered = self
                 .confirming_requests()

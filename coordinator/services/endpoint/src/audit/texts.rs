@@ -15,6 +15,8 @@ use obelysk_model::import::TextTokenizer;
 use obelysk_protocol::transcript::Digest;
 use serde_json::{Value, json};
 
+const DAY_SECONDS: u64 = 86_400;
+
 /// A model's name, and the files that give its token ids a meaning. The model id must cover those
 /// files.
 #[derive(Default)]
@@ -28,6 +30,8 @@ pub struct AuditedModel {
     pub template: Option<ChatTemplate>,
     /// Whether it generates text.
     pub is_decoder: bool,
+    /// Whether its registration has an epoch.
+    pub has_hidden_weights: bool,
 }
 
 /// The decoded token ids of one answer.
@@ -183,15 +187,36 @@ impl AuditedModel {
         }
     }
 
-    /// Whether a prompt gives the prompt tokens of a log entry.
+    /// Whether a prompt gives the prompt tokens of a log entry. The operator chooses the entry's
+    /// time, so the caller must also check [`Self::uses_date`].
     pub(super) fn gives_tokens(&self, request_prompt: &Prompt, line: &Line, body: &Body) -> bool {
         // A request that arrived before midnight may be logged after it.
-        const DAY_SECONDS: u64 = 86_400;
         let logged_at = line.t / 1000;
         [logged_at, logged_at.saturating_sub(DAY_SECONDS)]
             .into_iter()
-            .filter_map(|time| self.encode(request_prompt, time))
-            .any(|ids| body.ids.get(..line.prompt_tokens as usize) == Some(&ids[..]))
+            .any(|time| self.gives_tokens_at(request_prompt, line, body, time))
+    }
+
+    /// Whether a prompt gives the prompt tokens of a log entry at this Unix time.
+    pub(super) fn gives_tokens_at(
+        &self,
+        request_prompt: &Prompt,
+        line: &Line,
+        body: &Body,
+        unix_seconds: u64,
+    ) -> bool {
+        self.encode(request_prompt, unix_seconds)
+            .is_some_and(|ids| body.ids.get(..line.prompt_tokens as usize) == Some(&ids[..]))
+    }
+
+    /// Whether the template inserts the date or the time into this prompt.
+    pub(super) fn uses_date(&self, request_prompt: &Prompt) -> bool {
+        // Sunday 2001-09-09 01:46:40 and Tuesday 2023-11-14 22:13:20 differ in every field.
+        matches!(
+            request_prompt,
+            Prompt::Messages(_) | Prompt::Conversation(_)
+        ) && self.encode(request_prompt, 1_000_000_000)
+            != self.encode(request_prompt, 1_700_000_000)
     }
 
     /// Returns the messages `original` with their text parts concatenated, if only that gives the
@@ -279,24 +304,17 @@ impl AuditedModel {
         else {
             return CompletionMatch::Differs;
         };
-        let decode_as_served = |ids: &[u32]| {
-            let mut detokeniser = Detokeniser::new(tokenizer.clone(), prompt);
-            ids.iter()
-                .map(|&id| detokeniser.push(id))
-                .collect::<String>()
-                + &detokeniser.flush()
-        };
         // `generate` and `run` log special tokens by name. `serve` drops them, and does not decode
         // an end token at all.
         let mut texts = vec![
             format!("{}{}", decoded.completion, decoded.end_token),
-            decode_as_served(completion),
+            decode_as_served(tokenizer, prompt, completion),
         ];
         texts.extend(
             completion
                 .split_last()
                 .filter(|_| decoded.ending == Ending::AtEndToken)
-                .map(|(_, before)| decode_as_served(before)),
+                .map(|(_, before)| decode_as_served(tokenizer, prompt, before)),
         );
         // Without a tokenizer, `generate --ids` logs no text.
         let has_no_text = body.text.is_empty()
@@ -312,6 +330,13 @@ impl AuditedModel {
             CompletionMatch::Differs
         }
     }
+}
+
+/// Decodes the tokens that follow `prompt` in the same way as the server.
+pub(super) fn decode_as_served(tokenizer: &TextTokenizer, prompt: &[u32], ids: &[u32]) -> String {
+    let mut detokeniser = Detokeniser::new(tokenizer.clone(), prompt);
+    let text: String = ids.iter().map(|&id| detokeniser.push(id)).collect();
+    text + &detokeniser.flush()
 }
 
 fn contains_in_order(text: &str, messages: &[Message]) -> bool {

@@ -157,7 +157,7 @@ fn lacks_others(object: &Value, names: &[&str], own: &[&str]) -> bool {
 }
 
 /// Reads a list that may be absent.
-fn list(value: &Value) -> Option<&[Value]> {
+pub(super) fn list(value: &Value) -> Option<&[Value]> {
     match value {
         Value::Null => Some(&[]),
         other => other.as_array().map(Vec::as_slice),

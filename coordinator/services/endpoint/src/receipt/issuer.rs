@@ -4,6 +4,7 @@ use super::{Api, DeliveredAnswer, End, FORMAT, Receipt, SignedAnswer, digest};
 use crate::answers::{AnswerRecorder, Chunk};
 use crate::id::ProofId;
 use crate::request::Request;
+use crate::response::ResponseBuilder;
 use crate::tools::CallRules;
 use obelysk_protocol::transcript::Digest;
 use serde_json::{Value, json};
@@ -37,6 +38,8 @@ impl ReceiptIssuer {
             receipt: Receipt {
                 format: FORMAT.to_owned(),
                 api,
+                id: String::new(),
+                created: 0,
                 model_id,
                 request: digest(body),
                 ignored: request.ignored.clone(),
@@ -90,8 +93,10 @@ impl ReceiptIssuer {
     }
 
     /// Returns the signed receipt, or `None` if no answer was logged.
-    pub fn sign(&self) -> Option<Value> {
+    pub fn sign(&mut self, response: &ResponseBuilder) -> Option<Value> {
         self.receipt.answers.first()?;
+        response.id_digits().clone_into(&mut self.receipt.id);
+        self.receipt.created = response.created();
         let signature = self
             .recorder
             .log

@@ -2,6 +2,7 @@
 //! cannot deny a response that has a valid receipt. Specified in `docs/receipts.md`.
 
 mod delivered;
+mod envelope;
 mod issuer;
 mod saved;
 
@@ -20,6 +21,10 @@ use std::collections::BTreeMap;
 
 /// Format identifier of receipts. It begins the signed message, which therefore is no checkpoint.
 const FORMAT: &str = "obelysk.receipt/1";
+
+/// Maximum time between sending a request and its receipt's `created`. It allows for clock skew,
+/// the upload and tokenising.
+pub(crate) const MAX_SKEW_SECONDS: u64 = 300;
 
 /// The API that a request was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +53,10 @@ impl Api {
 pub(crate) struct Receipt {
     format: String,
     pub api: Api,
+    /// The digits of the response's id, from which the ids of its items and tool calls follow.
+    id: String,
+    /// The response's time, in Unix seconds.
+    pub created: u64,
     #[serde(with = "in_hex")]
     pub model_id: Digest,
     /// The [`digest`] of the request's body.
@@ -106,10 +115,15 @@ fn hash_value(hash: &mut Context, value: &Value) {
         Value::Number(number) => match (number.as_u64(), number.as_i64()) {
             (Some(natural), _) => hash_header(hash, b'+', natural),
             (_, Some(negative)) => hash_header(hash, b'-', negative.unsigned_abs()),
-            // JSON parsers may differ in the last bit of a double.
             _ => {
-                let single = number.as_f64().unwrap_or_default() as f32;
-                hash_header(hash, b'f', single.to_bits().into());
+                let double = number.as_f64().unwrap_or_default();
+                if double.fract() == 0.0 {
+                    // A whole number may be a seed, of which every bit counts.
+                    hash_header(hash, b'd', double.to_bits());
+                } else {
+                    // JSON parsers may differ in the last bit of a double.
+                    hash_header(hash, b'f', (double as f32).to_bits().into());
+                }
             }
         },
         Value::String(text) => hash_text(hash, text),

@@ -1,7 +1,9 @@
 //! Reads the requests and responses that clients saved, and checks each against its receipt.
 
 use super::delivered::events;
-use super::{Api, DeliveredAnswer, End, FORMAT, Receipt, SignedAnswer, digest};
+use super::{
+    Api, DeliveredAnswer, End, FORMAT, MAX_SKEW_SECONDS, Receipt, SignedAnswer, digest, envelope,
+};
 use crate::abilities::Abilities;
 use crate::checkpoint::LogKey;
 use crate::error::ApiError;
@@ -64,6 +66,18 @@ pub enum ReceiptError {
     /// Two answers have this entry number.
     #[error("the server signed two different answers as entry {0} of its log")]
     SharedEntry(u64),
+    /// An earlier response has the same id.
+    #[error("the server signed two different responses with its id")]
+    SharedId,
+    /// Something other than the answers differs from the receipt.
+    #[error("it has a time, id, role or other content that the server did not sign")]
+    Unsigned,
+    /// The signed time is not the client's.
+    #[error("its receipt is dated more than {MAX_SKEW_SECONDS} seconds from the saved `time`")]
+    Time,
+    /// Answers were withheld or added.
+    #[error("it does not have exactly the {0} requested answers")]
+    AnswerCount(usize),
 }
 
 /// One line of a client's file.
@@ -71,6 +85,8 @@ pub enum ReceiptError {
 struct SavedExchange {
     request: Value,
     response: Value,
+    /// The Unix time at which the client sent the request, in seconds.
+    time: Option<f64>,
 }
 
 /// A request with the verified receipt of its response.
@@ -81,8 +97,8 @@ pub struct Exchange {
     pub(crate) request: Result<Request, ApiError>,
     /// The indices of the answers whose stream failed.
     pub(crate) failed: BTreeSet<usize>,
-    /// Whether the response says that its seeds were derived.
-    pub(crate) has_derived_seeds: bool,
+    /// Whether the client's clock confirms the receipt's time.
+    pub(crate) has_client_time: bool,
 }
 
 /// The position of an answer in [`ClientReceipts`].
@@ -96,6 +112,7 @@ struct AnswerPosition {
 #[derive(Clone, Debug, Default)]
 pub struct ClientReceipts {
     exchanges: Vec<Exchange>,
+    response_ids: BTreeSet<String>,
     by_entry: BTreeMap<u64, AnswerPosition>,
     /// The items of the Responses API that later requests may refer to, as JSON, by their ids.
     stored_items: BTreeMap<String, String>,
@@ -177,6 +194,15 @@ impl ClientReceipts {
         check_request(&receipt, &saved.request, extension)?;
         let mut answers = DeliveredAnswer::read_all(receipt.api, &saved.response)
             .ok_or(ReceiptError::Response)?;
+        if !envelope::matches(&receipt, &saved.response) {
+            return Err(ReceiptError::Unsigned);
+        }
+        if saved
+            .time
+            .is_some_and(|time| (time - receipt.created as f64).abs() > MAX_SKEW_SECONDS as f64)
+        {
+            return Err(ReceiptError::Time);
+        }
         let has_failed = saved.response.is_array() && last["error"].is_object();
         let mut failed = BTreeSet::new();
         for signed in &receipt.answers {
@@ -212,14 +238,29 @@ impl ClientReceipts {
                 return Err(ReceiptError::SharedEntry(signed.entry));
             }
         }
+        if self.response_ids.contains(&receipt.id) {
+            return Err(ReceiptError::SharedId);
+        }
+        let request = self.read_request(receipt.api, &saved.request, last);
+        if !has_failed && let Ok(request) = &request {
+            let count = request.answer_prompts().count();
+            if !receipt
+                .answers
+                .iter()
+                .map(|signed| signed.index)
+                .eq(0..count)
+            {
+                return Err(ReceiptError::AnswerCount(count));
+            }
+        }
+        self.response_ids.insert(receipt.id.clone());
         self.by_entry.extend(positions);
         self.uncovered += answers.len();
-        let request = self.read_request(receipt.api, &saved.request, last);
         self.exchanges.push(Exchange {
             receipt,
             request,
             failed,
-            has_derived_seeds: extension["proofs"][0]["seed_signature"].is_string(),
+            has_client_time: saved.time.is_some(),
         });
         Ok(())
     }
@@ -261,7 +302,9 @@ fn verify_signature(receipt: &Value, key: &LogKey) -> Result<Receipt, ReceiptErr
     let signature = fields.remove("signature").unwrap_or_default();
     let receipt = serde_json::from_value(Value::Object(fields))
         .ok()
-        .filter(|receipt: &Receipt| receipt.format == FORMAT)
+        .filter(|receipt: &Receipt| {
+            receipt.format == FORMAT && parse_hex::<16>(&receipt.id).is_some()
+        })
         .ok_or(ReceiptError::Format)?;
     let signature = signature
         .as_str()

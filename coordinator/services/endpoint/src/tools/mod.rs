@@ -5,7 +5,7 @@ mod parser;
 mod reply;
 
 pub use parser::{CallParser, CallRules};
-pub use reply::CallExtractor;
+pub use reply::{CallExtractor, call_id};
 
 use crate::error::ApiError;
 use crate::fields::Fields;

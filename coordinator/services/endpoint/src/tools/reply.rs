@@ -8,6 +8,12 @@ use std::collections::BTreeMap;
 /// Length of a call's id. Mistral's templates accept only nine letters or digits.
 const CALL_ID_LENGTH: usize = 9;
 
+/// Derives a call's id from the id of its chat response, so that a receipt covers both.
+pub fn call_id(response_id: &Value, answer: u64, call: usize) -> String {
+    let digest = blake3::hash(format!("{response_id} {answer} {call}").as_bytes());
+    digest.to_hex()[..CALL_ID_LENGTH].to_owned()
+}
+
 /// Extracts the calls from all answers of one response.
 pub struct CallExtractor {
     rules: CallRules,
@@ -32,7 +38,7 @@ impl CallExtractor {
     /// Rewrites a whole response, or the next chunk of a stream. A streamed call arrives in one
     /// piece, because only a complete call is known to be one.
     pub fn rewrite(&mut self, response: &mut Value) {
-        let response_id = response["id"].to_string();
+        let response_id = response["id"].clone();
         let choices = response.get_mut("choices").and_then(Value::as_array_mut);
         for choice in choices.into_iter().flatten() {
             let index = choice["index"].as_u64().unwrap_or_default();
@@ -48,10 +54,8 @@ impl CallExtractor {
                 .push(message["content"].as_str().unwrap_or_default(), is_last);
             let mut calls = Vec::new();
             for call in parsed.calls {
-                let digest =
-                    blake3::hash(format!("{response_id} {index} {}", answer.call_count).as_bytes());
                 let mut call = json!({
-                    "id": digest.to_hex()[..CALL_ID_LENGTH], "type": "function",
+                    "id": call_id(&response_id, index, answer.call_count), "type": "function",
                     "function": { "name": call.name, "arguments": call.arguments },
                 });
                 if is_chunk {

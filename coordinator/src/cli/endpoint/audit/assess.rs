@@ -73,6 +73,7 @@ impl<'a> Assessor<'a> {
             let mut audited = AuditedModel::default();
             audited.name = name_of(model);
             audited.is_decoder = model.registered.descriptor.generates();
+            audited.has_hidden_weights = model.registered.epoch.is_some();
             audited.tokenizer = decoder.tokenizer().ok().cloned();
             // A template that the model id does not cover could make any messages appear to be the
             // prompt.
