@@ -27,15 +27,16 @@ fn rejected_field(proof: &Proof) -> &'static str {
 
 #[test]
 fn forging_the_version_is_rejected() {
-    for version in [1, 3, 4] {
+    for version in [1, 3, 4, 5] {
         let proof = tampered(|p| p.header.version = version);
         assert_eq!(rejected_field(&proof), "protocol version");
-        // Version 3 exists, but only for registrations with joint trees.
+        // Versions 3 and 4 exist, but only for registrations with joint trees or layer groups.
+        let exists = matches!(version, 3 | 4);
         match verify_reduced::<Blake2s>(&toy().registered, &proof.write()) {
-            Err(VerifyError::Statement { field, .. }) if version == 3 => {
+            Err(VerifyError::Statement { field, .. }) if exists => {
                 assert_eq!(field, "protocol version");
             }
-            Err(VerifyError::Malformed(_)) if version != 3 => {}
+            Err(VerifyError::Malformed(_)) if !exists => {}
             other => panic!("version {version}: {:?}", other.err()),
         }
     }
