@@ -26,6 +26,7 @@ fn arguments(example: &str) -> Vec<String> {
     let expand = |word: &str| match word {
         "$ROOT" => format!("4:{}", "ab".repeat(32)),
         "$RANDOMNESS" => "ab".repeat(16),
+        "$LOG_KEY" => "ab".repeat(32),
         _ if word.starts_with('$') => "0x1".to_owned(),
         _ => word.to_owned(),
     };
