@@ -4,6 +4,9 @@ use super::*;
 use clap::Parser as _;
 use clap::error::ErrorKind;
 
+const LOG_KEY: &str =
+    "obelysk.log/8ef516a8df070cbd+ad76ae5d+AXwO1Q2b5QgoeLKidMiCIp9/kzaI0k9kgcgSX7PZLza1";
+
 /// Returns every visible command below `command`, with its path.
 fn descendants(command: &Command, path: &str) -> Vec<(String, Command)> {
     let mut found = Vec::new();
@@ -26,7 +29,7 @@ fn arguments(example: &str) -> Vec<String> {
     let expand = |word: &str| match word {
         "$ROOT" => format!("4:{}", "ab".repeat(32)),
         "$RANDOMNESS" => "ab".repeat(16),
-        "$LOG_KEY" => "ab".repeat(32),
+        "$LOG_KEY" => LOG_KEY.to_owned(),
         _ if word.starts_with('$') => "0x1".to_owned(),
         _ => word.to_owned(),
     };
