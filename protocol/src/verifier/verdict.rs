@@ -88,6 +88,7 @@ pub struct VerifyOptions {
     hidden_text: bool,
     opening: Option<TextOpening>,
     weights_checked: bool,
+    source_checked: Option<bool>,
     tolerance: Tolerance,
     scored: bool,
     truncation: Option<Truncation>,
@@ -170,11 +171,22 @@ impl VerifyOptions {
     }
 
     /// Declares that the caller, or a party that the caller trusts, has recomputed this
-    /// registration from its weights. This only suppresses [`Warning::UncheckedWeights`].
+    /// registration from its weights. This only suppresses [`Warning::UncheckedWeights`] and,
+    /// unless [`Self::source_checked`] denies it, [`Warning::UncheckedScale`].
     #[must_use]
     pub fn weights_checked(self, weights_checked: bool) -> Self {
         Self {
             weights_checked,
+            ..self
+        }
+    }
+
+    /// Declares whether the registration was compared with a model that the caller trusts, and not
+    /// only with the registrar's own files. This only decides on [`Warning::UncheckedScale`].
+    #[must_use]
+    pub fn source_checked(self, source_checked: bool) -> Self {
+        Self {
+            source_checked: Some(source_checked),
             ..self
         }
     }
@@ -272,6 +284,9 @@ pub enum Warning {
     Tolerance(Tolerance),
     /// These sequences, counted from 0, are texts that the model scored. They are not its answers.
     Scored(Vec<usize>),
+    /// The verdict relies on a tolerance, log-probabilities or a temperature. The registrar chose
+    /// their unit, and the verifier has not compared the registration with its source.
+    UncheckedScale,
 }
 
 /// Formats "sequence 3" or "sequences 0, 1 and 5 more".
@@ -296,6 +311,11 @@ impl fmt::Display for Warning {
                 "this registration may admit several answers to one input, so whoever registered \
                  the model could have chosen this one; rule that out with `obelysk model check \
                  REGISTRATION --source SOURCE`",
+            ),
+            Self::UncheckedScale => f.write_str(
+                "whoever registered the model chose the scale of its logits, and so could make any \
+                 text fit a tolerance, look likely or be sampled; rule that out with `obelysk \
+                 model check REGISTRATION --source SOURCE`",
             ),
             Self::UncomparedSeeds(sequences) => write!(
                 f,
@@ -454,7 +474,15 @@ pub fn verify(
     let uncompared_sequences = options.check_sampling(&accepted.sequences, &scores)?;
     let seed_warning = (!uncompared_sequences.is_empty())
         .then_some(Warning::UncomparedSeeds(uncompared_sequences));
+    // Only an exact greedy answer stays the same when all logits are scaled.
+    let uses_scale = accepted.sequences.iter().any(|s| s.sampling.is_some())
+        || scores
+            .iter()
+            .any(|score| !score.is_exact() || score.logprob().is_some());
+    let source_checked = options.source_checked.unwrap_or(options.weights_checked);
+    // The first warning already says that the registrar could have chosen the answer.
     let warnings = registration_warning(&model, options.weights_checked)
+        .or_else(|| scale_warning(&model, source_checked).filter(|_| uses_scale))
         .into_iter()
         .chain(seed_warning)
         .chain(options.check_gaps(&scores)?)
@@ -472,6 +500,19 @@ pub fn verify(
 #[must_use]
 pub fn registration_warning(model: &Registered, weights_checked: bool) -> Option<Warning> {
     (!weights_checked && !model.fixes_one_answer()).then_some(Warning::UncheckedWeights)
+}
+
+/// Returns the warning that applies to every conclusion in nats about this registration, if any.
+///
+/// No bound on the registered scale could replace it, because smaller weights in the head have the
+/// same effect. Hidden weights have no source, so their registration alone defines the model.
+#[must_use]
+pub fn scale_warning(model: &Registered, source_checked: bool) -> Option<Warning> {
+    let is_hidden = model
+        .descriptor
+        .int16()
+        .is_some_and(|decoder| decoder.hidden_weights);
+    (!source_checked && !is_hidden).then_some(Warning::UncheckedScale)
 }
 
 /// Returns the earlier form of a registration, which predates sampling support, if the proof's
