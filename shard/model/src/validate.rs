@@ -234,6 +234,13 @@ pub fn outline(preset: &Preset) -> Descriptor {
     Descriptor::Decoder(outline::int8(preset))
 }
 
+/// Like [`outline()`], for any configuration. Returns `None` if the decoder has no int8 form.
+#[must_use]
+pub fn int8_outline(config: &DecoderSpec) -> Option<Descriptor> {
+    config.quantisable().ok()?;
+    Some(Descriptor::Decoder(outline::int8_decoder(config)))
+}
+
 /// Checks a stored integer model's digests and bounds, and estimates its resources.
 fn check_integer_model(
     validation: &mut Validation,

@@ -100,6 +100,14 @@ pub(crate) fn read_config_and_tokenizer(
     Ok((config, tokenizer))
 }
 
+/// Reads a model's configuration. The folder needs neither weights nor a tokenizer.
+///
+/// # Errors
+/// Fails if the configuration is missing, invalid or not supported.
+pub fn read_config(folder: &Path) -> Result<ModelConfig, ImportError> {
+    Ok(ModelConfig::read(folder)?.0)
+}
+
 /// Returns a model's EOS token ids as `transformers` chooses them: from `generation_config.json` if
 /// it names any, else from `config.json`, else from the model's class. The list is empty if neither
 /// file exists.

@@ -257,7 +257,7 @@ fn layer_features(config: &DecoderSpec, l: usize) -> LayerFeatures {
     features
 }
 
-fn int8_decoder(config: &DecoderSpec) -> Decoder {
+pub(super) fn int8_decoder(config: &DecoderSpec) -> Decoder {
     let mut descriptor = decoder::initial_descriptor(config, &QuantiseOptions::default());
     descriptor.embed.scale = vec![1; config.width];
     descriptor.layers = vec![decoder_layer(config)];
