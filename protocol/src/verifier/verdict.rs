@@ -313,8 +313,8 @@ impl fmt::Display for Warning {
                  REGISTRATION --source SOURCE`",
             ),
             Self::UncheckedScale => f.write_str(
-                "whoever registered the model chose the scale of its logits, and so could make any \
-                 text fit a tolerance, look likely or be sampled; rule that out with `obelysk \
+                "whoever registered the model could have chosen a scale of its logits at which any \
+                 text fits a tolerance, looks likely or is sampled; rule that out with `obelysk \
                  model check REGISTRATION --source SOURCE`",
             ),
             Self::UncomparedSeeds(sequences) => write!(
