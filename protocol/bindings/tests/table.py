@@ -34,13 +34,12 @@ def changed(proof: bytes, at: int) -> bytes:
     return proof[:at] + bytes([proof[at] ^ 1]) + proof[at + 1 :]
 
 
-def damage_cases(proofs: list[Path]) -> list[Case]:
+def damage_cases(program: str, folder: Path, proofs: list[Path]) -> list[Case]:
     """Return each proof intact and damaged, plus malformed proofs and proofs paired with the wrong model."""
     table: list[Case] = []
     for path in proofs:
         proof, registration = path.read_bytes(), registration_of(path)
-        # Golden proofs of sampled answers are named so.
-        options = {"drawn": True} if path.name.startswith("drawn") else {}
+        options = {"drawn": True} if any(run(program, ["inspect", str(path)], folder)["sampling"]) else {}
         table.append(Case(f"{path.name}, whole", registration, proof, options))
         # These offsets hit a token id, the first segment's claims and the openings.
         offsets = (46, 2000, len(proof) // 2, len(proof) - 5)
@@ -144,12 +143,15 @@ def row(program: str, case: Case, proof: Path) -> dict[str, Any]:
 
 def main(program: str, folder: Path, proofs: list[Path]) -> None:
     """Write the files and `table.json`."""
-    table = [*damage_cases(proofs), *option_cases(), newer_registration(folder), oversized_registration(program, folder)]
+    table = [*damage_cases(program, folder, proofs), *option_cases()]
+    table += [newer_registration(folder), oversized_registration(program, folder)]
     files = [folder / f"{number:03}.obk" for number in range(len(table))]
     with ThreadPoolExecutor(2) as pool:
         rows = list(pool.map(lambda case, file: row(program, case, file), table, files))
     accepted = sum("reason" not in row["verdict"] for row in rows)
     print(f"{len(rows)} proofs, {accepted} of them accepted by {program}")
+    if rejected := [row for row in rows if row["name"].endswith(", whole") and "reason" in row["verdict"]]:
+        sys.exit(f"undamaged proofs were rejected: {rejected}")
     if not 0 < accepted < len(rows):
         sys.exit("the table needs both accepted and rejected proofs")
     (folder / "table.json").write_text(json.dumps(rows, indent=1))
