@@ -1,0 +1,67 @@
+"""Compares the reference verifier with `obelysk verify` on golden proofs, forgeries and damaged files."""
+
+import argparse
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+from comparison.cases import Case, forged_cases, golden_cases, out_of_scope_cases
+from comparison.damage import damaged_cases
+from comparison.verdicts import binary_verdict, reference_verdict
+
+
+def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case]:
+    golden = sorted(golden_cases(), key=lambda case: len(case.proof))
+    yield from golden
+    yield from out_of_scope_cases()
+    if forgeries:
+        yield from forged_cases(forgeries)
+    # A short run does each kind of damage once, to the smallest proof that has such a field.
+    done: set[str] = set()
+    for honest in golden:
+        damaged = damaged_cases(honest, Random(f"{seed} {honest.name}"))
+        yield from (case for damage, case in damaged.items() if long or damage not in done)
+        done.update(damaged)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("obelysk", type=Path, help="the path of the binary")
+    parser.add_argument("--forgeries", type=Path, help="a folder of NAME/registered.obr and NAME/*.obk; honest*.obk are valid")
+    parser.add_argument("--long", action="store_true", help="do every kind of damage to every golden proof")
+    parser.add_argument("--seed", type=int, default=0, help="chooses the damaged bits")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this text")
+    parser.add_argument("--verbose", action="store_true", help="print both verdicts of every case")
+    arguments = parser.parse_args()
+
+    passed: Counter[str] = Counter()
+    failed = 0
+    for case in all_cases(arguments.forgeries, arguments.seed, long=arguments.long):
+        if arguments.only not in case.name:
+            continue
+        try:
+            reference = reference_verdict(case.registration, case.proof)
+            binary = binary_verdict(arguments.obelysk, case.registration, case.proof)
+        except Exception as error:
+            error.add_note(f"in the case {case.name}")
+            raise
+        passes = case.passes(reference, binary)
+        if passes:
+            passed[f"{case.kind}: {reference.outcome}"] += 1
+        else:
+            failed += 1
+        if arguments.verbose or not passes:
+            print(f"{'ok' if passes else 'FAILED'} {case.name} ({case.kind})")
+            for name, verdict in (("reference", reference), ("obelysk", binary)):
+                print(f"    {name}: {verdict.outcome}: {verdict.reason or verdict.proved}", flush=True)
+
+    for description, count in passed.items():
+        print(f"{count:5} {description}")
+    print(f"{passed.total()} passed, {failed} failed, with seed {arguments.seed}")
+    return 0 if passed and not failed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""The cases and verdicts of `compare.py`."""

@@ -1,0 +1,91 @@
+"""Seeded damage to every kind of field of a valid proof and its registration. The parser says where the fields are."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from random import Random
+
+from verifier.inputs.reader import Field, Reader
+from verifier.inputs.registration import read_registration
+from verifier.outcomes import BadRegistration, Rejected, Unsupported
+from verifier.primitives.field import P
+from verifier.primitives.integers import u32
+from verifier.protocol.proof import read_proof
+
+from .cases import Case, Kind
+
+# The bytes of an entry, for the lists that follow their count. A flipped bit in a count only derails the parser, whereas
+# a list that is really longer or shorter reaches the checks of its length.
+ENTRY_BYTES = {
+    "value roots": 32,
+    "boundary values": 16,
+    "weight symbols": 4,
+    "weight digests": 32,
+    "value symbols": 4,
+    "value digests": 32,
+    "word symbols": 16,
+    "word digests": 32,
+}
+
+
+def damaged_cases(honest: Case, random: Random) -> dict[str, Case]:
+    """Returns one case for each kind of damage that applies, by its description."""
+    registration_reader = Reader(honest.registration, BadRegistration)
+    proof_reader = Reader(honest.proof, Rejected)
+    parsed = read_registration(registration_reader)
+    read_proof(proof_reader, parsed)
+    cases = {}
+
+    def add(damage: str, registration: bytes, proof: bytes) -> None:
+        cases[damage] = Case(Kind.DAMAGED, f"{honest.name}, {damage}", registration, proof)
+
+    for damage, proof in (*damage_bytes(proof_reader, random), *damage_lists(proof_reader, random)):
+        add(f"proof: {damage}", honest.registration, proof)
+    for damage, registration in damage_bytes(registration_reader, random):
+        # The proof gets the new model id, so that the verifiers go on to use the damaged numbers.
+        model_id = parsed.model_id
+        with suppress(BadRegistration, Unsupported):
+            model_id = read_registration(Reader(registration, BadRegistration)).model_id
+        add(f"registration: {damage}", registration, honest.proof.replace(parsed.model_id, model_id, 1))
+    return cases
+
+
+def damage_bytes(reader: Reader, random: Random) -> Iterator[tuple[str, bytes]]:
+    data = reader.data
+    yield "empty", b""
+    yield "cut short", data[: random.randrange(len(data))]
+    yield "a trailing byte", data + b"\0"
+    for field in one_of_each([field for field in reader.fields if field.start < field.end], random):
+        offset = random.randrange(field.start, field.end)
+        yield f"a bit of {field.name}", overwrite(data, offset, bytes([data[offset] ^ (1 << random.randrange(8))]))
+
+
+def damage_lists(reader: Reader, random: Random) -> Iterator[tuple[str, bytes]]:
+    data = reader.data
+    lists = [field for field in reader.fields if field.name in ENTRY_BYTES]
+    for field in one_of_each([field for field in lists if field.start == field.end], random):
+        yield f"an entry in empty {field.name}", with_entries(data, field, bytes(ENTRY_BYTES[field.name]))
+    for field in one_of_each([field for field in lists if field.start < field.end], random):
+        entries = data[field.start : field.end]
+        size = ENTRY_BYTES[field.name]
+        yield f"more {field.name}", with_entries(data, field, entries + entries[-size:])
+        yield f"fewer {field.name}", with_entries(data, field, entries[:-size])
+        if size < 32:
+            same_residue = u32(int.from_bytes(entries[:4], "little") + P)
+            yield f"non-canonical {field.name}", overwrite(data, field.start, same_residue)
+
+
+def one_of_each(fields: list[Field], random: Random) -> list[Field]:
+    by_name = defaultdict(list)
+    for field in fields:
+        by_name[field.name].append(field)
+    return [random.choice(candidates) for candidates in by_name.values()]
+
+
+def overwrite(data: bytes, offset: int, replacement: bytes) -> bytes:
+    return data[:offset] + replacement + data[offset + len(replacement) :]
+
+
+def with_entries(data: bytes, field: Field, entries: bytes) -> bytes:
+    """Replaces a list, and the count before it."""
+    return data[: field.start - 4] + u32(len(entries) // ENTRY_BYTES[field.name]) + entries + data[field.end :]

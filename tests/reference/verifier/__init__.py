@@ -1,0 +1,1 @@
+"""A verifier that follows docs/specification page by page. Start at `verify.py`."""

@@ -1,0 +1,1 @@
+"""What a circuit consists of: docs/specification/constraints.md."""

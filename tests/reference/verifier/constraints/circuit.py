@@ -1,0 +1,139 @@
+"""The circuit of a span, and the steps that build it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from ..inputs.model import Blocks, Model
+from ..outcomes import require
+from ..primitives.field import P
+from ..primitives.integers import ceil_div, lg
+from ..tables.lookup import Table, unsigned_range
+from .expression import Column, Expression, Sent, expression
+from .interval import Interval
+from .items import Z_IN, Constraint, Evaluation, Factor, Lookup, Matrix, Point, Product, Relation
+
+
+class Circuit:
+    def __init__(self, model: Model, tau: int, *, merged: bool) -> None:
+        self.model = model
+        self.tau = tau  # the variables of a token block; in the head, of a block of checked rows
+        self.merged = merged
+        self.columns: list[Column] = []
+        self.tables: list[Table] = []
+        self.lookups: list[Lookup] = []
+        self.constraints: list[Constraint] = []
+        self.matrices: list[Matrix] = []
+        self.claims: list[Sent] = []
+        self.products: list[Product] = []
+        self.relations: list[Relation] = []
+        self.multiplicities: list[Column] = []
+        self.weight_rows_by_segment: list[int] = []
+        self._tiles = 0
+        self._deferred_outputs: dict[int, list[Evaluation]] = {}
+
+    def over(self, variables: int) -> Scope:
+        return Scope(self, variables)
+
+    def declare(self, table: Table) -> int:
+        """Returns the table's number, after appending it if it is new."""
+        for number, known in enumerate(self.tables):
+            if known is table or np.array_equal(known.columns, table.columns):
+                return number
+        self.tables.append(table)
+        return len(self.tables) - 1
+
+    def tag(self, table: int) -> int:
+        return table + 1 if self.merged else self.tables[table].tag
+
+    def matrix(self, inputs: int, outputs: int) -> Matrix:
+        self.matrices.append(Matrix(inputs, outputs, Sent("weight claims", len(self.matrices))))
+        self._tiles += (inputs * outputs) >> self.model.tile_log
+        return self.matrices[-1]
+
+    def matrix_blocks(self, inputs: int, outputs: Blocks) -> list[Matrix]:
+        return [self.matrix(inputs, 1 << outputs.log) for _ in range(outputs.count)]
+
+    def claim(self, blocks: list[Column], point: Point) -> Sent:
+        self.claims.append(Sent("claims", len(self.claims)))
+        self.relate([Evaluation(blocks, point)], self.claims[-1])
+        return self.claims[-1]
+
+    def product(self, variables: int, *factors: Factor) -> Sent:
+        self.products.append(Product(variables, factors))
+        return Sent("accumulators", len(self.products) - 1)
+
+    def relate(self, left: list[Evaluation], right: Expression | int) -> None:
+        self.relations.append(Relation(left, expression(right)))
+
+    def relate_input(self, index: int, copy: list[Column]) -> None:
+        """Ties a copy to an incoming boundary value, or to the output of the layer before it in the span."""
+        if index in self._deferred_outputs:
+            output = [Evaluation(term.blocks, Z_IN, -term.coefficient) for term in self._deferred_outputs.pop(index)]
+            self.relate([Evaluation(copy, Z_IN), *output], 0)
+        else:
+            self.relate([Evaluation(copy, Z_IN)], Sent("in", index))
+
+    def relate_output(self, index: int, output: list[Evaluation]) -> None:
+        if self.merged:
+            self._deferred_outputs[index] = output
+        else:
+            self.relate(output, Sent("out", index))
+
+    def start_segment(self) -> None:
+        """Fills the last row of weights, because each segment's weights start a new one."""
+        if free_slots := -self._tiles % self.model.slots_per_row:
+            self.matrix(1 << self.model.tile_inputs_log, free_slots << self.model.tile_outputs_log)
+        self._tiles = 0
+
+    def end_segment(self) -> None:
+        require(self._tiles <= 2**22, "a segment has too many tiles")
+        self.weight_rows_by_segment.append(ceil_div(self._tiles, self.model.slots_per_row))
+
+    def finish(self) -> None:
+        for index in sorted(self._deferred_outputs):
+            self.relate(self._deferred_outputs[index], Sent("out", index))
+        for number, table in enumerate(self.tables):
+            self.multiplicities.append(self.over(table.variables).column())
+            lookups = sum(1 << lookup.variables for lookup in self.lookups if lookup.table == number)
+            require(lookups + (1 << table.variables) < P, "a table has so many lookups that false ones could cancel")
+
+
+@dataclass(frozen=True)
+class Scope:
+    """Appends columns, lookups and constraints with one number of variables: the specification's `over n`."""
+
+    circuit: Circuit
+    variables: int
+
+    def column(self, interval: Interval | None = None) -> Column:
+        column = Column(len(self.circuit.columns), self.variables)
+        self.circuit.columns.append(column)
+        if interval is not None:
+            self.bound(column, interval)
+        return column
+
+    def columns(self, count: int) -> list[Column]:
+        return [self.column() for _ in range(count)]
+
+    def lookup(self, table: Table, *entries: Expression, mask: Expression | int = 1) -> None:
+        assert len(entries) == len(table.columns)
+        self.circuit.lookups.append(Lookup(self.circuit.declare(table), self.variables, entries, expression(mask)))
+
+    def in_range(self, value: Expression, bits: int) -> None:
+        self.lookup(unsigned_range(bits), value)
+
+    def bound(self, value: Expression, interval: Interval) -> None:
+        size = interval.high - interval.low + 1
+        self.in_range(value - interval.low, lg(size))
+        if size != 1 << lg(size):
+            self.in_range(interval.high - value, lg(size))
+
+    def rounds_to(self, value: Expression, result: Expression, bits: int) -> None:
+        """States that `result` is `value / 2^bits`, rounded to nearest, by a range check of the remainder."""
+        self.in_range(value + (1 << (bits - 1)) - (result << bits), bits)
+
+    def zero(self, value: Expression) -> None:
+        self.circuit.constraints.append(Constraint(self.variables, value))

@@ -1,0 +1,92 @@
+"""The items of a circuit, and the names by which they refer to random points that are drawn later."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from ..primitives.integers import lg
+from .expression import Column, Expression, Sent
+
+PointName = Literal["rho", "kappa", "z_in", "z_out", "halves"]
+Point = tuple[tuple[PointName, int], ...]
+
+# No point of a supported model is longer.
+MAX_COORDINATES = 64
+
+
+def coordinates(name: PointName) -> Point:
+    return tuple((name, k) for k in range(MAX_COORDINATES))
+
+
+RHO = coordinates("rho")
+KAPPA = coordinates("kappa")
+Z_IN = coordinates("z_in")
+Z_OUT = coordinates("z_out")
+HALVES = coordinates("halves")
+
+
+@dataclass(frozen=True)
+class Lookup:
+    table: int  # its number in the circuit
+    variables: int
+    entries: tuple[Expression, ...]
+    mask: Expression
+
+
+@dataclass(frozen=True)
+class Constraint:
+    variables: int
+    expression: Expression
+
+
+@dataclass(frozen=True)
+class Matrix:
+    inputs: int
+    outputs: int
+    claim: Sent
+
+
+@dataclass(frozen=True)
+class Equal:
+    """The factor eq(left, right)."""
+
+    left: Point
+    right: Point
+
+
+@dataclass(frozen=True)
+class Select:
+    """The factor that is 1 at these pairs of a token row and a summed index."""
+
+    pairs: list[tuple[int, int]]
+
+
+Factor = Sent | Equal | Select
+
+
+@dataclass(frozen=True)
+class Product:
+    variables: int
+    factors: tuple[Factor, ...]
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """A multiple of the extension of concatenated blocks, at as many leading coordinates of `point` as it takes."""
+
+    blocks: list[Column]
+    point: Point
+    coefficient: int = 1
+
+    @property
+    def within_block(self) -> Point:
+        return self.point[: self.blocks[0].variables]
+
+    @property
+    def across_blocks(self) -> Point:
+        return self.point[self.blocks[0].variables :][: lg(len(self.blocks))]
+
+
+@dataclass(frozen=True)
+class Relation:
+    left: list[Evaluation]
+    right: Expression

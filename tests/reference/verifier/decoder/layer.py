@@ -1,0 +1,53 @@
+"""One pass of a layer or slice. Maps go by token block, and each finishes its step for all blocks."""
+
+from ..constraints.circuit import Circuit
+from ..inputs.rows import Rows
+from ..inputs.segments import Segment
+from .attention import Attention
+from .boundary import receive, send, send_unchanged
+from .feed_forward import feed_forward
+from .norm import normalise
+from .residual import Branch, shift_stream
+from .stream import Limbs, Stream
+from .weights import claim_input, layer_weights
+
+
+def add_layer(circuit: Circuit, rows: Rows, segment: Segment) -> None:
+    model = circuit.model
+    layer = model.layers[segment.layer]
+    following = segment.layer + 1
+    shares_norm = following < len(model.layers) and model.layers[following].features.shares_norm
+    own = segment.own_blocks
+    weights = layer_weights(circuit, layer)
+    received = receive(circuit, rows)
+
+    def incoming(t: int) -> Stream:
+        return shift_stream(circuit, received[t].stream, layer.features.stream_shift)
+
+    def send_on(t: int, x: Limbs) -> None:
+        send(circuit, t, x, model.epsilon_before(following), received[t].norm if shares_norm else None)
+
+    def add_attention() -> dict[int, Limbs]:
+        mixes = Attention(circuit, rows, layer, weights).attend(received, own)
+        o = Branch(circuit, layer, weights, "o")
+        return {t: o.add_to(incoming(t), mixes[t]) for t in own}
+
+    if layer.features.has_feed_forward:
+        if layer.features.has_attention:
+            limbs = add_attention()
+            stream = {t: limbs[t].joined() for t in own}
+            norms = {t: claim_input(circuit, normalise(circuit, limbs[t], layer.feed_forward_epsilon).blocks) for t in own}
+        else:
+            stream = {t: incoming(t) for t in own}
+            norms = {t: claim_input(circuit, received[t].norm) for t in own}
+        inner = {t: feed_forward(circuit, layer, weights, norms[t]) for t in own}
+        down = Branch(circuit, layer, weights, "down")
+        for t in own:
+            send_on(t, down.add_to(stream[t], inner[t]))
+    else:
+        for t, x in add_attention().items():
+            send_on(t, x)
+
+    for t, copy in enumerate(received):
+        if t not in own:
+            send_unchanged(circuit, t, copy)

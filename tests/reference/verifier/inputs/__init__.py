@@ -1,0 +1,1 @@
+"""Registrations and statements: docs/specification/inputs.md, with the layouts of docs/proof-format.md."""

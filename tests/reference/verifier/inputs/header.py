@@ -1,0 +1,73 @@
+"""Parses a proof's header, which holds the statement."""
+
+from dataclasses import dataclass
+
+from ..outcomes import Unsupported, require
+from ..primitives.field import Felts
+from ..primitives.integers import u32
+from ..primitives.transcript import BLAKE2S_SUITE
+from .reader import Reader
+from .registration import Registration
+
+CHAINED_MODE = 0
+
+
+@dataclass(frozen=True)
+class Sampling:
+    temperature_thousandths: int
+    seed: int
+
+
+@dataclass(frozen=True)
+class Sequence:
+    prompt: list[int]
+    completion: list[int]
+    sampling: Sampling | None
+
+
+@dataclass(frozen=True)
+class Header:
+    mode: int
+    ids: list[int]
+    sequences: list[Sequence]
+    sequence_bytes: bytes
+    value_roots: list[bytes]
+    seed_nonce: int
+    boundary_values: Felts
+
+
+def read_header(reader: Reader, registration: Registration) -> Header:
+    reader.expect("magic", b"OBKP")
+    reader.expect("format", u32(4 if registration.several_groups else 3))
+    reader.expect("suite", bytes([BLAKE2S_SUITE]))
+    mode = reader.u8("mode", 2)
+    require(reader.take("model id", 32) == registration.model_id, "the proof is for another model")
+    ids = [reader.u32("token id") for _ in range(reader.count("token ids", 17_408))]
+    count = reader.count("sequences", 1024)
+    start = reader.offset
+    sequences = read_sequences(reader, count, ids)
+    sequence_bytes = reader.data[start : reader.offset]
+    output = reader.take("output values", 8 * reader.count("output values", 2**19))
+    value_roots = reader.digests("value roots", reader.count("value roots", 2**12))
+    seed_nonce = reader.u64("seed nonce")
+    boundary_values = reader.felts("boundary values", reader.count("boundary values"))
+    if output:
+        raise Unsupported("token lists")
+    require(not (registration.stretched and mode == CHAINED_MODE), "a stretched registration has no mode 0")
+    return Header(mode, ids, sequences, sequence_bytes, value_roots, seed_nonce, boundary_values)
+
+
+def read_sequences(reader: Reader, count: int, ids: list[int]) -> list[Sequence]:
+    sequences = []
+    start = 0
+    for _ in range(count):
+        prompt_length = reader.u32("prompt length")
+        sampled, completion_length = divmod(reader.u32("completion length"), 2**31)
+        sampling = Sampling(reader.u32("temperature"), reader.u64("sampling seed")) if sampled else None
+        require(prompt_length > 0 and completion_length > 0, "a prompt or completion is empty")
+        middle = start + prompt_length
+        end = middle + completion_length
+        sequences.append(Sequence(ids[start:middle], ids[middle:end], sampling))
+        start = end
+    require(start == len(ids), "the sequences do not cover the token ids")
+    return sequences

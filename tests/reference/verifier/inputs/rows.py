@@ -1,0 +1,84 @@
+"""Checks a statement against a model, and lays its tokens out in blocks of rows."""
+
+from dataclasses import dataclass
+from typing import TypeVar
+
+from ..outcomes import require
+from ..primitives.integers import lg
+from .header import Sequence
+from .model import Model
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Row:
+    token: int | None  # None for padding
+    position: int
+    start: int
+
+
+@dataclass(frozen=True)
+class Source:
+    """The row whose logits choose a token of a completion."""
+
+    row: int
+    position: int
+    sequence: Sequence
+
+
+@dataclass(frozen=True)
+class CheckedRow:
+    target: int
+    source: Source | None  # None for padding
+
+
+@dataclass(frozen=True)
+class Rows:
+    blocks: list[list[Row]]
+    checked_blocks: list[list[CheckedRow]]
+
+    @property
+    def tau(self) -> int:
+        return lg(len(self.blocks[0]))
+
+    @property
+    def checked_tau(self) -> int:
+        return lg(len(self.checked_blocks[0]))
+
+    @property
+    def padded_count(self) -> int:
+        return len(self.blocks) << self.tau
+
+    def first_seen(self, block: int, window: int) -> list[int]:
+        """Returns the first row that each row of a block sees. It sees all rows from there to itself."""
+        rows = enumerate(self.blocks[block], start=block << self.tau)
+        return [max(row.start, i - window + 1) if window else row.start for i, row in rows]
+
+    def blocks_met(self, block: int, window: int) -> range:
+        return range(min(self.first_seen(block, window)) >> self.tau, block + 1)
+
+
+def lay_out_rows(model: Model, sequences: list[Sequence]) -> Rows:
+    require(len(sequences) > 0, "the statement has no sequence")
+    rows: list[Row] = []
+    checked = []
+    for sequence in sequences:
+        tokens = sequence.prompt + sequence.completion
+        require(len(tokens) <= model.positions, "a sequence is longer than the model allows")
+        require(max(tokens) < model.vocabulary, "a token is outside the vocabulary")
+        start = len(rows)
+        rows += [Row(token, position, start) for position, token in enumerate(tokens[:-1])]
+        for position, target in enumerate(sequence.completion, start=len(sequence.prompt) - 1):
+            checked.append(CheckedRow(target, Source(start + position, position, sequence)))
+    require(len(checked) <= 4096, "the completions have too many tokens")
+    require(len(rows) <= (16_384 if model.head_width <= 1024 else 4096), "the statement has too many tokens")
+    padding_target = int(model.head_biases.argmax()) if len(model.head_biases) else 0
+    return Rows(in_blocks(rows, Row(None, 0, rows[-1].start)), in_blocks(checked, CheckedRow(padding_target, None)))
+
+
+def in_blocks(rows: list[T], padding: T) -> list[list[T]]:
+    log = lg(len(rows))
+    size = 1 << min(log, max(6, log - 3), 9)
+    padded = rows + [padding] * (-len(rows) % size)
+    return [padded[i : i + size] for i in range(0, len(padded), size)]

@@ -1,0 +1,18 @@
+"""The ways in which a verification can end without a valid proof."""
+
+
+class BadRegistration(Exception):
+    """The registration does not parse, so there is nothing to check the proof against."""
+
+
+class Unsupported(Exception):
+    """The input is outside the specification's scope. This says nothing about the proof's validity."""
+
+
+class Rejected(Exception):
+    """The proof is not valid."""
+
+
+def require(condition: bool, failure: str) -> None:
+    if not condition:
+        raise Rejected(failure)

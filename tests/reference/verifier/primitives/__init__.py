@@ -1,0 +1,1 @@
+"""Fields, hashes, transcripts, sumchecks, Merkle trees and the code: docs/specification/primitives.md."""

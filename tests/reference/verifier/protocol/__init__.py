@@ -1,0 +1,1 @@
+"""Every message, challenge and check: docs/specification/protocol.md."""

@@ -1,0 +1,79 @@
+"""The random combination of everything that should be 0: the tree's leaves, the constraints and the relations."""
+
+from collections import defaultdict
+from dataclasses import dataclass
+
+from ..constraints.expression import Column, Expression, Operand, Public, Sent
+from ..constraints.items import RHO, Point, Relation
+from ..primitives.field import ONE, ZERO, Felt, powers, total
+from ..primitives.multilinear import eq_index, integer_extension
+from .bindings import Bindings
+from .lookups import LeafClaim
+from .proof import SpanProof
+
+
+@dataclass(frozen=True)
+class Term:
+    coefficient: Felt
+    factors: tuple[Operand, ...]
+
+
+class Batch:
+    """The combination is `known` plus, for each point in `terms`, the extensions of its terms there."""
+
+    def __init__(self, span: SpanProof, bindings: Bindings, leaves: LeafClaim, challenge: Felt) -> None:
+        self.bindings = bindings
+        self.known = ZERO
+        self.terms: dict[Point, list[Term]] = defaultdict(list)
+
+        weights = iter(powers(challenge, span.layout.final_items))
+        places = span.layout.leaves.places(leaves.point)
+        self._add_numerators(next(weights), span, leaves, places)
+        self._add_denominators(next(weights), span, leaves, places)
+        for constraint in span.circuit.constraints:
+            self._add_expression(next(weights), constraint.expression, constraint.variables)
+        for relation in span.circuit.relations:
+            self._add_relation(next(weights), relation)
+
+    def _add_numerators(self, weight: Felt, span: SpanProof, leaves: LeafClaim, places: list[Felt]) -> None:
+        numerators = [lookup.mask for lookup in span.circuit.lookups] + [0 - column for column in span.circuit.multiplicities]
+        for place, numerator, variables in zip(places, numerators, span.layout.leaves.variables, strict=True):
+            self._add_expression(weight * place, numerator, variables)
+        self.known -= weight * leaves.numerator
+
+    def _add_denominators(self, weight: Felt, span: SpanProof, leaves: LeafClaim, places: list[Felt]) -> None:
+        circuit = span.circuit
+        tuples = [(lookup.table, lookup.entries) for lookup in circuit.lookups]
+        for number, table in enumerate(circuit.tables):
+            tuples.append((number, tuple(Public(column, table.variables) for column in table.columns)))
+        for place, (number, entries), variables in zip(places, tuples, span.layout.leaves.variables, strict=True):
+            self.known += weight * place * (leaves.beta - Felt(circuit.tag(number)))
+            entry_weight = ZERO - weight * place
+            for entry in entries:
+                entry_weight *= leaves.alpha
+                self._add_expression(entry_weight, entry, variables)
+        # Unused leaves have the denominator 1.
+        self.known += weight * (ONE - total(places) - leaves.denominator)
+
+    def _add_relation(self, weight: Felt, relation: Relation) -> None:
+        for evaluation in relation.left:
+            across = self.bindings.point(evaluation.across_blocks)
+            for i, block in enumerate(evaluation.blocks):
+                self.terms[evaluation.within_block].append(Term(weight * evaluation.coefficient * eq_index(i, across), (block,)))
+        self._add_expression(ZERO - weight, relation.right, 0)
+
+    def _add_expression(self, weight: Felt, expression: Expression, variables: int) -> None:
+        """Adds a multiple of the extension, at rho, of an expression's rows."""
+        for coefficient, factors in expression.monomials:
+            scaled = weight * coefficient
+            match factors:
+                case ():
+                    self.known += scaled
+                case (Sent() as sent,):
+                    self.known += scaled * self.bindings.value(sent)
+                case (Public() as vector,):
+                    self.known += scaled * integer_extension(vector.values, self.bindings.point(RHO[: vector.variables]))
+                case (Column() as column,):
+                    self.terms[RHO[: column.variables]].append(Term(scaled, factors))
+                case _:
+                    self.terms[RHO[:variables]].append(Term(scaled, factors))

@@ -1,0 +1,84 @@
+"""Step 4 of a span: its weight claims and column values become one claim on each of its two oracles."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ..constraints.items import KAPPA, RHO
+from ..inputs.registration import Registration
+from ..primitives.field import ZERO, Felt, Felts, dot, encode
+from ..primitives.integers import lg, u32, u64
+from ..primitives.multilinear import eq, eq_index, eq_table, extension
+from ..primitives.sumcheck import Sumcheck
+from ..primitives.transcript import Transcript
+from .bindings import Bindings
+from .proof import GroupProof, SpanProof
+
+
+@dataclass(frozen=True)
+class OracleClaim:
+    """This combination of an oracle's rows has the inner product `value` with a kernel, given by its extension."""
+
+    row_coefficients: Felts
+    kernel: Callable[[Felts], Felt]
+    value: Felt
+
+
+def opening_parameters(registration: Registration, oracles: int) -> bytes:
+    model = registration.model
+    security = registration.security
+    return u32(model.row_log, model.inverse_rate_log, security.queries, security.fold_bits, security.query_bits, oracles)
+
+
+def claim_oracles(
+    transcript: Transcript, registration: Registration, group: GroupProof, span: SpanProof, bindings: Bindings, r: Felts
+) -> list[OracleClaim]:
+    model = registration.model
+    layout = span.layout
+    gamma = transcript.draw_point("gamma", lg(len(span.weight_claims)))
+    weight_value = extension(span.weight_claims, gamma)
+    tiles = tile_coefficients(span, bindings, gamma)
+    tile_point = bindings.point(KAPPA[: model.tile_inputs_log] + RHO[span.circuit.tau :][: model.tile_outputs_log])
+    stack_value = dot(layout.values.places(r), span.column_values)
+
+    transcript.absorb("opening", opening_parameters(registration, 2))
+    transcript.absorb("root", group.weight_root)
+    transcript.absorb("rows", u64(layout.weight_rows))
+    transcript.absorb("tiles", encode(tiles))
+    transcript.absorb("tile point", encode(tile_point))
+    transcript.absorb("value", encode([weight_value]))
+    transcript.absorb("root", group.value_root)
+    transcript.absorb("rows", u64(layout.value_rows))
+    transcript.absorb("point", encode(r))
+    transcript.absorb("value", encode([stack_value]))
+
+    sumcheck = Sumcheck(transcript, "opening/row", "opening/beta", weight_value)
+    for sent in span.row_rounds:
+        sumcheck.round_with_grinding(sent, registration.security.fold_bits)
+    xi = sumcheck.point
+
+    def weight_kernel(zeta: Felts) -> Felt:
+        return eq(tile_point, zeta[: model.tile_log]) * extension(tiles, zeta[model.tile_log :] + xi)
+
+    def value_kernel(zeta: Felts) -> Felt:
+        return eq(r[: model.row_log], zeta)
+
+    return [
+        OracleClaim(eq_table(xi)[: layout.weight_rows], weight_kernel, sumcheck.claim),
+        OracleClaim(eq_table(r[model.row_log :])[: layout.value_rows], value_kernel, stack_value),
+    ]
+
+
+def tile_coefficients(span: SpanProof, bindings: Bindings, gamma: Felts) -> list[Felt]:
+    """Returns Omega: the weight of each slot's tile in the batched weight claims."""
+    model = span.circuit.model
+    input_point = KAPPA[model.tile_inputs_log :]
+    output_point = RHO[span.circuit.tau + model.tile_outputs_log :]
+    coefficients = []
+    for i, matrix in enumerate(span.circuit.matrices):
+        inputs = matrix.inputs >> model.tile_inputs_log
+        outputs = matrix.outputs >> model.tile_outputs_log
+        by_input = eq_table(bindings.point(input_point[: lg(inputs)]))[:inputs]
+        by_output = eq_table(bindings.point(output_point[: lg(outputs)]))[:outputs]
+        weight = eq_index(i, gamma)
+        coefficients += [weight * output_weight * input_weight for output_weight in by_output for input_weight in by_input]
+    return coefficients + [ZERO] * (-len(coefficients) % model.slots_per_row)

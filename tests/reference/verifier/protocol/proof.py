@@ -1,0 +1,156 @@
+"""Parses `proof.obk`. Most lengths follow from the circuits, which are therefore built here."""
+
+from dataclasses import dataclass
+
+from ..constraints.circuit import Circuit
+from ..constraints.layout import Layout
+from ..decoder.build import build_circuit
+from ..inputs.header import Header, read_header
+from ..inputs.ranges import check_ranges
+from ..inputs.reader import Reader
+from ..inputs.registration import Registration
+from ..inputs.rows import Rows, lay_out_rows
+from ..inputs.segments import Span, divide
+from ..outcomes import require
+from ..primitives.field import Felts
+from ..primitives.integers import Array, ceil_div, lg
+from ..primitives.sumcheck import GrindingRound
+
+FOLDS_PER_WORD = 3
+
+
+@dataclass(frozen=True)
+class TreeLayer:
+    rounds: list[Felts]
+    children: Felts  # n_0, n_1, d_0, d_1
+
+
+@dataclass(frozen=True)
+class SpanProof:
+    segments: Span
+    circuit: Circuit
+    layout: Layout
+    tree: list[TreeLayer]
+    accumulators: Felts
+    product_rounds: list[Felts]
+    claims: Felts
+    weight_claims: Felts
+    final_rounds: list[Felts]
+    column_values: Felts
+    nonces: list[int]
+    row_rounds: list[GrindingRound]
+
+
+@dataclass(frozen=True)
+class OpenedOracle:
+    symbols: Array
+    multiproof: list[bytes]
+
+
+@dataclass(frozen=True)
+class OpenedWord:
+    symbols: Felts
+    multiproof: list[bytes]
+
+
+@dataclass(frozen=True)
+class Opening:
+    joint_rounds: list[Felts]
+    values: Felts
+    theta_nonces: list[int]
+    word_roots: list[bytes]
+    fold_rounds: list[list[GrindingRound]]  # by word
+    message: Felts
+    query_nonce: int
+    oracles: list[OpenedOracle]
+    words: list[OpenedWord]
+
+
+@dataclass(frozen=True)
+class GroupProof:
+    weight_root: bytes
+    value_root: bytes
+    spans: list[SpanProof]
+    opening: Opening
+
+
+@dataclass(frozen=True)
+class Proof:
+    header: Header
+    rows: Rows
+    groups: list[GroupProof]
+
+    @property
+    def spans(self) -> list[SpanProof]:
+        return [span for group in self.groups for span in group.spans]
+
+
+def read_proof(reader: Reader, registration: Registration) -> Proof:
+    model = registration.model
+    header = read_header(reader, registration)
+    check_ranges(registration)
+    rows = lay_out_rows(model, header.sequences)
+    groups = divide(registration, rows)
+    boundaries = sum(len(group) for group in groups) - 1
+    require(len(header.value_roots) == len(groups), "the number of value roots is wrong")
+    require(len(header.boundary_values) == 2 * len(rows.blocks) * boundaries, "the number of boundary values is wrong")
+
+    parsed = []
+    for group, value_root in zip(groups, header.value_roots, strict=True):
+        weight_root = group[0][0].weight_root
+        require(value_root != weight_root, "a group's values have the root of its weights")
+        spans = [read_span(reader, span, build_circuit(model, rows, span)) for span in group]
+        parsed.append(GroupProof(weight_root, value_root, spans, read_opening(reader, model.row_log, 2 * len(spans))))
+    require(reader.remaining == 0, "the proof has trailing bytes")
+    return Proof(header, rows, parsed)
+
+
+def read_span(reader: Reader, segments: Span, circuit: Circuit) -> SpanProof:
+    layout = Layout(circuit)
+    return SpanProof(
+        segments,
+        circuit,
+        layout,
+        tree=[read_tree_layer(reader, j) for j in range(layout.tree_depth)],
+        accumulators=reader.felts("accumulators", len(circuit.products)),
+        product_rounds=[reader.felts("product round", 3) for _ in range(layout.product_rounds)],
+        claims=reader.felts("claims", len(circuit.claims)),
+        weight_claims=reader.felts("weight claims", len(circuit.matrices)),
+        final_rounds=[reader.felts("final round", 4) for _ in range(layout.final_rounds)],
+        column_values=reader.felts("column values", len(circuit.columns)),
+        nonces=[reader.u64("nonce of r") for _ in range(lg(layout.value_rows))],
+        row_rounds=read_grinding_rounds(reader, "row round", lg(layout.weight_rows)),
+    )
+
+
+def read_opening(reader: Reader, row_log: int, oracles: int) -> Opening:
+    words = ceil_div(max(row_log - 4, 0), FOLDS_PER_WORD)
+    return Opening(
+        joint_rounds=[reader.felts("joint round", 2) for _ in range(row_log)],
+        values=reader.felts("values at zeta", oracles),
+        theta_nonces=[reader.u64("nonce of theta") for _ in range(lg(oracles))],
+        word_roots=reader.digests("roots of words", words),
+        fold_rounds=[read_grinding_rounds(reader, "fold round", FOLDS_PER_WORD) for _ in range(words)],
+        message=reader.felts("message", 1 << (row_log - FOLDS_PER_WORD * words)),
+        query_nonce=reader.u64("query nonce"),
+        oracles=[read_oracle(reader, "value" if o % 2 else "weight") for o in range(oracles)],
+        words=[read_word(reader) for _ in range(words)],
+    )
+
+
+def read_tree_layer(reader: Reader, rounds: int) -> TreeLayer:
+    return TreeLayer([reader.felts("tree round", 2) for _ in range(rounds)], reader.felts("tree children", 4))
+
+
+def read_grinding_rounds(reader: Reader, name: str, count: int) -> list[GrindingRound]:
+    return [GrindingRound(reader.felts(name, 2), reader.u64(f"nonce of a {name}")) for _ in range(count)]
+
+
+def read_oracle(reader: Reader, kind: str) -> OpenedOracle:
+    symbols = reader.symbols(f"{kind} symbols", reader.count(f"{kind} symbols"))
+    return OpenedOracle(symbols, reader.digests(f"{kind} digests", reader.count(f"{kind} digests")))
+
+
+def read_word(reader: Reader) -> OpenedWord:
+    symbols = reader.felts("word symbols", reader.count("word symbols"))
+    return OpenedWord(symbols, reader.digests("word digests", reader.count("word digests")))

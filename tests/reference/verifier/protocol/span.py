@@ -1,0 +1,50 @@
+"""The four steps of a span, in its own fork of the transcript."""
+
+from dataclasses import dataclass
+
+from ..inputs.registration import Registration
+from ..primitives.field import Felts, encode
+from ..primitives.transcript import Transcript
+from .batch import Batch
+from .bindings import Bindings
+from .final_sumcheck import check_final_sumcheck
+from .lookups import check_lookup_tree
+from .oracle_claims import OracleClaim, claim_oracles
+from .products import check_products
+from .proof import GroupProof, SpanProof
+
+
+@dataclass(frozen=True)
+class Boundary:
+    point: Felts = ()
+    values: Felts = ()
+
+
+def check_span(
+    fork: Transcript, registration: Registration, group: GroupProof, span: SpanProof, boundaries: dict[int, Boundary]
+) -> list[OracleClaim]:
+    """Returns the claims on weights and values, which the group's opening must still prove."""
+    incoming = boundaries[span.segments[0].index - 1]
+    outgoing = boundaries[span.segments[-1].index]
+    bindings = Bindings(
+        lists={
+            "accumulators": span.accumulators,
+            "claims": span.claims,
+            "weight claims": span.weight_claims,
+            "in": incoming.values,
+            "out": outgoing.values,
+        },
+        points={"z_in": incoming.point, "z_out": outgoing.point},
+    )
+
+    fork.absorb("boundary.in", encode(incoming.values))
+    fork.absorb("boundary.out", encode(outgoing.values))
+    leaves = check_lookup_tree(fork, span.tree)
+    bindings.points["rho"] = leaves.point + fork.draw_point("rho.extend", span.layout.rho_length - span.layout.tree_depth)
+
+    check_products(fork, span, bindings)
+
+    batch = Batch(span, bindings, leaves, fork.draw("final.lambda", degree=span.layout.final_items))
+    r = check_final_sumcheck(fork, span, batch, registration.security.fold_bits)
+
+    return claim_oracles(fork, registration, group, span, bindings, r)

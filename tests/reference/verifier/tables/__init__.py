@@ -1,0 +1,1 @@
+"""Public data that the verifier computes itself: docs/specification/tables.md."""

@@ -1,0 +1,113 @@
+"""The lookup tables."""
+
+import math
+from dataclasses import dataclass
+from functools import cache
+
+import numpy as np
+
+from ..inputs.features import SoftCap
+from ..inputs.model import Layer
+from ..primitives.integers import Array, bit_field, lg
+
+
+@dataclass(frozen=True, eq=False)
+class Table:
+    tag: int
+    columns: Array  # entry k of row i is columns[k, i]
+
+    @property
+    def variables(self) -> int:
+        return lg(self.columns.shape[1])
+
+
+def table(tag: int, *columns: Array | list[int]) -> Table:
+    return Table(tag, np.array(columns, dtype=np.int64))
+
+
+def indices(variables: int) -> Array:
+    return np.arange(1 << variables, dtype=np.int64)
+
+
+def indices_without_zero(variables: int) -> Array:
+    """Replaces row 0 by row 1. The missing combination would give one residue a second witness."""
+    return np.maximum(indices(variables), 1)
+
+
+@cache
+def unsigned_range(bits: int) -> Table:
+    return table(bits, indices(bits))
+
+
+@cache
+def root() -> Table:
+    squares = [4080 + i if 4080 + i < 16_320 else 4080 for i in range(2**14)]
+    return table(320, squares, [math.isqrt((32_000 << 7) ** 2 // j) for j in squares])
+
+
+@cache
+def two_bytes() -> Table:
+    i = indices(16)
+    return table(321, bit_field(i, 0, 8), bit_field(i, 8, 16))
+
+
+@cache
+def exp() -> Table:
+    i = indices(15)
+    # No value is within 10^-6 of a tie, so double precision rounds them all correctly.
+    values = [round(2**15 * math.exp(-j / 1024)) for j in range(-1, 2**14)]
+    zeros = [0] * 2**14
+    return table(322, bit_field(i, 0, 14), bit_field(i, 14, 15), values[1:] + zeros, values[:-1] + zeros)
+
+
+def activation(layer: Layer) -> Table:
+    inputs = indices(16) - 2**15
+    if layer.gated_shift:
+        return table(323, inputs, layer.activation)
+    a = layer.down.limb_bits
+    return table(323, inputs, layer.activation % (1 << a), layer.activation >> a)
+
+
+@cache
+def carry(a: int) -> Table:
+    i = indices_without_zero(15)
+    return table(324 + a, bit_field(i, 0, a), bit_field(i, a, 15) - (1 << (14 - a)))
+
+
+@cache
+def wrap(stream_bits: int, t: int) -> Table:
+    i = indices_without_zero(15)
+    dropped = bit_field(i, 0, t) + (bit_field(i, t, 31 - stream_bits) << (stream_bits + t)) - 2**30
+    top_limb = bit_field(i, 31 - stream_bits, 15) - (1 << (stream_bits - 17))
+    return table(320 + stream_bits + 8 * t, dropped, top_limb)
+
+
+@cache
+def over(g: int) -> Table:
+    i = indices(15)
+    high = bit_field(i, g, 15)
+    return table(400 + g, (high << (14 + g)) - bit_field(i, 0, g), np.minimum(high, 1))
+
+
+@cache
+def signed() -> Table:
+    return table(440, indices_without_zero(16) - 2**15)
+
+
+@cache
+def gap() -> Table:
+    return table(441, indices_without_zero(14))
+
+
+@cache
+def cap(soft_cap: SoftCap) -> Table:
+    """Tabulates cap * tanh and its slope."""
+    value = {}
+    q = 2**64
+    for j in range(2**15 + 2):
+        e = q >> 32
+        value[j] = soft_cap.cap * (2**32 - e) // (2**32 + e)
+        value[-j] = -value[j]
+        q = (q * soft_cap.decay) >> 64
+    points = list(range(-(2**15), 2**15))
+    return table(450, points, [value[j] for j in points], [(value[j + 1] - value[j - 1] + 2**13) >> 14 for j in points])

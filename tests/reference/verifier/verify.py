@@ -1,0 +1,91 @@
+"""The verifier's entry point: the seed, the boundaries, and then each group's spans and opening."""
+
+from dataclasses import dataclass
+
+from .inputs.header import CHAINED_MODE, Sequence
+from .inputs.reader import Reader
+from .inputs.registration import Registration, read_registration
+from .outcomes import BadRegistration, Rejected
+from .primitives.integers import lg, u32, u64
+from .primitives.transcript import BLAKE2S_SUITE, PROTOCOL_VERSION, Transcript
+from .protocol.opening import check_opening
+from .protocol.proof import Proof, read_proof
+from .protocol.security import check_security_level, seed_bits
+from .protocol.span import Boundary, check_span
+
+BOUNDARY_FORK = 1
+SPAN_FORK = 2
+
+
+@dataclass(frozen=True)
+class Valid:
+    """What was proved. The caller must still compare the model id and the sequences, with any seeds, with its own."""
+
+    model_id: bytes
+    sequences: list[Sequence]
+    security_bits: float
+    digest: bytes
+
+
+def verify(registration_file: bytes, proof_file: bytes) -> Valid:
+    """Raises `BadRegistration`, `Unsupported` or `Rejected` unless the proof is valid."""
+    registration = read_registration(Reader(registration_file, BadRegistration))
+    proof = read_proof(Reader(proof_file, Rejected), registration)
+    security_bits = check_security_level(registration, proof)
+    mode = proof.header.mode
+
+    main = absorb_header(registration, proof)
+    seed = main.digest()
+    boundaries = draw_boundaries(registration, proof, seed)
+    for index, group in enumerate(proof.groups):
+        transcript = group_transcript(registration, seed, index) if registration.several_groups else main
+        claims = []
+        parent = seed
+        for span in group.spans:
+            fork = Transcript.fork(parent, mode, SPAN_FORK, span.segments[0].index, stretched=registration.stretched)
+            claims += check_span(fork, registration, group, span, boundaries)
+            transcript.absorb("closing", fork.digest())
+            if mode == CHAINED_MODE:
+                parent = fork.digest()
+        check_opening(transcript, registration, group, claims)
+        if registration.several_groups:
+            main.absorb("closing", transcript.digest())
+    return Valid(registration.model_id, proof.header.sequences, security_bits, main.digest())
+
+
+def absorb_header(registration: Registration, proof: Proof) -> Transcript:
+    """Starts the main transcript. The statement and every root precede every challenge."""
+    header = proof.header
+    main = Transcript.start("obelysk", stretched=registration.stretched)
+    main.absorb("version", u64(PROTOCOL_VERSION))
+    main.absorb("suite", bytes([BLAKE2S_SUITE]))
+    main.absorb("mode", bytes([header.mode]))
+    main.absorb("model", registration.model_id)
+    main.absorb("registration", registration.file)
+    main.absorb("ids", u32(*header.ids))
+    main.absorb("sequences", header.sequence_bytes)
+    main.absorb("output", b"")
+    for index, root in enumerate(header.value_roots):
+        main.absorb("segment", u64(index))
+        main.absorb("root", root)
+    main.grind(max(seed_bits(registration, span) for span in proof.spans), header.seed_nonce)
+    return main
+
+
+def draw_boundaries(registration: Registration, proof: Proof, seed: bytes) -> dict[int, Boundary]:
+    """Returns each boundary by the index of the segment before it. Those at both ends of the model are empty."""
+    *inner, last = (span.segments[-1].index for span in proof.spans)
+    boundaries = {-1: Boundary(), last: Boundary()}
+    size = 2 * len(proof.rows.blocks)
+    for i, segment in enumerate(inner):
+        fork = Transcript.fork(seed, proof.header.mode, BOUNDARY_FORK, segment, stretched=False)
+        point = fork.draw_point("boundary.point", proof.rows.tau + lg(registration.model.width))
+        boundaries[segment] = Boundary(point, proof.header.boundary_values[i * size : (i + 1) * size])
+    return boundaries
+
+
+def group_transcript(registration: Registration, seed: bytes, index: int) -> Transcript:
+    transcript = Transcript.start("obelysk group", stretched=registration.stretched)
+    transcript.absorb("seed", seed)
+    transcript.absorb("group", u64(index))
+    return transcript
