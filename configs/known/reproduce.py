@@ -1,0 +1,150 @@
+"""Register the presets from their published weights, and compare the results with the shipped ids and files."""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import zipfile
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+HERE: Final = Path(__file__).resolve().parent
+IDS: Final = HERE / "ids.json"
+ARCHIVE: Final = HERE / "registrations.zip"
+RELEASES: Final = ("4107a5c", "7ca264fa", "0.2.0")
+# The public files that registering computes. A verifier takes the others from the model's source.
+FILES: Final = ("registered.obr", "manifest.json", "fidelity.json", "sentence.json")
+# Larger presets take hours, so they are added only when they are named.
+MAX_ADDED_PARAMETERS: Final = 500_000_000
+
+
+@dataclass(frozen=True)
+class Entry:
+    """An entry of `ids.json`."""
+
+    preset: str
+    release: str
+    source: str
+    model_id: str
+
+
+class Shipped:
+    """The contents of `ids.json` and `registrations.zip`.
+
+    A preset's registrations differ in few bytes. So the archive has one under the preset's name, and each
+    `ID/registered.obr` is stored as its XOR with that one.
+    """
+
+    def __init__(self) -> None:
+        self.entries = [Entry(**entry) for entry in json.loads(IDS.read_text())]
+        with zipfile.ZipFile(ARCHIVE) as archive:
+            self.files = {name: archive.read(name) for name in archive.namelist()}
+
+    def encode(self, entry: Entry, folder: Path) -> dict[str, bytes]:
+        """Return the archive's files for a registered model."""
+        files = {name: (folder / name).read_bytes() for name in FILES if (folder / name).is_file()}
+        registration = files["registered.obr"]
+        base = self.files.get(entry.preset, registration)
+        files["registered.obr"] = bytes(a ^ b for a, b in zip(registration, base, strict=False)) + registration[len(base) :]
+        return {entry.preset: base} | {f"{entry.model_id}/{name}": contents for name, contents in files.items()}
+
+    def add(self, entry: Entry, files: dict[str, bytes]) -> None:
+        """Store a new entry with its files."""
+        self.entries = sorted([*self.entries, entry], key=lambda other: (other.preset, RELEASES.index(other.release)))
+        self.files |= files
+        with zipfile.ZipFile(ARCHIVE, "w") as archive:
+            for name, contents in sorted(self.files.items()):
+                archive.writestr(zipfile.ZipInfo(name), contents, zipfile.ZIP_DEFLATED, 9)
+        IDS.write_text(json.dumps([asdict(other) for other in self.entries], indent=2) + "\n")
+
+
+def run(program: str, home: Path, arguments: list[str], release: str = "") -> dict[str, Any]:
+    """Return the JSON of a `model` command, or raise `RuntimeError`."""
+    command = [program, "--home", str(home), "--json", "model", *arguments]
+    environment = os.environ | {"OBELYSK_DEFAULTS": release}
+    # In the home folder, no local path can shadow a preset's name.
+    result = subprocess.run(command, env=environment, cwd=home, capture_output=True, text=True, check=False)
+    # A prover chooses among the known ids, so each must pass the fidelity gate that the oldest release lacks.
+    if result.returncode != 0 or "accepted by the defaults" in result.stderr:
+        raise RuntimeError((result.stderr or result.stdout).strip())
+    output: dict[str, Any] = json.loads(result.stdout)
+    return output
+
+
+def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases: list[str]) -> bool:
+    """Register a preset as each release does, and add new ids. Return whether all shipped ones were reproduced."""
+    expected = {entry.release: entry for entry in shipped.entries if entry.preset == preset}
+    source = next((entry.source for entry in expected.values()), preset)
+    arguments = ["pocket", "--weights", "int8"]
+    if preset != "pocket":
+        try:
+            fetched = run(program, home, ["fetch", source])
+        except RuntimeError as error:
+            print(f"{'FAILED' if expected else 'left out'} {preset}: {error}")
+            return not expected
+        source = f"{fetched['source'].split('@')[0]}@{fetched['revision']}"
+        arguments = [fetched["folder"]]
+    passed = True
+    for release in releases:
+        try:
+            model = run(program, home, ["register", *arguments, "--name", preset, "--replace"], release)
+        except RuntimeError as error:
+            print(f"{'FAILED' if release in expected else 'left out'} {preset} {release}: {error}")
+            passed &= release not in expected
+            continue
+        entry = Entry(preset, release, source, model["model_id"])
+        files = shipped.encode(entry, Path(model["folder"]))
+        if release not in expected:
+            shipped.add(entry, files)
+            outcome = "added"
+        elif entry == expected[release] and files.items() <= shipped.files.items():
+            outcome = "reproduced"
+        else:
+            outcome, passed = "FAILED", False
+        print(outcome, preset, release, entry.model_id, flush=True)
+    return passed
+
+
+def hide_avx512(folder: Path) -> None:
+    """Make the programs that this script starts select their AVX2 code."""
+    library = folder / "hide_avx512.so"
+    subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, HERE / "hide_avx512.c"], check=True)
+    os.environ["LD_PRELOAD"] = str(library)
+    # The C library selects its code before it loads ours.
+    os.environ["GLIBC_TUNABLES"] = "glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX512DQ,-AVX512CD"
+
+
+def main() -> int:
+    """Run the command line."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", type=os.path.abspath, help="the path of the obelysk binary")
+    parser.add_argument("presets", nargs="*", help="default: the shipped ones, and with --add all small ones")
+    parser.add_argument("--release", action="append", choices=RELEASES, help="only this release; can be repeated")
+    parser.add_argument("--add", action="store_true", help="also register and store the ids that are missing")
+    parser.add_argument("--avx2", action="store_true", help="hide AVX-512; needs cc, and cpuid_fault in /proc/cpuinfo")
+    args = parser.parse_args()
+    shipped = Shipped()
+    passed = True
+    with tempfile.TemporaryDirectory() as folder:
+        if args.avx2:
+            hide_avx512(Path(folder))
+        presets = {entry.preset for entry in shipped.entries}
+        if args.add:
+            listed = run(args.program, Path(folder), ["list"])["presets"]
+            presets |= {preset["name"] for preset in listed if preset["parameters"] <= MAX_ADDED_PARAMETERS}
+        for preset in args.presets or sorted(presets):
+            known = [entry.release for entry in shipped.entries if entry.preset == preset]
+            releases = [release for release in args.release or RELEASES if args.add or release in known]
+            if releases:
+                with tempfile.TemporaryDirectory(dir=folder) as home:
+                    passed &= reproduce(args.program, Path(home), shipped, preset, releases)
+            elif args.presets:
+                parser.error(f"no such id of {preset} is shipped: pass --add")
+    return int(not passed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
