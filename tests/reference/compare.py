@@ -11,26 +11,25 @@ from comparison.cases import Case, forged_cases, golden_cases, out_of_scope_case
 from comparison.damage import damaged_cases
 from comparison.verdicts import binary_verdict, reference_verdict
 
+# A short run damages only this proof, which has several groups and is quick to verify.
+SHORT_RUN_PROOF = "reference-1/gpt2/greedy.obk"
+
 
 def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case]:
-    golden = sorted(golden_cases(), key=lambda case: len(case.proof))
-    yield from golden
+    golden = {case.name: case for case in golden_cases()}
+    yield from golden.values()
     yield from out_of_scope_cases()
     if forgeries:
         yield from forged_cases(forgeries)
-    # A short run does each kind of damage once, to the smallest proof that has such a field.
-    done: set[str] = set()
-    for honest in golden:
-        damaged = damaged_cases(honest, Random(f"{seed} {honest.name}"))
-        yield from (case for damage, case in damaged.items() if long or damage not in done)
-        done.update(damaged)
+    for honest in golden.values() if long else [golden[SHORT_RUN_PROOF]]:
+        yield from damaged_cases(honest, Random(f"{seed} {honest.name}"))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("obelysk", type=Path, help="the path of the binary")
     parser.add_argument("--forgeries", type=Path, help="a folder of NAME/registered.obr and NAME/*.obk; honest*.obk are valid")
-    parser.add_argument("--long", action="store_true", help="do every kind of damage to every golden proof")
+    parser.add_argument("--long", action="store_true", help="damage every golden proof instead of one")
     parser.add_argument("--seed", type=int, default=0, help="chooses the damaged bits")
     parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this text")
     parser.add_argument("--verbose", action="store_true", help="print both verdicts of every case")

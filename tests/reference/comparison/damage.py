@@ -28,26 +28,23 @@ ENTRY_BYTES = {
 }
 
 
-def damaged_cases(honest: Case, random: Random) -> dict[str, Case]:
-    """Returns one case for each kind of damage that applies, by its description."""
+def damaged_cases(honest: Case, random: Random) -> Iterator[Case]:
     registration_reader = Reader(honest.registration, BadRegistration)
     proof_reader = Reader(honest.proof, Rejected)
     parsed = read_registration(registration_reader)
     read_proof(proof_reader, parsed)
-    cases = {}
 
-    def add(damage: str, registration: bytes, proof: bytes) -> None:
-        cases[damage] = Case(Kind.DAMAGED, f"{honest.name}, {damage}", registration, proof)
+    def damaged(damage: str, registration: bytes, proof: bytes) -> Case:
+        return Case(Kind.DAMAGED, f"{honest.name}, {damage}", registration, proof)
 
     for damage, proof in (*damage_bytes(proof_reader, random), *damage_lists(proof_reader, random)):
-        add(f"proof: {damage}", honest.registration, proof)
+        yield damaged(f"proof: {damage}", honest.registration, proof)
     for damage, registration in damage_bytes(registration_reader, random):
         # The proof gets the new model id, so that the verifiers go on to use the damaged numbers.
         model_id = parsed.model_id
         with suppress(BadRegistration, Unsupported):
             model_id = read_registration(Reader(registration, BadRegistration)).model_id
-        add(f"registration: {damage}", registration, honest.proof.replace(parsed.model_id, model_id, 1))
-    return cases
+        yield damaged(f"registration: {damage}", registration, honest.proof.replace(parsed.model_id, model_id, 1))
 
 
 def damage_bytes(reader: Reader, random: Random) -> Iterator[tuple[str, bytes]]:
