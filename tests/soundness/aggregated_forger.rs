@@ -34,7 +34,7 @@ use obelysk_shard::prover::opening::{
     Folds, OpeningInput, draw_queries, fold_phase, grind_and_draw, kernel, open_layers,
     open_oracle, prove_rows,
 };
-use obelysk_shard::registration::code_shape;
+use obelysk_shard::registration::{code_shape, matrix_rows};
 use std::sync::OnceLock;
 
 /// Disables grinding, so that a diverging transcript is rejected by an equation and not by an
@@ -210,7 +210,10 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
             &mut transcript,
             &input,
             &forger.columns[l],
-            forger.toy,
+            &matrix_rows(
+                input.circuit,
+                &forger.toy.model.weights.segments[l].matrices,
+            ),
             l,
             cheat.steps(l),
         );

@@ -1,8 +1,8 @@
 //! A prover of format 4 that commits to any witness, and in which a test can replace each step that
 //! layer groups add. It builds whole trees, independently of the real prover.
 
-use crate::aggregated_forger::{NO_GRINDING, NoCheat, OracleState, prove_joint_opening};
-use crate::harness::{Forger, Honest, backend, stack_columns};
+use crate::aggregated_forger::{Cheat, NO_GRINDING, NoCheat, OracleState, prove_joint_opening};
+use crate::harness::{Forger, backend, prove_claims, stack_columns};
 use crate::joint_forger::{JointTree, Rooted, honest_part, symbols};
 use obelysk_model::IntegerModel;
 use obelysk_protocol::circuit::Circuit;
@@ -15,16 +15,14 @@ use obelysk_protocol::verifier::aggregate::{
 use obelysk_protocol::verifier::groups::{
     Group, GroupProof, Groups, ProofLayout, assemble, group_fork,
 };
-use obelysk_protocol::verifier::opening::OpeningProof;
+use obelysk_protocol::verifier::opening::{OpeningParams, OpeningProof};
 use obelysk_protocol::verifier::proof::{Header, MODE_AGGREGATED, Proof, SegmentProof};
-use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::group::ProofSeed;
 use obelysk_shard::job::{SpanWeights, merge_columns};
-use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::prover::commitment::{CommittedValues, Oracle, RegisteredOracle};
 use obelysk_shard::prover::opening::{OpeningInput, prove_rows};
-use obelysk_shard::prover::segment;
 use obelysk_shard::registration::code_shape;
 use std::ops::Range;
 
@@ -48,6 +46,19 @@ pub trait GroupCheat {
 
     /// Changes the closing digests that a group's opening absorbs.
     fn closing_digests(&self, _digests: &mut Vec<Digest>) {}
+
+    /// Changes the seed and the header, before any group is proved.
+    fn seed(&self, _pieces: &mut Pieces) {}
+
+    /// Returns the parameters with which groups are opened.
+    fn opening_params(&self, registered: OpeningParams) -> OpeningParams {
+        registered
+    }
+
+    /// Returns the cheat within spans and openings.
+    fn inner(&self) -> &dyn Cheat {
+        &NoCheat
+    }
 }
 
 impl GroupCheat for NoCheat {}
@@ -81,6 +92,16 @@ fn tree<'a>(oracles: impl Iterator<Item = &'a dyn Oracle<Simd>>, depth: u32) -> 
 
 /// Registers the forger's model with groups of these sizes, and proves its witness.
 pub fn prove(forger: &Forger, sizes: &[usize], cheat: &dyn GroupCheat) -> Pieces {
+    prove_with_security(forger, sizes, NO_GRINDING, cheat)
+}
+
+/// Like [`prove`], for a registration with these parameters.
+pub fn prove_with_security(
+    forger: &Forger,
+    sizes: &[usize],
+    security: SecurityParams,
+    cheat: &dyn GroupCheat,
+) -> Pieces {
     let toy = forger.toy;
     let depth = toy.registered.opening().log_n();
     let groups = Groups::from_sizes(sizes.iter().copied()).unwrap();
@@ -93,7 +114,7 @@ pub fn prove(forger: &Forger, sizes: &[usize], cheat: &dyn GroupCheat) -> Pieces
     let weight_trees: Vec<_> = groups.ranges().iter().map(weight_tree).collect();
     let weight_roots: Vec<_> = weight_trees.iter().map(JointTree::root).collect();
     let registered = Registered {
-        security: NO_GRINDING,
+        security,
         ..toy.registered.clone()
     };
     let registered = registered.with_group_roots(&groups, &weight_roots).unwrap();
@@ -122,6 +143,7 @@ pub fn prove(forger: &Forger, sizes: &[usize], cheat: &dyn GroupCheat) -> Pieces
         statement,
         groups: Vec::new(),
     };
+    cheat.seed(&mut pieces);
     for (group, (spans, trees)) in layout.groups().iter().zip(&committed) {
         let proof = prove_group(forger, &pieces, group, spans, trees, cheat);
         pieces.groups.push(proof);
@@ -214,21 +236,14 @@ fn prove_group(
             boundaries,
         );
         let mut transcript = segment_fork::<Blake2s>(seed, statement, span.start);
-        let columns: Vec<_> = committed
-            .columns
-            .iter()
-            .map(|c| backend().column(c))
-            .collect();
-        let matrices = weights.matrix_rows(circuit);
-        let (claims, pending) = segment::prove(
+        let (claims, pending, _) = prove_claims(
             &mut transcript,
-            backend(),
             &input,
-            &columns,
-            &matrices,
-            &Honest,
-        )
-        .unwrap();
+            &committed.columns,
+            &weights.matrix_rows(circuit),
+            span.start,
+            cheat.inner().steps(span.start),
+        );
 
         let oracles = [
             Rooted {
@@ -240,7 +255,7 @@ fn prove_group(
                 root,
             },
         ];
-        let claimed = oracle_claims(registered, circuit, span.start, root, pending.claims);
+        let claimed = oracle_claims(registered, circuit, span.start, root, pending);
         let inputs: Vec<_> = oracles
             .iter()
             .zip(claimed)
@@ -278,11 +293,11 @@ fn prove_group(
     let mut transcript = cheat.fork(registered, seed, group.index());
     proof.opening = Some(prove_joint_opening(
         &mut transcript,
-        &params,
+        &cheat.opening_params(params),
         &digests,
         states,
         trees,
-        &NoCheat,
+        cheat.inner(),
     ));
     proof
 }

@@ -378,7 +378,7 @@ impl Forger {
                 &mut transcript,
                 &input,
                 &self.columns[l],
-                self.toy,
+                &matrix_rows(input.circuit, &self.toy.model.weights.segments[l].matrices),
                 l,
                 steps(l),
             );
@@ -505,12 +505,11 @@ pub fn prove_claims(
     transcript: &mut Transcript<Blake2s>,
     input: &SegmentInput<'_>,
     columns: &Columns,
-    toy: &Toy,
+    matrices: &[&[i8]],
     l: usize,
     steps: &dyn Steps,
 ) -> (ClaimsProof, OpeningClaims, Vec<String>) {
     let circuit = input.circuit;
-    let matrices = matrix_rows(circuit, &toy.model.weights.segments[l].matrices);
     // `alpha_beta` are the lookup challenges. The lookup argument ends at the point `rho`, the
     // product sumcheck at `kappa` and the final sumcheck at `r`. `lambda` batches the final
     // sumcheck's claims.
@@ -522,7 +521,7 @@ pub fn prove_claims(
         boundary_in: input.boundary_in.point.clone(),
         boundary_out: input.boundary_out.point.clone(),
     };
-    let product = steps.product(transcript, circuit, &mut points, columns, &matrices);
+    let product = steps.product(transcript, circuit, &mut points, columns, matrices);
     let lambda = transcript.draw("final.lambda");
     let plan = plan(
         circuit,

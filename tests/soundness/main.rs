@@ -21,6 +21,7 @@ mod decoder_forged_statement;
 mod decoder_forger;
 mod enumerate;
 mod equations;
+mod exported;
 mod forged_attention;
 mod forged_linear;
 mod forged_lookups;
