@@ -9,7 +9,10 @@ export PIP_NO_INPUT=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONUNBUFFERED=1
 readonly ci="$PWD/target/ci"
 # Isolate the demo from the user's own models and caches.
 export OBELYSK_HOME="$ci/home" OBELYSK_MINILM="$ci/minilm" OBELYSK_PUBLISHED="$ci/published"
+export OBELYSK_TEMPLATES="$ci/trl/trl/chat_templates"
 mkdir -p "$ci"
+# tests/soundness writes forged proofs here, for `second_verifier`.
+export EXPORT_FORGERIES="$ci/forgeries"
 # Each skipped check appends a line here for the summary: its location, a tab and the reason.
 export CI_SKIPS="$ci/skips"
 : >"$CI_SKIPS"
@@ -28,10 +31,13 @@ build() { cargo test --locked --workspace "${cargo_options[@]}" --no-run; }
 
 # Builds, and meanwhile installs the tools and peers that tests use if they find them.
 prepare() {
+    rm -rf "$EXPORT_FORGERIES"
     in_background build 0 need "build" build
     need "run-time compiler" nvrtc
     need "NCCL" nccl
     step "z3" z3_solver
+    step "numpy" python_packages tests/reference/requirements.txt "$ci/numpy"
+    step "chat templates" chat_templates
     step "chain tools" chain_tools
     step "age" age_program
     wait_for_lane build || finish
@@ -45,6 +51,11 @@ tests() {
     libraries=$(dirname "$(compgen -G "$ci/nvrtc/*/*/lib/libnvrtc.so.12")") || return 1
     OBELYSK_HOME="$ci/tests" REQUIRE_KERNELS=1 REQUIRE_NCCL=1 LD_LIBRARY_PATH="$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" \
         cargo test --locked --workspace "${cargo_options[@]}" --no-fail-fast --config "$runner" "${@:2}"
+}
+
+# Compares the Python verifier with the binary, on golden proofs, damaged files and the forgeries that the tests exported.
+second_verifier() {
+    PYTHONPATH="$ci/numpy" with_timeout 60m python3 -B tests/reference/compare.py "$obelysk" --forgeries "$EXPORT_FORGERIES" "$@"
 }
 
 # The README's first example: proves an answer of a published model. The argument is the text on which

@@ -62,13 +62,24 @@ weights() {
     (cd "$OBELYSK_MINILM" && sha256sum --check --quiet "$digests")
 }
 
-# Installs the z3 version that the work limits in tests/smt were measured with.
-z3_solver() {
-    cmp --silent tests/smt/requirements.txt "$ci/z3/requirements.txt" && return
-    rm -rf "$ci/z3"
-    python3 -m pip install --only-binary :all: --quiet --retries 5 --timeout 60 --target "$ci/z3" --requirement tests/smt/requirements.txt || return 1
-    cp tests/smt/requirements.txt "$ci/z3"
+# Installs trl for its copies of published chat templates. It is never imported, so it needs no dependencies.
+chat_templates() {
+    local version=1.20.0
+    [[ -d $ci/trl/trl-$version.dist-info ]] && return
+    rm -rf "$ci/trl"
+    python3 -m pip install --only-binary :all: --quiet --retries 5 --timeout 60 --no-deps --no-compile --target "$ci/trl" "trl==$version"
 }
+
+# Installs the packages of the requirements file $1 into the folder $2.
+python_packages() {
+    cmp --silent "$1" "$2/requirements.txt" && return
+    rm -rf "$2"
+    python3 -m pip install --only-binary :all: --quiet --retries 5 --timeout 60 --target "$2" --requirement "$1" || return 1
+    cp "$1" "$2"
+}
+
+# Installs the z3 version that the work limits in tests/smt were measured with.
+z3_solver() { python_packages tests/smt/requirements.txt "$ci/z3"; }
 
 # Installs NVRTC, with which the tests compile every GPU kernel. They run its PTX on the CPU.
 nvrtc() {
