@@ -230,6 +230,9 @@ impl Template {
             .add_function("strftime_now", move |format: String| {
                 clock::strftime(unix_seconds, &format)
             });
+        self.tool_use = self
+            .tool_use
+            .map(|template| Box::new(template.at_time(unix_seconds)));
         self
     }
 

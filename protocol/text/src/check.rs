@@ -242,8 +242,10 @@ impl Checker<'_> {
                 .as_ref()
                 .ok_or(Mismatch::Hidden("completion"))?;
             let context = self.context(sequence);
-            if !self.completion_matches(context, ids, text)
-                || (sequence.is_scored && !self.has_usual_tokens(context, ids))
+            let detokenizer = &self.detokenizer;
+            if !detokenizer.matches_until_stop(context, ids, &self.eos_ids, &expected.stop, text)
+                || (sequence.is_scored
+                    && !detokenizer.has_usual_tokens(context, ids, &self.eos_ids, expected.ended))
             {
                 return Err(Mismatch::Completion.into());
             }
@@ -263,30 +265,6 @@ impl Checker<'_> {
             .iter()
             .map(|sequence| self.decode(sequence))
             .collect())
-    }
-
-    fn completion_matches(&self, context: &[u32], ids: &[u32], text: &str) -> bool {
-        let without_eos = self.detokenizer.without_eos(ids, &self.eos_ids);
-        match self
-            .detokenizer
-            .before_stop(context, without_eos, &self.expected.stop)
-        {
-            Some(cut) => cut == text,
-            None => self
-                .detokenizer
-                .completion_matches(context, ids, &self.eos_ids, text),
-        }
-    }
-
-    /// Returns whether a scored text has the tokens that it normally gets. Other tokens, or an end
-    /// token that the caller did not require, would make it look less likely.
-    fn has_usual_tokens(&self, context: &[u32], ids: &[u32]) -> bool {
-        let text_ids = self.detokenizer.without_eos(ids, &self.eos_ids);
-        (text_ids == ids || self.expected.ended)
-            && self
-                .detokenizer
-                .decode_continuation(context, text_ids)
-                .exact
     }
 
     fn expects_prompt(&self) -> bool {

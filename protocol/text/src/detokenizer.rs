@@ -110,6 +110,35 @@ impl<T: Tokenize> Detokenizer<T> {
         Some(text)
     }
 
+    /// Like [`Self::completion_matches`], but a completion with one of `stops` must read as `text`
+    /// up to the first of them.
+    pub fn matches_until_stop(
+        &self,
+        before: &[u32],
+        completion: &[u32],
+        eos_ids: &[u32],
+        stops: &[String],
+        text: &str,
+    ) -> bool {
+        match self.before_stop(before, self.without_eos(completion, eos_ids), stops) {
+            Some(cut) => cut == text,
+            None => self.completion_matches(before, completion, eos_ids, text),
+        }
+    }
+
+    /// Returns whether a scored text has the tokens that it normally gets. Other tokens, or an end
+    /// token that the caller did not require, would make it look less likely.
+    pub fn has_usual_tokens(
+        &self,
+        before: &[u32],
+        completion: &[u32],
+        eos_ids: &[u32],
+        requires_end: bool,
+    ) -> bool {
+        let text_ids = self.without_eos(completion, eos_ids);
+        (text_ids == completion || requires_end) && self.decode_continuation(before, text_ids).exact
+    }
+
     /// Returns a completion without its last token, if that ends the sequence.
     pub fn without_eos<'a>(&self, completion: &'a [u32], eos_ids: &[u32]) -> &'a [u32] {
         let is_eos = |id| eos_ids.contains(&id) || (eos_ids.is_empty() && self.is_special(id));

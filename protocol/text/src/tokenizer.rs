@@ -13,6 +13,11 @@ pub trait Tokenize {
     /// Decodes token ids. Unknown ids are skipped, and so are special tokens unless `show_special`
     /// is set.
     fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String>;
+
+    /// Returns a token as the vocabulary spells it, such as `Ġthe` or `<0xC3>`, if that is known.
+    fn spelling(&self, _id: u32) -> Option<String> {
+        None
+    }
 }
 
 impl Tokenize for Tokenizer {
@@ -23,6 +28,10 @@ impl Tokenize for Tokenizer {
 
     fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String> {
         self.decode(ids, !show_special).ok()
+    }
+
+    fn spelling(&self, id: u32) -> Option<String> {
+        self.id_to_token(id)
     }
 }
 

@@ -97,6 +97,12 @@ impl ChatTemplate {
     }
 }
 
+impl AsRef<Template> for ChatTemplate {
+    fn as_ref(&self) -> &Template {
+        &self.0
+    }
+}
+
 /// Returns the text of a file, or `None` if the file does not exist.
 fn read_optional_file(path: &Path) -> Result<Option<String>, ChatError> {
     let file_error = |source| ChatError::File {

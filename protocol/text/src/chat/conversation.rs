@@ -17,8 +17,9 @@ const LEADING_KEYS: [&str; 6] = [
     "parameters",
     "arguments",
 ];
-/// Marks the end of a message that is continued, in the rendered text.
-const CONTINUATION_MARK: &str = "OBELYSK_CONTINUES_HERE";
+/// Marks the end of a message that is continued, in the rendered text. Its last character shows
+/// whether the template trims messages.
+const CONTINUATION_MARK: &str = "OBELYSK_CONTINUES_HERE ";
 
 /// The place where a rendered conversation ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +46,9 @@ pub struct Conversation {
     pub variables: BTreeMap<String, Json>,
     /// The place where the prompt ends.
     pub end: PromptEnd,
+    /// Whether a continued message keeps trailing white space that the template trims from other
+    /// messages, as in release 7ca264fa.
+    pub keeps_trailing_space: bool,
 }
 
 impl Template {
@@ -75,7 +79,11 @@ impl Template {
         if is_continued {
             let dropped =
                 || ChatError::Refused("it leaves out the message to be continued".to_owned());
-            text.truncate(text.rfind(CONTINUATION_MARK).ok_or_else(dropped)?);
+            let end = text.rfind(CONTINUATION_MARK.trim_end());
+            let rest = text.split_off(end.ok_or_else(dropped)?);
+            if !rest.starts_with(CONTINUATION_MARK) && !conversation.keeps_trailing_space {
+                text.truncate(text.trim_end().len());
+            }
         }
         Ok(text)
     }

@@ -257,6 +257,10 @@ impl Tokenize for TextTokenizer {
     fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String> {
         self.decode(ids, show_special).ok()
     }
+
+    fn spelling(&self, id: u32) -> Option<String> {
+        self.inner.id_to_token(id)
+    }
 }
 
 #[cfg(test)]
