@@ -106,7 +106,7 @@ class OpenAI(unittest.TestCase):
         """Each error names its parameter, and `tool_choice="none"` needs no support for tools."""
         refused: list[tuple[str, dict[str, Any]]] = [
             ("tools", {"tools": CHAT_TOOLS}),
-            ("tool_choice", {"tools": CHAT_TOOLS, "tool_choice": "required"}),
+            ("tool_choice", {"tools": CHAT_TOOLS, "tool_choice": {"type": "function", "function": {"name": "x"}}}),
             ("max_tokens", {"max_tokens": -2}),
         ]
         for name, more in refused:

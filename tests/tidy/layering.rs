@@ -15,6 +15,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-files",
         "obelysk-protocol",
         "obelysk-text",
+        "obelysk-response",
         "obelysk-verify",
         "obelysk-parallel",
         "obelysk-poseidon",

@@ -5,16 +5,17 @@ use super::exit::Failure;
 use super::model_files::ModelFiles;
 use super::output::Out;
 use super::prompts::PromptEncoder;
-use obelysk_endpoint::messages::TextParts;
+use obelysk_endpoint::Dialect;
 use obelysk_node::ModelFolder;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// The token ids of a request's prompt.
 pub struct RequestPrompt {
-    /// The ids with newlines between the text parts of a message.
+    /// The ids in the current dialect.
     pub ids: Vec<u32>,
-    /// The ids with nothing between them, if those differ.
-    pub concatenated_ids: Option<Vec<u32>>,
+    /// The ids in earlier dialects, where they differ.
+    pub earlier_ids: BTreeMap<Dialect, Vec<u32>>,
     /// A warning that names the fields that were left out, if any were.
     pub warning: Option<String>,
 }
@@ -30,10 +31,11 @@ pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<RequestPrompt
         .into_iter()
         .for_each(|warning| out.note(warning));
     let body = read_text(file)?;
-    let rebuild =
-        |parts| obelysk_endpoint::rebuild_prompt_with(body.as_bytes(), &tokenizer, template, parts);
+    let rebuild = |dialect| {
+        obelysk_endpoint::rebuild_prompt_with(body.as_bytes(), &tokenizer, template, dialect)
+    };
     let invalid = |error| Failure::input(format!("{}: {error}", file.display()));
-    let ids = rebuild(TextParts::Lines).map_err(invalid)?;
+    let ids = rebuild(Dialect::Current).map_err(invalid)?;
     let skipped = obelysk_endpoint::skipped_parameters(body.as_bytes()).map_err(invalid)?;
     let warning = (!skipped.is_empty()).then(|| {
         format!(
@@ -44,9 +46,11 @@ pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<RequestPrompt
     });
     Ok(RequestPrompt {
         warning,
-        concatenated_ids: rebuild(TextParts::Concatenated)
-            .ok()
-            .filter(|other| *other != ids),
+        earlier_ids: Dialect::ALL
+            .into_iter()
+            .filter_map(|dialect| Some((dialect, rebuild(dialect).ok()?)))
+            .filter(|(_, other)| *other != ids)
+            .collect(),
         ids,
     })
 }

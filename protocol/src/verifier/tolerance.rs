@@ -1,6 +1,6 @@
 //! Defines the policy by which a verifier accepts answers that another engine served.
 
-use super::score::CompletionScore;
+use super::score::{CompletionScore, TokenScore};
 use std::fmt;
 use std::str::FromStr;
 
@@ -69,9 +69,15 @@ impl Tolerance {
     /// Returns whether an answer passes.
     #[must_use]
     pub fn admits(self, score: &CompletionScore) -> bool {
+        self.admits_tokens(score.tokens())
+    }
+
+    /// Returns whether these tokens pass as an answer.
+    #[must_use]
+    pub fn admits_tokens(self, tokens: &[TokenScore]) -> bool {
         let mut sum = 0.0;
-        let mut prefixes = score.tokens().iter().zip(1..);
-        score.is_exact()
+        let mut prefixes = tokens.iter().zip(1..);
+        tokens.iter().all(|token| token.choice == token.id)
             || (self != Self::EXACT
                 && prefixes.all(|(token, length)| {
                     sum += token.gap;

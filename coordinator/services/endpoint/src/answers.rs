@@ -8,10 +8,9 @@ use crate::log::{Answer, Decoding, Log};
 use crate::logprobs;
 use crate::model::Model;
 use crate::proofs::Proofs;
-use crate::request::Request;
 use crate::seed::Derivation;
 use crate::slots::SlotGuard;
-use crate::text::{Detokeniser, StopMatcher};
+use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, Request, Step};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +33,8 @@ pub const FAILED: &str = "error";
 pub enum Chunk {
     /// Newly decoded text, with the tokens generated since the previous chunk.
     Text {
-        /// The text.
-        text: String,
+        /// The text, divided into its parts.
+        reply: Reply,
         /// The token ids.
         ids: Vec<u32>,
     },
@@ -47,6 +46,8 @@ pub enum Chunk {
         ids: Vec<u32>,
         /// Total number of completion tokens.
         tokens: usize,
+        /// Number of those that belong to reasoning.
+        reasoning_tokens: usize,
         /// The log-probabilities of all tokens, or null if they were not requested.
         logprobs: Value,
     },
@@ -74,7 +75,7 @@ struct Generation {
     /// Reports the first token, or a failure before it.
     started: Sender<Result<(), ApiError>>,
     max_tokens: usize,
-    stop_matcher: StopMatcher,
+    decoder: ReplyDecoder,
     /// Whether the client receives chunks before the answer is complete.
     is_streamed: bool,
 }
@@ -98,7 +99,7 @@ pub fn start_generation(
     model: &Arc<Model>,
     recorder: &AnswerRecorder,
     request: &Request,
-    prompts: &[Vec<u32>],
+    prompts: &[EncodedPrompt],
     key_id: &str,
     prove: bool,
     slot: SlotGuard,
@@ -118,10 +119,18 @@ pub fn start_generation(
         let generation = Generation {
             answer: Answer {
                 sampling: request.sampling_of(answer_index),
-                ..new_answer(request, id, key_id, prove, model, prompt, original_prompt)
+                ..new_answer(
+                    request,
+                    id,
+                    key_id,
+                    prove,
+                    model,
+                    &prompt.ids,
+                    original_prompt,
+                )
             },
             seed_derivation: request.derivations.get(answer_index).cloned(),
-            decoding: request.decoding.clone(),
+            decoding: request.decoding.clone().into(),
             started: start_sender.clone(),
             model: model.clone(),
             recorder: recorder.clone(),
@@ -129,8 +138,8 @@ pub fn start_generation(
             max_tokens: request
                 .max_tokens
                 .unwrap_or(usize::MAX)
-                .min(model.longest - prompt.len()),
-            stop_matcher: StopMatcher::new(request.stops.clone()),
+                .min(model.longest - prompt.ids.len()),
+            decoder: ReplyDecoder::new(&prompt.format, &prompt.ids, &request.stops),
             is_streamed: request.stream,
         };
         let sender = sender.clone();
@@ -248,6 +257,7 @@ impl Generation {
             finish,
             ids,
             tokens,
+            reasoning_tokens: self.decoder.reasoning_tokens(),
             logprobs,
         });
         // A failed send is harmless: the answer of a disconnected client is still in the log.
@@ -269,7 +279,7 @@ impl Generation {
             .completer
             .as_ref()
             .ok_or_else(thread_stopped_error)?;
-        let mut detokeniser = Detokeniser::new(self.model.about.tokenizer.clone(), &prompt);
+        let tokenizer = &self.model.about.tokenizer;
         let mut tokens = completer.stream(
             prompt,
             self.answer.sampling,
@@ -288,12 +298,12 @@ impl Generation {
             }
             // Text that was held back as a possible stop sequence belongs to delivered tokens.
             if token.is_err()
-                && let text = self.stop_matcher.flush()
+                && let Step { text, reply, .. } = self.decoder.interrupt()
                 && !text.is_empty()
             {
                 self.answer.text += &text;
                 let ids = std::mem::take(&mut ids);
-                let held_back = sender.send((answer_index, Chunk::Text { text, ids }));
+                let held_back = sender.send((answer_index, Chunk::Text { reply, ids }));
                 let _ = tokio::time::timeout(STALL_TIMEOUT, held_back).await;
             }
             let Token { id, end } = token.inspect_err(|_| {
@@ -304,27 +314,22 @@ impl Generation {
             self.answer.ids.push(id);
             ids.push(id);
             // The end-of-sequence token contributes no text.
-            let text = if end == Some(Finish::Stop) {
-                String::new()
+            let mut step = if end == Some(Finish::Stop) {
+                Step::default()
             } else {
-                detokeniser.push(id)
+                self.decoder.push(tokenizer, id)
             };
-            let (mut text, hit_stop) = self.stop_matcher.push(&text);
-            if let Some(end) = end.filter(|_| !hit_stop) {
-                let (final_text, hit_stop) = self.stop_matcher.push(&detokeniser.flush());
-                text += &final_text;
-                if !hit_stop {
-                    text += &self.stop_matcher.flush();
-                }
-                self.answer.finish = if hit_stop { Finish::Stop } else { end }.name();
-            } else if hit_stop {
-                self.answer.finish = Finish::Stop.name();
+            let is_last = end.is_some() || self.decoder.has_stopped();
+            if is_last {
+                step.append(&self.decoder.finish(tokenizer));
+                let end = end.filter(|_| !self.decoder.has_stopped());
+                self.answer.finish = end.unwrap_or(Finish::Stop).name();
             }
-            if !text.is_empty() {
+            if step != Step::default() {
                 let delivered_length = self.answer.text.len();
-                self.answer.text += &text;
+                self.answer.text += &step.text;
                 let chunk = Chunk::Text {
-                    text,
+                    reply: step.reply,
                     ids: std::mem::take(&mut ids),
                 };
                 if tokio::time::timeout(STALL_TIMEOUT, sender.send((answer_index, chunk)))
@@ -337,7 +342,7 @@ impl Generation {
                     return Ok(ids);
                 }
             }
-            if hit_stop || end.is_some() {
+            if is_last {
                 return Ok(ids);
             }
         }

@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse;
+use obelysk_response::reply::RequestError;
 use serde_json::{Value, json};
 
 /// OpenAI's clients retry some status codes automatically, unless this header is `false`.
@@ -44,19 +45,6 @@ impl ApiError {
             param: Some(param.to_owned()),
             ..Self::new(StatusCode::BAD_REQUEST, code, message)
         }
-    }
-
-    /// Creates a 400 error whose message is the field's name, followed by `problem`.
-    #[must_use]
-    pub fn invalid_value(param: &str, problem: &str) -> Self {
-        Self::invalid_field("invalid_value", param, format!("`{param}` {problem}"))
-    }
-
-    /// Creates a 400 error about a parameter that the server cannot obey.
-    #[must_use]
-    pub fn unsupported_parameter(param: &str, hint: &str) -> Self {
-        let text = format!("`{param}` is not supported: {hint}");
-        Self::invalid_field("unsupported_parameter", param, text)
     }
 
     /// Creates a 429 error: the request was not processed, and may be retried after `seconds`.
@@ -100,6 +88,12 @@ impl ApiError {
             _ => "invalid_request_error",
         };
         json!({ "error": { "message": self.message, "type": kind, "param": self.param, "code": self.code } })
+    }
+}
+
+impl From<RequestError> for ApiError {
+    fn from(error: RequestError) -> Self {
+        Self::invalid_field(error.code, &error.param, error.message)
     }
 }
 

@@ -1,16 +1,11 @@
 //! Provides unguessable proof ids, random bytes and strict hexadecimal decoding.
 
+pub use obelysk_response::reply::{CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::fmt;
 use std::str::FromStr;
 
 const PREFIX: &str = "prf_";
-/// Prefix of a chat completion's id. A response's id ends with the digits of its first proof id.
-pub const CHAT_PREFIX: &str = "chatcmpl-";
-/// Prefix of a text completion's id.
-pub const COMPLETION_PREFIX: &str = "cmpl-";
-/// Prefix of an id in the Responses API.
-pub const RESPONSE_PREFIX: &str = "resp_";
 
 /// Returns fresh random bytes, or `None` if the system's random number generator fails.
 pub fn random<const N: usize>() -> Option<[u8; N]> {

@@ -6,7 +6,6 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
-mod abilities;
 mod adapter;
 mod admission;
 mod answers;
@@ -15,25 +14,20 @@ pub mod checkpoint;
 mod cluster;
 mod compat;
 mod config;
-mod conversation;
 pub mod dashboard;
 mod engine;
 pub mod erase;
 mod error;
-mod fields;
 mod health;
 mod id;
 pub mod keys;
 pub mod log;
 mod logprobs;
-pub mod messages;
 mod model;
 mod page;
-mod parameters;
 pub mod proofs;
 mod rebuild;
 pub mod receipt;
-mod request;
 mod response;
 mod responses;
 mod routes;
@@ -43,8 +37,6 @@ pub mod seed;
 mod server;
 mod service;
 mod slots;
-mod text;
-mod tools;
 mod tree;
 pub mod upstream;
 #[doc(hidden)]
@@ -55,6 +47,7 @@ pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
 pub use engine::{EncodeError, encode};
 pub use id::{ProofId, random};
 pub use model::{Model, ServedModel};
+pub use obelysk_response::reply::{Dialect, messages};
 pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_parameters};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};

@@ -2,11 +2,9 @@
 //! covers.
 
 use crate::cluster::ClusterGeneration;
-use crate::conversation;
 use crate::engine::{Completer, encode};
 use crate::error::ApiError;
 use crate::log::Kind;
-use crate::request::Prompt;
 use crate::upstream::Upstream;
 use obelysk_model::StoredModel;
 use obelysk_model::chat::ChatTemplate;
@@ -14,8 +12,10 @@ use obelysk_model::embedding::embedding;
 use obelysk_model::import::{ImportError, SentenceSettings, TextTokenizer};
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::accelerator::Offload;
+use obelysk_protocol::circuit::lists::{check_logprobs, check_model};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_response::reply::{Abilities, Dialect, EncodedPrompt, Prompt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -112,11 +112,34 @@ impl Model {
         format!("obk_{}", &hex::encode(self.id)[..16])
     }
 
-    /// Tokenises and validates a prompt.
+    /// Returns what the server can do with this model, given its ability to sample.
+    pub(crate) fn abilities(&self, logit_fraction: Option<u8>) -> Abilities {
+        let registered = &self.about.registered;
+        let completer = self
+            .completer
+            .as_ref()
+            .filter(|_| check_model(registered).is_ok());
+        let int16_model = registered.descriptor.int16();
+        Abilities {
+            logit_fraction,
+            can_truncate: completer.is_some_and(|completer| completer.can_truncate()),
+            can_score: completer.is_some()
+                && int16_model.is_some_and(|model| check_logprobs(model).is_ok()),
+            upstream: self.upstream_name(),
+        }
+    }
+
+    /// Tokenises and validates a prompt. A template may insert the Unix time `created`.
     ///
     /// # Errors
     /// The prompt is invalid for this model, or exceeds its context length.
-    pub fn tokenise_prompt(&self, kind: Kind, prompt: &Prompt) -> Result<Vec<u32>, ApiError> {
+    pub fn tokenise_prompt(
+        &self,
+        kind: Kind,
+        prompt: &Prompt,
+        dialect: Dialect,
+        created: u64,
+    ) -> Result<EncodedPrompt, ApiError> {
         let param = match kind {
             Kind::Chat => "messages",
             Kind::Completion => "prompt",
@@ -125,18 +148,16 @@ impl Model {
         let invalid = |error: &dyn std::fmt::Display| {
             ApiError::invalid_field("invalid_value", param, error.to_string())
         };
-        let ids = match prompt {
-            Prompt::Text(text) => {
-                self.about
-                    .tokenizer
-                    .encode(text)
-                    .map_err(|error| match error {
-                        ImportError::TooLong { tokens, .. } => {
-                            self.too_long_error(kind, param, tokens)
-                        }
-                        error => invalid(&error),
-                    })?
-            }
+        let encoded: EncodedPrompt = match prompt {
+            Prompt::Text(text) => self
+                .about
+                .tokenizer
+                .encode(text)
+                .map_err(|error| match error {
+                    ImportError::TooLong { tokens, .. } => self.too_long_error(kind, param, tokens),
+                    error => invalid(&error),
+                })?
+                .into(),
             Prompt::Ids(ids)
                 if kind == Kind::Embedding && !self.about.tokenizer.has_special_ends(ids) =>
             {
@@ -147,21 +168,13 @@ impl Model {
                     self.about.name
                 )));
             }
-            Prompt::Ids(ids) => ids.clone(),
-            Prompt::Conversation(parsed) => {
-                conversation::encode(parsed, self.template()?, &self.about.tokenizer)?
-            }
-            Prompt::Messages(messages) => {
-                let text = self
-                    .template()?
-                    .render(messages)
-                    .map_err(|error| invalid(&error))?;
-                self.about
-                    .tokenizer
-                    .encode_plain(&text)
-                    .map_err(|error| invalid(&error))?
+            Prompt::Ids(ids) => ids.clone().into(),
+            Prompt::Conversation(_) | Prompt::Messages(_) => {
+                let template = self.template()?.clone().at_time(created);
+                prompt.encode(&self.about.tokenizer, Some(template.as_ref()), dialect)?
             }
         };
+        let ids = &encoded.ids;
         let vocab = self.about.registered.descriptor.vocab();
         if let Some((position, &id)) = ids.iter().enumerate().find(|&(_, &id)| id >= vocab) {
             return Err(invalid(&InferError::Vocabulary {
@@ -179,7 +192,7 @@ impl Model {
         if tokens > max_prompt_tokens {
             return Err(self.too_long_error(kind, param, tokens));
         }
-        Ok(ids)
+        Ok(encoded)
     }
 
     fn template(&self) -> Result<&ChatTemplate, ApiError> {

@@ -5,17 +5,15 @@ use crate::answers::Chunk;
 use crate::id::{CHAT_PREFIX, COMPLETION_PREFIX, ProofId};
 use crate::log::Kind;
 use crate::model::Model;
-use crate::request::{Prompt, Request};
 use crate::sampling_json::SamplingJson;
-use obelysk_model::import::TextTokenizer;
-use obelysk_net::identity::unix_now;
+use obelysk_response::reply::{Prompt, Reply, Request, finish_reason, usage};
 use serde_json::{Map, Value, json};
 
 /// One complete answer of a non-streaming response.
 #[derive(Clone, Default)]
 pub struct FinishedAnswer {
-    /// The decoded text.
-    pub text: String,
+    /// The decoded text, divided into its parts.
+    pub reply: Reply,
     /// The generated token ids.
     pub ids: Vec<u32>,
     /// The finish reason.
@@ -39,6 +37,11 @@ pub struct ResponseBuilder {
     choices_per_prompt: usize,
     /// With `echo`, the prompt's text for each answer; otherwise empty.
     echoes: Vec<String>,
+    /// Number of calls that each answer has streamed.
+    call_counts: Vec<usize>,
+    /// Completion tokens of the finished answers.
+    completion_tokens: usize,
+    reasoning_tokens: usize,
     return_ids: bool,
     include_usage: bool,
 }
@@ -52,6 +55,7 @@ impl ResponseBuilder {
         prompts: Vec<Vec<u32>>,
         proofs: &[ProofId],
         prove: bool,
+        created: u64,
     ) -> Self {
         let prefix = if request.kind == Kind::Chat {
             CHAT_PREFIX
@@ -88,14 +92,17 @@ impl ResponseBuilder {
             proofs["top_k"] = json!(truncation.top_k());
             proofs["top_p"] = json!(truncation.top_p());
         }
-        let echo = |(prompt, _): &(Prompt, Value)| echo_text(prompt, &model.about.tokenizer);
+        let echo = |(prompt, _): &(Prompt, Value)| prompt.echo(&model.about.tokenizer);
         let echoed = request
             .answer_prompts()
             .filter(|_| request.token_options.echo && request.kind == Kind::Completion);
         Self {
             echoes: echoed.map(echo).collect(),
             id: format!("{prefix}{}", digits.unwrap_or_default()),
-            created: unix_now(),
+            created,
+            call_counts: vec![0; prompts.len()],
+            completion_tokens: 0,
+            reasoning_tokens: 0,
             kind: request.kind,
             model: request.model.clone(),
             fingerprint: model.fingerprint(),
@@ -112,11 +119,6 @@ impl ResponseBuilder {
         self.id
             .trim_start_matches(CHAT_PREFIX)
             .trim_start_matches(COMPLETION_PREFIX)
-    }
-
-    /// Returns the response's time, in Unix seconds.
-    pub const fn created(&self) -> u64 {
-        self.created
     }
 
     /// Adds the receipt to everything that is built from now on.
@@ -144,16 +146,29 @@ impl ResponseBuilder {
         }
     }
 
+    /// Adds the tokens of an answer to the usage, if this chunk ends it.
+    pub const fn count_tokens(&mut self, chunk: &Chunk) {
+        if let Chunk::End {
+            tokens,
+            reasoning_tokens,
+            ..
+        } = chunk
+        {
+            self.completion_tokens += *tokens;
+            self.reasoning_tokens += *reasoning_tokens;
+        }
+    }
+
     /// Builds the `usage` object, with the token counts of all prompts and completions.
     #[must_use]
-    pub fn usage(&self, completion_tokens: usize) -> Value {
+    pub fn usage(&self) -> Value {
         let prompt_tokens: usize = self
             .prompts
             .iter()
             .step_by(self.choices_per_prompt)
             .map(Vec::len)
             .sum();
-        json!({ "prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens, "total_tokens": prompt_tokens + completion_tokens })
+        usage(prompt_tokens, self.completion_tokens, self.reasoning_tokens)
     }
 
     /// Adds token ids to a choice if they were requested, in the fields that vLLM uses.
@@ -178,18 +193,18 @@ impl ResponseBuilder {
     pub fn full_response(&self, answers: &[FinishedAnswer]) -> Value {
         let choice = |(index, answer): (usize, &FinishedAnswer)| {
             let FinishedAnswer {
-                text,
+                reply,
                 ids,
                 finish,
                 logprobs,
             } = answer;
             let choice = match self.kind {
                 Kind::Chat => json!({
-                    "index": index, "message": { "role": "assistant", "content": text, "refusal": null }, "logprobs": logprobs,
-                    "finish_reason": finish,
+                    "index": index, "message": reply.message(&self.id, index), "logprobs": logprobs,
+                    "finish_reason": finish_reason(finish, reply.calls.len()),
                 }),
                 _ => {
-                    let text = format!("{}{text}", self.echo(index));
+                    let text = format!("{}{}", self.echo(index), reply.content);
                     json!({ "index": index, "text": text, "logprobs": logprobs, "finish_reason": finish })
                 }
             };
@@ -204,10 +219,7 @@ impl ResponseBuilder {
         if self.return_ids && self.kind == Kind::Chat {
             response.insert("prompt_token_ids".to_owned(), json!(self.prompts.first()));
         }
-        response.insert(
-            "usage".to_owned(),
-            self.usage(answers.iter().map(|answer| answer.ids.len()).sum()),
-        );
+        response.insert("usage".to_owned(), self.usage());
         response.insert("obelysk".to_owned(), self.proofs.clone());
         Value::Object(response)
     }
@@ -272,10 +284,15 @@ impl ResponseBuilder {
 
     /// Builds one chunk of a stream.
     #[must_use]
-    pub fn stream_chunk(&self, index: usize, event: &Chunk) -> Value {
-        let (text, ids, finish) = match event {
-            Chunk::Text { text, ids } => (text.as_str(), ids, None),
-            Chunk::End { finish, ids, .. } => ("", ids, Some(finish)),
+    pub fn stream_chunk(&mut self, index: usize, event: &Chunk) -> Value {
+        let earlier_calls = self.call_counts[index];
+        let (reply, ids, finish) = match event {
+            Chunk::Text { reply, ids } => (reply, ids, None),
+            Chunk::End { finish, ids, .. } => (
+                &Reply::default(),
+                ids,
+                Some(finish_reason(finish, earlier_calls)),
+            ),
             Chunk::Failed(error) => {
                 let mut chunk = error.json();
                 if self.proofs.get("receipt").is_some() {
@@ -284,6 +301,7 @@ impl ResponseBuilder {
                 return chunk;
             }
         };
+        self.call_counts[index] += reply.calls.len();
         let logprobs = match event {
             Chunk::End { logprobs, .. } => logprobs,
             _ => &Value::Null,
@@ -291,14 +309,14 @@ impl ResponseBuilder {
         let choice = match self.kind {
             Kind::Chat => {
                 let delta = if finish.is_none() {
-                    json!({ "content": text })
+                    reply.delta(&self.id, index, earlier_calls)
                 } else {
                     json!({})
                 };
                 json!({ "index": index, "delta": delta, "logprobs": logprobs, "finish_reason": finish })
             }
             _ => {
-                json!({ "index": index, "text": text, "logprobs": logprobs, "finish_reason": finish })
+                json!({ "index": index, "text": reply.content, "logprobs": logprobs, "finish_reason": finish })
             }
         };
         let mut chunk = self.chunk(vec![self.with_ids(index, choice, ids, false)]);
@@ -310,19 +328,10 @@ impl ResponseBuilder {
 
     /// Builds the final usage chunk of a stream, if it was requested.
     #[must_use]
-    pub fn usage_chunk(&self, tokens: usize) -> Option<Value> {
+    pub fn usage_chunk(&self) -> Option<Value> {
         let mut chunk = self.chunk(Vec::new());
-        chunk.insert("usage".to_owned(), self.usage(tokens));
+        chunk.insert("usage".to_owned(), self.usage());
         chunk.insert("obelysk".to_owned(), self.proofs.clone());
         self.include_usage.then_some(Value::Object(chunk))
-    }
-}
-
-/// Returns the text with which `echo` repeats a prompt.
-pub fn echo_text(prompt: &Prompt, tokenizer: &TextTokenizer) -> String {
-    match prompt {
-        Prompt::Text(text) => text.clone(),
-        Prompt::Ids(ids) => tokenizer.decode(ids, false).unwrap_or_default(),
-        Prompt::Messages(_) | Prompt::Conversation(_) => String::new(),
     }
 }

@@ -8,10 +8,8 @@ use crate::config::{EndpointConfig, EndpointError, Sampling};
 use crate::erase;
 use crate::keys::KeyFile;
 use crate::log::Log;
-use crate::messages::TextParts;
 use crate::model::{Model, ServedModel};
 use crate::proofs::{Batching, Proofs, Prover, work};
-use crate::request::RequestRules;
 use crate::responses::ResponseStore;
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
@@ -25,6 +23,7 @@ use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
 use obelysk_net::watch::WatchExt as _;
+use obelysk_response::reply::{Dialect, RequestRules};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -64,8 +63,8 @@ pub struct EndpointOptions {
     pub accelerators: BTreeMap<String, Offload<'static>>,
     /// Whether invalid and unsupported parameters are refused, instead of listed as ignored.
     pub strict_parameters: bool,
-    /// The way in which a message's text parts are joined.
-    pub text_parts: TextParts,
+    /// The conventions for chats.
+    pub dialect: Dialect,
     /// The key of a log that is encrypted at rest.
     pub data_key: Option<crate::log::DataKey>,
     /// The engines that generate in place of Obelysk's own, by model name.
@@ -138,7 +137,7 @@ impl Endpoint {
             hidden_sampling,
             accelerators,
             strict_parameters,
-            text_parts,
+            dialect,
             data_key,
             upstreams,
         } = options;
@@ -206,7 +205,8 @@ impl Endpoint {
             request_rules: RequestRules {
                 strict_sampling: config.sampling == Sampling::Strict,
                 strict_parameters,
-                text_parts,
+                dialect,
+                ..RequestRules::default()
             },
             responses: ResponseStore::default(),
             demand_lock: Arc::default(),

@@ -1,20 +1,17 @@
 //! Handles inference requests: finds the model, checks capacity, runs inference and builds the
 //! response.
 
-use crate::abilities::Abilities;
 use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
 use crate::answers::{AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation};
 use crate::config::{EndpointConfig, Prove, Sampling};
 use crate::error::{self, ApiError};
-use crate::fields::Fields;
 use crate::id::{ProofId, random};
 use crate::log::Kind;
 use crate::model::Model;
 use crate::receipt::{Api, DeliveredAnswer, ReceiptIssuer};
-use crate::request::{self, Request, RequestRules};
 use crate::response::{FinishedAnswer, ResponseBuilder};
-use crate::responses::{self, ResponseStore, ResponseWriter};
+use crate::responses::ResponseStore;
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
 use crate::slots::{SlotGuard, Slots};
 use crate::upstream::Upstream;
@@ -23,14 +20,17 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
+use obelysk_net::identity::unix_now;
+use obelysk_response::reply::{
+    Abilities, EncodedPrompt, Fields, MAX_BODY_BYTES, Request, RequestRules, ResponseWriter,
+    read_request, to_chat_request,
+};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum size of a request body.
-pub const MAX_BODY_BYTES: usize = 1 << 20;
 /// An oversized body is read up to this size, so that the client sees the error response instead of
 /// a broken connection.
 const MAX_READ_BYTES: usize = 16 << 20;
@@ -155,7 +155,7 @@ impl Service {
         &self,
         model: &Model,
         request: &Request,
-        prompts: &[Vec<u32>],
+        prompts: &[EncodedPrompt],
     ) -> Result<Vec<Derivation>, ApiError> {
         let Some(sampling) = request.sampling else {
             return Ok(Vec::new());
@@ -170,7 +170,7 @@ impl Service {
         };
         let signer = self.seed_signer.clone();
         let model_id = model.id;
-        let prompts = prompts.to_vec();
+        let prompts = ids_of(prompts);
         let derive = move || signer.derive(&model_id, sampling.temperature, &nonce, &prompts);
         tokio::task::spawn_blocking(derive)
             .await
@@ -278,7 +278,8 @@ impl Service {
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let sent = read_body(body).await?;
-        self.answer(caller, api, &sent, &sent, None).await
+        self.answer(caller, api, &sent, &sent, Adapter::Unchanged)
+            .await
     }
 
     /// Handles a request to the Responses API, as a chat request.
@@ -292,17 +293,14 @@ impl Service {
     ) -> Result<Response<Body>, ApiError> {
         let sent = read_body(body).await?;
         let mut fields = Fields::read(&sent)?;
-        let context =
-            responses::to_chat_request(&mut fields, &|id| self.responses.get(caller.id(), id))?;
-        let writer = ResponseWriter::new(context, self.responses.clone(), caller.id());
+        let context = to_chat_request(&mut fields, &|id| self.responses.get(caller.id(), id))?;
+        let adapter = Adapter::Responses {
+            writer: Box::new(ResponseWriter::new(context)),
+            store: self.responses.clone(),
+            key: caller.id().to_owned(),
+        };
         let response = self
-            .answer(
-                caller,
-                Api::Responses,
-                &sent,
-                &fields.into_body(),
-                Some(writer),
-            )
+            .answer(caller, Api::Responses, &sent, &fields.into_body(), adapter)
             .await;
         response.map_err(|mut error| {
             if error.param.as_deref() == Some("messages") {
@@ -319,20 +317,22 @@ impl Service {
         api: Api,
         sent: &[u8],
         body: &[u8],
-        writer: Option<ResponseWriter>,
+        adapter: Adapter,
     ) -> Result<Response<Body>, ApiError> {
         let kind = api.kind();
         let abilities = |name: &str| {
             let model = self.model(name, caller);
             model.map_or_else(
                 |_| Abilities::default(),
-                |model| Abilities::of(model, self.logit_fraction(model)),
+                |model| model.abilities(self.logit_fraction(model)),
             )
         };
         let mut rules = self.request_rules;
         // No release answered a request of the Responses API that it could not obey.
-        rules.strict_parameters |= writer.is_some();
-        let mut request = request::read_for(kind, body, rules, abilities)?;
+        rules.strict_parameters |= api == Api::Responses;
+        let seed = random().ok_or_else(|| ApiError::internal("the system has no randomness"))?;
+        rules.random_seed = u64::from_le_bytes(seed);
+        let mut request = read_request(kind, body, rules, abilities)?;
         let model = self.model(&request.model, caller)?.clone();
         match (kind == Kind::Embedding, model.completer.is_some()) {
             (true, true) => {
@@ -356,6 +356,8 @@ impl Service {
             request.ignored.push("prove".to_owned());
         }
         let slot = self.reserve_slots(caller, &request)?;
+        // Verifiers render the prompt with the time that the response states.
+        let created = unix_now();
         // Tokenising long prompts is slow, so it runs on a blocking thread.
         let tokenise = {
             let model = model.clone();
@@ -363,7 +365,7 @@ impl Service {
             move || {
                 inputs
                     .iter()
-                    .map(|(prompt, _)| model.tokenise_prompt(kind, prompt))
+                    .map(|(prompt, _)| model.tokenise_prompt(kind, prompt, rules.dialect, created))
                     .collect::<Result<Vec<_>, _>>()
             }
         };
@@ -375,13 +377,12 @@ impl Service {
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
             .collect();
         let sent = serde_json::from_slice(sent).map_err(ApiError::internal)?;
-        let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request);
+        let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request, created);
         if kind == Kind::Embedding {
-            self.handle_embeddings(&model, caller, &request, &prompts, issuer)
+            self.handle_embeddings(&model, caller, &request, &ids_of(&prompts), issuer)
                 .await
         } else {
             request.derivations = self.derive_seeds(&model, &request, &prompts).await?;
-            let adapter = Adapter::new(&request, writer);
             self.handle_completions(&model, caller, &request, prompts, slot, adapter, issuer)
                 .await
         }
@@ -392,7 +393,7 @@ impl Service {
         model: &Arc<Model>,
         caller: &Caller,
         request: &Request,
-        prompts: Vec<Vec<u32>>,
+        prompts: Vec<EncodedPrompt>,
         slot: SlotGuard,
         adapter: Adapter,
         mut issuer: ReceiptIssuer,
@@ -417,7 +418,14 @@ impl Service {
         {
             return Err(error);
         }
-        let builder = ResponseBuilder::new(request, model, prompts, &proofs, prove);
+        let builder = ResponseBuilder::new(
+            request,
+            model,
+            ids_of(&prompts),
+            &proofs,
+            prove,
+            issuer.created(),
+        );
         for (index, id) in proofs.iter().enumerate() {
             issuer.open(*id, builder.echo(index));
         }
@@ -500,12 +508,23 @@ impl Service {
             proofs.push(id);
             issuer.add(index, id, &DeliveredAnswer::of_vector(&vector));
         }
-        let mut builder = ResponseBuilder::new(request, model, texts.to_vec(), &proofs, prove);
+        let mut builder = ResponseBuilder::new(
+            request,
+            model,
+            texts.to_vec(),
+            &proofs,
+            prove,
+            issuer.created(),
+        );
         builder.set_receipt(issuer.sign(&builder));
         let mut response = error::json_response(&builder.embeddings_response(&data));
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
     }
+}
+
+fn ids_of(prompts: &[EncodedPrompt]) -> Vec<Vec<u32>> {
+    prompts.iter().map(|prompt| prompt.ids.clone()).collect()
 }
 
 async fn read_body(body: Body) -> Result<Bytes, ApiError> {
@@ -555,9 +574,10 @@ async fn collect_response(
             .await
             .ok_or_else(|| ApiError::internal("generation ended unexpectedly"))?;
         issuer.push(i, &chunk);
+        builder.count_tokens(&chunk);
         match chunk {
-            Chunk::Text { text, ids } => {
-                choices[i].text += &text;
+            Chunk::Text { reply, ids } => {
+                choices[i].reply.append(&reply);
                 choices[i].ids.extend(ids);
             }
             Chunk::End {
@@ -586,8 +606,6 @@ struct ResponseStream {
     chunks: ChunkReceiver,
     /// Number of unfinished answers.
     remaining_answers: usize,
-    /// Completion tokens of the finished answers, for the usage chunk.
-    completion_tokens: usize,
     /// The events that are ready to send.
     ready_events: VecDeque<Event>,
 }
@@ -611,7 +629,6 @@ impl ResponseStream {
             issuer,
             chunks,
             remaining_answers: remaining,
-            completion_tokens: 0,
             ready_events: ready,
         }
     }
@@ -646,11 +663,11 @@ impl ResponseStream {
                 Chunk::Text { .. } => {}
                 // Clients raise the error and stop reading.
                 Chunk::Failed(_) => self.remaining_answers = 0,
-                Chunk::End { tokens, .. } => {
-                    self.completion_tokens += tokens;
+                Chunk::End { .. } => {
+                    self.builder.count_tokens(&chunk);
                     self.remaining_answers -= 1;
                     if self.remaining_answers == 0 {
-                        if let Some(usage) = self.builder.usage_chunk(self.completion_tokens) {
+                        if let Some(usage) = self.builder.usage_chunk() {
                             self.ready_events.extend(self.adapter.events(usage));
                         }
                         self.ready_events.extend(self.adapter.last_event());

@@ -22,7 +22,7 @@ use super::output::{Out, heartbeat, hex};
 use super::remote::{self, ClusterClient};
 use super::serve;
 use args::EndpointArgs;
-use obelysk_endpoint::messages::TextParts;
+use obelysk_endpoint::Dialect;
 use obelysk_endpoint::{
     ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, ServedModel,
 };
@@ -136,7 +136,9 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     options.hidden_sampling = args.hidden_sampling.into();
     options.strict_parameters = args.strict_parameters;
     if !home.defaults().separates_text_parts {
-        options.text_parts = TextParts::Concatenated;
+        options.dialect = Dialect::ConcatenatedParts;
+    } else if !home.defaults().separates_reasoning {
+        options.dialect = Dialect::InlineReasoning;
     }
     options.data_key = data_key;
     let scheme = if config.tls_cert.as_os_str().is_empty() {

@@ -25,6 +25,8 @@ pub struct Defaults {
     pub refuses_low_fidelity: bool,
     /// Whether `serve` puts a newline between the text parts of a message.
     pub separates_text_parts: bool,
+    /// Whether `serve` moves a model's reasoning from `content` to fields of its own.
+    pub separates_reasoning: bool,
     /// Whether a payment of `all` leaves digits and dust that could identify the payer.
     pub rounds_payments: bool,
 }
@@ -44,6 +46,7 @@ pub const RELEASES: &[Defaults] = &[
         },
         refuses_low_fidelity: false,
         separates_text_parts: false,
+        separates_reasoning: false,
         rounds_payments: false,
     },
     Defaults {
@@ -59,6 +62,7 @@ pub const RELEASES: &[Defaults] = &[
         },
         refuses_low_fidelity: true,
         separates_text_parts: true,
+        separates_reasoning: false,
         rounds_payments: true,
     },
     Defaults {
@@ -74,6 +78,7 @@ pub const RELEASES: &[Defaults] = &[
         },
         refuses_low_fidelity: true,
         separates_text_parts: true,
+        separates_reasoning: true,
         rounds_payments: true,
     },
 ];

@@ -10,9 +10,9 @@ use super::texts::{
 };
 use super::{CheckedReport, Finding, Gap, GapSummary, Report, ReportEntry};
 use crate::log::{Body, Kind, Line};
-use crate::messages::CONCATENATED_WARNING;
 use crate::receipt::ClientReceipts;
 use crate::seed::SeedKey;
+use obelysk_response::reply::Dialect;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The party that assesses a report, and how much it has checked.
@@ -86,8 +86,8 @@ pub struct AssessedAnswer {
     /// The text of its tokens, only if they are proved.
     pub(super) decoded: Option<DecodedText>,
     pub(super) prompt_match: PromptMatch,
-    /// Whether its prompt concatenates the text parts of the logged messages.
-    is_concatenated: bool,
+    /// A warning if its prompt follows from the logged messages only in an earlier dialect.
+    dialect_warning: Option<&'static str>,
     prompt_date: PromptDate,
     pub(super) completion_match: CompletionMatch,
     /// `None` for an embedding, and without a tokenizer.
@@ -253,6 +253,11 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
     let shortened = count_passing(answers, |answer| {
         answer.completion_match == CompletionMatch::Shortened
     });
+    let in_dialect = |dialect: Dialect| {
+        let warning = dialect.warning();
+        let count = count_passing(answers, |answer| answer.dialect_warning == warning);
+        (count, warning.unwrap_or_default())
+    };
     let caveats = [
         (
             count_passing(answers, |answer| {
@@ -261,10 +266,8 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
             "the chat template inserts a date that no client's saved `time` fixes, so the \
              operator could have tried several dates and kept the answer it preferred",
         ),
-        (
-            count_passing(answers, |answer| answer.is_concatenated),
-            CONCATENATED_WARNING,
-        ),
+        in_dialect(Dialect::InlineReasoning),
+        in_dialect(Dialect::ConcatenatedParts),
         (
             count_prompts(PromptMatch::Differs),
             "the request in the log differs from the prompt that its token ids encode",
@@ -318,7 +321,7 @@ fn assess_answer(
         gaps: None,
         decoded: None,
         prompt_match: PromptMatch::Plain,
-        is_concatenated: false,
+        dialect_warning: None,
         prompt_date: PromptDate::Fixed,
         completion_match: CompletionMatch::Same,
         ending: None,
@@ -344,9 +347,9 @@ fn assess_answer(
             });
         }
         answer.prompt_match = model.match_prompt(&line, &body, decoded);
-        answer.is_concatenated = model
-            .concatenated_prompt(&body.asked, &line, &body)
-            .is_some();
+        answer.dialect_warning = model
+            .earlier_prompt(&body.asked, &line, &body)
+            .map(|earlier| earlier.warning);
         answer.ending = (line.kind != Kind::Embedding).then_some(decoded.ending);
         // Tokens after the end would dilute the mean gap.
         let is_served = entry.decoding().is_some_and(|d| d.upstream.is_some());

@@ -6,9 +6,9 @@ use super::seeds::SeedStatus;
 use super::texts::{CompletionMatch, DecodedText, Ending, PromptMatch, logged_request};
 use super::{CheckResult, Finding, Report, ReportEntry, detectable_fraction};
 use crate::log::{Body, Kind, Line};
-use crate::request::Prompt;
 use crate::sampling_json::SamplingJson;
 use obelysk_net::identity::unix_now;
+use obelysk_response::reply::Prompt;
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 

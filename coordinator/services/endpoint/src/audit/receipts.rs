@@ -3,12 +3,11 @@
 
 use super::assessment::Criteria;
 use super::requests::CheckedEntry;
-use super::texts::{DecodedText, Ending, decode_as_served};
-use crate::answers::CANCELLED;
+use super::texts::{DecodedText, Ending};
+use crate::answers::{CANCELLED, FAILED};
 use crate::receipt::{Api, ClientReceipts, DeliveredAnswer, End, Exchange, MAX_SKEW_SECONDS};
-use crate::request::{Prompt, Request};
-use crate::response::echo_text;
 use obelysk_model::import::TextTokenizer;
+use obelysk_response::reply::{Dialect, EncodedPrompt, Prompt, Reply, ReplyDecoder, Request};
 
 /// The reason why an entry is not shown to be what the client received.
 #[derive(Debug, thiserror::Error)]
@@ -74,8 +73,8 @@ pub(super) fn compare(
     else {
         return Err(Mismatch::NoFiles);
     };
-    let concatenated = model.concatenated_prompt(original, line, body);
-    let served = concatenated.as_ref().unwrap_or(prompt);
+    let earlier = model.earlier_prompt(original, line, body);
+    let served = earlier.as_ref().map_or(prompt, |earlier| &earlier.prompt);
     require(model.gives_tokens(served, line, body), "prompt")?;
     let date = check_date(exchange, served, entry)?;
     require(
@@ -83,25 +82,29 @@ pub(super) fn compare(
         "temperature, top_k or top_p",
     )?;
 
-    let digest = if api == Api::Embeddings {
-        decoded.embedding_digest.ok_or(Mismatch::NoFiles)?
+    if api == Api::Embeddings {
+        let digest = decoded.embedding_digest.ok_or(Mismatch::NoFiles)?;
+        return require(digest == signed.digest, "answer").map(|()| date);
+    }
+    // A stream can also fail after its answer was logged as complete.
+    let end = if exchange.failed.contains(&signed.index) {
+        End::Error
     } else {
-        check_limits(request, entry, tokenizer, decoded.ending)?;
-        let echo = request
-            .token_options
-            .echo
-            .then(|| echo_text(prompt, tokenizer));
-        let text = echo.filter(|_| api == Api::Completions).unwrap_or_default() + &body.text;
-        // A stream can also fail after its answer was logged as complete.
-        let end = if exchange.failed.contains(&signed.index) {
-            End::Error
-        } else {
-            End::of(&line.finish)
-        };
-        DeliveredAnswer::of_text(api, request.call_rules.as_ref(), &text, end).digest()
+        End::of(&line.finish)
     };
-    require(digest == signed.digest, "answer")?;
-    Ok(date)
+    for dialect in Dialect::ALL {
+        let encoded = model
+            .encode_in(prompt, exchange.receipt.created, dialect)
+            .ok_or(Mismatch::Other("prompt"))?;
+        let mut reply = replay(request, encoded, entry, tokenizer, decoded.ending)?;
+        if request.token_options.echo {
+            reply.content.insert_str(0, &prompt.echo(tokenizer));
+        }
+        if DeliveredAnswer::of_reply(api, reply, end).digest() == signed.digest {
+            return Ok(date);
+        }
+    }
+    Err(Mismatch::Other("answer"))
 }
 
 /// Compares the date in an entry's prompt with the signed time.
@@ -135,13 +138,15 @@ fn check_date(
     })
 }
 
-/// Checks that a generated answer obeys the request's `max_tokens` and `stop`.
-fn check_limits(
+/// Returns the reply that an entry's tokens give, and checks that they obey the request's
+/// `max_tokens` and `stop`.
+fn replay(
     request: &Request,
+    mut encoded: EncodedPrompt,
     entry: &CheckedEntry<'_>,
     tokenizer: &TextTokenizer,
     ending: Ending,
-) -> Result<(), Mismatch> {
+) -> Result<Reply, Mismatch> {
     let CheckedEntry { line, body, .. } = *entry;
     let (prompt, completion) = body
         .ids
@@ -154,25 +159,26 @@ fn check_limits(
     {
         return Err(Mismatch::Other("max_tokens"));
     }
-    let ends_at_stop = || {
-        decode_as_served(tokenizer, prompt, completion)
-            .strip_prefix(&body.text)
-            .is_some_and(|rest| request.stops.iter().any(|stop| rest.starts_with(stop)))
+    let reply = if [CANCELLED, FAILED].contains(&line.finish.as_str()) {
+        let decoder = ReplyDecoder::new(&encoded.format, prompt, &request.stops);
+        let sent = decoder.replay_interrupted(tokenizer, completion, body.text.len());
+        (sent.text == body.text).then_some(sent.reply)
+    } else {
+        prompt.clone_into(&mut encoded.ids);
+        let read = |end_token: Option<u32>| {
+            let sent = encoded.read(tokenizer, completion, end_token.as_slice(), &request.stops);
+            let has_cause =
+                End::of(&line.finish) != End::Stop || End::of(sent.finish_reason) == End::Stop;
+            (sent.text == body.text && has_cause).then_some(sent.reply)
+        };
+        let last = completion.last().copied();
+        match ending {
+            Ending::AtEndToken => read(last),
+            Ending::Unknown => read(None).or_else(|| read(last)),
+            Ending::CutOff | Ending::ContinuesAfterEnd => read(None),
+        }
     };
-    let ends_at_end_token = || {
-        matches!(ending, Ending::AtEndToken | Ending::Unknown)
-            && completion
-                .split_last()
-                .is_some_and(|(_, before)| decode_as_served(tokenizer, prompt, before) == body.text)
-    };
-    // The stream of a client that stalls is cancelled without a stop sequence.
-    let claims_stop = End::of(&line.finish) == End::Stop && line.finish != CANCELLED;
-    if request.stops.iter().any(|stop| body.text.contains(stop))
-        || (claims_stop && !ends_at_end_token() && !ends_at_stop())
-    {
-        return Err(Mismatch::Other("stop sequence"));
-    }
-    Ok(())
+    reply.ok_or(Mismatch::Other("stop sequence"))
 }
 
 /// Whether an entry was sampled as requested, apart from what the receipt lists as ignored.

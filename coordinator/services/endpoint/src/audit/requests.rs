@@ -5,17 +5,15 @@
 use super::error::{InvalidRequest, RequestsError};
 use super::seeds::SeedStatus;
 use super::texts::AuditedModel;
-use crate::abilities::Abilities;
-use crate::fields::Fields;
 use crate::log::{Body, Kind, Line};
-use crate::messages::CONCATENATED_WARNING;
 use crate::receipt::ClientReceipts;
-use crate::request::{self, Prompt, Request, RequestRules};
-use crate::responses;
 use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
 use crate::service::MODEL_ID_PREFIX;
 use obelysk_protocol::circuit::lists::Truncation;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
+use obelysk_response::reply::{
+    Abilities, Fields, Prompt, Request, RequestRules, read_request, to_chat_request,
+};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -257,7 +255,9 @@ impl ClientRequests {
         let CheckedEntry {
             model, line, body, ..
         } = *entry;
-        if model.gives_tokens(prompt, line, body) || self.is_concatenated(requested, entry) {
+        if model.gives_tokens(prompt, line, body)
+            || self.dialect_warning(requested, entry).is_some()
+        {
             Comparison::Same
         } else if model.has_files_for(prompt) {
             Comparison::Different
@@ -266,16 +266,17 @@ impl ClientRequests {
         }
     }
 
-    /// Whether an entry has the requested prompt only if its text parts are concatenated.
-    fn is_concatenated(&self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> bool {
-        // Only a chat has text parts, and it has one prompt.
+    /// Returns a warning if an entry has the requested prompt only in an earlier dialect.
+    fn dialect_warning(
+        &self,
+        requested: RequestedAnswer,
+        entry: &CheckedEntry<'_>,
+    ) -> Option<&'static str> {
+        // Only chats have dialects, and a chat has one prompt.
         let request = &self.requests[requested.request_index].request;
-        request.prompts.first().is_some_and(|(_, original)| {
-            entry
-                .model
-                .concatenated_prompt(original, entry.line, entry.body)
-                .is_some()
-        })
+        let (_, original) = request.prompts.first()?;
+        let earlier = entry.model.earlier_prompt(original, entry.line, entry.body);
+        earlier.map(|earlier| earlier.warning)
     }
 
     fn keys_sent_with<'a>(&'a self, wanted: &'a Nonce) -> impl Iterator<Item = &'a SeedKey> {
@@ -295,8 +296,8 @@ pub(super) struct Matcher<'a> {
     used_answers: BTreeSet<RequestedAnswer>,
     /// Number of confirmed entries that lack the top-k or top-p of their request.
     ignored_truncations: usize,
-    /// Number of confirmed entries whose prompt concatenates the text parts of their request.
-    concatenated_prompts: usize,
+    /// Number of confirmed entries in each earlier dialect, by its warning.
+    dialect_warnings: BTreeMap<&'static str, usize>,
     /// Number of entries whose requested seed was replaced because the weights are hidden.
     replaced_seeds: usize,
     /// The confirmed entries whose requested prompt depends on the date.
@@ -309,7 +310,7 @@ impl<'a> Matcher<'a> {
             clients,
             used_answers: BTreeSet::new(),
             ignored_truncations: 0,
-            concatenated_prompts: 0,
+            dialect_warnings: BTreeMap::new(),
             replaced_seeds: 0,
             dated_entries: BTreeSet::new(),
         }
@@ -376,7 +377,9 @@ impl<'a> Matcher<'a> {
     fn confirm(&mut self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> SeedStatus {
         let request = &self.clients.requests[requested.request_index].request;
         self.ignored_truncations += usize::from(request.decoding.truncation != entry.truncation);
-        self.concatenated_prompts += usize::from(self.clients.is_concatenated(requested, entry));
+        if let Some(warning) = self.clients.dialect_warning(requested, entry) {
+            *self.dialect_warnings.entry(warning).or_default() += 1;
+        }
         if request
             .prompts
             .iter()
@@ -418,11 +421,8 @@ impl<'a> Matcher<'a> {
                 self.clients.partly_read
             ));
         }
-        if self.concatenated_prompts > 0 {
-            warnings.push(format!(
-                "for {} of the clients' requests, {CONCATENATED_WARNING}",
-                self.concatenated_prompts
-            ));
+        for (warning, count) in &self.dialect_warnings {
+            warnings.push(format!("for {count} of the clients' requests, {warning}"));
         }
         let missing = if selected == size {
             self.clients
@@ -476,10 +476,10 @@ fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
     let request =
         Fields::read_leniently(body.to_string().as_bytes(), false).and_then(|mut fields| {
             if body["messages"].is_null() && kind == Kind::Chat {
-                responses::to_chat_request(&mut fields, &|_| None)?;
+                to_chat_request(&mut fields, &|_| None)?;
             }
             let rules = RequestRules::default();
-            request::read_for(kind, &fields.into_body(), rules, |_| Abilities::ALL)
+            read_request(kind, &fields.into_body(), rules, |_| Abilities::ALL)
         });
     Ok(
         Some(request.map_err(|error| InvalidRequest::Refused(error.message))?)

@@ -387,7 +387,7 @@ async fn an_operator_cannot_answer_with_another_id_than_the_request_names() {
 #[tokio::test]
 async fn an_index_that_no_response_has_fails() {
     let mut answer = answer_with_derived_seed(&signer(1), NONCE, 700, 0);
-    answer.derivation.as_mut().unwrap().index = crate::request::MAX_ANSWERS as u32;
+    answer.derivation.as_mut().unwrap().index = obelysk_response::reply::MAX_ANSWERS as u32;
     let assessment = audit(&[answer], &[], AllowSeeds::Any).await;
     assert!(
         assessment.answers[0]
@@ -402,9 +402,9 @@ async fn an_index_that_no_response_has_fails() {
 async fn a_false_derivation_fails_whatever_the_auditor_allows() {
     let honest = answer_with_derived_seed(&signer(1), NONCE, 700, 0);
     let other = answer_with_derived_seed(&signer(1), "an-invented-nonce", 700, 0);
-    let relabelled = other.derivation.clone().map(|derivation| Derivation {
-        nonce: NONCE.parse().unwrap(),
-        ..derivation
+    let relabelled = other.derivation.clone().map(|mut derivation| {
+        derivation.nonce = NONCE.parse().unwrap();
+        derivation
     });
     let answers = [
         honest.clone(),

@@ -4,9 +4,9 @@
 
 use super::{AnswerError, ReportEntry};
 use crate::log::{Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
-use crate::request::MAX_ANSWERS;
 use crate::seed::Derivation;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::reply::MAX_ANSWERS;
 
 /// The sampled answers that pass an audit although no client confirms their seed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

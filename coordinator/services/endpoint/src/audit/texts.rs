@@ -1,18 +1,16 @@
 //! Compares the logged texts of an audited answer with its token ids. A proof covers only the ids,
 //! so the texts count only as far as they match them.
 
-use crate::abilities::Abilities;
 use crate::answers::{CANCELLED, FAILED};
-use crate::conversation;
 use crate::engine::Finish;
 use crate::log::{Body, Kind, Line};
-use crate::messages::TextParts;
 use crate::receipt::DeliveredAnswer;
-use crate::request::{self, Prompt, RequestRules};
-use crate::text::Detokeniser;
 use obelysk_model::chat::{ChatTemplate, Message};
 use obelysk_model::import::TextTokenizer;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::reply::{
+    Abilities, Dialect, EncodedPrompt, Prompt, RequestRules, decode_as_served, read_request,
+};
 use serde_json::{Value, json};
 
 const DAY_SECONDS: u64 = 86_400;
@@ -134,13 +132,20 @@ pub(super) enum CompletionMatch {
     Differs,
 }
 
+/// A chat as an earlier release reads it.
+pub(super) struct EarlierPrompt {
+    pub prompt: Prompt,
+    /// The warning of that release's dialect.
+    pub warning: &'static str,
+}
+
 /// Parses the logged prompt or messages (`body.asked`) in the same way as the server.
 pub(super) fn logged_request(line: &Line, body: &Body) -> Option<Prompt> {
-    parse_prompt(line.kind, &body.asked, TextParts::Lines)
+    parse_prompt(line.kind, &body.asked, Dialect::Current)
 }
 
 /// Parses a prompt or messages in the form in which the log has them.
-fn parse_prompt(kind: Kind, original: &Value, text_parts: TextParts) -> Option<Prompt> {
+fn parse_prompt(kind: Kind, original: &Value, dialect: Dialect) -> Option<Prompt> {
     let (kind, field) = if kind == Kind::Chat {
         (Kind::Chat, "messages")
     } else {
@@ -157,10 +162,10 @@ fn parse_prompt(kind: Kind, original: &Value, text_parts: TextParts) -> Option<P
     // The log has only parameters that the server obeyed.
     let rules = RequestRules {
         strict_parameters: true,
-        text_parts,
+        dialect,
         ..RequestRules::default()
     };
-    let mut prompts = request::read_for(kind, request.as_bytes(), rules, |_| Abilities::default())
+    let mut prompts = read_request(kind, request.as_bytes(), rules, |_| Abilities::default())
         .ok()?
         .prompts;
     prompts
@@ -173,18 +178,31 @@ impl AuditedModel {
     /// Tokenises a prompt as at this Unix time, because a template may insert the date. Returns `None`
     /// if that fails or the required files are missing.
     fn encode(&self, request_prompt: &Prompt, unix_seconds: u64) -> Option<Vec<u32>> {
-        let template = || Some(self.template.clone()?.at_time(unix_seconds));
         match request_prompt {
             Prompt::Ids(ids) => Some(ids.clone()),
-            Prompt::Text(text) => self.tokenizer.as_ref()?.encode(text).ok(),
-            Prompt::Conversation(parsed) => {
-                conversation::encode(parsed, &template()?, self.tokenizer.as_ref()?).ok()
-            }
-            Prompt::Messages(messages) => {
-                let text = template()?.render(messages).ok()?;
-                self.tokenizer.as_ref()?.encode_plain(&text).ok()
-            }
+            // Once a prompt is parsed, the dialect only affects how its answers are read.
+            _ => Some(
+                self.encode_in(request_prompt, unix_seconds, Dialect::Current)?
+                    .ids,
+            ),
         }
+    }
+
+    /// Like [`Self::encode`], but also returns how a server with this dialect reads the answers.
+    pub(super) fn encode_in(
+        &self,
+        request_prompt: &Prompt,
+        unix_seconds: u64,
+        dialect: Dialect,
+    ) -> Option<EncodedPrompt> {
+        let template = self
+            .template
+            .clone()
+            .map(|template| template.at_time(unix_seconds));
+        let template = template.as_ref().map(AsRef::as_ref);
+        request_prompt
+            .encode(self.tokenizer.as_ref()?, template, dialect)
+            .ok()
     }
 
     /// Whether a prompt gives the prompt tokens of a log entry. The operator chooses the entry's
@@ -219,20 +237,22 @@ impl AuditedModel {
             != self.encode(request_prompt, 1_700_000_000)
     }
 
-    /// Returns the messages `original` with their text parts concatenated, if only that gives the
-    /// prompt tokens of a log entry.
-    pub(super) fn concatenated_prompt(
+    /// Returns the chat `original` as an earlier release reads it, if only that gives the prompt
+    /// tokens of a log entry.
+    pub(super) fn earlier_prompt(
         &self,
         original: &Value,
         line: &Line,
         body: &Body,
-    ) -> Option<Prompt> {
-        let usual = parse_prompt(Kind::Chat, original, TextParts::Lines)?;
-        parse_prompt(Kind::Chat, original, TextParts::Concatenated).filter(|concatenated| {
-            *concatenated != usual
-                && self.gives_tokens(concatenated, line, body)
-                && !self.gives_tokens(&usual, line, body)
-        })
+    ) -> Option<EarlierPrompt> {
+        let usual = parse_prompt(Kind::Chat, original, Dialect::Current)?;
+        let earlier = Dialect::ALL.into_iter().find_map(|dialect| {
+            let warning = dialect.warning()?;
+            parse_prompt(Kind::Chat, original, dialect)
+                .filter(|prompt| *prompt != usual && self.gives_tokens(prompt, line, body))
+                .map(|prompt| EarlierPrompt { prompt, warning })
+        });
+        earlier.filter(|_| !self.gives_tokens(&usual, line, body))
     }
 
     /// Whether the files needed to tokenise this prompt are available, so that a failure of
@@ -264,7 +284,8 @@ impl AuditedModel {
             .map(Prompt::Messages);
         let mut result = PromptMatch::Differs;
         let served = self
-            .concatenated_prompt(&body.asked, line, body)
+            .earlier_prompt(&body.asked, line, body)
+            .map(|earlier| earlier.prompt)
             .or_else(|| logged_request(line, body));
         for request_prompt in served.into_iter().chain(raw_messages) {
             if !self.has_files_for(&request_prompt) {
@@ -330,13 +351,6 @@ impl AuditedModel {
             CompletionMatch::Differs
         }
     }
-}
-
-/// Decodes the tokens that follow `prompt` in the same way as the server.
-pub(super) fn decode_as_served(tokenizer: &TextTokenizer, prompt: &[u32], ids: &[u32]) -> String {
-    let mut detokeniser = Detokeniser::new(tokenizer.clone(), prompt);
-    let text: String = ids.iter().map(|&id| detokeniser.push(id)).collect();
-    text + &detokeniser.flush()
 }
 
 fn contains_in_order(text: &str, messages: &[Message]) -> bool {

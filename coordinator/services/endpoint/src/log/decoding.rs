@@ -3,6 +3,7 @@
 use obelysk_model::infer::int16::score::GivenCompletion;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::lists::{Truncation, TruncationError};
+use obelysk_response::reply::RequestedDecoding;
 use serde::{Deserialize, Serialize};
 
 /// How an answer was decoded and scored. The default is a plain answer of Obelysk's own engine.
@@ -93,6 +94,17 @@ impl Decoding {
             .sampled(sequence.sampling)
             .truncated(self.truncation)
             .logprobs(self.top_logprobs)
+    }
+}
+
+impl From<RequestedDecoding> for Decoding {
+    fn from(requested: RequestedDecoding) -> Self {
+        Self {
+            upstream: requested.upstream,
+            truncation: requested.truncation,
+            top_logprobs: requested.top_logprobs,
+            scores_prompt: requested.scores_prompt,
+        }
     }
 }
 

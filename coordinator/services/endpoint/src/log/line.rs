@@ -9,6 +9,7 @@ use crate::sampling_json::SamplingJson;
 use crate::seed::Derivation;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::transcript::Digest;
+pub use obelysk_response::reply::Kind;
 use ring::digest::{Context, SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -21,18 +22,6 @@ pub const VERSION_DERIVED_SEED: u8 = 2;
 /// Version of an answer whose body has a [`super::Decoding`], and also a [`BodyExtension`] if its
 /// seed was derived.
 pub const VERSION_DECODING: u8 = 3;
-
-/// The type of request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Kind {
-    /// A chat completion.
-    Chat,
-    /// A text completion.
-    Completion,
-    /// An embedding.
-    Embedding,
-}
 
 /// An answer that is about to be logged.
 #[derive(Clone, Debug)]

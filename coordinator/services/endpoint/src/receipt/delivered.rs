@@ -1,12 +1,12 @@
 //! Defines the part of an answer that a receipt covers. The server and the auditor derive it from
-//! the generated text, and the client reads it from the response.
+//! the generated tokens, and the client reads it from the response.
 
 use super::{Api, digest};
 use crate::answers::FAILED;
 use crate::engine::Finish;
-use crate::tools::{CallParser, CallRules};
 use data_encoding::BASE64;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::reply::Reply;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -44,7 +44,9 @@ struct Call {
 /// An answer as a client receives it, in one form for all APIs, streamed or not.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DeliveredAnswer {
-    /// The text outside tool calls, or an embedding in base64.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reasoning: String,
+    /// The text outside reasoning and tool calls, or an embedding in base64.
     text: String,
     calls: Vec<Call>,
     /// The way it ends.
@@ -55,21 +57,17 @@ pub struct DeliveredAnswer {
 type Answers = BTreeMap<usize, DeliveredAnswer>;
 
 impl DeliveredAnswer {
-    /// Returns what a client receives of a generated text, which includes any echoed prompt.
-    pub fn of_text(api: Api, rules: Option<&CallRules>, text: &str, end: End) -> Self {
+    /// Returns what a client receives of a reply, whose content includes any echoed prompt.
+    pub fn of_reply(api: Api, reply: Reply, end: End) -> Self {
         let mut answer = Self {
+            reasoning: reply.reasoning,
+            text: reply.content,
+            calls: Vec::new(),
             end,
-            ..Self::default()
         };
-        let Some(rules) = rules else {
-            answer.text += text;
-            return answer;
-        };
-        let parsed = CallParser::new(rules.clone()).push(text, end != End::Error);
-        answer.text = parsed.text;
         // The Responses API sends calls only with the end of the answer.
         if api != Api::Responses || end != End::Error {
-            let calls = parsed.calls.into_iter();
+            let calls = reply.calls.into_iter();
             answer.calls.extend(calls.map(|call| Call {
                 name: call.name,
                 arguments: call.arguments,
@@ -87,8 +85,8 @@ impl DeliveredAnswer {
             .collect();
         Self {
             text: BASE64.encode(&bytes),
-            calls: Vec::new(),
             end: End::Stop,
+            ..Self::default()
         }
     }
 
@@ -133,6 +131,12 @@ impl DeliveredAnswer {
     fn push_item(&mut self, item: &Value) -> Option<()> {
         match (item["type"].as_str()?, list(&item["content"])?) {
             ("function_call", []) => self.push_call(item),
+            ("reasoning", [part])
+                if part["type"] == "reasoning_text" && self.reasoning.is_empty() =>
+            {
+                self.reasoning += part["text"].as_str().filter(|text| !text.is_empty())?;
+                Some(())
+            }
             ("message", [part]) if part["type"] == "output_text" && self.text.is_empty() => {
                 self.text += part["text"].as_str()?;
                 Some(())
@@ -181,6 +185,7 @@ fn read_choices(response: &Value, field: &str) -> Option<Answers> {
             if position != expected_position
                 || answer.end != End::Error
                 || !lacks_others(choice, &["text", "message", "delta"], &[field])
+                || choice[field]["reasoning"] != choice[field]["reasoning_content"]
             {
                 return None;
             }
@@ -190,6 +195,7 @@ fn read_choices(response: &Value, field: &str) -> Option<Answers> {
             } else {
                 &content["content"]
             })?;
+            answer.reasoning += text(&content["reasoning"])?;
             for call in list(&content["tool_calls"])? {
                 answer.push_call(&call["function"])?;
             }
@@ -246,6 +252,7 @@ fn read_response_events(events: &[Value]) -> Option<DeliveredAnswer> {
     let mut announced_name = "";
     let mut items = DeliveredAnswer::default();
     let mut texts = Vec::new();
+    let mut reasonings = Vec::new();
     let mut whole = None;
     for event in events {
         if whole.is_some() {
@@ -254,6 +261,11 @@ fn read_response_events(events: &[Value]) -> Option<DeliveredAnswer> {
         match event["type"].as_str()?.trim_start_matches("response.") {
             "output_text.delta" => answer.text += event["delta"].as_str()?,
             "output_text.done" => texts.push(&event["text"]),
+            "reasoning_text.delta" => answer.reasoning += event["delta"].as_str()?,
+            "reasoning_text.done" => reasonings.push(&event["text"]),
+            "content_part.done" if event["part"]["type"] == "reasoning_text" => {
+                reasonings.push(&event["part"]["text"]);
+            }
             "content_part.done" => texts.push(&event["part"]["text"]),
             // Clients append the deltas to what these events announce.
             "output_item.added" => {
@@ -284,7 +296,12 @@ fn read_response_events(events: &[Value]) -> Option<DeliveredAnswer> {
     let whole = whole?;
     answer.end = whole.end;
     items.end = whole.end;
-    // A failed stream has nothing but deltas.
-    let agrees = whole == items && (whole == answer || whole == DeliveredAnswer::default());
+    // A failed stream has nothing but deltas, and perhaps a finished item of reasoning.
+    if whole == DeliveredAnswer::default() && items.reasoning == answer.reasoning {
+        items.reasoning.clear();
+    }
+    let agrees = whole == items
+        && (whole == answer || whole == DeliveredAnswer::default())
+        && reasonings.iter().all(|text| **text == answer.reasoning);
     (agrees && texts.iter().all(|text| **text == answer.text)).then_some(answer)
 }

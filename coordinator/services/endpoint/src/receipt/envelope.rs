@@ -4,7 +4,7 @@
 use super::delivered::{events, list};
 use super::{Api, Receipt};
 use crate::id::{CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX};
-use crate::tools::call_id;
+use obelysk_response::reply::call_id;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -41,7 +41,11 @@ fn has_id_and_time(receipt: &Receipt, object: &Value, prefix: &str, time_field: 
 }
 
 fn signed_call_id(receipt: &Receipt, answer: u64, call: usize) -> String {
-    call_id(&json!(format!("{CHAT_PREFIX}{}", receipt.id)), answer, call)
+    call_id(
+        &format!("{CHAT_PREFIX}{}", receipt.id),
+        answer as usize,
+        call,
+    )
 }
 
 fn chunks_match(receipt: &Receipt, response: &Value, prefix: &str) -> bool {
@@ -63,7 +67,16 @@ fn messages_match(receipt: &Receipt, response: &Value) -> bool {
         let role = (!call_counts.contains_key(&index)).then_some("assistant");
         let count = call_counts.entry(index).or_default();
         message["role"] == json!(role)
-            && has_only(message, &["role", "content", "tool_calls"])
+            && has_only(
+                message,
+                &[
+                    "role",
+                    "reasoning",
+                    "reasoning_content",
+                    "content",
+                    "tool_calls",
+                ],
+            )
             && items(&message["tool_calls"]).iter().all(|call| {
                 let position = *count;
                 *count += 1;
@@ -79,8 +92,9 @@ fn messages_match(receipt: &Receipt, response: &Value) -> bool {
 /// Checks a response object of the Responses API.
 fn response_matches(receipt: &Receipt, response: &Value) -> bool {
     let output = items(&response["output"]);
-    // A finished response has an empty message exactly if it has nothing else.
-    let has_expected_items = match output {
+    let has_reasoning = response["output"][0]["type"] == "reasoning";
+    // A finished response has an empty message exactly if it has no calls.
+    let has_expected_items = match &output[usize::from(has_reasoning)..] {
         [] => response["status"] == "in_progress" || response["status"] == "failed",
         [_] => true,
         [first, ..] => first["content"][0]["text"] != "",
@@ -90,33 +104,53 @@ fn response_matches(receipt: &Receipt, response: &Value) -> bool {
         && output
             .iter()
             .enumerate()
-            .all(|(position, item)| item_matches(receipt, item, position, &output[0]))
+            .all(|(position, item)| item_matches(receipt, item, &output[..position]))
 }
 
-/// Checks the item at `position` of an output that begins with `first`.
-fn item_matches(receipt: &Receipt, item: &Value, position: usize, first: &Value) -> bool {
-    match position.checked_sub(usize::from(first["type"] == "message")) {
-        None => {
-            item["type"] == "message"
+/// Checks the item that follows the items `earlier`. The order is reasoning, message, calls.
+fn item_matches(receipt: &Receipt, item: &Value, earlier: &[Value]) -> bool {
+    let position = earlier.len();
+    let has_own_parts = items(&item["content"])
+        .iter()
+        .all(|part| is_part_of(item, part));
+    match item["type"].as_str() {
+        Some("reasoning") => {
+            earlier.is_empty()
+                && item["id"] == format!("rs_{}", receipt.id)
+                && has_only(item, &["type", "id", "content"])
+                && has_own_parts
+        }
+        Some("message") => {
+            earlier.iter().all(|other| other["type"] == "reasoning")
                 && item["id"] == format!("msg_{}", receipt.id)
                 && item["role"] == "assistant"
                 && has_only(item, &["type", "id", "status", "role", "content"])
-                && items(&item["content"]).iter().all(is_text_part)
+                && has_own_parts
         }
-        Some(call) => {
-            item["type"] == "function_call"
-                && item["id"] == format!("fc_{}_{position}", receipt.id)
-                && item["call_id"] == signed_call_id(receipt, 0, call)
+        Some("function_call") => {
+            let first_call = earlier.partition_point(|other| other["type"] != "function_call");
+            item["id"] == format!("fc_{}_{position}", receipt.id)
+                && item["call_id"] == signed_call_id(receipt, 0, position - first_call)
                 && has_only(
                     item,
                     &["type", "id", "status", "call_id", "name", "arguments"],
                 )
         }
+        _ => false,
     }
 }
 
-fn is_text_part(part: &Value) -> bool {
-    part["type"] == "output_text" && has_only(part, &["type", "text", "logprobs"])
+/// Returns the name of an item's text, with which the names of its delta events begin.
+fn text_name(item: &Value) -> &'static str {
+    match item["type"].as_str() {
+        Some("reasoning") => "reasoning_text",
+        Some("message") => "output_text",
+        _ => "function_call_arguments",
+    }
+}
+
+fn is_part_of(item: &Value, part: &Value) -> bool {
+    part["type"] == text_name(item) && has_only(part, &["type", "text", "logprobs"])
 }
 
 /// Checks a stream of the Responses API. Events about an item must name the last one announced.
@@ -130,19 +164,20 @@ fn events_match(receipt: &Receipt, events: &[Value]) -> bool {
             "created" | "in_progress" | "completed" | "incomplete" | "failed" => {
                 return response_matches(receipt, &event["response"]);
             }
-            "output_item.added" => announced.push(&event["item"]),
+            "output_item.added" => announced.push(event["item"].clone()),
             _ => {}
         }
-        let Some(position) = announced.len().checked_sub(1) else {
+        let Some((item, earlier)) = announced.split_last() else {
             return false;
         };
         let names_item = if name.starts_with("output_item.") {
-            item_matches(receipt, &event["item"], position, announced[0])
+            event["item"]["id"] == item["id"] && item_matches(receipt, &event["item"], earlier)
         } else {
-            event["item_id"] == announced[position]["id"]
+            event["item_id"] == item["id"]
+                && (name.starts_with("content_part.") || name.starts_with(text_name(item)))
         };
         names_item
-            && event["output_index"] == position
-            && (event["part"].is_null() || is_text_part(&event["part"]))
+            && event["output_index"] == earlier.len()
+            && (event["part"].is_null() || is_part_of(item, &event["part"]))
     })
 }

@@ -3,17 +3,15 @@
 use super::{Api, DeliveredAnswer, End, FORMAT, Receipt, SignedAnswer, digest};
 use crate::answers::{AnswerRecorder, Chunk};
 use crate::id::ProofId;
-use crate::request::Request;
 use crate::response::ResponseBuilder;
-use crate::tools::CallRules;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::reply::{Reply, Request};
 use serde_json::{Value, json};
 
 /// Builds the receipt of one response.
 pub struct ReceiptIssuer {
     recorder: AnswerRecorder,
     receipt: Receipt,
-    call_rules: Option<CallRules>,
     /// The generated answers, in the order of their indices.
     open_answers: Vec<OpenAnswer>,
 }
@@ -21,7 +19,7 @@ pub struct ReceiptIssuer {
 struct OpenAnswer {
     id: ProofId,
     /// The text that the client has been sent.
-    text: String,
+    reply: Reply,
 }
 
 impl ReceiptIssuer {
@@ -32,6 +30,7 @@ impl ReceiptIssuer {
         model_id: Digest,
         body: &Value,
         request: &Request,
+        created: u64,
     ) -> Self {
         Self {
             recorder: recorder.clone(),
@@ -39,23 +38,26 @@ impl ReceiptIssuer {
                 format: FORMAT.to_owned(),
                 api,
                 id: String::new(),
-                created: 0,
+                created,
                 model_id,
                 request: digest(body),
                 ignored: request.ignored.clone(),
                 answers: Vec::new(),
             },
-            call_rules: request.call_rules.clone(),
             open_answers: Vec::new(),
         }
     }
 
+    /// Returns the response's time, in Unix seconds.
+    pub const fn created(&self) -> u64 {
+        self.receipt.created
+    }
+
     /// Announces the next generated answer, whose text begins with `echo`.
     pub fn open(&mut self, id: ProofId, echo: &str) {
-        self.open_answers.push(OpenAnswer {
-            id,
-            text: echo.to_owned(),
-        });
+        let mut reply = Reply::default();
+        reply.content += echo;
+        self.open_answers.push(OpenAnswer { id, reply });
     }
 
     /// Records a chunk that is sent to the client.
@@ -64,13 +66,12 @@ impl ReceiptIssuer {
             return;
         };
         let end = match chunk {
-            Chunk::Text { text, .. } => return open.text.push_str(text),
+            Chunk::Text { reply, .. } => return open.reply.append(reply),
             Chunk::End { finish, .. } => End::of(finish),
             Chunk::Failed(_) => End::Error,
         };
         let id = open.id;
-        let answer =
-            DeliveredAnswer::of_text(self.receipt.api, self.call_rules.as_ref(), &open.text, end);
+        let answer = DeliveredAnswer::of_reply(self.receipt.api, open.reply.clone(), end);
         self.add(index, id, &answer);
     }
 
@@ -96,7 +97,6 @@ impl ReceiptIssuer {
     pub fn sign(&mut self, response: &ResponseBuilder) -> Option<Value> {
         self.receipt.answers.first()?;
         response.id_digits().clone_into(&mut self.receipt.id);
-        self.receipt.created = response.created();
         let signature = self
             .recorder
             .log

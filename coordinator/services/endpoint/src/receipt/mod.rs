@@ -8,6 +8,7 @@ mod saved;
 
 pub(crate) use delivered::{DeliveredAnswer, End};
 pub(crate) use issuer::ReceiptIssuer;
+pub(crate) use obelysk_response::verify::MAX_SKEW_SECONDS;
 pub(crate) use saved::Exchange;
 pub use saved::{ClientReceipts, ReceiptError, ReceiptsError};
 
@@ -21,10 +22,6 @@ use std::collections::BTreeMap;
 
 /// Format identifier of receipts. It begins the signed message, which therefore is no checkpoint.
 const FORMAT: &str = "obelysk.receipt/1";
-
-/// Maximum time between sending a request and its receipt's `created`. It allows for clock skew,
-/// the upload and tokenising.
-pub(crate) const MAX_SKEW_SECONDS: u64 = 300;
 
 /// The API that a request was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

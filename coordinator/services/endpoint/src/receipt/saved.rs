@@ -4,14 +4,12 @@ use super::delivered::events;
 use super::{
     Api, DeliveredAnswer, End, FORMAT, MAX_SKEW_SECONDS, Receipt, SignedAnswer, digest, envelope,
 };
-use crate::abilities::Abilities;
 use crate::checkpoint::LogKey;
-use crate::error::ApiError;
-use crate::fields::Fields;
 use crate::id::parse_hex;
-use crate::request::{self, Request, RequestRules};
-use crate::responses;
 use crate::service::MODEL_ID_PREFIX;
+use obelysk_response::reply::{
+    Abilities, Fields, Request, RequestError, RequestRules, read_request, to_chat_request,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,7 +92,7 @@ struct SavedExchange {
 pub struct Exchange {
     pub(crate) receipt: Receipt,
     /// Reading fails if the request continues a conversation that was not saved.
-    pub(crate) request: Result<Request, ApiError>,
+    pub(crate) request: Result<Request, RequestError>,
     /// The indices of the answers whose stream failed.
     pub(crate) failed: BTreeSet<usize>,
     /// Whether the client's clock confirms the receipt's time.
@@ -271,11 +269,11 @@ impl ClientReceipts {
         api: Api,
         body: &Value,
         response: &Value,
-    ) -> Result<Request, ApiError> {
+    ) -> Result<Request, RequestError> {
         let mut fields = Fields::read_leniently(body.to_string().as_bytes(), false)?;
         if api == Api::Responses {
             let lookup = |id: &str| self.stored_items.get(id).cloned();
-            let mut items = responses::to_chat_request(&mut fields, &lookup)?.items;
+            let mut items = to_chat_request(&mut fields, &lookup)?.items;
             let mut store = |owner: &Value, items: Value| {
                 let id = owner["id"].as_str().unwrap_or_default().to_owned();
                 self.stored_items
@@ -288,7 +286,7 @@ impl ClientReceipts {
             }
             store(response, json!(items));
         }
-        request::read_for(
+        read_request(
             api.kind(),
             &fields.into_body(),
             RequestRules::default(),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::error::ApiError;
-use crate::fields::Fields;
+use obelysk_response::reply::{Fields, to_chat_request};
 use serde_json::{Value, json};
 
 const KEY: &str = "alice";
@@ -16,7 +16,7 @@ fn translate(
     let mut fields = Fields::read(body.to_string().as_bytes())?;
     let context = to_chat_request(&mut fields, &|id| store.get(key, id))?;
     let chat = serde_json::from_slice(&fields.into_body()).unwrap();
-    Ok((chat, ResponseWriter::new(context, store.clone(), key)))
+    Ok((chat, ResponseWriter::new(context)))
 }
 
 fn call() -> Value {
@@ -35,10 +35,13 @@ fn chat_response(digits: &str) -> Value {
 fn a_conversation_is_the_same_whether_it_is_repeated_or_referred_to() {
     let store = ResponseStore::default();
     let first = json!({ "instructions": "Be brief.", "input": "Time?" });
-    let response = translate(&store, KEY, &first)
-        .unwrap()
-        .1
-        .response(&chat_response("ab"));
+    let answer = |body: &Value, digits| {
+        let mut writer = translate(&store, KEY, body).unwrap().1;
+        let response = writer.response(&chat_response(digits));
+        store.save(KEY, &mut writer);
+        response
+    };
+    let response = answer(&first, "ab");
     let [message, function_call] = [0, 1].map(|index| &response["output"][index]);
     let question = json!({ "role": "user", "content": "Time?" });
     let result = json!({ "type": "function_call_output", "call_id": "c1", "output": "12:00" });
@@ -68,10 +71,7 @@ fn a_conversation_is_the_same_whether_it_is_repeated_or_referred_to() {
     assert_eq!(code(KEY, &repeated), Some("invalid_value"));
 
     let private = json!({ "input": "Time?", "store": false });
-    translate(&store, KEY, &private)
-        .unwrap()
-        .1
-        .response(&chat_response("cd"));
+    answer(&private, "cd");
     assert_eq!(
         [store.get(KEY, "resp_cd"), store.get(KEY, "msg_cd")],
         [None, None]
@@ -124,7 +124,11 @@ fn errors_name_the_parameters_of_this_api() {
         ("input", json!([3]), "input[0].role"),
         ("input", image, "input[0].content"),
         ("input", orphan, "input[0].call_id"),
-        ("input", json!([{ "type": "reasoning" }]), "input[0].type"),
+        (
+            "input",
+            json!([{ "type": "web_search_call" }]),
+            "input[0].type",
+        ),
         ("instructions", json!(3), "instructions"),
         ("max_output_tokens", json!(0), "max_output_tokens"),
         ("messages", json!([]), "messages"),

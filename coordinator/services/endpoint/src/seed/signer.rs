@@ -1,13 +1,14 @@
 //! The server's side of seed derivation: holds the secret key, and decides which requests get a
 //! derived seed.
 
-use super::{Derivation, Message, Nonce, SeedKey, SeedSignature};
+use super::{Derivation, Nonce, SeedKey};
 use crate::config::EndpointError;
 use crate::error::ApiError;
 use crate::id::random;
-use bls12_381::{G1Affine, G2Affine, Scalar};
 use obelysk_net::identity::{read_private, write_private};
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::reply::SeedSource;
+use obelysk_response::seed::SeedSecret;
 use std::path::Path;
 
 /// The secret key's file in the server's state folder.
@@ -31,35 +32,12 @@ pub enum HiddenSampling {
     Greedy,
 }
 
-/// The origin of a request's seed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SeedSource {
-    /// The request names none, so the server picks one.
-    Server,
-    /// The request's `seed`.
-    Client,
-    /// The request's `seed_key` and `seed_nonce`.
-    Nonce {
-        /// The key that the client expects.
-        key: SeedKey,
-        /// The client's nonce.
-        nonce: Nonce,
-    },
-}
-
 /// A server's secret key.
-pub struct SeedSigner {
-    secret: Scalar,
-    public_key: SeedKey,
-}
+pub struct SeedSigner(SeedSecret);
 
 impl SeedSigner {
     pub fn from_bytes(bytes: &[u8; KEY_BYTES]) -> Self {
-        let secret = Scalar::from_bytes_wide(bytes);
-        Self {
-            secret,
-            public_key: SeedKey(G2Affine::from(G2Affine::generator() * secret).to_compressed()),
-        }
+        Self(SeedSecret::from_bytes(bytes))
     }
 
     /// Reads the key in a state folder, or creates it. The caller holds the folder's lock.
@@ -92,7 +70,7 @@ impl SeedSigner {
 
     /// The public key.
     pub const fn key(&self) -> SeedKey {
-        self.public_key
+        self.0.key()
     }
 
     /// Returns the nonce from which a request's seeds are derived, or `None` if `seed` is used
@@ -107,7 +85,7 @@ impl SeedSigner {
         accepts_raw_seed: bool,
     ) -> Result<Option<Nonce>, ApiError> {
         match source {
-            SeedSource::Nonce { key, nonce } if *key == self.public_key => Ok(Some(nonce.clone())),
+            SeedSource::Nonce { key, nonce } if *key == self.0.key() => Ok(Some(nonce.clone())),
             SeedSource::Nonce { .. } => {
                 let text = "`seed_key` is not this server's key. If the operator has replaced it, \
                             read `obelysk.seed_key` from GET /v1/models/NAME and then choose a \
@@ -131,19 +109,6 @@ impl SeedSigner {
         nonce: &Nonce,
         prompts: &[Vec<u32>],
     ) -> Vec<Derivation> {
-        let sign = |(index, prompt): (u32, &Vec<u32>)| {
-            let point = Message {
-                key: &self.public_key,
-                model_id,
-                temperature,
-                index,
-                nonce,
-                prompt,
-            }
-            .hash_to_curve();
-            let signature = SeedSignature(G1Affine::from(point * self.secret).to_compressed());
-            Derivation::new(self.public_key, nonce.clone(), index, signature)
-        };
-        (0..).zip(prompts).map(sign).collect()
+        self.0.derive(model_id, temperature, nonce, prompts)
     }
 }

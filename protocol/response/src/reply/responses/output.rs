@@ -1,10 +1,10 @@
 //! Translates a chat response, or the chunks of its stream, to a response object and its events.
-//! The output is one message, followed by the answer's tool calls.
+//! The output has any reasoning, then a message, then any tool calls.
 
 use super::input::ResponseContext;
-use super::store::ResponseStore;
-use crate::id::{CHAT_PREFIX, RESPONSE_PREFIX};
+use crate::reply::output::{CHAT_PREFIX, RESPONSE_PREFIX};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// Builds one response.
 pub struct ResponseWriter {
@@ -12,12 +12,14 @@ pub struct ResponseWriter {
     response: Value,
     /// The conversation before this response.
     items: Vec<Value>,
-    store: ResponseStore,
-    /// The id of the caller's API key.
-    key: String,
+    /// The finished items of this response.
+    output: Vec<Value>,
+    stored_items: BTreeMap<String, String>,
     /// The digits that the ids of the response, its items and its proof share; empty before the
     /// first chunk.
     digits: String,
+    /// The reasoning, while its item is open.
+    reasoning: Option<String>,
     /// The message's text, once its item has been announced.
     text: Option<String>,
     logprobs: Vec<Value>,
@@ -30,13 +32,14 @@ pub struct ResponseWriter {
 }
 
 impl ResponseWriter {
-    /// Starts the response to a request of the API key with the id `key`.
-    pub fn new(context: ResponseContext, store: ResponseStore, key: &str) -> Self {
+    /// Starts a response.
+    pub fn new(context: ResponseContext) -> Self {
         Self {
             response: context.settings,
             items: context.items,
-            store,
-            key: key.to_owned(),
+            output: Vec::new(),
+            stored_items: BTreeMap::new(),
+            reasoning: None,
             digits: String::new(),
             text: None,
             logprobs: Vec::new(),
@@ -49,9 +52,15 @@ impl ResponseWriter {
     }
 
     /// Translates a non-streaming chat response.
-    pub fn response(mut self, chat: &Value) -> Value {
+    pub fn response(&mut self, chat: &Value) -> Value {
         self.events(chat);
-        self.response
+        self.response.take()
+    }
+
+    /// Returns the JSON lists of items to which later requests may refer, by their ids. There are
+    /// none before the response is complete.
+    pub fn take_stored_items(&mut self) -> BTreeMap<String, String> {
+        std::mem::take(&mut self.stored_items)
     }
 
     /// Translates the next chunk to events. The chunk with `usage` ends the response.
@@ -72,6 +81,9 @@ impl ResponseWriter {
         let message = choice.get("delta").unwrap_or(&choice["message"]);
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let logprobs = list(&choice["logprobs"]["content"]);
+        if let Some(text) = message["reasoning"].as_str() {
+            self.write_reasoning(text);
+        }
         if let Some(text) = message["content"].as_str().filter(|text| !text.is_empty()) {
             self.open_message().push_str(text);
             self.emit_for_part(
@@ -104,17 +116,27 @@ impl ResponseWriter {
         );
     }
 
-    /// Emits an event about the message's only part.
+    /// Emits an event about the open item's only part.
     fn emit_for_part(&mut self, name: &str, event: Value) {
-        let place = json!({ "item_id": self.message_id(), "output_index": 0, "content_index": 0 });
+        let id = if self.reasoning.is_some() {
+            self.reasoning_id()
+        } else {
+            self.message_id()
+        };
+        let place = json!({ "item_id": id, "output_index": self.output.len(), "content_index": 0 });
         self.emit(&format!("response.{name}"), merged(event, place));
     }
 
-    fn emit_item(&mut self, stage: &str, index: usize, item: &Value) {
+    fn emit_item(&mut self, stage: &str, item: &Value) {
         self.emit(
             &format!("response.output_item.{stage}"),
-            json!({ "output_index": index, "item": item }),
+            json!({ "output_index": self.output.len(), "item": item }),
         );
+    }
+
+    fn close_item(&mut self, item: Value) {
+        self.emit_item("done", &item);
+        self.output.push(item);
     }
 
     fn update(&mut self, fields: Value) {
@@ -140,16 +162,46 @@ impl ResponseWriter {
         self.emit_response("in_progress");
     }
 
+    fn reasoning_id(&self) -> String {
+        format!("rs_{}", self.digits)
+    }
+
+    fn reasoning_item(&self, parts: &[Value]) -> Value {
+        json!({ "id": self.reasoning_id(), "type": "reasoning", "summary": [], "content": parts })
+    }
+
+    fn write_reasoning(&mut self, text: &str) {
+        let is_new = self.reasoning.is_none();
+        self.reasoning.get_or_insert_default().push_str(text);
+        if is_new {
+            self.emit_item("added", &self.reasoning_item(&[]));
+            self.emit_for_part("content_part.added", json!({ "part": reasoning_part("") }));
+        }
+        self.emit_for_part("reasoning_text.delta", json!({ "delta": text }));
+    }
+
+    fn close_reasoning(&mut self) {
+        let Some(text) = self.reasoning.clone() else {
+            return;
+        };
+        let part = reasoning_part(&text);
+        self.emit_for_part("reasoning_text.done", json!({ "text": text }));
+        self.emit_for_part("content_part.done", json!({ "part": part }));
+        self.close_item(self.reasoning_item(&[part]));
+        self.reasoning = None;
+    }
+
     /// Announces the message if that has not happened yet, and returns its text.
     fn open_message(&mut self) -> &mut String {
         if self.text.is_none() {
-            self.emit_item("added", 0, &self.message("in_progress", &[]));
+            self.close_reasoning();
+            self.emit_item("added", &self.message("in_progress", &[]));
             self.emit_for_part("content_part.added", json!({ "part": text_part("", &[]) }));
         }
         self.text.get_or_insert_default()
     }
 
-    fn close_message(&mut self, status: &str) -> Value {
+    fn close_message(&mut self, status: &str) {
         let text = self.open_message().clone();
         let part = text_part(&text, &self.logprobs);
         self.emit_for_part(
@@ -158,18 +210,18 @@ impl ResponseWriter {
         );
         self.emit_for_part("content_part.done", json!({ "part": part }));
         let item = self.message(status, &[part]);
-        self.emit_item("done", 0, &item);
-        item
+        self.close_item(item);
     }
 
-    fn write_call(&mut self, index: usize, call: &Value) -> Value {
+    fn write_call(&mut self, call: &Value) {
+        let index = self.output.len();
         let id = format!("fc_{}_{index}", self.digits);
         let name = &call["function"]["name"];
         let arguments = &call["function"]["arguments"];
         let item = json!({
             "id": id, "type": "function_call", "call_id": call["id"], "name": name, "arguments": "", "status": "in_progress",
         });
-        self.emit_item("added", index, &item);
+        self.emit_item("added", &item);
         self.emit(
             "response.function_call_arguments.delta",
             json!({ "item_id": id, "output_index": index, "delta": arguments }),
@@ -182,8 +234,7 @@ impl ResponseWriter {
             item,
             json!({ "arguments": arguments, "status": "completed" }),
         );
-        self.emit_item("done", index, &item);
-        item
+        self.close_item(item);
     }
 
     fn finish(&mut self, usage: &Value) {
@@ -192,19 +243,22 @@ impl ResponseWriter {
         } else {
             "completed"
         };
-        let mut output = Vec::new();
+        self.close_reasoning();
         if self.text.is_some() || self.calls.is_empty() {
-            output.push(self.close_message(status));
+            self.close_message(status);
         }
         for call in std::mem::take(&mut self.calls) {
-            output.push(self.write_call(output.len(), &call));
+            self.write_call(&call);
         }
+        let output = std::mem::take(&mut self.output);
+        let reasoning_tokens = usage["completion_tokens_details"]["reasoning_tokens"].as_u64();
         self.update(json!({
             "status": status, "output": output,
             "incomplete_details": self.is_cut_off.then(|| json!({ "reason": "max_output_tokens" })),
             "usage": {
                 "input_tokens": usage["prompt_tokens"], "output_tokens": usage["completion_tokens"], "total_tokens": usage["total_tokens"],
-                "input_tokens_details": { "cached_tokens": 0, "cache_write_tokens": 0 }, "output_tokens_details": { "reasoning_tokens": 0 },
+                "input_tokens_details": { "cached_tokens": 0, "cache_write_tokens": 0 },
+                "output_tokens_details": { "reasoning_tokens": reasoning_tokens.unwrap_or(0) },
             },
         }));
         if !self.token_ids.is_empty() {
@@ -217,12 +271,9 @@ impl ResponseWriter {
     }
 
     fn store_output(&mut self, output: Vec<Value>) {
-        let insert = |owner: &Value, items: Value| {
-            self.store.insert(
-                &self.key,
-                owner["id"].as_str().unwrap_or_default(),
-                items.to_string(),
-            );
+        let mut insert = |owner: &Value, items: Value| {
+            let id = owner["id"].as_str().unwrap_or_default();
+            self.stored_items.insert(id.to_owned(), items.to_string());
         };
         output.iter().for_each(|item| insert(item, json!([item])));
         self.items.extend(output);
@@ -236,6 +287,10 @@ impl ResponseWriter {
         self.update(json!({ "status": "failed", "error": { "code": "server_error", "message": error["message"] } }));
         self.emit_response("failed");
     }
+}
+
+fn reasoning_part(text: &str) -> Value {
+    json!({ "type": "reasoning_text", "text": text })
 }
 
 fn text_part(text: &str, logprobs: &[Value]) -> Value {

@@ -1,7 +1,7 @@
 //! Parses chat messages in the formats that OpenAI's clients send. `serve` and batch files share
 //! this parser.
 
-use obelysk_model::chat::Message;
+use obelysk_text::chat::Message;
 use serde_json::{Map, Value};
 
 /// The roles that a conversation may have.
@@ -12,21 +12,6 @@ pub enum Roles {
     Standard,
     /// Any role: the chat template decides.
     Any,
-}
-
-/// The warning for a proved prompt that matches its request only as [`TextParts::Concatenated`].
-pub const CONCATENATED_WARNING: &str = "the server chose to join a message's text parts without \
-                                        newlines, as release 4107a5c does";
-
-/// The way in which the text parts of a message become one text.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum TextParts {
-    /// A newline separates them.
-    #[default]
-    Lines,
-    /// Nothing separates them, as in release 4107a5c.
-    Concatenated,
 }
 
 /// An invalid field in a conversation.
@@ -76,6 +61,14 @@ fn is_misspelt(role: &str) -> bool {
 /// Whether a message has tool calls, or is the result of one.
 pub(crate) fn is_about_tools(message: &Map<String, Value>) -> bool {
     has_tool_calls(message) || message.get("role").is_some_and(|role| role == "tool")
+}
+
+/// Returns the reasoning in a message of the assistant.
+pub(crate) fn reasoning(message: &Map<String, Value>) -> Option<&str> {
+    let text = |name: &str| message.get(name)?.as_str().filter(|text| !text.is_empty());
+    text("reasoning_content")
+        .or_else(|| text("reasoning"))
+        .filter(|_| text("role") == Some("assistant"))
 }
 
 fn has_tool_calls(message: &Map<String, Value>) -> bool {

@@ -1,13 +1,12 @@
-//! Reads the prompt of a chat request, with its tools and template options, and tokenises it. The
-//! server, audits and `obelysk verify` share this code, so that they build the same prompt.
+//! Reads the prompt of a chat request, with its tools, reasoning and template options.
 
-use crate::error::ApiError;
-use crate::fields::Fields;
-use crate::messages::{self, MessageError, Roles, TextParts};
-use crate::request::Prompt;
-use crate::tools::{self, CallRules};
-use obelysk_model::chat::{ChatTemplate, Conversation, PromptEnd};
-use obelysk_model::import::TextTokenizer;
+use super::dialect::Dialect;
+use super::error::RequestError;
+use super::fields::Fields;
+use super::messages::{self, MessageError, Roles};
+use super::prompt::{Chat, Prompt};
+use super::tools;
+use obelysk_text::chat::{Conversation, PromptEnd};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
@@ -21,8 +20,6 @@ pub struct ChatPrompt {
     /// The log's copy: the messages as they were sent, or an object with all parameters that
     /// determine the prompt if there are others.
     pub original: Value,
-    /// The calls that an answer may make, if the model is offered tools.
-    pub call_rules: Option<CallRules>,
     /// The parameters that were consumed but are not obeyed.
     pub ignored: Vec<String>,
 }
@@ -31,7 +28,7 @@ pub struct ChatPrompt {
 ///
 /// # Errors
 /// One of them is invalid; the error names it.
-pub fn take(fields: &mut Fields, text_parts: TextParts) -> Result<ChatPrompt, ApiError> {
+pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, RequestError> {
     let mut sent: Vec<Map<String, Value>> = fields.require("messages", "a list of messages")?;
     let offer = tools::take_offer(fields)?;
     let mut conversation = Conversation::default();
@@ -39,7 +36,7 @@ pub fn take(fields: &mut Fields, text_parts: TextParts) -> Result<ChatPrompt, Ap
     conversation.variables = take_variables(fields)?;
     conversation.end = take_end(fields)?;
     let mut original = json!(sent);
-    if text_parts == TextParts::Concatenated {
+    if dialect == Dialect::ConcatenatedParts {
         sent.iter_mut().for_each(messages::concatenate_parts);
     }
     let has_options = conversation != Conversation::default();
@@ -50,62 +47,61 @@ pub fn take(fields: &mut Fields, text_parts: TextParts) -> Result<ChatPrompt, Ap
             "continue_final_message": conversation.end == PromptEnd::InsideLastMessage,
         });
     }
-    let prompt = if !sent.is_empty() && (has_options || sent.iter().any(messages::is_about_tools)) {
+    if let Some(choice) = offer.demand {
+        if conversation.end != PromptEnd::NewReply {
+            let problem = "can demand a call only in a new reply: remove `continue_final_message` \
+                           and `add_generation_prompt`";
+            return Err(RequestError::invalid_value("tool_choice", problem));
+        }
+        original["tool_choice"] = choice;
+    }
+    let is_current = dialect == Dialect::Current;
+    conversation.keeps_trailing_space =
+        !is_current && conversation.end == PromptEnd::InsideLastMessage;
+    let has_reasoning = is_current && sent.iter().find_map(messages::reasoning).is_some();
+    let is_plain = !has_options && !has_reasoning && !sent.iter().any(messages::is_about_tools);
+    let prompt = if !sent.is_empty() && !is_plain {
         conversation.messages = read_messages(&sent)?;
-        Prompt::Conversation(conversation)
+        if has_reasoning {
+            add_reasoning(&sent, &mut conversation.messages);
+        }
+        Prompt::Conversation(Chat {
+            conversation,
+            rules: offer.rules,
+        })
     } else {
         Prompt::Messages(messages::read(&sent, Roles::Standard).map_err(invalid_message)?)
     };
     Ok(ChatPrompt {
         prompt,
         original,
-        call_rules: offer.call_rules,
         ignored: offer.ignored,
     })
 }
 
-/// Renders and tokenises a conversation.
-///
-/// # Errors
-/// The template fails, or the conversation has tools and the template does not support them.
-pub fn encode(
-    conversation: &Conversation,
-    template: &ChatTemplate,
-    tokenizer: &TextTokenizer,
-) -> Result<Vec<u32>, ApiError> {
-    let has_tools = !conversation.tools.is_empty();
-    let mut messages = conversation.messages.iter().filter_map(Value::as_object);
-    if has_tools || messages.any(messages::is_about_tools) {
-        tools::check_support(template, tokenizer, has_tools).map_err(|reason| {
-            let (param, subject) = if has_tools {
-                ("tools", "`tools` is")
-            } else {
-                ("messages", "tool calls and their results are")
-            };
-            let text = format!(
-                "{subject} not supported by this model, because its chat template {reason}: send \
-                 no tools, or use a model that was trained to call them, such as Qwen3"
-            );
-            ApiError::invalid_field("unsupported_parameter", param, text)
-        })?;
+/// Copies the reasoning of each sent message, under every name that templates use.
+fn add_reasoning(sent: &[Map<String, Value>], converted: &mut [Value]) {
+    for (sent, message) in sent.iter().zip(converted) {
+        let Some(reasoning) = messages::reasoning(sent) else {
+            continue;
+        };
+        message["reasoning"] = json!(reasoning);
+        message["reasoning_content"] = json!(reasoning);
+        // The template of gpt-oss refuses a call that has both content and `thinking`.
+        if message["tool_calls"].is_null() || message["content"] == "" {
+            message["thinking"] = json!(reasoning);
+        }
     }
-    let invalid = |text: String| ApiError::invalid_field("invalid_value", "messages", text);
-    let text = template
-        .render_conversation(conversation)
-        .map_err(|error| invalid(error.to_string()))?;
-    tokenizer
-        .encode_plain(&text)
-        .map_err(|error| invalid(error.to_string()))
 }
 
-fn take_variables(fields: &mut Fields) -> Result<BTreeMap<String, Value>, ApiError> {
+fn take_variables(fields: &mut Fields) -> Result<BTreeMap<String, Value>, RequestError> {
     let name = "chat_template_kwargs";
     let variables: BTreeMap<String, Value> = fields.take(name, "an object")?.unwrap_or_default();
     match RESERVED_VARIABLES
         .iter()
         .find(|reserved| variables.contains_key(**reserved))
     {
-        Some(reserved) => Err(ApiError::invalid_value(
+        Some(reserved) => Err(RequestError::invalid_value(
             &format!("{name}.{reserved}"),
             "belongs at the top level of the request",
         )),
@@ -113,11 +109,11 @@ fn take_variables(fields: &mut Fields) -> Result<BTreeMap<String, Value>, ApiErr
     }
 }
 
-fn take_end(fields: &mut Fields) -> Result<PromptEnd, ApiError> {
+fn take_end(fields: &mut Fields) -> Result<PromptEnd, RequestError> {
     let starts_reply = fields.take("add_generation_prompt", "true or false")?;
     let continues = fields.take("continue_final_message", "true or false")?;
     match (starts_reply, continues) {
-        (Some(true), Some(true)) => Err(ApiError::invalid_value(
+        (Some(true), Some(true)) => Err(RequestError::invalid_value(
             "continue_final_message",
             "contradicts `add_generation_prompt`: set only one of them to true",
         )),
@@ -127,12 +123,12 @@ fn take_end(fields: &mut Fields) -> Result<PromptEnd, ApiError> {
     }
 }
 
-fn invalid_message(error: MessageError) -> ApiError {
-    ApiError::invalid_field("invalid_value", error.field(), error.to_string())
+fn invalid_message(error: MessageError) -> RequestError {
+    RequestError::invalid_field("invalid_value", error.field(), error.to_string())
 }
 
 /// Converts OpenAI's messages to the form that chat templates expect.
-fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, ApiError> {
+fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, RequestError> {
     // Some templates want the tool's name beside its result.
     let mut tool_names = BTreeMap::new();
     let mut converted = Vec::new();
@@ -149,7 +145,7 @@ fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, ApiError> {
             (Some("tool"), _) => {
                 let id = field("tool_call_id");
                 let name = id.as_str().and_then(|id| tool_names.get(id)).ok_or_else(|| {
-                    ApiError::invalid_value(&path("tool_call_id"), "must be the `id` of an earlier tool call")
+                    RequestError::invalid_value(&path("tool_call_id"), "must be the `id` of an earlier tool call")
                 })?;
                 json!({ "role": "tool", "content": content()?, "tool_call_id": id, "name": name })
             }
@@ -159,7 +155,7 @@ fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, ApiError> {
                     let path = path(&format!("tool_calls[{position}]"));
                     let function = &call["function"];
                     let (Some(id), Some(name)) = (call["id"].as_str(), function["name"].as_str()) else {
-                        return Err(ApiError::invalid_value(&path, "must have an `id` and a `function` with a `name`"));
+                        return Err(RequestError::invalid_value(&path, "must have an `id` and a `function` with a `name`"));
                     };
                     let arguments = tools::read_arguments(&function["arguments"], &format!("{path}.function.arguments"))?;
                     tool_names.insert(id, name);
@@ -168,7 +164,7 @@ fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, ApiError> {
                 let text = if field("content").is_null() { String::new() } else { content()? };
                 json!({ "role": "assistant", "content": text, "tool_calls": calls })
             }
-            _ => return Err(ApiError::invalid_value(&path("tool_calls"), "must be a list, in a message of the `assistant`")),
+            _ => return Err(RequestError::invalid_value(&path("tool_calls"), "must be a list, in a message of the `assistant`")),
         });
     }
     Ok(converted)

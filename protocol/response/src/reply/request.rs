@@ -1,15 +1,13 @@
 //! Parses request bodies, in the formats that OpenAI's clients send, into a [`Request`].
 
-use crate::abilities::Abilities;
-use crate::conversation;
-use crate::error::ApiError;
-use crate::fields::{Fields, TokenOptions};
-use crate::log::{Decoding, Kind};
-use crate::messages::TextParts;
-use crate::parameters::{MAX_CHOICES, UNSET};
-use crate::seed::{Derivation, SeedSource};
-use crate::tools::CallRules;
-use obelysk_model::chat::{Conversation, Message};
+use super::abilities::{Abilities, RequestedDecoding};
+use super::conversation;
+use super::dialect::Dialect;
+use super::error::RequestError;
+use super::fields::{Fields, Kind, SeedSource, TokenOptions};
+use super::parameters::{MAX_CHOICES, UNSET};
+use super::prompt::Prompt;
+use crate::seed::Derivation;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use serde::Deserialize;
@@ -31,21 +29,10 @@ pub struct RequestRules {
     pub strict_sampling: bool,
     /// Whether every invalid or unsupported parameter fails the request.
     pub strict_parameters: bool,
-    /// The way in which a message's text parts are joined.
-    pub text_parts: TextParts,
-}
-
-/// One input to a model.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Prompt {
-    /// Plain text.
-    Text(String),
-    /// Token ids.
-    Ids(Vec<u32>),
-    /// A conversation.
-    Messages(Vec<Message>),
-    /// A conversation with tools or template options.
-    Conversation(Conversation),
+    /// The conventions for chats.
+    pub dialect: Dialect,
+    /// The seed for a request that samples and has none. A server chooses it anew for each.
+    pub random_seed: u64,
 }
 
 /// A parsed inference request.
@@ -59,8 +46,8 @@ pub struct Request {
     pub prompts: Vec<(Prompt, Value)>,
     /// Maximum number of tokens per completion.
     pub max_tokens: Option<usize>,
-    /// The tool calls that an answer may make, if the model is offered tools.
-    pub call_rules: Option<CallRules>,
+    /// The conventions with which it was read.
+    pub dialect: Dialect,
     /// The stop sequences.
     pub stops: Vec<String>,
     /// Whether the response is streamed.
@@ -82,7 +69,7 @@ pub struct Request {
     /// The requested `top_k`, `top_p`, `logprobs` and `echo`.
     pub token_options: TokenOptions,
     /// The engine, and those of `token_options` that are obeyed and that the proofs then cover.
-    pub decoding: Decoding,
+    pub decoding: RequestedDecoding,
     /// The origin of the seed in `sampling`.
     pub seed_source: SeedSource,
     /// One derivation per answer, once the server has derived the seeds. They replace the seed in
@@ -143,37 +130,16 @@ impl Request {
     }
 }
 
-/// Parses a request body for models that can at most sample.
-///
-/// # Errors
-/// As [`read_for`].
-#[cfg(test)]
-pub fn read(
-    kind: Kind,
-    body: &[u8],
-    strict: bool,
-    logit_fraction: impl Fn(&str) -> Option<u8>,
-) -> Result<Request, ApiError> {
-    let rules = RequestRules {
-        strict_sampling: strict,
-        ..RequestRules::default()
-    };
-    read_for(kind, body, rules, |model| Abilities {
-        logit_fraction: logit_fraction(model),
-        ..Abilities::default()
-    })
-}
-
 /// Parses a request body. `abilities` says what the server can do with the model of a given name.
 ///
 /// # Errors
 /// A field is invalid or unsupported; the error names it.
-pub fn read_for(
+pub fn read_request(
     kind: Kind,
     body: &[u8],
     rules: RequestRules,
     abilities: impl Fn(&str) -> Abilities,
-) -> Result<Request, ApiError> {
+) -> Result<Request, RequestError> {
     let mut fields = if rules.strict_parameters {
         Fields::read(body)?
     } else {
@@ -187,7 +153,7 @@ pub fn read_for(
     let sampling = abilities
         .logit_fraction
         .filter(|_| kind != Kind::Embedding)
-        .and_then(|fraction| fields.take_sampling(fraction));
+        .and_then(|fraction| fields.take_sampling(fraction, rules.random_seed));
     let decoding = abilities.take_decoding(&mut fields, kind, token_options, sampling.is_some())?;
     let seed_source = if sampling.is_some() {
         fields.take_seed_source(has_seed)?
@@ -200,12 +166,10 @@ pub fn read_for(
     } else {
         1
     };
-    let mut call_rules = None;
     let mut ignored = Vec::new();
     let prompts = match kind {
         Kind::Chat => {
-            let chat = conversation::take(&mut fields, rules.text_parts)?;
-            call_rules = chat.call_rules;
+            let chat = conversation::take(&mut fields, rules.dialect)?;
             ignored = chat.ignored;
             vec![(chat.prompt, chat.original)]
         }
@@ -228,7 +192,7 @@ pub fn read_for(
         kind,
         model,
         prompts,
-        call_rules,
+        dialect: rules.dialect,
         max_tokens: if generates {
             parse_max_tokens(kind, &mut fields)?
         } else {
@@ -263,7 +227,7 @@ pub fn read_for(
     })
 }
 
-fn parse_stops(fields: &mut Fields) -> Result<Vec<String>, ApiError> {
+fn parse_stops(fields: &mut Fields) -> Result<Vec<String>, RequestError> {
     let stops = match fields.take("stop", "a text or a list of texts")? {
         None => Vec::new(),
         Some(OneOrMore::One(text)) => vec![text],
@@ -271,19 +235,19 @@ fn parse_stops(fields: &mut Fields) -> Result<Vec<String>, ApiError> {
     };
     if stops.len() > MAX_STOPS || stops.iter().any(String::is_empty) {
         let text = format!("`stop` must be at most {MAX_STOPS} texts, none of them empty");
-        return Err(ApiError::invalid_field("invalid_value", "stop", text));
+        return Err(RequestError::invalid_field("invalid_value", "stop", text));
     }
     Ok(stops)
 }
 
 /// Consumes the token limit under all of its names, of which the first one counts.
-fn parse_max_tokens(kind: Kind, fields: &mut Fields) -> Result<Option<usize>, ApiError> {
+fn parse_max_tokens(kind: Kind, fields: &mut Fields) -> Result<Option<usize>, RequestError> {
     let mut limit = None;
     for name in ["max_completion_tokens", "max_tokens", "n_predict"] {
         let value: Option<i64> = fields.take(name, "a number of tokens")?;
         if value == Some(0) {
             let text = format!("`{name}` must be at least 1, or {UNSET} for no limit");
-            return Err(ApiError::invalid_field("invalid_value", name, text));
+            return Err(RequestError::invalid_field("invalid_value", name, text));
         }
         limit = limit.or(value);
     }
@@ -298,7 +262,10 @@ fn parse_max_tokens(kind: Kind, fields: &mut Fields) -> Result<Option<usize>, Ap
 ///
 /// # Errors
 /// The field is missing or invalid.
-pub fn parse_prompts(name: &str, fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, ApiError> {
+pub fn parse_prompts(
+    name: &str,
+    fields: &mut Fields,
+) -> Result<Vec<(Prompt, Value)>, RequestError> {
     let prompts = match fields.require(name, "a text, token ids, or a list of either")? {
         Input::Text(text) => vec![Prompt::Text(text)],
         Input::Texts(texts) => texts.into_iter().map(Prompt::Text).collect(),
@@ -306,7 +273,7 @@ pub fn parse_prompts(name: &str, fields: &mut Fields) -> Result<Vec<(Prompt, Val
         Input::Lists(lists) => lists.into_iter().map(Prompt::Ids).collect(),
     };
     if prompts.is_empty() || prompts.len() > MAX_PROMPTS {
-        return Err(ApiError::invalid_field(
+        return Err(RequestError::invalid_field(
             "invalid_value",
             name,
             format!("`{name}` must have 1 to {MAX_PROMPTS} texts"),
@@ -321,172 +288,4 @@ pub fn parse_prompts(name: &str, fields: &mut Fields) -> Result<Vec<(Prompt, Val
         .map(|prompt| (original_json(&prompt), prompt))
         .map(|(original, prompt)| (prompt, original))
         .collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn chat(messages: &str) -> Result<Vec<Message>, ApiError> {
-        let request = read(
-            Kind::Chat,
-            format!("{{\"model\": \"m\", \"messages\": {messages}}}").as_bytes(),
-            false,
-            |_| None,
-        )?;
-        let Some((Prompt::Messages(messages), _)) = request.prompts.into_iter().next() else {
-            panic!("a conversation")
-        };
-        Ok(messages)
-    }
-
-    #[test]
-    fn messages_are_parsed_in_the_formats_that_clients_send() {
-        let parts = r#"[{"role": "developer", "content": "Be brief."},
-            {"role": "user", "name": "a", "content": [{"type": "text", "text": "What "}, {"type": "text", "text": "is it?"}]}]"#;
-        assert_eq!(
-            chat(parts).unwrap(),
-            [
-                Message::new("system", "Be brief."),
-                Message::new("user", "What \nis it?")
-            ]
-        );
-        for (messages, param) in [
-            (
-                r#"[{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "x"}}]}]"#,
-                "messages[0].content",
-            ),
-            (
-                r#"[{"role": "user", "content": "a"}, {"role": "tool", "content": "b"}]"#,
-                "messages[1].tool_call_id",
-            ),
-            (r#"[{"content": "a"}]"#, "messages[0].role"),
-            (
-                r#"[{"role": "assistant", "content": null, "tool_calls": [{}]}]"#,
-                "messages[0].tool_calls[0]",
-            ),
-            ("[]", "messages"),
-            (r#""a""#, "messages"),
-        ] {
-            assert_eq!(
-                chat(messages).unwrap_err().param.as_deref(),
-                Some(param),
-                "{messages}"
-            );
-        }
-    }
-
-    #[test]
-    fn prompts_are_text_or_token_ids_alone_or_in_a_list() {
-        let parse = |prompt: &str| {
-            let request = read(
-                Kind::Completion,
-                format!("{{\"model\": \"m\", \"prompt\": {prompt}}}").as_bytes(),
-                false,
-                |_| None,
-            )?;
-            assert_eq!(request.max_tokens, Some(16));
-            Ok::<_, ApiError>(
-                request
-                    .prompts
-                    .into_iter()
-                    .map(|(prompt, _)| prompt)
-                    .collect::<Vec<_>>(),
-            )
-        };
-        assert_eq!(parse(r#""a""#).unwrap(), [Prompt::Text("a".into())]);
-        assert_eq!(parse(r#"["a", "b"]"#).unwrap().len(), 2);
-        assert_eq!(parse("[1, 2]").unwrap(), [Prompt::Ids(vec![1, 2])]);
-        assert_eq!(
-            parse("[[1], [2, 3]]").unwrap(),
-            [Prompt::Ids(vec![1]), Prompt::Ids(vec![2, 3])]
-        );
-        for prompt in ["[]", "[-1]", "{}", "null", r#"["a", 1]"#] {
-            assert_eq!(
-                parse(prompt).unwrap_err().param.as_deref(),
-                Some("prompt"),
-                "{prompt}"
-            );
-        }
-    }
-
-    #[test]
-    fn each_choice_gets_its_own_seed() {
-        let body = r#"{"model": "m", "prompt": ["a", "b"], "n": 2, "temperature": 1, "seed": 9007199254740991}"#;
-        let request = read(Kind::Completion, body.as_bytes(), false, |_| Some(20)).unwrap();
-        assert_eq!(
-            request.prompts.len(),
-            2,
-            "a prompt is stored once, however many answers it gets"
-        );
-        let texts: Vec<_> = request
-            .answer_prompts()
-            .map(|(_, original)| original.as_str().unwrap())
-            .collect();
-        let seeds: Vec<_> = (0..4)
-            .map(|i| request.sampling_of(i).unwrap().seed)
-            .collect();
-        assert_eq!(
-            (texts, seeds),
-            (vec!["a", "a", "b", "b"], vec![SEED_LIMIT - 1, 0, 1, 2])
-        );
-        for (body, param) in [
-            (r#"{"model": "m", "prompt": "a", "n": 2}"#, "n"),
-            (
-                r#"{"model": "m", "prompt": "a", "n": 0, "temperature": 1}"#,
-                "n",
-            ),
-            (
-                r#"{"model": "m", "prompt": "a", "n": 2, "temperature": 1, "top_k": 1}"#,
-                "n",
-            ),
-        ] {
-            let error = read(Kind::Completion, body.as_bytes(), false, |_| Some(20)).unwrap_err();
-            assert_eq!(error.param.as_deref(), Some(param), "{body}");
-        }
-    }
-
-    #[test]
-    fn both_token_limit_fields_are_accepted_and_invalid_options_rejected() {
-        let read = |extra_fields: &str| {
-            read(
-                Kind::Chat,
-                format!(
-                    r#"{{"model": "m", "messages": [{{"role": "user", "content": "a"}}], {extra_fields}}}"#
-                )
-                .as_bytes(),
-                false,
-                |_| None,
-            )
-        };
-        assert_eq!(read(r#""max_tokens": 5"#).unwrap().max_tokens, Some(5));
-        assert_eq!(read(r#""n_predict": 5.0"#).unwrap().max_tokens, Some(5));
-        assert_eq!(read(r#""max_tokens": -1"#).unwrap().max_tokens, None);
-        assert_eq!(read(r#""dimensions": 8"#).unwrap().ignored, ["dimensions"]);
-        assert_eq!(
-            read(r#""max_tokens": 5, "max_completion_tokens": 7"#)
-                .unwrap()
-                .max_tokens,
-            Some(7)
-        );
-        assert_eq!(
-            read(r#""stop": "x", "stream": true, "stream_options": {"include_usage": true}"#)
-                .unwrap()
-                .stops,
-            ["x"]
-        );
-        for invalid_field in [
-            r#""max_tokens": 0"#,
-            r#""max_tokens": -2"#,
-            r#""stop": [""]"#,
-            r#""stream": "yes""#,
-            r#""encoding_format": "hex""#,
-        ] {
-            assert_eq!(
-                read(invalid_field).unwrap_err().status,
-                400,
-                "{invalid_field}"
-            );
-        }
-    }
 }

@@ -1,11 +1,9 @@
 //! Decides which of a request's `top_k`, `top_p`, `logprobs` and `echo` a model obeys. It obeys
 //! only those that its proofs can cover.
 
-use crate::error::ApiError;
-use crate::fields::{Fields, TokenOptions};
-use crate::log::{Decoding, Kind};
-use crate::model::Model;
-use obelysk_protocol::circuit::lists::{Truncation, check_logprobs, check_model};
+use super::error::RequestError;
+use super::fields::{Fields, Kind, TokenOptions};
+use obelysk_protocol::circuit::lists::Truncation;
 use serde_json::Value;
 
 /// The features that this server supports for one model.
@@ -21,6 +19,20 @@ pub struct Abilities {
     pub upstream: Option<&'static str>,
 }
 
+/// The engine, and the options of a request that are obeyed and that its proofs then cover.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RequestedDecoding {
+    /// The name of the engine that generates, unless it is Obelysk's own.
+    pub upstream: Option<String>,
+    /// The top-k and top-p of sampling.
+    pub truncation: Option<Truncation>,
+    /// The number of alternatives for each token, if the client receives log-probabilities.
+    pub top_logprobs: Option<u32>,
+    /// Whether the client also receives the log-probabilities of the prompt's tokens.
+    pub scores_prompt: bool,
+}
+
 impl Abilities {
     /// The abilities with which a request is read if its model is unknown. With 20 fraction bits,
     /// every temperature can be sampled.
@@ -30,23 +42,6 @@ impl Abilities {
         can_score: true,
         upstream: None,
     };
-
-    /// Returns the abilities of a running model, given those of sampling.
-    pub fn of(model: &Model, logit_fraction: Option<u8>) -> Self {
-        let registered = &model.about.registered;
-        let completer = model
-            .completer
-            .as_ref()
-            .filter(|_| check_model(registered).is_ok());
-        let int16_model = registered.descriptor.int16();
-        Self {
-            logit_fraction,
-            can_truncate: completer.is_some_and(|completer| completer.can_truncate()),
-            can_score: completer.is_some()
-                && int16_model.is_some_and(|model| check_logprobs(model).is_ok()),
-            upstream: model.upstream_name(),
-        }
-    }
 
     /// Consumes the options that are obeyed, and returns the decoding that they ask for. The others
     /// stay in `fields`, which reports or refuses them.
@@ -59,7 +54,7 @@ impl Abilities {
         kind: Kind,
         options: TokenOptions,
         is_sampled: bool,
-    ) -> Result<Decoding, ApiError> {
+    ) -> Result<RequestedDecoding, RequestError> {
         let mut obeyed = Vec::new();
         let truncation = Truncation::new(options.top_k, options.top_p)
             .unwrap_or_default()
@@ -81,9 +76,13 @@ impl Abilities {
         if scores_prompt && is_sampled && kind == Kind::Completion {
             let text = "one proof cannot cover both the log-probabilities of a prompt and a \
                         sampled answer: set `temperature` to 0, or remove `echo`";
-            return Err(ApiError::invalid_field("unsupported_value", "echo", text));
+            return Err(RequestError::invalid_field(
+                "unsupported_value",
+                "echo",
+                text,
+            ));
         }
-        Ok(Decoding {
+        Ok(RequestedDecoding {
             upstream: self.upstream.map(str::to_owned),
             truncation,
             top_logprobs,

@@ -1,9 +1,8 @@
 //! Translates a request of the Responses API to a chat request.
 
-use crate::error::ApiError;
-use crate::fields::Fields;
-use crate::service::MAX_BODY_BYTES;
-use crate::tools;
+use crate::reply::error::RequestError;
+use crate::reply::fields::{Fields, MAX_BODY_BYTES};
+use crate::reply::tools;
 use serde_json::{Value, json};
 
 /// Parameters that are refused on this route, each with a hint.
@@ -31,6 +30,7 @@ const REFUSED: [(&str, &str); 5] = [
 type Lookup<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
 /// The parts of a request that its response needs.
+#[derive(Clone)]
 pub struct ResponseContext {
     /// The parameters that a response object repeats.
     pub settings: Value,
@@ -45,9 +45,9 @@ pub struct ResponseContext {
 pub fn to_chat_request(
     fields: &mut Fields,
     lookup: &Lookup<'_>,
-) -> Result<ResponseContext, ApiError> {
+) -> Result<ResponseContext, RequestError> {
     if let Some((name, hint)) = REFUSED.iter().find(|(name, _)| fields.get(name).is_some()) {
-        return Err(ApiError::unsupported_parameter(name, hint));
+        return Err(RequestError::unsupported_parameter(name, hint));
     }
     let sent = |name: &str, default: Value| fields.get(name).cloned().unwrap_or(default);
     let mut settings = json!({
@@ -70,6 +70,7 @@ pub fn to_chat_request(
     let mut history = History {
         lookup,
         stored_bytes: 0,
+        reasoning: Vec::new(),
         items: Vec::new(),
         messages: instructions
             .iter()
@@ -88,7 +89,7 @@ pub fn to_chat_request(
             }
         }
         _ => {
-            return Err(ApiError::invalid_value(
+            return Err(RequestError::invalid_value(
                 "input",
                 &format!("must be {expected}"),
             ));
@@ -102,7 +103,7 @@ pub fn to_chat_request(
     })
 }
 
-fn translate_options(fields: &mut Fields) -> Result<(), ApiError> {
+fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
     if let Some(limit) = fields.take("max_output_tokens", "a number")? {
         fields.set("max_completion_tokens", limit);
     }
@@ -110,10 +111,17 @@ fn translate_options(fields: &mut Fields) -> Result<(), ApiError> {
         let nested = |tool: &Value| json!({ "type": tool["type"], "function": tool });
         fields.set("tools", tools.iter().map(nested).collect());
     }
+    if let Some(choice) = fields
+        .get("tool_choice")
+        .filter(|choice| choice["name"].is_string())
+    {
+        let nested = json!({ "type": choice["type"], "function": { "name": choice["name"] } });
+        fields.set("tool_choice", nested);
+    }
     let text: Value = fields.take("text", "an object")?.unwrap_or_default();
     if !text["format"].is_null() && text["format"]["type"] != "text" {
         let hint = "structured output is not available: describe the format in the prompt";
-        return Err(ApiError::unsupported_parameter("text.format", hint));
+        return Err(RequestError::unsupported_parameter("text.format", hint));
     }
     if !text["verbosity"].is_null() {
         fields.set("verbosity", text["verbosity"].clone());
@@ -140,34 +148,37 @@ struct History<'a> {
     /// The size of the stored items that were inserted. A short request could otherwise name a long
     /// item thousands of times.
     stored_bytes: usize,
+    /// The texts of the reasoning items since the last message or call.
+    reasoning: Vec<String>,
     items: Vec<Value>,
     messages: Vec<Value>,
 }
 
 impl History<'_> {
-    fn push_stored(&mut self, id: &str, path: &str) -> Result<(), ApiError> {
+    fn push_stored(&mut self, id: &str, path: &str) -> Result<(), RequestError> {
         let text = (self.lookup)(id).ok_or_else(|| {
             let text = format!(
                 "`{path}` refers to a response that is not stored here: repeat the whole \
                  conversation in `input`. With Vercel's AI SDK, set the provider option `store` \
                  to false"
             );
-            ApiError::invalid_field("previous_response_not_found", path, text)
+            RequestError::invalid_field("previous_response_not_found", path, text)
         })?;
         self.stored_bytes += text.len();
         if self.stored_bytes > MAX_BODY_BYTES {
-            return Err(ApiError::invalid_value(
+            return Err(RequestError::invalid_value(
                 path,
                 "makes the conversation too long",
             ));
         }
-        let items: Vec<Value> = serde_json::from_str(&text).map_err(ApiError::internal)?;
+        let items: Vec<Value> = serde_json::from_str(&text)
+            .map_err(|_| RequestError::invalid_value(path, "refers to malformed items"))?;
         items.into_iter().try_for_each(|item| self.push(item, path))
     }
 
-    fn push(&mut self, item: Value, path: &str) -> Result<(), ApiError> {
+    fn push(&mut self, item: Value, path: &str) -> Result<(), RequestError> {
         let invalid =
-            |field: &str, problem| ApiError::invalid_value(&format!("{path}.{field}"), problem);
+            |field: &str, problem| RequestError::invalid_value(&format!("{path}.{field}"), problem);
         let text_field = |name: &str| {
             item[name]
                 .as_str()
@@ -189,6 +200,17 @@ impl History<'_> {
         };
         match item["type"].as_str().unwrap_or(default_type) {
             "item_reference" => return self.push_stored(text_field("id")?, path),
+            "reasoning" => {
+                // A summary or encrypted reasoning is from another server, and is left out.
+                for part in item["content"].as_array().into_iter().flatten() {
+                    let text = part["text"]
+                        .as_str()
+                        .ok_or_else(|| invalid("content", "must be a list of text parts"))?;
+                    self.reasoning.push(text.to_owned());
+                }
+                self.items.push(item);
+                return Ok(());
+            }
             "message" => {
                 let role = item["role"].as_str().unwrap_or_default();
                 if !["system", "developer", "user", "assistant"].contains(&role) {
@@ -224,10 +246,17 @@ impl History<'_> {
             _ => {
                 return Err(invalid(
                     "type",
-                    "must be `message`, `function_call`, `function_call_output` or \
+                    "must be `message`, `reasoning`, `function_call`, `function_call_output` or \
                      `item_reference`",
                 ));
             }
+        }
+        let reasoning = std::mem::take(&mut self.reasoning).join("\n");
+        if let Some(last) = self.messages.last_mut()
+            && last["role"] == "assistant"
+            && !reasoning.is_empty()
+        {
+            last["reasoning_content"] = json!(reasoning);
         }
         self.items.push(item);
         Ok(())

@@ -1,15 +1,45 @@
 //! Parses a request's JSON fields one at a time. Type errors name the field, and ignored fields are
 //! reported to the client instead of being dropped silently.
 
-use crate::error::ApiError;
-use crate::id::random;
-use crate::log::Kind;
-use crate::parameters::{Fallback, MAX_TOP_LOGPROBS, Parameter, UNSET};
-use crate::seed::{SeedError, SeedSource};
+use super::error::RequestError;
+use super::parameters::{Fallback, MAX_TOP_LOGPROBS, Parameter, UNSET};
+use crate::seed::{Nonce, SeedError, SeedKey};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::{SEED_LIMIT, TEMPERATURE_PARTS};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+
+/// Maximum size of a request body.
+pub const MAX_BODY_BYTES: usize = 1 << 20;
+
+/// The type of request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// A chat completion.
+    Chat,
+    /// A text completion.
+    Completion,
+    /// An embedding.
+    Embedding,
+}
+
+/// The origin of a request's seed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SeedSource {
+    /// The request names none, so the server picks one.
+    Server,
+    /// The request's `seed`.
+    Client,
+    /// The request's `seed_key` and `seed_nonce`.
+    Nonce {
+        /// The key that the client expects.
+        key: SeedKey,
+        /// The client's nonce.
+        nonce: Nonce,
+    },
+}
 
 /// The options that restrict or describe the choice of each token, checked for type and range.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -37,7 +67,7 @@ impl Fields {
     ///
     /// # Errors
     /// The body is not a JSON object, or a known parameter has the wrong type or is out of range.
-    pub fn read(body: &[u8]) -> Result<Self, ApiError> {
+    pub fn read(body: &[u8]) -> Result<Self, RequestError> {
         Self::parse(body)?.checked()
     }
 
@@ -47,7 +77,7 @@ impl Fields {
     ///
     /// # Errors
     /// As [`Self::read`], for the remaining parameters.
-    pub fn read_leniently(body: &[u8], strict_sampling: bool) -> Result<Self, ApiError> {
+    pub fn read_leniently(body: &[u8], strict_sampling: bool) -> Result<Self, RequestError> {
         let mut fields = Self::parse(body)?;
         let tools = fields.get("tools").and_then(Value::as_array);
         let has_tools = tools.is_some_and(|tools| !tools.is_empty());
@@ -68,9 +98,9 @@ impl Fields {
         fields.checked()
     }
 
-    fn parse(body: &[u8]) -> Result<Self, ApiError> {
+    fn parse(body: &[u8]) -> Result<Self, RequestError> {
         let invalid = |error: String| {
-            ApiError::invalid_field(
+            RequestError::invalid_field(
                 "invalid_json",
                 "body",
                 format!("the body is not a JSON object: {error}"),
@@ -91,7 +121,7 @@ impl Fields {
         }
     }
 
-    fn checked(mut self) -> Result<Self, ApiError> {
+    fn checked(mut self) -> Result<Self, RequestError> {
         for (name, value) in &mut self.values {
             if let Some(parameter) = Parameter::named(name) {
                 parameter.check(value)?;
@@ -128,10 +158,10 @@ impl Fields {
         &mut self,
         name: &str,
         expected_type: &str,
-    ) -> Result<Option<T>, ApiError> {
+    ) -> Result<Option<T>, RequestError> {
         let value = self.values.remove(name);
         let invalid = |_| {
-            ApiError::invalid_field(
+            RequestError::invalid_field(
                 "invalid_type",
                 name,
                 format!("`{name}` must be {expected_type}"),
@@ -150,9 +180,9 @@ impl Fields {
         &mut self,
         name: &str,
         expected_type: &str,
-    ) -> Result<T, ApiError> {
+    ) -> Result<T, RequestError> {
         let missing = || {
-            ApiError::invalid_field(
+            RequestError::invalid_field(
                 "missing_required_parameter",
                 name,
                 format!("`{name}` is missing: it must be {expected_type}"),
@@ -166,7 +196,7 @@ impl Fields {
     ///
     /// # Errors
     /// `logprobs` has the wrong type for this route, or `top_logprobs` comes without it.
-    pub fn token_options(&self, kind: Kind) -> Result<TokenOptions, ApiError> {
+    pub fn token_options(&self, kind: Kind) -> Result<TokenOptions, RequestError> {
         let count = |name: &str| {
             let count = self.values.get(name)?.as_u64()?;
             Some(u32::try_from(count).unwrap_or(u32::MAX))
@@ -177,7 +207,7 @@ impl Fields {
             None | Some(Value::Bool(false)) if alternatives == 0 => None,
             None | Some(Value::Bool(false)) => {
                 let text = "`top_logprobs` needs `logprobs` to be true";
-                return Err(ApiError::invalid_field(
+                return Err(RequestError::invalid_field(
                     "invalid_value",
                     "top_logprobs",
                     text,
@@ -185,16 +215,18 @@ impl Fields {
             }
             Some(_) if kind == Kind::Chat => {
                 let text = "`logprobs` must be true or false: the number goes in `top_logprobs`";
-                return Err(ApiError::invalid_field("invalid_type", "logprobs", text));
+                return Err(RequestError::invalid_field(
+                    "invalid_type",
+                    "logprobs",
+                    text,
+                ));
             }
             Some(_) => {
                 let text = format!("`logprobs` must be an integer from 0 to {MAX_TOP_LOGPROBS}");
                 let count = count("logprobs").filter(|&count| count <= MAX_TOP_LOGPROBS);
-                Some(
-                    count.ok_or_else(|| {
-                        ApiError::invalid_field("invalid_value", "logprobs", text)
-                    })?,
-                )
+                Some(count.ok_or_else(|| {
+                    RequestError::invalid_field("invalid_value", "logprobs", text)
+                })?)
             }
         };
         let top_p = self.values.get("top_p").and_then(Value::as_f64);
@@ -208,8 +240,8 @@ impl Fields {
 
     /// Consumes `temperature` and `seed`, if the temperature suits fixed-point logits with
     /// `fraction_bits` fraction bits. Otherwise consumes nothing and returns `None`, for greedy
-    /// decoding.
-    pub fn take_sampling(&mut self, fraction_bits: u8) -> Option<Sampling> {
+    /// decoding. `random_seed` applies if the request has no seed.
+    pub fn take_sampling(&mut self, fraction_bits: u8, random_seed: u64) -> Option<Sampling> {
         let number = |name: &str| self.values.get(name).and_then(Value::as_f64);
         // Either value leaves only the likeliest token.
         if number("top_k") == Some(1.0) || number("top_p") == Some(0.0) {
@@ -220,7 +252,7 @@ impl Fields {
         let client_seed = self.seed();
         // Any integer seed from a client is reduced into range, so the same seed always gives the
         // same answer.
-        let seed = client_seed.or_else(|| random().map(u64::from_le_bytes))? % SEED_LIMIT;
+        let seed = client_seed.unwrap_or(random_seed) % SEED_LIMIT;
         let sampling = Sampling { temperature, seed };
         if !sampling.fits(fraction_bits) {
             return None;
@@ -242,16 +274,16 @@ impl Fields {
     ///
     /// # Errors
     /// One of them is malformed or comes without the other, or the request also has a `seed`.
-    pub fn take_seed_source(&mut self, has_seed: bool) -> Result<SeedSource, ApiError> {
+    pub fn take_seed_source(&mut self, has_seed: bool) -> Result<SeedSource, RequestError> {
         let key = self.take::<String>("seed_key", "a string")?;
         let nonce = self.take::<String>("seed_nonce", "a string")?;
         let invalid = |name: &str, error: SeedError| {
-            ApiError::invalid_field("invalid_value", name, format!("`{name}`: {error}"))
+            RequestError::invalid_field("invalid_value", name, format!("`{name}`: {error}"))
         };
         let missing = |name: &str| {
             let text = "`seed_key` and `seed_nonce` are needed together: read the key from GET \
                         /v1/models/NAME, then choose a nonce";
-            Err(ApiError::invalid_field(
+            Err(RequestError::invalid_field(
                 "missing_required_parameter",
                 name,
                 text,
@@ -265,7 +297,7 @@ impl Fields {
             }),
             (None, Some(_)) => missing("seed_key"),
             (Some(_), None) => missing("seed_nonce"),
-            _ if has_seed => Err(ApiError::invalid_field(
+            _ if has_seed => Err(RequestError::invalid_field(
                 "invalid_value",
                 "seed",
                 "send either `seed` or `seed_nonce`, not both",
@@ -284,7 +316,7 @@ impl Fields {
     /// # Errors
     /// A field is unsupported and cannot safely be ignored. With `strict`, this includes sampling
     /// parameters.
-    pub fn finish(self, strict: bool) -> Result<Vec<String>, ApiError> {
+    pub fn finish(self, strict: bool) -> Result<Vec<String>, RequestError> {
         let mut ignored = self.ignored;
         for (name, value) in self.values {
             let fallback = match Parameter::named(&name) {
@@ -294,181 +326,22 @@ impl Fields {
             };
             match fallback {
                 Fallback::Drop => {}
-                Fallback::Refuse(hint) => return Err(ApiError::unsupported_parameter(&name, hint)),
+                Fallback::Refuse(hint) => {
+                    return Err(RequestError::unsupported_parameter(&name, hint));
+                }
                 Fallback::ReportUnlessStrict if strict => {
                     let text =
                         format!("`{name}` is not supported here: this server uses greedy decoding");
-                    return Err(ApiError::invalid_field("unsupported_value", &name, text));
+                    return Err(RequestError::invalid_field(
+                        "unsupported_value",
+                        &name,
+                        text,
+                    ));
                 }
                 Fallback::Report | Fallback::ReportUnlessStrict => ignored.push(name),
             }
         }
         ignored.sort();
         Ok(ignored)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn ignored_fields(body: &str, strict: bool) -> Result<Vec<String>, String> {
-        Fields::read(body.as_bytes())
-            .unwrap()
-            .finish(strict)
-            .map_err(|error| error.param.unwrap())
-    }
-
-    #[test]
-    fn ignored_fields_are_reported_and_unsupported_fields_are_rejected() {
-        let sampled = r#"{"temperature": 0.7, "top_p": 1, "seed": 3, "store": true, "n": 1, "stop_sequence": "x", "tools": null}"#;
-        assert_eq!(
-            ignored_fields(sampled, false).unwrap(),
-            ["seed", "stop_sequence", "temperature"]
-        );
-        assert_eq!(ignored_fields(sampled, true), Err("seed".to_owned()));
-        assert_eq!(
-            ignored_fields(r#"{"temperature": 0.7}"#, true),
-            Err("temperature".to_owned())
-        );
-        let llama_cpp_defaults = r#"{"seed": -1, "top_k": 0, "repeat_penalty": 1.0, "grammar": "",
-            "logit_bias": [], "n_probs": 0, "cache_prompt": true, "ignore_eos": false}"#;
-        assert_eq!(ignored_fields(llama_cpp_defaults, true), Ok(Vec::new()));
-        assert_eq!(
-            ignored_fields(
-                r#"{"temperature": 0, "top_p": 1.0, "response_format": {"type": "text"}}"#,
-                true
-            ),
-            Ok(Vec::new())
-        );
-        for (name, value) in [
-            ("n", "2"),
-            ("logprobs", "true"),
-            ("grammar", r#""root ::= x""#),
-            ("tool_choice", r#""required""#),
-            ("tools", r#"[{"type": "function"}]"#),
-            ("logit_bias", r#"{"5": 1}"#),
-        ] {
-            assert_eq!(
-                ignored_fields(&format!("{{\"{name}\": {value}}}"), false),
-                Err(name.to_owned())
-            );
-        }
-    }
-
-    #[test]
-    fn sampling_follows_the_request_or_falls_back_to_greedy() {
-        let parse = |body: &str| {
-            let mut fields = Fields::read(body.as_bytes()).unwrap();
-            let sampling = fields.take_sampling(20);
-            (sampling, fields.finish(false).unwrap())
-        };
-        let sampled = |temperature, seed| Some(Sampling { temperature, seed });
-        assert_eq!(
-            parse(r#"{"temperature": 0.7, "top_p": 1, "seed": 3}"#),
-            (sampled(700, 3), vec![])
-        );
-        assert_eq!(
-            parse(r#"{"temperature": 2, "seed": -2, "top_k": -1}"#),
-            (sampled(2000, SEED_LIMIT - 2), vec![])
-        );
-        let [(first, _), (second, ignored)] = [
-            parse(r#"{"temperature": 1}"#),
-            parse(r#"{"temperature": 1, "seed": null}"#),
-        ];
-        let random_seed = r#"{"temperature": 1, "seed": -1}"#;
-        assert_ne!(parse(random_seed), parse(random_seed));
-        assert!(
-            first.is_some() && first != second && ignored.is_empty(),
-            "{first:?} {second:?}"
-        );
-        for greedy in [
-            r#"{"seed": 3}"#,
-            r#"{"temperature": 0, "seed": 3}"#,
-            r#"{"temperature": 0.0001, "seed": 3}"#,
-            r#"{"temperature": 0.7, "top_p": 0}"#,
-            r#"{"temperature": 0.7, "top_k": 1}"#,
-        ] {
-            assert_eq!(parse(greedy).0, None, "{greedy}");
-        }
-        for name in ["top_p", "min_p", "repeat_penalty"] {
-            assert_eq!(
-                parse(&format!(
-                    r#"{{"temperature": 0.7, "{name}": 0.9, "seed": 3.0}}"#
-                )),
-                (sampled(700, 3), vec![name.to_owned()])
-            );
-        }
-    }
-
-    #[test]
-    fn token_options_follow_each_route() {
-        let parse = |kind, body: &str| {
-            let options =
-                Fields::read(body.as_bytes()).and_then(|fields| fields.token_options(kind));
-            options.map_err(|error| error.param.unwrap())
-        };
-        assert_eq!(
-            parse(
-                Kind::Completion,
-                r#"{"top_k": 40, "top_p": 0.9, "logprobs": 5, "echo": true}"#
-            ),
-            Ok(TokenOptions {
-                top_k: Some(40),
-                top_p: Some(0.9),
-                logprobs: Some(5),
-                echo: true
-            })
-        );
-        assert_eq!(
-            parse(
-                Kind::Chat,
-                r#"{"top_k": -1, "top_p": 1, "logprobs": true, "top_logprobs": 3}"#
-            ),
-            Ok(TokenOptions {
-                logprobs: Some(3),
-                ..TokenOptions::default()
-            })
-        );
-        for (kind, body, name) in [
-            (Kind::Chat, r#"{"logprobs": 5}"#, "logprobs"),
-            (Kind::Chat, r#"{"top_logprobs": 5}"#, "top_logprobs"),
-            (
-                Kind::Chat,
-                r#"{"logprobs": true, "top_logprobs": 21}"#,
-                "top_logprobs",
-            ),
-            (Kind::Completion, r#"{"logprobs": 21}"#, "logprobs"),
-            (Kind::Completion, r#"{"logprobs": "5"}"#, "logprobs"),
-        ] {
-            assert_eq!(parse(kind, body), Err(name.to_owned()), "{body}");
-        }
-    }
-
-    #[test]
-    fn errors_identify_mistyped_fields_missing_fields_and_invalid_json() {
-        let mut fields = Fields::read(br#"{"model": 3, "stream": null}"#).unwrap();
-        assert_eq!(fields.take::<bool>("stream", "true or false"), Ok(None));
-        assert_eq!(
-            fields
-                .require::<String>("model", "a text")
-                .unwrap_err()
-                .message,
-            "`model` must be a text"
-        );
-        assert_eq!(
-            fields
-                .require::<String>("model", "a text")
-                .unwrap_err()
-                .code,
-            "missing_required_parameter"
-        );
-        for body in ["", "[1]", "{", "\u{feff}{}"] {
-            assert_eq!(
-                Fields::read(body.as_bytes()).err().map(|error| error.code),
-                Some("invalid_json"),
-                "{body:?}"
-            );
-        }
     }
 }

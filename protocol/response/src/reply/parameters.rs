@@ -2,7 +2,7 @@
 //! cannot obey it. They come from OpenAI's published schema, and from llama.cpp and vLLM, whose
 //! clients send extra parameters.
 
-use crate::error::ApiError;
+use super::error::RequestError;
 use Schema::{Any, Boolean, Integer, List, Number, Object, Text, Word};
 use serde_json::Value;
 
@@ -261,7 +261,7 @@ impl Parameter {
     ///
     /// # Errors
     /// The value has another type or is out of range.
-    pub fn check(&self, value: &mut Value) -> Result<(), ApiError> {
+    pub fn check(&self, value: &mut Value) -> Result<(), RequestError> {
         if let (Integer(..), Some(number)) = (self.schema, value.as_f64())
             && value.is_f64()
             && number.fract() == 0.0
@@ -277,7 +277,7 @@ impl Parameter {
             return Ok(());
         };
         let text = format!("`{}` must be {}", self.name, self.schema.describe());
-        Err(ApiError::invalid_field(code, self.name, text))
+        Err(RequestError::invalid_field(code, self.name, text))
     }
 
     /// Whether a lenient server answers without the parameter, because it cannot use this value.
@@ -388,7 +388,7 @@ mod tests {
         ] {
             let error = Parameter::named(name).unwrap().check(&mut value);
             let text = format!("`{name}` must be {expected}");
-            assert_eq!(error, Err(ApiError::invalid_field(code, name, text)));
+            assert_eq!(error, Err(RequestError::invalid_field(code, name, text)));
         }
     }
 }

@@ -1,0 +1,161 @@
+//! Reads a reply in OpenAI's Harmony format, which gpt-oss writes. It is a list of messages, each
+//! with a header that names a channel and, for a call, a recipient:
+//!
+//! ```text
+//! <|channel|>analysis<|message|>I need the time.<|end|>
+//! <|start|>assistant<|channel|>commentary to=functions.clock<|message|>{}<|call|>
+//! ```
+
+use super::markers::{Trimmer, take_section};
+use super::output::{Reply, ToolCall};
+use super::tools::{CallRules, is_json_object};
+use obelysk_text::tokenizer::Tokenize;
+
+const CHANNEL: &str = "<|channel|>";
+const MESSAGE: &str = "<|message|>";
+const START: &str = "<|start|>";
+const RECIPIENT: &str = "to=";
+/// The markers that end a message.
+const ENDS: [&str; 4] = ["<|end|>", "<|call|>", "<|return|>", START];
+
+/// Whether a model with this tokenizer writes channels.
+pub fn are_used(tokenizer: &dyn Tokenize) -> bool {
+    [CHANNEL, MESSAGE].iter().all(|marker| {
+        let ids = tokenizer.to_ids(marker, false).unwrap_or_default();
+        ids.len() == 1 && tokenizer.to_text(&ids, true).as_deref() == Some(marker)
+    })
+}
+
+/// Whether the parser needs to see the special token with this name.
+pub fn is_marker(name: &str) -> bool {
+    [CHANNEL, MESSAGE, "<|constrain|>"].contains(&name) || ENDS.contains(&name)
+}
+
+/// Returns the beginning of a call of the tool `name`, or of any tool.
+pub fn call_prefix(name: Option<&str>) -> String {
+    let rest = name.map(|name| format!(".{name} <|constrain|>json{MESSAGE}"));
+    format!(
+        "{CHANNEL}commentary {RECIPIENT}functions{}",
+        rest.unwrap_or_default()
+    )
+}
+
+#[derive(Default)]
+enum State {
+    /// At the start. The reply to a continued message has no header.
+    #[default]
+    Start,
+    Header,
+    Analysis,
+    Final,
+    /// In any other message, with the name of the function that it addresses.
+    Commentary(Option<String>),
+}
+
+/// Parses one answer.
+#[derive(Default)]
+pub struct ChannelParser {
+    rules: CallRules,
+    state: State,
+    reasoning: Trimmer,
+    /// The text so far of a message in [`State::Commentary`].
+    commentary: String,
+    /// Content that is held back, because more reasoning may follow it.
+    held_content: String,
+    has_content: bool,
+    has_final: bool,
+}
+
+impl ChannelParser {
+    /// Starts an answer.
+    pub fn new(rules: CallRules) -> Self {
+        Self {
+            rules,
+            ..Self::default()
+        }
+    }
+
+    /// Moves what is certain from `rest` to `reply`. Of the last text, that is everything but an
+    /// unfinished header.
+    pub fn read(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
+        while let Some(next) = self.advance(rest, is_last, reply) {
+            if matches!(next, State::Final) {
+                self.has_final = true;
+                self.start_content();
+            }
+            self.state = next;
+        }
+        if self.has_final || is_last {
+            reply.content = std::mem::take(&mut self.held_content);
+        }
+    }
+
+    /// Reads in the current state, and returns the next one if it has ended.
+    fn advance(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) -> Option<State> {
+        match self.state {
+            State::Start => {
+                let text = rest.trim_start();
+                let starts = [CHANNEL, MESSAGE, START, RECIPIENT];
+                if starts.iter().any(|start| text.starts_with(start)) {
+                    return Some(State::Header);
+                }
+                let may_be_header = starts.iter().any(|start| start.starts_with(text));
+                (is_last || !may_be_header).then_some(State::Final)
+            }
+            State::Header => {
+                let (header, after) = rest.split_once(MESSAGE)?;
+                *rest = after;
+                let function = word_after(header, RECIPIENT).strip_prefix("functions.");
+                Some(match word_after(header, CHANNEL) {
+                    "analysis" if !self.has_final => State::Analysis,
+                    "analysis" | "final" => State::Final,
+                    _ => State::Commentary(function.map(str::to_owned)),
+                })
+            }
+            _ => {
+                let section = take_section(rest, &ENDS, is_last);
+                match &self.state {
+                    State::Analysis => self.reasoning.write(&section, &mut reply.reasoning),
+                    State::Commentary(function) => {
+                        self.commentary += section.text;
+                        if section.marker.is_some() || is_last {
+                            self.end_commentary(function.clone(), reply);
+                        }
+                    }
+                    _ => self.held_content += section.text,
+                }
+                section.marker.map(|_| State::Header)
+            }
+        }
+    }
+
+    fn end_commentary(&mut self, function: Option<String>, reply: &mut Reply) {
+        let text = std::mem::take(&mut self.commentary);
+        let arguments = text.trim().to_owned();
+        let call = function
+            .filter(|_| is_json_object(&arguments))
+            .map(|name| ToolCall { name, arguments });
+        if self.rules.admit(call.as_slice()) {
+            reply.calls.extend(call);
+        } else if !text.is_empty() {
+            self.start_content();
+            self.held_content += &text;
+        }
+    }
+
+    /// Separates the next message's content from earlier content.
+    fn start_content(&mut self) {
+        if std::mem::replace(&mut self.has_content, true) {
+            self.held_content.push('\n');
+        }
+    }
+}
+
+/// Returns the word that follows `label` in a header, or an empty text.
+fn word_after<'a>(header: &'a str, label: &str) -> &'a str {
+    let (_, after) = header.split_once(label).unwrap_or_default();
+    let mut words = after
+        .trim_start()
+        .split(|letter: char| letter.is_whitespace() || letter == '<');
+    words.next().unwrap_or_default()
+}

@@ -1,0 +1,188 @@
+//! Turns the tokens of a completion into a reply, as they are generated. The reply does not depend
+//! on how its text is divided among tokens.
+
+use super::channels::{self, ChannelParser};
+use super::output::Reply;
+use super::tags::{TagParser, TagSyntax};
+use super::text::{Detokeniser, StopMatcher, Symbol, special_name};
+use super::tools::CallRules;
+use obelysk_text::tokenizer::Tokenize;
+
+/// The way in which a model marks the parts of a reply.
+#[derive(Clone, Debug, Default)]
+pub enum Syntax {
+    /// All text is content.
+    #[default]
+    Plain,
+    Tags(TagSyntax),
+    Channels,
+}
+
+impl Syntax {
+    fn is_marker(&self, name: &str) -> bool {
+        match self {
+            Self::Plain => false,
+            Self::Tags(tags) => tags.is_marker(name),
+            Self::Channels => channels::is_marker(name),
+        }
+    }
+}
+
+/// Describes how the answers to one prompt are read. By default, all text is content.
+#[derive(Clone, Debug, Default)]
+pub struct ReplyFormat {
+    pub(super) syntax: Syntax,
+    pub(super) rules: CallRules,
+    /// The beginning of a call with which the prompt ends, if the request demands one.
+    pub(super) call_prefix: String,
+}
+
+/// The output that one token, or the end of the answer, releases.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Step {
+    /// The text without special tokens, as the log has it.
+    pub text: String,
+    /// The piece of the reply.
+    pub reply: Reply,
+}
+
+impl Step {
+    /// Adds the next step.
+    pub fn append(&mut self, next: &Self) {
+        self.text += &next.text;
+        self.reply.append(&next.reply);
+    }
+}
+
+enum Parser {
+    Plain,
+    Tags(TagParser),
+    Channels(ChannelParser),
+}
+
+/// Decodes one answer.
+pub struct ReplyDecoder {
+    syntax: Syntax,
+    detokeniser: Detokeniser,
+    stop_matcher: StopMatcher,
+    parser: Parser,
+    /// Text, with markers, that the parser has not consumed.
+    unparsed: String,
+    tokens: usize,
+    reasoning_tokens: usize,
+}
+
+impl ReplyDecoder {
+    /// Starts the answer that follows the tokens `prompt`.
+    #[must_use]
+    pub fn new(format: &ReplyFormat, prompt: &[u32], stops: &[String]) -> Self {
+        let rules = format.rules.clone();
+        Self {
+            syntax: format.syntax.clone(),
+            detokeniser: Detokeniser::new(prompt),
+            stop_matcher: StopMatcher::new(stops),
+            parser: match &format.syntax {
+                Syntax::Plain => Parser::Plain,
+                Syntax::Tags(tags) => Parser::Tags(TagParser::new(tags, rules)),
+                Syntax::Channels => Parser::Channels(ChannelParser::new(rules)),
+            },
+            unparsed: format.call_prefix.clone(),
+            tokens: 0,
+            reasoning_tokens: 0,
+        }
+    }
+
+    /// Adds a token, which must not be an end-of-sequence token.
+    pub fn push(&mut self, tokenizer: &dyn Tokenize, id: u32) -> Step {
+        self.tokens += 1;
+        let text = self.detokeniser.push(tokenizer, id);
+        let special = text
+            .is_empty()
+            .then(|| special_name(tokenizer, id))
+            .flatten();
+        let symbols = text
+            .chars()
+            .map(Symbol::Letter)
+            .chain(special.map(Symbol::Special));
+        let released = self.stop_matcher.push(symbols);
+        self.parse(released, false)
+    }
+
+    /// Ends the answer, and returns everything that was held back.
+    pub fn finish(&mut self, tokenizer: &dyn Tokenize) -> Step {
+        let text = self.detokeniser.flush(tokenizer);
+        let mut released = self.stop_matcher.push(text.chars().map(Symbol::Letter));
+        released.extend(self.stop_matcher.flush());
+        self.parse(released, true)
+    }
+
+    /// Ends an answer whose generation failed, and returns the text that was held back as a
+    /// possible stop sequence.
+    pub fn interrupt(&mut self) -> Step {
+        let released = self.stop_matcher.flush();
+        self.parse(released, false)
+    }
+
+    /// Whether the answer has reached a stop sequence. Only [`Self::finish`] may then follow.
+    #[must_use]
+    pub const fn has_stopped(&self) -> bool {
+        self.stop_matcher.has_matched()
+    }
+
+    /// Returns the number of tokens up to the last one that gave reasoning.
+    #[must_use]
+    pub const fn reasoning_tokens(&self) -> usize {
+        self.reasoning_tokens
+    }
+
+    /// Returns what the server sent for an answer that failed or was cancelled after it had logged
+    /// `logged_bytes` of text.
+    pub fn replay_interrupted(
+        mut self,
+        tokenizer: &dyn Tokenize,
+        completion: &[u32],
+        logged_bytes: usize,
+    ) -> Step {
+        let mut sent = Step::default();
+        let mut ids = completion.iter();
+        while sent.text.len() < logged_bytes {
+            let Some(&id) = ids.next() else {
+                sent.append(&self.interrupt());
+                break;
+            };
+            sent.append(&self.push(tokenizer, id));
+        }
+        sent
+    }
+
+    fn parse(&mut self, symbols: Vec<Symbol>, is_last: bool) -> Step {
+        let mut step = Step::default();
+        for symbol in symbols {
+            match symbol {
+                Symbol::Letter(letter) => {
+                    step.text.push(letter);
+                    self.unparsed.push(letter);
+                }
+                Symbol::Special(name) if self.syntax.is_marker(&name) => self.unparsed += &name,
+                Symbol::Special(_) => {}
+            }
+        }
+        // Markers wait for the next text. The logged text of an interrupted answer thus determines
+        // what its client received.
+        if step.text.is_empty() && !is_last {
+            return step;
+        }
+        let mut rest = self.unparsed.as_str();
+        match &mut self.parser {
+            Parser::Plain => step.reply.content += std::mem::take(&mut rest),
+            Parser::Tags(parser) => parser.read(&mut rest, is_last, &mut step.reply),
+            Parser::Channels(parser) => parser.read(&mut rest, is_last, &mut step.reply),
+        }
+        self.unparsed = rest.to_owned();
+        if !step.reply.reasoning.is_empty() {
+            self.reasoning_tokens = self.tokens;
+        }
+        step
+    }
+}

@@ -1,0 +1,40 @@
+//! Names the ways in which releases read a chat request and write its reply.
+
+/// The conventions of one release. A server follows those of its home folder's defaults. A verifier
+/// tries [`Self::ALL`] in order, and shows the [warning](Self::warning) of the first that fits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Dialect {
+    /// Reasoning has its own fields, in replies and in a request's messages.
+    #[default]
+    Current,
+    /// Release 7ca264fa: reasoning is part of the content, and a continued message is never trimmed.
+    InlineReasoning,
+    /// Release 4107a5c: in addition, nothing separates the text parts of a message.
+    ConcatenatedParts,
+}
+
+impl Dialect {
+    /// All dialects, newest first.
+    pub const ALL: [Self; 3] = [
+        Self::Current,
+        Self::InlineReasoning,
+        Self::ConcatenatedParts,
+    ];
+
+    /// Returns the warning for an answer that fits its request in no newer dialect.
+    #[must_use]
+    pub const fn warning(self) -> Option<&'static str> {
+        match self {
+            Self::Current => None,
+            Self::InlineReasoning => Some(
+                "the server chose to follow release 7ca264fa, which has reasoning only in \
+                 `content` and does not trim a continued message",
+            ),
+            Self::ConcatenatedParts => Some(
+                "the server chose to join a message's text parts without newlines, as release \
+                 4107a5c does",
+            ),
+        }
+    }
+}

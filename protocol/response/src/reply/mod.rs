@@ -1,0 +1,41 @@
+//! The server's two pure functions: from a request to the token ids of its prompt, and from the ids
+//! of a completion to reasoning, content and tool calls.
+//!
+//! [`read_request`] parses a body, [`Prompt::encode`] gives the ids and the [`ReplyFormat`], and a
+//! [`ReplyDecoder`] reads the completion token by token. Audits and verifiers repeat these steps.
+
+mod abilities;
+mod channels;
+mod conversation;
+mod decoder;
+mod dialect;
+mod error;
+mod fields;
+mod logprobs;
+mod markers;
+pub mod messages;
+mod output;
+mod parameters;
+mod probe;
+mod prompt;
+mod rebuild;
+mod request;
+mod responses;
+mod tags;
+mod text;
+mod tools;
+
+pub use abilities::{Abilities, RequestedDecoding};
+pub use decoder::{ReplyDecoder, ReplyFormat, Step};
+pub use dialect::Dialect;
+pub use error::RequestError;
+pub use fields::{Fields, Kind, MAX_BODY_BYTES, SeedSource, TokenOptions};
+pub use logprobs::LogprobWriter;
+pub use output::{
+    CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX, Reply, ToolCall, call_id, finish_reason, usage,
+};
+pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
+pub use rebuild::{rebuild_prompt, skipped_parameters};
+pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};
+pub use responses::{ResponseContext, ResponseWriter, to_chat_request};
+pub use text::decode_as_served;

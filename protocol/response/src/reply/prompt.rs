@@ -1,0 +1,252 @@
+//! Renders and tokenises a prompt, and determines from its end how the answers are read.
+
+use super::channels;
+use super::decoder::{ReplyDecoder, ReplyFormat, Step, Syntax};
+use super::dialect::Dialect;
+use super::error::RequestError;
+use super::messages::is_about_tools;
+use super::output::{Reply, finish_reason};
+use super::probe::Probe;
+use super::tags::{REASONING_TAGS, ReasoningTags, TagSyntax};
+use super::tools::CallRules;
+use obelysk_text::chat::{ChatError, Conversation, Message, PromptEnd, Template};
+use obelysk_text::tokenizer::Tokenize;
+use serde_json::Value;
+
+/// One input to a model.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Prompt {
+    /// Plain text.
+    Text(String),
+    /// Token ids.
+    Ids(Vec<u32>),
+    /// A conversation.
+    Messages(Vec<Message>),
+    /// A conversation with tools, reasoning or template options.
+    Conversation(Chat),
+}
+
+/// The inputs of a chat template, with the calls that an answer may make.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chat {
+    pub(super) conversation: Conversation,
+    pub(super) rules: CallRules,
+}
+
+/// A tokenised prompt.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct EncodedPrompt {
+    /// Its token ids.
+    pub ids: Vec<u32>,
+    /// The way in which its answers are read.
+    pub format: ReplyFormat,
+}
+
+/// A whole answer, as the server sends it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Completion {
+    /// The text before any stop sequence, without special tokens.
+    pub text: String,
+    /// The parts of that text.
+    pub reply: Reply,
+    /// `stop` or `tool_calls`; `length` if there is neither an end token nor a stop sequence.
+    pub finish_reason: &'static str,
+    /// The number of tokens up to the one that ended the answer.
+    pub tokens: usize,
+    /// The number of tokens up to the last one that gave reasoning.
+    pub reasoning_tokens: usize,
+}
+
+impl Prompt {
+    /// Tokenises the prompt. A template that inserts the date must have been given the time.
+    ///
+    /// # Errors
+    /// A chat has no template, the template refuses it or does not support its tools, or the
+    /// tokenizer fails.
+    pub fn encode(
+        &self,
+        tokenizer: &dyn Tokenize,
+        template: Option<&Template>,
+        dialect: Dialect,
+    ) -> Result<EncodedPrompt, RequestError> {
+        let tokenise = |param: &str, text: &str, add_special: bool| {
+            tokenizer.to_ids(text, add_special).ok_or_else(|| {
+                RequestError::invalid_value(param, "is refused by the model's tokenizer")
+            })
+        };
+        let template = template.ok_or_else(|| {
+            RequestError::invalid_field(
+                "unsupported_value",
+                "model",
+                "the model has no chat template",
+            )
+        });
+        let mut format = ReplyFormat {
+            syntax: Syntax::Tags(TagSyntax::default()),
+            ..ReplyFormat::default()
+        };
+        let mut continued = None;
+        let mut text = match self {
+            Self::Ids(ids) => return Ok(ids.clone().into()),
+            Self::Text(text) => return Ok(tokenise("prompt", text, true)?.into()),
+            Self::Messages(messages) => template?.render(messages).map_err(refused)?,
+            Self::Conversation(chat) => {
+                continued = chat
+                    .conversation
+                    .messages
+                    .last()
+                    .filter(|_| chat.conversation.end == PromptEnd::InsideLastMessage)
+                    .and_then(|last| last["content"].as_str());
+                render(chat, tokenizer, template?, &mut format)?
+            }
+        };
+        let is_inline = dialect != Dialect::Current;
+        if !format.rules.has_tools() {
+            if is_inline {
+                format.syntax = Syntax::Plain;
+            } else if channels::are_used(tokenizer) {
+                format.syntax = Syntax::Channels;
+            }
+        }
+        if let Syntax::Tags(syntax) = &mut format.syntax {
+            syntax.is_inline = is_inline;
+            find_open_block(&text, continued.unwrap_or_default(), syntax);
+        }
+        if format.rules.demands_call() {
+            begin_call(&mut text, &mut format);
+        }
+        let ids = tokenise("messages", &text, false)?;
+        Ok(EncodedPrompt { ids, format })
+    }
+
+    /// Returns the text with which `echo` repeats the prompt.
+    pub fn echo(&self, tokenizer: &dyn Tokenize) -> String {
+        match self {
+            Self::Text(text) => text.clone(),
+            Self::Ids(ids) => tokenizer.to_text(ids, false).unwrap_or_default(),
+            Self::Messages(_) | Self::Conversation(_) => String::new(),
+        }
+    }
+}
+
+impl From<Vec<u32>> for EncodedPrompt {
+    /// Wraps a prompt whose answers are plain text.
+    fn from(ids: Vec<u32>) -> Self {
+        Self {
+            ids,
+            format: ReplyFormat::default(),
+        }
+    }
+}
+
+impl EncodedPrompt {
+    /// Reads a completion up to its first end token or stop sequence.
+    pub fn read(
+        &self,
+        tokenizer: &dyn Tokenize,
+        completion: &[u32],
+        eos_ids: &[u32],
+        stops: &[String],
+    ) -> Completion {
+        let mut decoder = ReplyDecoder::new(&self.format, &self.ids, stops);
+        let mut whole = Step::default();
+        let last = completion.iter().position(|&id| {
+            if eos_ids.contains(&id) {
+                return true;
+            }
+            whole.append(&decoder.push(tokenizer, id));
+            decoder.has_stopped()
+        });
+        whole.append(&decoder.finish(tokenizer));
+        let finish = if last.is_some() || decoder.has_stopped() {
+            "stop"
+        } else {
+            "length"
+        };
+        Completion {
+            finish_reason: finish_reason(finish, whole.reply.calls.len()),
+            text: whole.text,
+            reply: whole.reply,
+            tokens: last.map_or(completion.len(), |last| last + 1),
+            reasoning_tokens: decoder.reasoning_tokens(),
+        }
+    }
+}
+
+fn refused(error: ChatError) -> RequestError {
+    RequestError::invalid_field("invalid_value", "messages", error.to_string())
+}
+
+/// Renders a chat. If it offers tools, sets the syntax and the rules of their calls in `format`.
+fn render(
+    chat: &Chat,
+    tokenizer: &dyn Tokenize,
+    template: &Template,
+    format: &mut ReplyFormat,
+) -> Result<String, RequestError> {
+    let mut conversation = chat.conversation.clone();
+    let offers_tools = chat.rules.has_tools();
+    let mut messages = conversation.messages.iter().filter_map(Value::as_object);
+    if offers_tools || messages.any(is_about_tools) {
+        let probe = Probe {
+            template,
+            tokenizer,
+            offers_tools,
+        };
+        let syntax = probe.adapt(&mut conversation.messages).map_err(|reason| {
+            let (param, subject) = if offers_tools {
+                ("tools", "`tools` is")
+            } else {
+                ("messages", "tool calls and their results are")
+            };
+            let text = format!(
+                "{subject} not supported by this model, because its chat template {reason}: send \
+                 no tools, or use a model that was trained to call them, such as Qwen3"
+            );
+            RequestError::invalid_field("unsupported_parameter", param, text)
+        })?;
+        if offers_tools {
+            format.syntax = syntax;
+            format.rules = chat.rules.clone();
+        }
+    }
+    template.render_conversation(&conversation).map_err(refused)
+}
+
+/// Records the block of reasoning that the template or the `continued` message leaves open. Tags
+/// in other messages do not count, because a user can write them.
+fn find_open_block(prompt: &str, continued: &str, syntax: &mut TagSyntax) {
+    let was_just_opened = |tags: &ReasoningTags| prompt.trim_end().ends_with(tags.opening);
+    let is_continued = |tags: &ReasoningTags| {
+        continued.trim_start().starts_with(tags.opening) && !continued.contains(tags.closing)
+    };
+    syntax.open_block = REASONING_TAGS.into_iter().find(was_just_opened);
+    if syntax.open_block.is_none() {
+        syntax.open_block = REASONING_TAGS.into_iter().find(is_continued);
+        syntax.is_continued = syntax.open_block.is_some();
+    }
+}
+
+/// Ends the prompt with the beginning of a call. A proof shows that the model chose each token of
+/// the completion, so whatever is forced must be in the prompt.
+fn begin_call(prompt: &mut String, format: &mut ReplyFormat) {
+    let name = format.rules.only_name();
+    format.call_prefix = match &mut format.syntax {
+        Syntax::Plain => String::new(),
+        Syntax::Channels => channels::call_prefix(name),
+        Syntax::Tags(syntax) => {
+            match syntax.open_block.take() {
+                // Qwen's templates write empty reasoning in this way.
+                Some(_) if prompt.ends_with("<think>\n") => *prompt += "\n</think>\n\n",
+                open_block => prompt.extend(open_block.map(|tags| tags.closing)),
+            }
+            syntax
+                .notation
+                .map(|notation| notation.call_prefix(name))
+                .unwrap_or_default()
+        }
+    };
+    *prompt += &format.call_prefix;
+}

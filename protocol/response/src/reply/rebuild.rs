@@ -1,0 +1,51 @@
+//! Rebuilds the prompt of an API request, so that a verifier need not trust the server's.
+
+use super::dialect::Dialect;
+use super::error::RequestError;
+use super::fields::Fields;
+use super::{conversation, request, responses};
+use obelysk_text::chat::Template;
+use obelysk_text::tokenizer::Tokenize;
+
+/// Returns the token ids of the prompt in a request body for the Chat Completions, Completions or
+/// Responses API. Only the parameters that determine the prompt are used. A verifier should warn
+/// of the [`skipped_parameters`].
+///
+/// # Errors
+/// The server would refuse the prompt, or the request has several prompts, or it refers to an
+/// earlier response instead of repeating it.
+pub fn rebuild_prompt(
+    body: &[u8],
+    tokenizer: &dyn Tokenize,
+    template: Option<&Template>,
+    dialect: Dialect,
+) -> Result<Vec<u32>, RequestError> {
+    let mut fields = Fields::read_leniently(body, false)?;
+    if fields.get("input").is_some() {
+        responses::to_chat_request(&mut fields, &|_| None)?;
+    }
+    let prompt = if fields.get("prompt").is_some() && fields.get("messages").is_none() {
+        let several = |_| {
+            RequestError::invalid_field(
+                "invalid_value",
+                "prompt",
+                "it has several prompts: keep one",
+            )
+        };
+        let prompts = request::parse_prompts("prompt", &mut fields)?;
+        let [(prompt, _)] = <[_; 1]>::try_from(prompts).map_err(several)?;
+        prompt
+    } else {
+        conversation::take(&mut fields, dialect)?.prompt
+    };
+    Ok(prompt.encode(tokenizer, template, dialect)?.ids)
+}
+
+/// Returns the names of the parameters that [`rebuild_prompt`] leaves out, as the server does,
+/// because they are invalid or unsupported. The request's author may have meant another prompt.
+///
+/// # Errors
+/// The body is not a JSON object, or the server would refuse one of its values.
+pub fn skipped_parameters(body: &[u8]) -> Result<Vec<String>, RequestError> {
+    Ok(Fields::read_leniently(body, false)?.skipped().to_vec())
+}

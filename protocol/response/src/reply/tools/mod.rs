@@ -1,0 +1,13 @@
+//! Tool calling. The model's own chat template describes the tools, and calls are read from the
+//! tokens of the answer, so a call is as proved as any answer.
+
+mod cursor;
+mod literal;
+mod notation;
+mod offer;
+mod rules;
+
+pub use cursor::{NoCall, is_json_object};
+pub use notation::{NOTATIONS, Notation};
+pub use offer::{read_arguments, take_offer};
+pub use rules::CallRules;

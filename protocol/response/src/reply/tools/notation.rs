@@ -1,0 +1,274 @@
+//! Lists and reads the notations in which model families write tool calls.
+
+use super::cursor::{Cursor, NoCall, is_json_object};
+use super::literal::{self, GEMMA_QUOTE};
+use super::rules::CallRules;
+use crate::reply::output::ToolCall;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+/// The text between a notation's tags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Body {
+    /// `{"name": "pay", "arguments": {"euros": 5}}`, also with `parameters`, or a list of these.
+    Json,
+    /// `<function=pay><parameter=euros>5</parameter></function>`
+    Xml,
+    /// `pay<arg_key>euros</arg_key><arg_value>5</arg_value>`
+    Pairs,
+    /// `pay[ARGS]{"euros": 5}`
+    Args,
+    /// `call:pay{euros:5}`
+    Braces,
+    /// `[pay(euros=5)]`
+    Python,
+}
+
+/// One way of writing calls.
+#[derive(Debug)]
+pub struct Notation {
+    opening: &'static str,
+    body: Body,
+    /// The closing tag, or an empty text.
+    closing: &'static str,
+    /// Whether the template writes the tags. If not, they are still read.
+    is_tagged: bool,
+}
+
+const fn tagged(opening: &'static str, body: Body, closing: &'static str) -> Notation {
+    Notation {
+        opening,
+        body,
+        closing,
+        is_tagged: true,
+    }
+}
+
+const fn bare(opening: &'static str, body: Body, closing: &'static str) -> Notation {
+    Notation {
+        is_tagged: false,
+        ..tagged(opening, body, closing)
+    }
+}
+
+/// The notations, in the order in which they are tried.
+pub static NOTATIONS: [Notation; 9] = [
+    // Qwen2.5, Qwen3, SmolLM3 and Granite 4.
+    tagged("<tool_call>", Body::Json, "</tool_call>"),
+    // Qwen3-Coder and Qwen3.5.
+    tagged("<tool_call>", Body::Xml, "</tool_call>"),
+    // GLM.
+    tagged("<tool_call>", Body::Pairs, "</tool_call>"),
+    // Earlier and later Mistral models.
+    tagged("[TOOL_CALLS]", Body::Json, ""),
+    tagged("[TOOL_CALLS]", Body::Args, ""),
+    // Granite 3.
+    tagged("<|tool_call|>", Body::Json, ""),
+    // Gemma 4.
+    tagged("<|tool_call>", Body::Braces, "<tool_call|>"),
+    // Llama 3 and 4.
+    bare("<tool_call>", Body::Json, "</tool_call>"),
+    bare("<|python_start|>", Body::Python, "<|python_end|>"),
+];
+
+#[derive(Deserialize)]
+struct JsonCall<'a> {
+    name: String,
+    #[serde(borrow, alias = "parameters")]
+    arguments: &'a RawValue,
+}
+
+impl Notation {
+    /// Whether the parser needs to see the special token with this name.
+    pub fn is_marker(&self, name: &str) -> bool {
+        let inner: &[&str] = match self.body {
+            Body::Pairs => &["<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"],
+            Body::Args => &["[CALL_ID]", "[ARGS]"],
+            Body::Braces => &[GEMMA_QUOTE],
+            Body::Json | Body::Xml | Body::Python => &[],
+        };
+        name == self.opening || name == self.closing || inner.contains(&name)
+    }
+
+    /// Whether the notation's tag occurs in a text.
+    pub fn is_tagged_in(&self, text: &str) -> bool {
+        self.is_tagged && text.contains(self.opening)
+    }
+
+    /// Whether a template with this notation could have written a text with a call.
+    pub fn may_have_written(&self, text: &str) -> bool {
+        !self.is_tagged || self.is_tagged_in(text)
+    }
+
+    /// Returns the beginning of a call of the tool `name`, or of any tool. It ends where a token
+    /// usually does.
+    pub fn call_prefix(&self, name: Option<&str>) -> String {
+        let [start, before_name, after_name] = match self.body {
+            Body::Json if !self.is_tagged => ["{\"name\": \"", "", "\","],
+            Body::Json if self.closing.is_empty() => ["[{\"name\": \"", "", "\","],
+            Body::Json => ["\n{\"name\": \"", "", "\","],
+            Body::Xml => ["\n<function", "=", ">\n"],
+            Body::Pairs | Body::Args => ["", "", ""],
+            Body::Braces => ["call:", "", ""],
+            Body::Python => ["[", "", ""],
+        };
+        let opening = if self.is_tagged { self.opening } else { "" };
+        let name = name.map(|name| [before_name, name, after_name].concat());
+        [opening, start, &name.unwrap_or_default()].concat()
+    }
+
+    /// Writes the `tool_calls` of a message. Returns `None` unless the notation uses JSON.
+    pub fn write(&self, calls: &[Value]) -> Option<String> {
+        let Self {
+            opening, closing, ..
+        } = self;
+        let objects = calls.iter().map(|call| {
+            let member = |key| literal::member(key, &call["function"][key].to_string());
+            literal::object(&["name", "arguments"].map(member))
+        });
+        let text = if closing.is_empty() {
+            format!("{opening}[{}]", objects.collect::<Vec<_>>().join(", "))
+        } else {
+            let tagged = objects.map(|object| format!("{opening}\n{object}\n{closing}"));
+            tagged.collect::<Vec<_>>().join("\n")
+        };
+        (self.body == Body::Json).then_some(text)
+    }
+
+    /// Removes the calls with which `text` begins. JSON and Python need no tags if `is_first`, that
+    /// is, if no content precedes them. A malformed call is removed as far as it was read, and
+    /// gives no calls, because its arguments may quote another.
+    pub fn read(
+        &self,
+        text: &mut &str,
+        rules: &CallRules,
+        is_first: bool,
+        is_last: bool,
+    ) -> Result<Vec<ToolCall>, NoCall> {
+        let mut cursor = Cursor(text);
+        let has_tag = cursor.accept(self.opening)?;
+        let may_be_bare = is_first && matches!(self.body, Body::Json | Body::Python);
+        if !has_tag && !may_be_bare {
+            return Err(NoCall::Text);
+        }
+        // Llama 3 separates parallel calls by semicolons.
+        if !has_tag && !self.is_tagged {
+            cursor.accept(";")?;
+        }
+        let calls = self.read_body(&mut cursor, rules).and_then(|calls| {
+            // Models sometimes end the answer without the closing tag.
+            let is_at_end = is_last && cursor.0.trim_start().is_empty();
+            if has_tag && !self.closing.is_empty() && !is_at_end {
+                cursor.require(self.closing)?;
+            }
+            Ok(calls)
+        });
+        *text = cursor.0;
+        match calls {
+            Err(NoCall::Text) if has_tag => Ok(Vec::new()),
+            calls => calls,
+        }
+    }
+
+    fn read_body(
+        &self,
+        cursor: &mut Cursor<'_>,
+        rules: &CallRules,
+    ) -> Result<Vec<ToolCall>, NoCall> {
+        let calls = match self.body {
+            Body::Json => read_json(cursor)?,
+            Body::Xml => vec![read_xml(cursor, rules)?],
+            Body::Pairs => vec![read_pairs(cursor, rules)?],
+            Body::Args => vec![read_args(cursor)?],
+            Body::Braces => {
+                cursor.require("call:")?;
+                vec![read_literals(cursor, "{", ":", "}")?]
+            }
+            Body::Python => {
+                cursor.require("[")?;
+                cursor.list("]", |cursor| read_literals(cursor, "(", "=", ")"))?
+            }
+        };
+        Ok(calls)
+    }
+}
+
+fn call(name: &str, arguments: impl Into<String>) -> ToolCall {
+    ToolCall {
+        name: name.to_owned(),
+        arguments: arguments.into(),
+    }
+}
+
+/// Returns no calls for JSON of another shape.
+fn read_json(cursor: &mut Cursor<'_>) -> Result<Vec<ToolCall>, NoCall> {
+    let value = cursor.json()?;
+    let objects: Vec<&RawValue> = serde_json::from_str(value.get()).unwrap_or_else(|_| vec![value]);
+    let read = |object: &RawValue| {
+        let JsonCall { name, arguments } = serde_json::from_str(object.get()).ok()?;
+        let are_objects = is_json_object(object.get()) && is_json_object(arguments.get());
+        are_objects.then(|| call(&name, arguments.get()))
+    };
+    let calls: Option<_> = objects.into_iter().map(read).collect();
+    Ok(calls.unwrap_or_default())
+}
+
+fn read_xml(cursor: &mut Cursor<'_>, rules: &CallRules) -> Result<ToolCall, NoCall> {
+    cursor.require("<function=")?;
+    let name = cursor.word()?;
+    cursor.require(">")?;
+    let mut members = Vec::new();
+    while cursor.accept("<parameter=")? {
+        let key = cursor.until(">")?;
+        // The tags are on lines of their own. Any other white space belongs to the value.
+        let text = cursor.until("</parameter>")?;
+        let text = text.strip_prefix('\n').unwrap_or(text);
+        let text = text.strip_suffix('\n').unwrap_or(text);
+        members.push(literal::member(
+            key,
+            &literal::unquoted(text, &rules.types_of(name, key)),
+        ));
+    }
+    cursor.require("</function>")?;
+    Ok(call(name, literal::object(&members)))
+}
+
+/// At the end of the text this is always incomplete, because another argument could follow.
+fn read_pairs(cursor: &mut Cursor<'_>, rules: &CallRules) -> Result<ToolCall, NoCall> {
+    let name = cursor.word()?;
+    let mut members = Vec::new();
+    while cursor.accept("<arg_key>")? {
+        let key = cursor.until("</arg_key>")?;
+        cursor.require("<arg_value>")?;
+        let text = cursor.until("</arg_value>")?;
+        members.push(literal::member(
+            key,
+            &literal::unquoted(text, &rules.types_of(name, key)),
+        ));
+    }
+    Ok(call(name, literal::object(&members)))
+}
+
+fn read_args(cursor: &mut Cursor<'_>) -> Result<ToolCall, NoCall> {
+    let name = cursor.word()?;
+    if cursor.accept("[CALL_ID]")? {
+        cursor.word()?;
+    }
+    cursor.require("[ARGS]")?;
+    let arguments = cursor.json()?.get();
+    is_json_object(arguments)
+        .then(|| call(name, arguments))
+        .ok_or(NoCall::Text)
+}
+
+fn read_literals(
+    cursor: &mut Cursor<'_>,
+    start: &str,
+    separator: &str,
+    end: &str,
+) -> Result<ToolCall, NoCall> {
+    let name = cursor.word()?;
+    cursor.require(start)?;
+    Ok(call(name, literal::members(cursor, separator, end, 0)?))
+}

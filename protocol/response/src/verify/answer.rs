@@ -1,0 +1,227 @@
+//! Finds the proved sequence that answers one choice of a request, and checks how it was decoded.
+
+use super::VerifiedChoice;
+use super::error::Mismatch;
+use super::replay::Replay;
+use crate::reply::{Completion, EncodedPrompt, SeedSource};
+use crate::seed::{Derivation, SeedSignature};
+use obelysk_protocol::circuit::{Sampling, Sequence};
+use obelysk_protocol::verifier::{CompletionScore, TokenScore, Verdict};
+use std::cmp::Reverse;
+
+/// One sequence of a valid proof.
+struct Candidate<'a> {
+    verdict: &'a Verdict,
+    /// Its index in the proof.
+    position: usize,
+    sequence: &'a Sequence,
+    /// The ids of its prompt and completion.
+    ids: &'a [u32],
+    score: &'a CompletionScore,
+}
+
+/// A proved answer that obeys the request.
+pub(super) struct Answer<'a> {
+    /// The index of its choice.
+    pub index: usize,
+    pub verdict: &'a Verdict,
+    /// The generated tokens.
+    pub ids: &'a [u32],
+    /// The scores of those tokens, after those of the prompt if the request echoes them.
+    pub scores: &'a [TokenScore],
+    pub completion: Completion,
+    /// The verified signature from which its seed follows.
+    pub seed_signature: Option<SeedSignature>,
+    pub server_chose_seed: bool,
+    pub summary: VerifiedChoice,
+}
+
+/// The seed that a choice must have.
+#[derive(Clone, Copy, Default)]
+struct RequiredSeed {
+    /// The seed, unless the server could choose it.
+    seed: Option<u64>,
+    signature: Option<SeedSignature>,
+}
+
+fn candidates(verdict: &Verdict) -> impl Iterator<Item = Candidate<'_>> {
+    let mut rest = verdict.accepted().ids.as_slice();
+    let sequences = verdict.accepted().sequences.iter().zip(verdict.scores());
+    sequences
+        .enumerate()
+        .map_while(move |(position, (sequence, score))| {
+            let ids = rest.split_off(..sequence.prompt as usize + sequence.completion as usize)?;
+            Some(Candidate {
+                verdict,
+                position,
+                sequence,
+                ids,
+                score,
+            })
+        })
+}
+
+impl<'a> Replay<'a> {
+    pub fn prompt(&self, index: usize) -> &EncodedPrompt {
+        &self.prompts[index / self.request.choices_per_prompt]
+    }
+
+    /// Decodes the generated tokens of a choice.
+    pub fn read(&self, index: usize, ids: &[u32]) -> Completion {
+        let model = self.model;
+        self.prompt(index)
+            .read(&model.tokenizer, ids, &model.eos_ids, &self.request.stops)
+    }
+
+    /// Returns the proved answer that reads as the received choice. A proof may have several for
+    /// one prompt, from requests with other limits or seeds.
+    pub fn find_answer(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
+        let prompt = &self.prompt(index).ids;
+        // Only a completion has log-probabilities, so an echoed prompt is proved as part of it.
+        let proved_prompt = if self.request.decoding.scores_prompt {
+            1
+        } else {
+            prompt.len()
+        };
+        let mut found: Vec<_> = self.model.verdicts.iter().flat_map(candidates).collect();
+        found.retain(|candidate| {
+            candidate.sequence.prompt as usize == proved_prompt
+                && candidate.ids.len() > prompt.len()
+                && candidate.ids.starts_with(prompt)
+        });
+        if found.is_empty() {
+            return Err(Mismatch::Prompt(index));
+        }
+        let required = self.required_seed(index)?;
+        found.retain(|candidate| self.has_sampling(index, candidate, required));
+        // A shorter answer has the same text if the last tokens add none.
+        found.sort_by_key(|candidate| Reverse(candidate.ids.len()));
+        let mut reason = Mismatch::Sampling(index);
+        for candidate in &found {
+            let answer = self.judge(index, candidate, required);
+            match answer.and_then(|answer| self.compare_choice(&answer).map(|()| answer)) {
+                Ok(answer) => return Ok(answer),
+                // The first answer that obeys the request gives the most useful reason.
+                Err(_) if matches!(reason, Mismatch::Field { .. }) => {}
+                Err(mismatch) => reason = mismatch,
+            }
+        }
+        Err(reason)
+    }
+
+    fn required_seed(&self, index: usize) -> Result<RequiredSeed, Mismatch> {
+        let Some(sampling) = self.request.sampling_of(index) else {
+            return Ok(RequiredSeed::default());
+        };
+        let exchange = self.exchange;
+        let signature = exchange.claims()["proofs"][index]["seed_signature"].as_str();
+        // The signature arrives with the finish reason.
+        let is_signature_due = signature.is_none() && exchange.is_unfinished(index);
+        let hides_weights = self.model.registered.epoch.is_some();
+        Ok(match &self.request.seed_source {
+            SeedSource::Nonce { key, nonce } if !is_signature_due => {
+                let signature: SeedSignature = signature.unwrap_or_default().parse()?;
+                let seed = signature.seed();
+                Derivation::new(*key, nonce.clone(), index as u32, signature).verify(
+                    &exchange.model_id,
+                    Sampling { seed, ..sampling },
+                    &self.prompt(index).ids,
+                )?;
+                RequiredSeed {
+                    seed: Some(seed),
+                    signature: Some(signature),
+                }
+            }
+            // For hidden weights, a server may sign the client's seed with a key of its choice.
+            SeedSource::Client if !(hides_weights && (signature.is_some() || is_signature_due)) => {
+                RequiredSeed {
+                    seed: Some(sampling.seed),
+                    signature: None,
+                }
+            }
+            _ => RequiredSeed::default(),
+        })
+    }
+
+    fn has_sampling(
+        &self,
+        index: usize,
+        candidate: &Candidate<'_>,
+        required: RequiredSeed,
+    ) -> bool {
+        let claims = self.exchange.claims();
+        let claimed = claims["proofs"][index]["seed"]
+            .as_u64()
+            .or(claims["seed"].as_u64());
+        let is_requested = match (self.request.sampling, candidate.sequence.sampling) {
+            (Some(requested), Some(proved)) => {
+                proved.temperature == requested.temperature
+                    && required
+                        .seed
+                        .or(claimed)
+                        .is_none_or(|seed| seed == proved.seed)
+            }
+            (requested, proved) => requested == proved,
+        };
+        is_requested && candidate.score.truncation() == self.request.decoding.truncation
+    }
+
+    /// Checks the gaps, length and log-probabilities of a sequence with the right prompt and seed.
+    fn judge(
+        &self,
+        index: usize,
+        candidate: &Candidate<'a>,
+        required: RequiredSeed,
+    ) -> Result<Answer<'a>, Mismatch> {
+        let prompt_tokens = self.prompt(index).ids.len();
+        let ids = &candidate.ids[prompt_tokens..];
+        let scores = candidate.score.tokens();
+        let (echoed, generated) = scores.split_at(scores.len().saturating_sub(ids.len()));
+        if generated.len() != ids.len() || !self.exchange.options.tolerance.admits_tokens(generated)
+        {
+            let least = candidate
+                .score
+                .least_tolerance()
+                .filter(|_| echoed.is_empty());
+            return Err(Mismatch::Inexact {
+                choice: index,
+                least,
+            });
+        }
+        let completion = self.read(index, ids);
+        if completion.tokens < ids.len()
+            || self.request.max_tokens.is_some_and(|max| ids.len() > max)
+        {
+            return Err(Mismatch::TooLong(index));
+        }
+        if let Some(alternatives) = self.request.decoding.top_logprobs {
+            let listed = alternatives.min(self.model.registered.descriptor.vocab()) as usize;
+            let is_scored =
+                |token: &TokenScore| token.logprob.is_some() && token.top.len() >= listed;
+            let is_due = self.exchange.is_unfinished(index)
+                && self.exchange.choice(index)["logprobs"].is_null();
+            if !is_due && !scores.iter().all(is_scored) {
+                return Err(Mismatch::Logprobs(index));
+            }
+        }
+        let seed = candidate.sequence.sampling.map(|sampling| sampling.seed);
+        Ok(Answer {
+            index,
+            verdict: candidate.verdict,
+            ids,
+            scores,
+            completion,
+            seed_signature: required.signature,
+            server_chose_seed: seed != required.seed,
+            summary: VerifiedChoice {
+                digest: hex::encode(candidate.verdict.accepted().digest),
+                sequence: candidate.position,
+                prompt_tokens,
+                completion_tokens: ids.len(),
+                exact: generated.iter().all(|token| token.choice == token.id),
+                seed,
+                server_chose_sampling: seed != required.seed || self.declined_sampling,
+            },
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! Authenticates the files that verifying needs, and plans the download of those that are missing.
+//!
+//! The caller performs each [`Download`] and asks again, so every language follows the same routes
+//! under the same limits. No URL comes from the server.
+
+use super::error::{ResponseError, printable, quoted};
+use super::exchange::Exchange;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_text::files::FileError;
+use obelysk_text::{chat, eos};
+use serde::Serialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+const REGISTRATION_FILE: &str = "registered.obr";
+const MANIFEST_FILE: &str = "manifest.json";
+/// A manifest has some 150 bytes for each file of a checkpoint.
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+/// A proof's state has a few hundred bytes, and perhaps an error message.
+const MAX_STATE_BYTES: u64 = 64 << 10;
+/// The server holds a request for an unfinished proof's state this long.
+const POLL_S: u64 = 20;
+/// Time allowed for any download, in addition to the time for its bytes.
+const BASE_TIMEOUT_S: u64 = POLL_S + 10;
+/// A slower server counts as stalled.
+const MIN_BYTES_PER_S: u64 = 32 << 10;
+
+/// Returns the names of a model's files that verifying reads, as far as the model has them.
+pub fn model_files() -> impl Iterator<Item = &'static str> {
+    [REGISTRATION_FILE, MANIFEST_FILE, "tokenizer.json"]
+        .into_iter()
+        .chain(chat::FILES)
+        .chain(eos::FILES)
+}
+
+/// The files that a caller has. None of them is trusted.
+#[derive(Default)]
+pub struct Evidence<'a> {
+    /// The [`model_files`] and the results of downloads, by name.
+    pub files: BTreeMap<&'a str, &'a [u8]>,
+    /// The response's proofs. Without any, they are downloaded.
+    pub proofs: Vec<&'a [u8]>,
+}
+
+/// An HTTP request that the caller must make. Any status but 200 is a failure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Download {
+    /// The name under which the body belongs in [`Evidence::files`]. It replaces an earlier one.
+    pub name: String,
+    /// `GET` or `POST`.
+    pub method: &'static str,
+    /// The path below the server's base URL.
+    pub path: String,
+    /// The limit on the body's size.
+    pub max_bytes: u64,
+    /// The limit on the time for the whole request.
+    pub timeout_s: u64,
+    /// The pause before the request.
+    pub delay_s: u64,
+}
+
+impl Download {
+    fn get(name: &str, path: String, max_bytes: u64) -> Self {
+        Self {
+            name: name.to_owned(),
+            method: "GET",
+            path,
+            max_bytes,
+            timeout_s: BASE_TIMEOUT_S + max_bytes / MIN_BYTES_PER_S,
+            delay_s: 0,
+        }
+    }
+}
+
+/// Takes files from the evidence, and notes those that it lacks.
+pub(super) struct Collector<'a> {
+    exchange: &'a Exchange,
+    evidence: &'a Evidence<'a>,
+    pub missing: Vec<Download>,
+}
+
+impl<'a> Collector<'a> {
+    pub const fn new(exchange: &'a Exchange, evidence: &'a Evidence<'a>) -> Self {
+        Self {
+            exchange,
+            evidence,
+            missing: Vec::new(),
+        }
+    }
+
+    /// Returns the number of bytes that may still be downloaded.
+    fn budget(&self) -> u64 {
+        let present = self.evidence.files.values().map(|file| file.len() as u64);
+        let planned = self.missing.iter().map(|download| download.max_bytes);
+        present
+            .chain(planned)
+            .fold(self.exchange.options.max_bytes, u64::saturating_sub)
+    }
+
+    /// Returns a file, or else plans its download.
+    fn take(&mut self, download: Download) -> Result<Option<&'a [u8]>, ResponseError> {
+        let file = self.evidence.files.get(download.name.as_str()).copied();
+        if file.is_none() && self.missing.iter().all(|other| other.name != download.name) {
+            if download.max_bytes > self.budget() {
+                return Err(ResponseError::Unavailable(format!(
+                    "with {} the files would exceed {} bytes: raise that limit if the model is so \
+                     large",
+                    download.path, self.exchange.options.max_bytes
+                )));
+            }
+            self.missing.push(download);
+        }
+        Ok(file)
+    }
+
+    fn model_file(
+        &mut self,
+        name: &str,
+        max_bytes: u64,
+    ) -> Result<Option<&'a [u8]>, ResponseError> {
+        let path = format!("models/obk:{}/{name}", hex::encode(self.exchange.model_id));
+        self.take(Download::get(name, path, max_bytes))
+    }
+
+    /// Returns the registration with the caller's id, once all of the model's files are there.
+    pub fn model(&mut self) -> Result<Option<Registered>, ResponseError> {
+        // The small file comes first, so that a server that stalls is noticed early.
+        let manifest = self.model_file(MANIFEST_FILE, MAX_MANIFEST_BYTES)?;
+        let registration = self.model_file(REGISTRATION_FILE, self.budget())?;
+        let Some((manifest, registration)) = manifest.zip(registration) else {
+            return Ok(None);
+        };
+        let registered = Registered::read(registration)
+            .ok()
+            .filter(|registered| registered.id() == self.exchange.model_id)
+            .ok_or_else(|| {
+                ResponseError::Unavailable(format!(
+                    "{REGISTRATION_FILE} is not the registration that the model id names, or needs \
+                     a newer verifier"
+                ))
+            })?;
+        if blake3::hash(manifest) != registered.manifest {
+            return Err(FileError::DigestMismatch(MANIFEST_FILE).into());
+        }
+        let manifest: Value = serde_json::from_slice(manifest).unwrap_or_default();
+        for entry in manifest["files"].as_array().into_iter().flatten() {
+            if let Some(name) = model_files().find(|name| entry["name"] == *name) {
+                self.model_file(name, entry["bytes"].as_u64().unwrap_or_default())?;
+            }
+        }
+        Ok(self.missing.is_empty().then_some(registered))
+    }
+
+    /// Returns the proofs, once all are there. Answers often share one.
+    pub fn proofs(&mut self) -> Result<Option<Vec<&'a [u8]>>, ResponseError> {
+        if !self.evidence.proofs.is_empty() {
+            return Ok(Some(self.evidence.proofs.clone()));
+        }
+        let mut proofs = BTreeMap::new();
+        for index in 0..self.exchange.choice_count {
+            let id = self.exchange.proof_id(index);
+            let Some(state) = self.proved_state(&id)? else {
+                continue;
+            };
+            let digest = state["file_blake3"]
+                .as_str()
+                .and_then(|digits| blake3::Hash::from_hex(digits).ok());
+            let (digest, size) = digest
+                .zip(state["file_bytes"].as_u64())
+                .ok_or_else(|| invalid_state(&state))?;
+            let name = format!("{digest}.obk");
+            let download = Download::get(&name, format!("proofs/{id}/proof.obk"), size);
+            if let Some(proof) = self.take(download)?
+                && proofs.insert(name, proof).is_none()
+                && blake3::hash(proof) != digest
+            {
+                return Err(ResponseError::Unavailable(format!(
+                    "the file of {id} is not the one that the server announced"
+                )));
+            }
+        }
+        Ok(self
+            .missing
+            .is_empty()
+            .then(|| proofs.into_values().collect()))
+    }
+
+    /// Returns a proof's state once it is proved. Demands the proof if the request did not.
+    fn proved_state(&mut self, id: &str) -> Result<Option<Value>, ResponseError> {
+        let demand = Download {
+            method: "POST",
+            ..Download::get(
+                &format!("{id} demanded"),
+                format!("proofs/{id}"),
+                MAX_STATE_BYTES,
+            )
+        };
+        let was_demanded = self.evidence.files.contains_key(demand.name.as_str());
+        let name = if was_demanded { &demand.name } else { id };
+        let poll = Download::get(name, format!("proofs/{id}?wait={POLL_S}"), MAX_STATE_BYTES);
+        let Some(state) = self.take(poll.clone())? else {
+            return Ok(None);
+        };
+        let state: Value = serde_json::from_slice(state).unwrap_or_default();
+        match state["state"].as_str().unwrap_or_default() {
+            "proved" => return Ok(Some(state)),
+            "answering" | "queued" | "proving" => {
+                // One pause per round, in case the server responds without waiting.
+                let delay_s = self.missing.is_empty().into();
+                self.missing.push(Download { delay_s, ..poll });
+            }
+            "not_asked" | "expired" if !was_demanded => self.missing.push(demand),
+            name @ ("not_asked" | "expired" | "failed") => {
+                return Err(ResponseError::NotProved {
+                    state: name.to_owned(),
+                    reason: printable(state["reason"].as_str().unwrap_or("ask its operator")),
+                });
+            }
+            _ => return Err(invalid_state(&state)),
+        }
+        Ok(None)
+    }
+}
+
+fn invalid_state(state: &Value) -> ResponseError {
+    ResponseError::Unavailable(format!(
+        "the server sent an invalid proof state: {}",
+        quoted(state)
+    ))
+}

@@ -1,0 +1,189 @@
+//! Reads a request and its response, and makes the checks that need no proof.
+
+use super::error::{Mismatch, ResponseError, malformed, quoted, unusable_request};
+use super::{ResponseOptions, stream};
+use crate::reply::{
+    Abilities, CHAT_PREFIX, COMPLETION_PREFIX, Fields, Kind, RESPONSE_PREFIX, RequestRules,
+    ResponseContext, read_request, to_chat_request,
+};
+use obelysk_protocol::transcript::Digest;
+use serde_json::Value;
+
+/// Maximum time between sending a request and its response's `created`. It allows for clock skew,
+/// the upload and tokenising.
+pub const MAX_SKEW_SECONDS: u64 = 300;
+
+/// A request and its response, which is not verified yet.
+pub struct Exchange {
+    pub(super) model_id: Digest,
+    pub(super) options: ResponseOptions,
+    pub(super) kind: Kind,
+    /// The request's body. One of the Responses API is translated to a chat request.
+    pub(super) body: Vec<u8>,
+    /// The rest of a request to the Responses API.
+    pub(super) context: Option<ResponseContext>,
+    pub(super) choice_count: usize,
+    /// The response, joined from its chunks if it was streamed.
+    pub(super) response: Value,
+    /// The chunks or events, if the response was streamed.
+    pub(super) events: Option<Vec<Value>>,
+    /// The number in the response's id, from which the ids of its proofs follow.
+    pub(super) id: u128,
+    /// The response's time, in Unix seconds.
+    pub(super) created: u64,
+}
+
+impl Exchange {
+    /// Reads the body of a request, and its response: a JSON object, a JSON list of a stream's
+    /// chunks, or the server-sent events themselves. `model_id` is the id that the caller trusts.
+    ///
+    /// # Errors
+    /// The request is invalid, or no proof could make the response acceptable.
+    pub fn read(
+        request: &[u8],
+        response: &[u8],
+        model_id: Digest,
+        options: ResponseOptions,
+    ) -> Result<Self, ResponseError> {
+        let response = parse_response(response)?;
+        let mut fields = Fields::read_leniently(request, false).map_err(unusable_request)?;
+        let kind = kind_of(&fields)?;
+        let mut context = None;
+        let mut body = request.to_vec();
+        if fields.get("input").is_some() {
+            // The Responses API skips no invalid parameter.
+            fields = Fields::read(request).map_err(unusable_request)?;
+            context = Some(to_chat_request(&mut fields, &|_| None).map_err(unusable_request)?);
+            body = fields.into_body();
+        }
+        let request = read_request(kind, &body, RequestRules::default(), |_| Abilities::ALL)
+            .map_err(unusable_request)?;
+        let mut exchange = Self {
+            model_id,
+            options,
+            kind,
+            body,
+            context,
+            choice_count: request.answer_prompts().count(),
+            response,
+            events: None,
+            id: 0,
+            created: 0,
+        };
+        exchange.join_stream()?;
+        exchange.read_envelope()?;
+        Ok(exchange)
+    }
+
+    fn join_stream(&mut self) -> Result<(), Mismatch> {
+        let Some(mut events) = self.response.as_array_mut().map(std::mem::take) else {
+            return Ok(());
+        };
+        let is_complete = if self.context.is_some() {
+            self.response = events
+                .last()
+                .map_or(Value::Null, |last| last["response"].clone());
+            self.response["usage"].is_object()
+        } else {
+            let is_error =
+                |last: &mut Value| last.get("error").is_some() && last.get("choices").is_none();
+            let has_failed = events.pop_if(is_error).is_some();
+            self.response = stream::join(&events, self.choice_count)?;
+            let is_finished = |index| !self.choice(index)["finish_reason"].is_null();
+            self.options.unfinished || (!has_failed && (0..self.choice_count).all(is_finished))
+        };
+        self.events = Some(events);
+        if is_complete {
+            Ok(())
+        } else {
+            Err(Mismatch::Unfinished)
+        }
+    }
+
+    fn read_envelope(&mut self) -> Result<(), Mismatch> {
+        let id = self.response["id"].as_str().unwrap_or_default();
+        self.id = [CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX]
+            .iter()
+            .find_map(|prefix| u128::from_str_radix(id.strip_prefix(prefix)?, 16).ok())
+            .ok_or_else(|| malformed("its `id` names no proof"))?;
+        // Python's client turns `created_at` into a float.
+        let created = self.response[self.time_field()].as_f64();
+        self.created = created
+            .filter(|time| (0.0..=f64::from(u32::MAX)).contains(time))
+            .ok_or_else(|| malformed("it has no valid time"))? as u64;
+        let skew = self.options.sent_at.map(|sent| sent.abs_diff(self.created));
+        if let Some(skew) = skew.filter(|&skew| skew > MAX_SKEW_SECONDS) {
+            return Err(Mismatch::Time(skew));
+        }
+        let named = &self.claims()["model_id"];
+        if !named.is_null() && *named != hex::encode(self.model_id) {
+            return Err(Mismatch::Model(quoted(named)));
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the field with the response's time.
+    pub(super) const fn time_field(&self) -> &'static str {
+        if self.context.is_some() {
+            "created_at"
+        } else {
+            "created"
+        }
+    }
+
+    /// Returns the response's field `obelysk`, or null.
+    pub(super) fn claims(&self) -> &Value {
+        &self.response["obelysk"]
+    }
+
+    /// Returns a received choice, or null.
+    pub(super) fn choice(&self, index: usize) -> &Value {
+        &self.response["choices"][index]
+    }
+
+    /// Whether only the beginning of this choice was received, which the caller has allowed.
+    pub(super) fn is_unfinished(&self, index: usize) -> bool {
+        let has_chunks = self.events.is_some() && self.context.is_none();
+        self.options.unfinished && has_chunks && self.choice(index)["finish_reason"].is_null()
+    }
+
+    pub(super) fn proof_id(&self, index: usize) -> String {
+        format!("prf_{:032x}", self.id.wrapping_add(index as u128))
+    }
+}
+
+fn parse_response(bytes: &[u8]) -> Result<Value, ResponseError> {
+    let events = || stream::read_events(str::from_utf8(bytes).ok()?).map(Value::Array);
+    let response = serde_json::from_slice(bytes)
+        .ok()
+        .or_else(events)
+        .unwrap_or_default();
+    let problem = match &response {
+        _ if response["object"] == "list" => {
+            "is an embedding, which this call does not cover: verify its proof with the text"
+        }
+        Value::Array(events) if events.is_empty() => {
+            "has no chunks: a stream can be read only once, so keep its chunks in a list"
+        }
+        Value::Array(_) | Value::Object(_) => return Ok(response),
+        _ => "must be a JSON object, a list of a stream's chunks, or server-sent events",
+    };
+    Err(ResponseError::Unusable(format!("the response {problem}")))
+}
+
+/// Tells the API from the request alone, so that the server cannot choose which prompt counts.
+fn kind_of(fields: &Fields) -> Result<Kind, ResponseError> {
+    if fields.get("previous_response_id").is_some() {
+        return Err(unusable_request(
+            "only the server knows the text of `previous_response_id`: repeat the earlier items \
+             in `input` instead",
+        ));
+    }
+    match ["messages", "input", "prompt"].map(|name| fields.get(name).is_some()) {
+        [true, false, false] | [false, true, false] => Ok(Kind::Chat),
+        [false, false, true] => Ok(Kind::Completion),
+        _ => Err(unusable_request(
+            "it needs exactly one of `messages`, `input` and `prompt`",
+        )),
+    }
+}

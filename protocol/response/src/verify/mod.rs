@@ -1,0 +1,166 @@
+//! Verifies a whole API response. The command line, the SDK, the packages and the web page all call
+//! [`Exchange::verify`], and only convert its arguments and perform its downloads.
+//!
+//! The verifier repeats the server's work, with proofs in place of the model: it reads the request,
+//! finds a proved answer for each choice, writes the response, and compares that with the one that
+//! the client received.
+
+mod answer;
+mod compare;
+mod error;
+mod evidence;
+mod exchange;
+mod expected;
+mod replay;
+mod stream;
+
+pub use error::{Mismatch, ResponseError, printable};
+pub use evidence::{Download, Evidence, model_files};
+pub use exchange::{Exchange, MAX_SKEW_SECONDS};
+
+use crate::reply::Dialect;
+use evidence::Collector;
+use obelysk_protocol::verifier::{self, Tolerance, VerifyOptions};
+use obelysk_text::files::CoveredFiles;
+use replay::{ProvedModel, Replay};
+use serde::Serialize;
+
+/// The default limit on all files together. SmolLM2 needs 5 MiB.
+const DEFAULT_MAX_BYTES: u64 = 256 << 20;
+
+/// The ids that this project computed from published weights.
+const KNOWN_IDS: &str = include_str!("../../../../configs/known/ids.json");
+
+/// The options of verifying a response. The default accepts only complete, exact answers.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ResponseOptions {
+    /// Accepts answers this close to the model's own, with a warning. Never take it from the
+    /// server.
+    pub tolerance: Tolerance,
+    /// The Unix time at which the request was sent, in seconds. The response's time, which a chat
+    /// template may put into the prompt, must be within five minutes of it.
+    pub sent_at: Option<u64>,
+    /// Accepts the beginning of a streamed chat or text completion, with a warning.
+    pub unfinished: bool,
+    /// Declares that a trusted party ran `obelysk model check`, which removes a warning.
+    pub weights_checked: bool,
+    /// Declares that it did so with `--source`, which removes the warning about the logits' scale.
+    pub source_checked: bool,
+    /// The limit on the size of all downloaded files together.
+    pub max_bytes: u64,
+}
+
+impl Default for ResponseOptions {
+    fn default() -> Self {
+        Self {
+            tolerance: Tolerance::EXACT,
+            sent_at: None,
+            unfinished: false,
+            weights_checked: false,
+            source_checked: false,
+            max_bytes: DEFAULT_MAX_BYTES,
+        }
+    }
+}
+
+/// The verdict on an accepted response.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct VerifiedResponse {
+    /// The model id, in hexadecimal.
+    pub model_id: String,
+    /// The security of the weakest proof.
+    pub security_bits: f64,
+    /// One entry for each choice.
+    pub choices: Vec<VerifiedChoice>,
+    /// The paths of the response's fields about which the proofs say nothing.
+    pub unverified: Vec<String>,
+    /// The ways in which the server or the registrar could have influenced the response.
+    pub warnings: Vec<String>,
+}
+
+/// The proved answer behind one choice of a response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct VerifiedChoice {
+    /// The identifier of its proof, in hexadecimal.
+    pub digest: String,
+    /// Its sequence in that proof, counted from 0.
+    pub sequence: usize,
+    /// The number of tokens in its prompt.
+    pub prompt_tokens: usize,
+    /// The number of tokens that were generated.
+    pub completion_tokens: usize,
+    /// Whether each of them is the model's own choice, and not only within the tolerance.
+    pub exact: bool,
+    /// The seed, if the answer was sampled.
+    pub seed: Option<u64>,
+    /// Whether the server could have chosen that seed, or declined the requested sampling.
+    pub server_chose_sampling: bool,
+}
+
+/// The result of [`Exchange::verify`], unless it fails.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[must_use]
+pub enum Progress {
+    /// There is no verdict yet: add these files to the evidence, and call again.
+    Downloads(Vec<Download>),
+    /// The response is accepted.
+    Verified(VerifiedResponse),
+}
+
+impl Exchange {
+    /// Verifies the response, or returns the downloads that must come first.
+    ///
+    /// # Errors
+    /// [`ResponseError::Rejected`] if the proofs do not show that the model gives this response.
+    ///
+    /// # Soundness
+    /// The model id, and the request's seed or nonce, must not come from the server.
+    pub fn verify(&self, evidence: &Evidence<'_>) -> Result<Progress, ResponseError> {
+        let mut collector = Collector::new(self, evidence);
+        let Some(registered) = collector.model()? else {
+            return Ok(Progress::Downloads(collector.missing));
+        };
+        let files = CoveredFiles::authenticate(registered.manifest, &evidence.files)?;
+        if !files.cover_generation() {
+            return Err(ResponseError::Unusable(
+                "this model id does not cover the chat template and the end tokens, so the server \
+                 could choose them: register the model again"
+                    .to_owned(),
+            ));
+        }
+        let Some(proofs) = collector.proofs()? else {
+            return Ok(Progress::Downloads(collector.missing));
+        };
+        // A proof may also have the answers to other requests, so sampling and gaps are judged
+        // later, for each answer that this response uses.
+        let options = VerifyOptions::any_statement()
+            .weights_checked(self.options.weights_checked)
+            .source_checked(self.options.source_checked || is_known(&self.model_id));
+        let verdicts = proofs
+            .iter()
+            .map(|proof| verifier::verify(&registered, proof, &options));
+        let verdicts = verdicts
+            .collect::<Result<_, _>>()
+            .map_err(Mismatch::Proof)?;
+        let model = ProvedModel::load(self, &files, registered, verdicts)?;
+        let check = |dialect| Replay::new(self, &model, dialect)?.check();
+        let verified = check(Dialect::Current).or_else(|error| {
+            let mut older = Dialect::ALL
+                .into_iter()
+                .filter(|&dialect| dialect != Dialect::Current);
+            older.find_map(|dialect| check(dialect).ok()).ok_or(error)
+        });
+        verified.map(Progress::Verified)
+    }
+}
+
+fn is_known(model_id: &[u8]) -> bool {
+    let known: Vec<serde_json::Value> = serde_json::from_str(KNOWN_IDS).unwrap_or_default();
+    known
+        .iter()
+        .any(|entry| entry["model_id"] == hex::encode(model_id))
+}

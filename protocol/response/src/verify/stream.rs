@@ -1,0 +1,168 @@
+//! Joins the chunks of a stream into one response. It refuses any stream that two clients could
+//! join differently, because only the joined response is compared with the proofs.
+
+use super::compare::is_empty;
+use super::error::{Mismatch, malformed, printable};
+use serde_json::{Map, Value, json};
+
+/// The fields that arrive in pieces. Every other field of a choice arrives once.
+const JOINED_FIELDS: [&str; 6] = [
+    "content",
+    "reasoning",
+    "reasoning_content",
+    "text",
+    "token_ids",
+    "tool_calls",
+];
+
+/// Parses the body of a streamed response. Returns `None` unless each event is one line of JSON.
+pub(super) fn read_events(body: &str) -> Option<Vec<Value>> {
+    let body = body.replace("\r\n", "\n").replace('\r', "\n");
+    let mut events = Vec::new();
+    let mut is_done = false;
+    for block in body.split("\n\n") {
+        let lines = block
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with(':'));
+        let (name, data) = match lines.collect::<Vec<_>>()[..] {
+            [] => continue,
+            _ if is_done => return None,
+            [data] => (None, data),
+            [name, data] => (Some(name.strip_prefix("event: ")?), data),
+            _ => return None,
+        };
+        let data = data.strip_prefix("data: ")?;
+        is_done = data == "[DONE]";
+        if !is_done {
+            let event: Value = serde_json::from_str(data).ok()?;
+            if name != event["type"].as_str() {
+                return None;
+            }
+            events.push(event);
+        }
+    }
+    (!events.is_empty()).then_some(events)
+}
+
+/// Joins the chunks of a chat or text completion that has `choice_count` choices.
+pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Mismatch> {
+    let mut response = Map::new();
+    let mut choices: Vec<Value> = (0..choice_count)
+        .map(|index| json!({ "index": index }))
+        .collect();
+    let mut receipt = None;
+    for chunk in chunks {
+        let mut chunk = object(chunk)?.clone();
+        // Some clients skip a chunk that lacks one of these.
+        if ["id", "object"]
+            .iter()
+            .any(|name| chunk.get(*name).is_none_or(is_empty))
+        {
+            return Err(malformed("a chunk lacks `id` or `object`"));
+        }
+        // Some clients take such a chunk for an event of another kind.
+        if chunk.contains_key("type") {
+            return Err(malformed("a chunk has a `type`"));
+        }
+        // Most programs read only the first choice of a chunk.
+        match chunk
+            .remove("choices")
+            .as_ref()
+            .and_then(Value::as_array)
+            .map(Vec::as_slice)
+        {
+            Some([]) => {}
+            Some([piece]) => add_piece(&mut choices, piece)?,
+            _ => return Err(malformed("a chunk must list at most one choice")),
+        }
+        // Only the last chunks have the receipt.
+        if let Some(Value::Object(extension)) = chunk.get_mut("obelysk") {
+            receipt = extension.remove("receipt").or(receipt);
+        }
+        for (name, value) in chunk.into_iter().filter(|(_, value)| !value.is_null()) {
+            // A program may add up the counts of all chunks.
+            if response
+                .get(&name)
+                .is_some_and(|earlier| *earlier != value || name == "usage")
+            {
+                return Err(conflict(&name));
+            }
+            response.insert(name, value);
+        }
+    }
+    if let Some(Value::Object(extension)) = response.get_mut("obelysk") {
+        extension.extend(receipt.map(|receipt| ("receipt".to_owned(), receipt)));
+    }
+    response.insert("choices".to_owned(), choices.into());
+    Ok(response.into())
+}
+
+fn add_piece(choices: &mut [Value], piece: &Value) -> Result<(), Mismatch> {
+    let choice = piece["index"]
+        .as_u64()
+        .and_then(|index| choices.get_mut(usize::try_from(index).ok()?))
+        .filter(|choice| choice["finish_reason"].is_null())
+        .ok_or_else(|| malformed("a chunk's choice is finished, or was not requested"))?;
+    for (name, value) in object(piece)? {
+        match name.as_str() {
+            "index" => {}
+            "message" => return Err(conflict(name)),
+            // A program may stop reading at any finish reason that is not null.
+            "finish_reason" if !value.is_null() && is_empty(value) => return Err(conflict(name)),
+            "delta" => {
+                let mut calls = value["tool_calls"].as_array().into_iter().flatten();
+                if calls.any(|call| !call["index"].is_u64()) {
+                    return Err(malformed("a streamed tool call has no index"));
+                }
+                for (name, value) in object(value)? {
+                    add_field(&mut choice["message"], name, value)?;
+                }
+            }
+            _ => add_field(choice, name, value)?,
+        }
+    }
+    Ok(())
+}
+
+/// Adds a piece of a field to `owner`, which is an object or null.
+fn add_field(owner: &mut Value, name: &str, piece: &Value) -> Result<(), Mismatch> {
+    let is_joined = JOINED_FIELDS.contains(&name);
+    match (&mut owner[name], piece) {
+        (_, Value::Null) => {}
+        (field @ Value::Null, _) => *field = piece.clone(),
+        (Value::String(text), Value::String(more)) if is_joined => text.push_str(more),
+        (Value::Array(list), Value::Array(more)) if is_joined => list.extend_from_slice(more),
+        _ => return Err(conflict(name)),
+    }
+    Ok(())
+}
+
+/// Shortens a proved choice to the part that an unfinished stream has delivered, if that part is
+/// its beginning.
+pub(super) fn cut_to_received(proved: &mut Value, received: &Value) {
+    for (name, proved) in proved.as_object_mut().into_iter().flatten() {
+        let received = &received[name];
+        let is_joined = JOINED_FIELDS.contains(&name.as_str());
+        match (&mut *proved, received) {
+            (_, Value::Null) => *proved = Value::Null,
+            (Value::Object(_), _) if name == "message" => cut_to_received(proved, received),
+            (Value::String(text), Value::String(start))
+                if is_joined && text.starts_with(start.as_str()) =>
+            {
+                text.truncate(start.len());
+            }
+            (Value::Array(list), Value::Array(start)) if is_joined => list.truncate(start.len()),
+            _ => {}
+        }
+    }
+}
+
+fn object(value: &Value) -> Result<&Map<String, Value>, Mismatch> {
+    value
+        .as_object()
+        .ok_or_else(|| malformed("a part of a chunk is not an object"))
+}
+
+fn conflict(name: &str) -> Mismatch {
+    malformed(&format!("its chunks conflict in `{}`", printable(name)))
+}

@@ -1,0 +1,10 @@
+//! Tests the way from a request to its prompt, and from a completion to its reply.
+
+mod calls;
+mod fields;
+mod model;
+mod prompts;
+mod published;
+mod reasoning;
+mod requests;
+mod text;
