@@ -24,11 +24,20 @@ pub fn connected_node(home: &TestHome) -> String {
 }
 
 #[tokio::test]
-async fn silent_coordinators_cost_no_timeout() {
+async fn silent_coordinators_cost_no_time() {
     let home = TestHome::empty();
     let _coordinator = coordinator(&home);
-    let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let silent = [(); 6].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
     let file = "home/coordinator/admin.toml";
+    let fastest_status = || {
+        let timed = |_| {
+            let started = Instant::now();
+            home.run(&["status"]).expect(0);
+            started.elapsed()
+        };
+        (0..5).map(timed).min().unwrap()
+    };
+    let healthy = fastest_status();
     let mut admin = Credential::from_text(&String::from_utf8_lossy(&home.read(file))).unwrap();
     for socket in &silent {
         admin
@@ -36,8 +45,12 @@ async fn silent_coordinators_cost_no_timeout() {
             .insert(0, socket.local_addr().unwrap().to_string());
     }
     home.write(file, admin.to_text().unwrap().as_bytes());
+    let degraded = fastest_status();
+    assert!(
+        degraded < 2 * healthy + Duration::from_millis(400),
+        "{healthy:?}, then {degraded:?}"
+    );
     let started = Instant::now();
-    home.run(&["status"]).expect(0);
     let dialer = Dialer::new(admin.coordinator_addresses().unwrap(), None);
     for call in ["first", "second"] {
         let started = Instant::now();
@@ -45,6 +58,22 @@ async fn silent_coordinators_cost_no_timeout() {
         println!("{call} call: {:?}", started.elapsed());
     }
     assert!(started.elapsed() < Duration::from_secs(5));
+}
+
+#[tokio::test]
+async fn a_clients_leader_queries_are_not_rate_limited() {
+    let home = TestHome::empty();
+    let _coordinator = coordinator(&home);
+    let file = home.read("home/coordinator/admin.toml");
+    let admin = Credential::from_text(&String::from_utf8_lossy(&file)).unwrap();
+    let mut dialer = Dialer::new(
+        admin.coordinator_addresses().unwrap(),
+        Some(admin.client_identity()),
+    );
+    // An address may make 128 connections that never authenticate, and 16 more each second.
+    for _ in 0..250 {
+        dialer.connect().await.unwrap();
+    }
 }
 
 #[test]

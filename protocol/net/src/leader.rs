@@ -1,10 +1,10 @@
-//! Finds the leading coordinator, for every kind of client. Attempts are staggered and run in
-//! parallel, so that a dead or silent coordinator does not cost a timeout. The process remembers
-//! each cluster's leader and tries it first.
+//! Finds the leading coordinator, for every kind of client. All addresses are tried at once, so that
+//! a dead or silent coordinator costs no time. The process remembers each cluster's leader, and
+//! leaves the followers alone for as long as that leader answers as fast as before.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use obelysk_protocol::wire::{Coordinators, MAX_ADDRESSES};
 use quinn::{Connection, Endpoint};
@@ -15,18 +15,31 @@ use crate::error::TransportError;
 use crate::identity::coordinators;
 use crate::transport::{ClientIdentity, connect, with_close_reason};
 
-/// Head start of each address over the next.
-const STAGGER: Duration = Duration::from_millis(100);
-/// Head start of the remembered leader, long enough that distant clients leave the followers alone.
-const LEADER_HEAD_START: Duration = Duration::from_millis(500);
+/// Limits of the remembered leader's head start, which is twice the time of its last contact.
+const MIN_HEAD_START: Duration = Duration::from_millis(20);
+const MAX_HEAD_START: Duration = Duration::from_millis(500);
+/// Pause before a follower is asked again. An election takes one to two seconds.
+pub(crate) const ELECTION_PAUSE: Duration = Duration::from_millis(500);
+/// Number of times that a request is repeated if the leader is lost before it has accepted it. One
+/// failover can cost two attempts, because a deposed leader answers until it notices.
+pub(crate) const MAX_FAILOVER_RETRIES: u32 = 3;
 /// Time for one coordinator to accept a connection and name the leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of clusters whose leader is remembered.
 const MAX_REMEMBERED_CLUSTERS: usize = 64;
 
+/// The outcome of the last successful search in a cluster.
+#[derive(Clone)]
+struct KnownLeader {
+    address: CoordinatorAddress,
+    head_start: Duration,
+    /// The coordinators that it reported, which a client's file may predate.
+    members: Vec<String>,
+}
+
 /// Returns the last known leaders, by the fingerprints of their clusters.
-fn leaders() -> MutexGuard<'static, BTreeMap<[u8; 32], CoordinatorAddress>> {
-    static LEADERS: Mutex<BTreeMap<[u8; 32], CoordinatorAddress>> = Mutex::new(BTreeMap::new());
+fn leaders() -> MutexGuard<'static, BTreeMap<[u8; 32], KnownLeader>> {
+    static LEADERS: Mutex<BTreeMap<[u8; 32], KnownLeader>> = Mutex::new(BTreeMap::new());
     LEADERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -37,7 +50,11 @@ pub struct Contact {
     pub endpoint: Endpoint,
     /// The connection.
     pub connection: Connection,
+    /// The address at which the coordinator was reached.
+    pub address: CoordinatorAddress,
     listing: Coordinators,
+    /// The time that connecting and the first response took.
+    latency: Duration,
 }
 
 impl Contact {
@@ -78,7 +95,7 @@ pub(crate) fn add_reported(addresses: &mut Vec<CoordinatorAddress>, reported: &[
     }
 }
 
-/// Tries each address of the first one's cluster once, and adds those that coordinators report.
+/// Tries each address of the first one's cluster, and adds those that coordinators report.
 /// Returns the leader, or else a follower, or else the most telling error.
 pub(crate) async fn find(
     addresses: &mut Vec<CoordinatorAddress>,
@@ -88,50 +105,72 @@ pub(crate) async fn find(
     let pin = addresses.first().ok_or_else(no_address)?.fingerprint;
     // Otherwise timing would decide which cluster gets the request.
     addresses.retain(|address| address.fingerprint == pin);
-    let mut presumed_leader = leaders().get(&pin.bytes()).cloned();
-    let mut tried = Vec::new();
+    let known = leaders().get(&pin.bytes()).cloned();
+    if let Some(known) = &known {
+        add_reported(addresses, &known.members);
+    }
+    let mut favourite = known.filter(|known| addresses.contains(&known.address));
+    let attempt = |index: usize, address: CoordinatorAddress, pause: Option<Duration>| {
+        let identity = identity.map(|identity| ClientIdentity {
+            certificate: identity.certificate.clone(),
+            key: identity.key.clone(),
+        });
+        async move {
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
+            (index, contact(&address, identity.as_ref()).await)
+        }
+    };
     let mut attempts = JoinSet::new();
+    let mut started = BTreeSet::new();
+    let mut ended = BTreeSet::new();
     let mut follower = None;
     let mut errors = BTreeMap::new();
-    loop {
-        let is_presumed = |index: &usize| presumed_leader.as_ref() == addresses.get(*index);
-        let untried = (0..addresses.len()).filter(|index| !tried.contains(index));
-        let next = untried.min_by_key(|index| !is_presumed(index));
-        let pause = if next.as_ref().is_some_and(is_presumed) {
-            LEADER_HEAD_START
-        } else {
-            STAGGER
-        };
-        if let Some(index) = next {
-            tried.push(index);
-            let address = addresses[index].clone();
-            let identity = identity.map(|identity| ClientIdentity {
-                certificate: identity.certificate.clone(),
-                key: identity.key.clone(),
-            });
-            attempts.spawn(async move { (index, contact(&address, identity.as_ref()).await) });
-        }
-        let ended = tokio::select! {
-            ended = attempts.join_next() => ended,
-            () = tokio::time::sleep(pause), if tried.len() < addresses.len() => continue,
-        };
-        match ended {
-            Some(Ok((index, Ok(contact)))) => {
-                add_reported(addresses, &contact.listing.all);
-                if contact.listing.leads {
-                    remember(&addresses[index]);
-                    return Ok(contact);
-                }
-                presumed_leader =
-                    CoordinatorAddress::from_host_port(&contact.listing.leader, pin).ok();
-                follower = Some(contact);
+    while ended.len() < addresses.len() {
+        for (index, address) in addresses.iter().enumerate() {
+            if favourite
+                .as_ref()
+                .is_none_or(|known| known.address == *address)
+                && started.insert(index)
+            {
+                attempts.spawn(attempt(index, address.clone(), None));
             }
-            Some(Ok((index, Err(error)))) => {
+        }
+        let timeout = favourite
+            .take()
+            .map_or(ATTEMPT_TIMEOUT, |known| known.head_start);
+        let Ok(next) = tokio::time::timeout(timeout, attempts.join_next()).await else {
+            continue;
+        };
+        let Some(next) = next else { break };
+        let (index, result) = next.map_err(|error| TransportError::Lost(error.to_string()))?;
+        ended.insert(index);
+        let contact = match result {
+            Ok(contact) => contact,
+            Err(error) => {
                 errors.insert(index, error);
+                continue;
             }
-            Some(Err(error)) => return Err(TransportError::Lost(error.to_string())),
-            None => break,
+        };
+        add_reported(addresses, &contact.listing.all);
+        if contact.listing.leads {
+            let head_start = (2 * contact.latency).clamp(MIN_HEAD_START, MAX_HEAD_START);
+            remember(&contact, head_start);
+            // The other attempts may finish, because a coordinator counts an abandoned handshake
+            // against the rate limit of this machine's address.
+            tokio::spawn(tokio::time::timeout(head_start, async move {
+                while attempts.join_next().await.is_some() {}
+            }));
+            return Ok(contact);
         }
+        // The follower may be elected long before the attempt at a dead leader times out.
+        attempts.spawn(attempt(
+            index,
+            contact.address.clone(),
+            Some(ELECTION_PAUSE),
+        ));
+        follower = Some(contact);
     }
     // The cluster's refusal says more than an address at which the cluster was not found.
     let is_refusal = |error: &TransportError| {
@@ -144,18 +183,24 @@ pub(crate) async fn find(
     follower.ok_or_else(|| error.unwrap_or_else(no_address))
 }
 
-fn remember(leader: &CoordinatorAddress) {
+fn remember(leader: &Contact, head_start: Duration) {
     let mut leaders = leaders();
     if leaders.len() >= MAX_REMEMBERED_CLUSTERS {
         leaders.pop_first();
     }
-    leaders.insert(leader.fingerprint.bytes(), leader.clone());
+    let known = KnownLeader {
+        address: leader.address.clone(),
+        head_start,
+        members: leader.listing.all.clone(),
+    };
+    leaders.insert(leader.address.fingerprint.bytes(), known);
 }
 
 async fn contact(
     address: &CoordinatorAddress,
     identity: Option<&ClientIdentity>,
 ) -> Result<Contact, TransportError> {
+    let started = Instant::now();
     let attempt = async {
         let (endpoint, connection) = connect(address, identity).await?;
         let listing = coordinators(&connection)
@@ -164,7 +209,9 @@ async fn contact(
         Ok(Contact {
             endpoint,
             connection,
+            address: address.clone(),
             listing,
+            latency: started.elapsed(),
         })
     };
     tokio::time::timeout(ATTEMPT_TIMEOUT, attempt)

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::CoordinatorAddress;
 use crate::backoff::Backoff;
 use crate::error::TransportError;
-use crate::leader::{self, Contact};
+use crate::leader::{self, Contact, MAX_FAILOVER_RETRIES};
 use crate::transport::{
     CLOSE_DONE, ClientIdentity, connection_error, fetch, read_message, store, write_message,
 };
@@ -82,7 +82,7 @@ pub struct Submitter<'a> {
     /// Key and certificate of a client or administrator. May be `None` if the coordinator is open
     /// to all clients.
     pub identity: Option<&'a ClientIdentity>,
-    /// Other coordinators of the cluster, tried in turn when the first is unreachable.
+    /// Other coordinators of the cluster, which are tried together with the first.
     pub others: &'a [CoordinatorAddress],
     /// Priority from 0 to 9, where 9 gets the largest share. It is sent on every connection, so it
     /// survives a coordinator restart.
@@ -101,13 +101,15 @@ struct Submission<'a> {
     key: [u8; 16],
     /// Whether the last attempt reached a coordinator that accepted the job.
     was_accepted: bool,
+    /// Whether the last attempt reached a leader.
+    reached_leader: bool,
 }
 
 /// Submits a job to a remote coordinator, and waits for its proof.
 ///
 /// `on_event` receives every progress message, and an event whenever the connection is lost and
 /// retried. Retries last at most ten minutes, and happen only once the coordinator has accepted the
-/// job or has redirected the client.
+/// job or has redirected the client. A leader that is lost before that gets three retries.
 ///
 /// # Errors
 /// [`SubmitError`] if no coordinator can be reached, or the job is refused or fails.
@@ -147,9 +149,11 @@ pub async fn submit(
         priority,
         key: submission_key()?,
         was_accepted: false,
+        reached_leader: false,
     };
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     let mut retrying_since = None;
+    let mut early_retries = 0..MAX_FAILOVER_RETRIES;
     loop {
         let error = match submission.submit_once(&mut on_event).await {
             // A wrong clock may be corrected, or be that of one coordinator only.
@@ -168,7 +172,13 @@ pub async fn submit(
             backoff.reset();
             retrying_since = Some(Instant::now());
         }
-        if retrying_since.is_none_or(|at| at.elapsed() > RECONNECT_TIMEOUT) {
+        let reached_leader = std::mem::take(&mut submission.reached_leader);
+        let may_retry = match retrying_since {
+            Some(at) => at.elapsed() <= RECONNECT_TIMEOUT,
+            // The leader may have logged the job before it was lost.
+            None => reached_leader && early_retries.next().is_some(),
+        };
+        if !may_retry {
             return Err(error.into());
         }
         let text = format!(
@@ -199,6 +209,7 @@ impl Submission<'_> {
             connection,
             ..
         } = contact.require_leader()?;
+        self.reached_leader = true;
         let (mut send, mut recv) = connection
             .open_bi()
             .await

@@ -12,7 +12,7 @@ use obelysk_net::service::tasks::TASK_EPOCH;
 use obelysk_net::service::{self, Opening, read_opening};
 use obelysk_net::transport::quinn::crypto::rustls::HandshakeData;
 use obelysk_net::transport::quinn::{
-    Connection, ConnectionError, Incoming, RecvStream, SendStream,
+    Connection, ConnectionError, Incoming, RecvStream, SendStream, TransportErrorCode,
 };
 use obelysk_net::transport::rustls::pki_types::CertificateDer;
 use obelysk_net::transport::{
@@ -56,20 +56,21 @@ pub(super) async fn serve(
     half_open_slot: HalfOpenSlot,
 ) {
     let remote = incoming.remote_address();
-    let handshake = async {
-        incoming
-            .accept()
-            .map_err(|e| connection_error(&e))?
-            .await
-            .map_err(|e| connection_error(&e))
-    };
+    let handshake = async { incoming.accept()?.await };
     let handshake_result = tokio::select! {
         handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => handshake_result,
         () = half_open_slot.evicted() => return tracing::debug!(%remote, "evicted in favour of a newer connection"),
     };
     let connection = match handshake_result {
         Ok(Ok(connection)) => connection,
-        Ok(Err(error)) => return tracing::warn!(%remote, %error, "handshake failed"),
+        Ok(Err(ConnectionError::ConnectionClosed(close)))
+            if close.error_code == TransportErrorCode::APPLICATION_ERROR =>
+        {
+            return tracing::debug!(%remote, "the peer gave up its handshake, as after reaching another coordinator");
+        }
+        Ok(Err(error)) => {
+            return tracing::warn!(%remote, error = %connection_error(&error), "handshake failed");
+        }
         Err(_) => return tracing::debug!(%remote, "handshake took too long"),
     };
     let _traffic_guard = shared.observer.traffic.count(&connection);
@@ -136,16 +137,26 @@ async fn dispatch_connection(
     session: u64,
     half_open_slot: HalfOpenSlot,
 ) -> Result<(), TransportError> {
+    let first = tokio::select! {
+        first = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_first_request(shared, connection)) => {
+            first.unwrap_or(Err(TransportError::Timeout(HANDSHAKE_TIMEOUT.as_secs())))
+        }
+        () = half_open_slot.evicted() => return Err(TransportError::Lost("too many unauthenticated connections; try again".to_owned())),
+    };
+    // A client asks every coordinator for the leader, and then hangs up on all but one.
+    if !first.as_ref().is_ok_and(|first| first.message.is_ok())
+        && let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason()
+        && close.error_code == CLOSE_DONE
+        && may_submit(shared, &identify_peer(shared, connection)?).is_ok()
+    {
+        half_open_slot.mark_authenticated();
+        return Ok(());
+    }
     let FirstRequest {
         mut send,
         recv,
         message,
-    } = tokio::select! {
-        first = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_first_request(shared, connection)) => {
-            first.unwrap_or(Err(TransportError::Timeout(HANDSHAKE_TIMEOUT.as_secs())))?
-        }
-        () = half_open_slot.evicted() => return Err(TransportError::Lost("too many unauthenticated connections; try again".to_owned())),
-    };
+    } = first?;
     let message = match message {
         Ok(Some(Opening::Message(message))) => message,
         Ok(Some(Opening::Service(name))) => {

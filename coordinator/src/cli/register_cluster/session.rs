@@ -49,7 +49,7 @@ impl<'a> Session<'a> {
             stored_results: None,
             earlier_source: None,
         };
-        session.stream = Some(runtime.block_on(session.connect()).code(Code::Cluster)?);
+        session.stream = Some(session.retrying(|session| runtime.block_on(session.connect()))?);
         Ok(session)
     }
 
@@ -112,9 +112,17 @@ impl<'a> Session<'a> {
         payload: &[u8],
     ) -> Result<(Response, Vec<u8>), Failure> {
         let runtime = self.runtime;
+        self.retrying(|session| runtime.block_on(session.try_call(request, payload)))
+    }
+
+    /// Repeats `attempt` for as long as the coordinator may come back.
+    fn retrying<T>(
+        &mut self,
+        attempt: impl Fn(&mut Self) -> Result<T, ServiceError>,
+    ) -> Result<T, Failure> {
         let mut lost_at = None;
         loop {
-            let error = match runtime.block_on(self.try_call(request, payload)) {
+            let error = match attempt(self) {
                 Err(error) if error.is_temporary() => error,
                 response => return response.code(Code::Cluster),
             };

@@ -7,7 +7,7 @@ use crate::cli::home::Home;
 use obelysk_coordinator::server::relay_access::{self, RelayAccess};
 use obelysk_node::CoordinatorAddress;
 use obelysk_node::identity::Credential;
-use obelysk_node::service::{Dialer, ServiceError};
+use obelysk_node::service::Dialer;
 use obelysk_relay::is_local_url;
 use obelysk_sdk::Error;
 use std::collections::BTreeSet;
@@ -27,26 +27,24 @@ pub fn discover(
     let Some(credential) = find_credential(home, coordinator, client_file)? else {
         return Ok(None);
     };
+    let dialer = |addresses: Vec<CoordinatorAddress>| {
+        Dialer::new(addresses, Some(credential.client_identity()))
+    };
     let addresses = match coordinator {
         Some(address) => vec![address.clone()],
         None => credential.coordinator_addresses()?,
     };
-    let runtime = runtime()?;
-    let mut first_error: Option<ServiceError> = None;
-    // The addresses are tried one by one, because the URL's check depends on which one answered.
-    for address in addresses {
-        let mut dialer = Dialer::new([address.clone()], Some(credential.client_identity()));
-        match runtime.block_on(relay_access::request(&mut dialer, &credential)) {
-            Ok(access) => {
-                return access
-                    .map(|access| check_url(access, &address.host))
-                    .transpose();
-            }
-            Err(error) if error.is_temporary() => drop(first_error.get_or_insert(error)),
-            Err(error) => return Err(error).code(Code::Input),
-        }
+    let request = async {
+        // The URL's check depends on the address at which the leader answers.
+        let address = dialer(addresses).connect().await?.address;
+        let access = relay_access::request(&mut dialer(vec![address.clone()]), &credential).await;
+        access.map(|access| access.map(|access| check_url(access, &address.host)))
+    };
+    match runtime()?.block_on(request) {
+        Ok(access) => access.transpose(),
+        Err(error) if error.is_temporary() => Err(error).code(Code::Cluster),
+        Err(error) => Err(error).code(Code::Input),
     }
-    first_error.map_or(Ok(None), Err).code(Code::Cluster)
 }
 
 /// Selects the given file, or else the home folder's credential as a client, an administrator or a

@@ -3,9 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Dialer, ServiceError, receive, send};
+use super::{Dialer, LeaderStream, ServiceError, receive, send};
 use crate::error::TransportError;
 use crate::identity::Id;
+use crate::leader::MAX_FAILOVER_RETRIES;
 use crate::models::REGISTERED_FILE;
 
 /// The service's name.
@@ -68,12 +69,25 @@ pub fn is_valid_name(name: &str) -> bool {
         && name.bytes().all(allowed)
 }
 
-/// Sends a request and collects the frames of its response.
+/// Sends a request to the leader, and again if the leader is lost. Every request is safe to repeat.
 async fn call(
     dialer: &mut Dialer,
     request: &Request,
 ) -> Result<Vec<(Response, Vec<u8>)>, ServiceError> {
-    let mut stream = dialer.open(SERVICE).await?;
+    let mut retries = 0..MAX_FAILOVER_RETRIES;
+    loop {
+        match exchange(dialer.open(SERVICE).await?, request).await {
+            Err(error) if error.is_temporary() && retries.next().is_some() => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Sends a request and collects the frames of its response.
+async fn exchange(
+    mut stream: LeaderStream,
+    request: &Request,
+) -> Result<Vec<(Response, Vec<u8>)>, ServiceError> {
     send(&mut stream.send, request, &[]).await?;
     let mut frames = Vec::new();
     let outcome = loop {

@@ -8,7 +8,7 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use super::{ServiceError, open};
 use crate::address::CoordinatorAddress;
 use crate::error::TransportError;
-use crate::leader::{self, Contact};
+use crate::leader::{self, Contact, ELECTION_PAUSE, MAX_FAILOVER_RETRIES};
 use crate::transport::{CLOSE_DONE, ClientIdentity};
 
 /// Maximum number of passes over all coordinators while they elect a leader, which takes one to two
@@ -16,7 +16,6 @@ use crate::transport::{CLOSE_DONE, ClientIdentity};
 const MAX_ROUNDS: u32 = 8;
 /// No pass begins after this time. Passes are slow while a coordinator is down and none leads.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
-const ELECTION_PAUSE: Duration = Duration::from_millis(500);
 /// Time allowed for notifying the coordinator that a connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -47,7 +46,7 @@ impl LeaderStream {
 }
 
 impl Dialer {
-    /// Creates a dialer that tries these addresses in order. Without an identity, it can use only a
+    /// Creates a dialer that tries these addresses. Without an identity, it can use only a
     /// coordinator that accepts anonymous clients.
     #[must_use]
     pub fn new(
@@ -65,23 +64,32 @@ impl Dialer {
     }
 
     /// Opens a service at the leader, and remembers any other coordinators that are reported along
-    /// the way.
+    /// the way. If the leader is lost meanwhile, its successor is asked.
     ///
     /// # Errors
     /// The leader's refusal; otherwise as [`Self::connect`].
     pub async fn open(&mut self, service: &str) -> Result<LeaderStream, ServiceError> {
-        let Contact {
-            endpoint,
-            connection,
-            ..
-        } = self.connect().await?;
-        let (send, recv) = open(&connection, service).await?;
-        Ok(LeaderStream {
-            send,
-            recv,
-            connection,
-            endpoint,
-        })
+        let mut retries = 0..MAX_FAILOVER_RETRIES;
+        loop {
+            let Contact {
+                endpoint,
+                connection,
+                ..
+            } = self.connect().await?;
+            match open(&connection, service).await {
+                Ok((send, recv)) => {
+                    return Ok(LeaderStream {
+                        send,
+                        recv,
+                        connection,
+                        endpoint,
+                    });
+                }
+                Err(error) if error.is_temporary() && retries.next().is_some() => {}
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(ELECTION_PAUSE).await;
+        }
     }
 
     /// Connects to the leader, waiting for an election in progress.
