@@ -388,6 +388,33 @@ fn leader_failover_during_a_proof_does_not_change_its_bytes() {
 }
 
 #[test]
+#[ignore = "ci: waits 15 s for the deletion"]
+fn a_follower_keeps_only_the_model_and_the_proof_of_an_ended_job() {
+    let home = TestHome::with_toy();
+    let admin = "home/coordinator/admin.toml";
+    let [mut leader, mut follower] = ["home/coordinator", "c1"].map(Replica::new);
+    let _leader = leader.start(&home, &["serve"]);
+    let _follower = follower.start(&home, &["join", "--admin", admin]);
+    wait_for_group(&home, admin, 2);
+    home.run(&["model", "push", "toy"]).expect(0);
+    let model = blobs(&home, "home/coordinator");
+    let _node = node(&home, &crate::nodes::token(&home), &[]);
+    let proof = home.prove(
+        &["--ids", IDS, "--coordinator", &leader.address(&home)],
+        "p.obk",
+    );
+    let kept = wait_until("the follower deletes the job's results", || {
+        std::thread::sleep(Duration::from_millis(500));
+        let stored = blobs(&home, "c1");
+        (stored.is_superset(&model) && stored.len() <= model.len() + 1).then_some(stored)
+    });
+    assert!(
+        kept.iter()
+            .any(|name| name.contains(blake3::hash(&proof).to_hex().as_str()))
+    );
+}
+
+#[test]
 fn a_state_folder_is_rejected_when_used_in_the_wrong_way() {
     let home = TestHome::with_toy();
     let mut replica = Replica::new("one");

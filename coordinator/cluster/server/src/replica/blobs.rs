@@ -28,6 +28,7 @@ use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{BlobRef, BlobStored, Kept, KeptGet, Message, Refused};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
+use super::released::ReleasedBlobs;
 use crate::referenced_blobs;
 
 /// Maximum size of a result sent between coordinators: the largest configurable size of a node's
@@ -54,12 +55,12 @@ const UNIT_BYTES: u64 = 1 << 10;
 #[derive(Debug)]
 pub(super) struct BlobServer {
     blobs: Blobs,
-    ledger: SharedLedger,
+    released: ReleasedBlobs,
 }
 
 impl BlobServer {
-    pub(super) const fn new(blobs: Blobs, ledger: SharedLedger) -> Self {
-        Self { blobs, ledger }
+    pub(super) const fn new(blobs: Blobs, released: ReleasedBlobs) -> Self {
+        Self { blobs, released }
     }
 }
 
@@ -71,7 +72,7 @@ impl PeerRequestHandler for BlobServer {
     ) -> Pin<Box<dyn Future<Output = Result<(), TransportError>> + Send>> {
         Box::pin(serve_request(
             self.blobs.clone(),
-            self.ledger.clone(),
+            self.released.clone(),
             send,
             recv,
         ))
@@ -80,13 +81,14 @@ impl PeerRequestHandler for BlobServer {
 
 async fn serve_request(
     blobs: Blobs,
-    ledger: SharedLedger,
+    released: ReleasedBlobs,
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> Result<(), TransportError> {
     match read_message(&mut recv).await? {
         Some(Message::BlobPut(put)) => {
             let bytes = receive_blob(&mut recv, put.blob, MAX_RESULT_BYTES).await?;
+            released.keep(put.blob);
             let answer = match blobs.put_local(put.blob, Arc::new(bytes)).await {
                 Ok(()) => Message::BlobStored(BlobStored { blob: put.blob }),
                 Err(error) => refusal(
@@ -105,7 +107,7 @@ async fn serve_request(
             Err(error) => write_message(&mut send, &read_refusal(&error)).await?,
         },
         Some(Message::KeptGet(_)) => {
-            let status = local_blob_status(&ledger, &blobs).await.0;
+            let status = local_blob_status(released.ledger(), &blobs).await.0;
             write_message(&mut send, &Message::Kept(status)).await?;
         }
         Some(other) => {
@@ -331,7 +333,7 @@ impl Replicas {
         blobs: &Blobs,
         partial_blobs: PartialBlobs,
         raft: &Arc<RaftConsensus>,
-        ledger: SharedLedger,
+        released: ReleasedBlobs,
     ) {
         let connections = Mutex::default();
         let budget = InFlightBudget::default();
@@ -347,7 +349,7 @@ impl Replicas {
             membership: raft.membership(),
         };
         blobs.set_peers(Arc::new(replicas));
-        tokio::spawn(catch_up(blobs.clone(), Arc::downgrade(raft), ledger));
+        tokio::spawn(catch_up(blobs.clone(), Arc::downgrade(raft), released));
     }
 
     /// Returns the other members, each with whether it is a voter.
@@ -448,8 +450,9 @@ impl PeerStores for Replicas {
     }
 }
 
-/// Periodically fetches the blobs that the ledger references and that are missing here.
-async fn catch_up(blobs: Blobs, raft: Weak<RaftConsensus>, ledger: SharedLedger) {
+/// Periodically deletes released blobs, and fetches those that the ledger references and that are
+/// missing here.
+async fn catch_up(blobs: Blobs, raft: Weak<RaftConsensus>, released: ReleasedBlobs) {
     loop {
         tokio::time::sleep(CATCH_UP_INTERVAL).await;
         let Some(member) = raft.upgrade() else { return };
@@ -458,7 +461,10 @@ async fn catch_up(blobs: Blobs, raft: Weak<RaftConsensus>, ledger: SharedLedger)
         if matches!(role.get(), Role::Stopped { .. }) {
             return;
         }
-        for blob in local_blob_status(&ledger, &blobs).await.1 {
+        released
+            .delete(&blobs, || matches!(role.get(), Role::Follower { .. }))
+            .await;
+        for blob in local_blob_status(released.ledger(), &blobs).await.1 {
             if let Err(error) = blobs.find(blob).await {
                 tracing::debug!(%error, "a blob that the ledger references is not available here yet");
             }

@@ -7,6 +7,7 @@
 
 mod blobs;
 pub(crate) mod files;
+mod released;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -250,6 +251,7 @@ impl Replica {
         let certificate = CertificateDer::from(credential.certificate.clone());
         let key = NodeKey::from_pkcs8(&credential.key.to_pkcs8())?;
         let identity = PeerIdentity::new(credential.cluster, authority, key, certificate)?;
+        let released = released::ReleasedBlobs::new(ledger.clone());
         let options = StartOptions {
             folder: log,
             identity: identity.clone(),
@@ -260,16 +262,16 @@ impl Replica {
             pace: RaftTuning::default(),
             tick: TICK,
             // This handler answers other coordinators' requests that are not part of Raft.
-            questions: Some(Arc::new(BlobServer::new(blobs.clone(), ledger.clone()))),
+            questions: Some(Arc::new(BlobServer::new(blobs.clone(), released.clone()))),
         };
-        let raft = RaftConsensus::start(options, Box::new(ledger.clone()))?;
+        let raft = RaftConsensus::start(options, Box::new(released.clone()))?;
         if !blobs.is_shared() {
             let folder = dir.join("arriving");
             Replicas::start(
                 blobs,
                 PartialBlobs::open(&folder, MAX_PARTIAL_BLOB_BYTES)?,
                 &raft,
-                ledger.clone(),
+                released,
             );
         }
         let consensus = raft.clone();
