@@ -95,6 +95,7 @@ READERS: list[tuple[str, Reader | str]] = [
     ("kubernetes/*.yaml", manifest),
     ("kubernetes/*.toml", "the program's own reader of settings, in its tests"),
     ("nomad/node.nomad.hcl", "Nomad"),
+    ("prometheus/alerts.yaml", "Prometheus, in tests/operations"),
     ("obelysk-*.service", "systemd-analyze"),
     ("card.conf", "systemd-analyze"),
     ("obelysk.sysusers.conf", "systemd-sysusers"),

@@ -14,15 +14,41 @@ variable "cards" {
   default = 0
 }
 
+# The path of obelysk on the clients. If it is set, nodes run without a container, on the driver raw_exec, and download
+# pushed models.
+variable "binary" {
+  type    = string
+  default = ""
+}
+
+variable "machines" {
+  type    = number
+  default = 3
+}
+
+# The resources of each node.
+variable "cores" {
+  type    = number
+  default = 4
+}
+
+variable "memory_mb" {
+  type    = number
+  default = 16384
+}
+
 locals {
-  gpus = max(var.gpus, var.cards)
+  gpus      = max(var.gpus, var.cards)
+  in_docker = var.binary == ""
+  # Both images are built by deploy/Containerfile, the first with `--target gpu`.
+  image = local.gpus > 0 ? "registry.example/obelysk-cards:0.2.0" : "registry.example/obelysk:0.2.0"
 }
 
 job "obelysk-node" {
   type = "service"
 
   group "node" {
-    count = 3
+    count = var.machines
 
     # Nomad rejects a job whose kill_timeout exceeds this deadline.
     update {
@@ -36,10 +62,14 @@ job "obelysk-node" {
     }
 
     # Registered models, written once on each client by `obelysk model register`; declared in the client's configuration.
-    volume "models" {
-      type      = "host"
-      source    = "obelysk-models"
-      read_only = true
+    dynamic "volume" {
+      for_each = local.in_docker ? [1] : []
+      labels   = ["models"]
+      content {
+        type      = "host"
+        source    = "obelysk-models"
+        read_only = true
+      }
     }
 
     # Keeps the node's key and certificate, so that a restarted allocation needs no token.
@@ -49,15 +79,15 @@ job "obelysk-node" {
     }
 
     task "node" {
-      driver = "docker"
+      driver = local.in_docker ? "docker" : "raw_exec"
 
       # SIGTERM drains: the work in progress is finished and delivered first. The client's max_kill_timeout must allow it.
       kill_signal  = "SIGTERM"
       kill_timeout = "30m"
 
       config {
-        # Both images are built by deploy/Containerfile, the first with `--target gpu`.
-        image = local.gpus > 0 ? "registry.example/obelysk-cards:0.2.0" : "registry.example/obelysk:0.2.0"
+        image   = local.in_docker ? local.image : null
+        command = local.in_docker ? null : var.binary
         args = [
           "node", "join", "--name", "${NOMAD_ALLOC_NAME}", "--state", "${NOMAD_ALLOC_DIR}/data/node",
           "--device", local.gpus > 0 ? "cuda:all" : "cpu",
@@ -65,13 +95,16 @@ job "obelysk-node" {
       }
 
       env {
-        OBELYSK_HOME = "/var/lib/obelysk"
+        OBELYSK_HOME = local.in_docker ? "/var/lib/obelysk" : "$${NOMAD_TASK_DIR}"
       }
 
-      volume_mount {
-        volume      = "models"
-        destination = "/var/lib/obelysk/models"
-        read_only   = true
+      dynamic "volume_mount" {
+        for_each = local.in_docker ? [1] : []
+        content {
+          volume      = "models"
+          destination = "/var/lib/obelysk/models"
+          read_only   = true
+        }
       }
 
       template {
@@ -85,8 +118,8 @@ job "obelysk-node" {
       }
 
       resources {
-        cores  = 4 * max(1, local.gpus)
-        memory = 16384 * max(1, local.gpus)
+        cores  = var.cores * max(1, local.gpus)
+        memory = var.memory_mb * max(1, local.gpus)
 
         dynamic "device" {
           for_each = local.gpus > 0 ? [local.gpus] : []

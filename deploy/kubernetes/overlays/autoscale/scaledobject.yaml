@@ -24,7 +24,8 @@ spec:
       metadata:
         serverAddress: http://prometheus-server.monitoring.svc.cluster.local:80
         # The number of nodes that the coordinator requests. With a threshold of 1, this is the number of pods.
-        query: max(obelysk_desired_nodes)
+        # Followers report 0, so only the leader counts.
+        query: max(obelysk_desired_nodes and ignoring (pool) obelysk_leader == 1)
         threshold: "1"
         activationThreshold: "0"
         # Treat a missing metric as an error, which leaves the size unchanged. Treating it as zero would remove all
