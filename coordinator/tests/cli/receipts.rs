@@ -13,9 +13,9 @@ use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-const CHAT: &str = "/v1/chat/completions";
+pub const CHAT: &str = "/v1/chat/completions";
 const COMPLETIONS: &str = "/v1/completions";
-const RESPONSES: &str = "/v1/responses";
+pub const RESPONSES: &str = "/v1/responses";
 const STATE: &str = "home/serve";
 const FILE: &str = "receipts.jsonl";
 
@@ -23,14 +23,14 @@ fn completion(prompt: &str) -> Value {
     json!({ "model": "tiny", "prompt": prompt, "max_tokens": 2 })
 }
 
-fn with(request: &Value, fields: Value) -> Value {
+pub fn with(request: &Value, fields: Value) -> Value {
     let mut request = request.as_object().unwrap().clone();
     request.extend(fields.as_object().unwrap().clone());
     request.into()
 }
 
 /// Sends a request, and returns what the client saves.
-fn exchange(server: &Server, route: &str, request: &Value) -> Value {
+pub fn exchange(server: &Server, route: &str, request: &Value) -> Value {
     let reply = server.post(route, &[], request);
     assert_eq!(reply.status, 200, "{}", reply.body);
     let response = if request["stream"] == true {
@@ -41,7 +41,7 @@ fn exchange(server: &Server, route: &str, request: &Value) -> Value {
     json!({ "request": request, "response": response })
 }
 
-fn save<'a>(home: &TestHome, exchanges: impl IntoIterator<Item = &'a Value>) {
+pub fn save<'a>(home: &TestHome, exchanges: impl IntoIterator<Item = &'a Value>) {
     let lines: Vec<String> = exchanges.into_iter().map(Value::to_string).collect();
     home.write(FILE, lines.join("\n").as_bytes());
 }
@@ -64,7 +64,7 @@ fn client_check(home: &TestHome) -> RunOutput {
     home.run(&["log", "receipts", FILE, "--log-key", &log_key(home)])
 }
 
-fn operator_audit(home: &TestHome, args: &[&str]) -> RunOutput {
+pub fn operator_audit(home: &TestHome, args: &[&str]) -> RunOutput {
     audit(
         home,
         STATE,
@@ -231,8 +231,15 @@ fn every_route_gives_receipts_that_pass_an_audit_and_fit_no_other_response() {
     assert_eq!(verdict["receipts"], verdict["size"]);
     assert_eq!(verdict["seeds_confirmed"], 12);
 
-    let key = log_key(&home).parse().unwrap();
+    assert_changes_are_rejected(&home, &saved);
+}
+
+/// Changes each field that a receipt covers, in each response.
+pub fn assert_changes_are_rejected(home: &TestHome, saved: &[Value]) {
+    let key = log_key(home).parse().unwrap();
     let answer_fields = [
+        "/reasoning",
+        "/reasoning_content",
         "/text",
         "/content",
         "/delta",
@@ -251,10 +258,11 @@ fn every_route_gives_receipts_that_pass_an_audit_and_fit_no_other_response() {
         "/created",
         "/created_at",
     ];
-    for honest in &saved {
+    for honest in saved {
         for pointer in pointers("", honest) {
             let is_answer = answer_fields.iter().any(|name| pointer.ends_with(name))
                 && !pointer.contains("/tools/")
+                && !pointer.contains("/logprobs/")
                 && !pointer.contains("/proofs/");
             if is_answer || pointer.starts_with("/request") || pointer.contains("/receipt/") {
                 let mut changed = honest.clone();

@@ -26,6 +26,12 @@ pub fn register_encoder(sandbox: &TestHome) {
 /// Registers a copy of `tiny` as `tools`. With the tool `H` and the message `i`, its prompt is
 /// `Hi`. The answer begins with a byte that is not UTF-8, which its tokenizer decodes as a call.
 pub fn register_tool_model(sandbox: &TestHome) {
+    let call = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
+    register_model_that_says(sandbox, call);
+}
+
+/// Like [`register_tool_model`], with `text` in place of the call.
+pub fn register_model_that_says(sandbox: &TestHome, text: &str) {
     copy_private(&sandbox.path("home/models/tiny"), &sandbox.path("calling"));
     let template = "<s>{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}\
         {% for message in messages %}{{ message.content }}{% for call in message.tool_calls %}\
@@ -33,9 +39,9 @@ pub fn register_tool_model(sandbox: &TestHome) {
     sandbox.write("calling/chat_template.jinja", template.as_bytes());
     let mut tokenizer: Value =
         serde_json::from_slice(&sandbox.read("calling/tokenizer.json")).expect("JSON");
-    let call = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
+
     let replace =
-        json!({ "type": "Replace", "pattern": { "String": "\u{fffd}" }, "content": call });
+        json!({ "type": "Replace", "pattern": { "String": "\u{fffd}" }, "content": text });
     tokenizer["decoder"] =
         json!({ "type": "Sequence", "decoders": [tokenizer["decoder"], replace] });
     sandbox.write("calling/tokenizer.json", tokenizer.to_string().as_bytes());

@@ -8,7 +8,7 @@ use std::path::Path;
 const SPECIAL: &str = "</s> <|im_end|> <|eot_id|> <think> </think> [THINK] [/THINK] [TOOL_CALLS] \
     [ARGS] <|channel> <channel|> <|tool_call> <tool_call|> <|\"|> <|tool_response> \
     <|tool_call_start|> <|tool_call_end|>";
-const WITHOUT_REASONING: &str = "qwen2_5 qwen3_coder llama3_1 llama3_2 mistral_v2";
+const WITHOUT_REASONING: &str = "qwen2_5 qwen3_coder llama3_1 llama3_2";
 const WITH_REASONING: &str = "qwen3 qwen3_thinking_2507 qwen3_5_think gptoss gemma4 \
     mistral_medium_3_5 glm4moe glm4_7 nemotron_3_nano";
 
