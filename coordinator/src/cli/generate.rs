@@ -7,7 +7,7 @@ use super::exit::Failure;
 use super::home::Home;
 use super::model_files::ModelFiles;
 use super::output::{Out, hex};
-use super::prompts::{PromptLine, PromptSource, Prompts, SkippedLine, read_prompts};
+use super::prompts::{PromptLine, PromptSource, Prompts, SkippedLine, note_ignored, read_prompts};
 use super::remote::{self, ClusterClient, GenerateOn};
 use super::texts::{self, CompletionEnd, TextDecoder, split_sequences};
 use super::token_ids;
@@ -231,11 +231,7 @@ pub fn usable_prompts(
         });
         parsed.skipped.sort_by_key(|skipped| skipped.line);
     }
-    for IgnoredKey { key, lines } in &parsed.ignored {
-        out.note(&format!(
-            "unknown key or column {key:?}: ignored in {lines} of the batch's requests"
-        ));
-    }
+    note_ignored(out, &parsed.ignored);
     let strict = source.batch.is_some_and(|file| file.strict);
     parsed.skipped.iter().for_each(|skipped| {
         out.note(&format!(

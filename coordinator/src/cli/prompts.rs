@@ -283,17 +283,6 @@ fn encode_batch<'r>(
         // A missing template affects every line, so fail once up front.
         encoder()?.template()?;
     }
-    let encode = |input| match input {
-        RequestInput::Ids(_) if source.chat.is_some() => Err(ids_with_chat_error()),
-        RequestInput::Ids(ids) => Ok((json!(ids), ids)),
-        RequestInput::Text(text) => Ok((
-            request_json(&text, source.chat),
-            encoder()?.encode_prompt(&text, source.chat)?,
-        )),
-        RequestInput::Messages(messages) => {
-            Ok((json!(messages), encoder()?.encode_conversation(&messages)?))
-        }
-    };
     let mut parsed = Prompts {
         ignored: batch.ignored,
         ..Prompts::default()
@@ -307,20 +296,18 @@ fn encode_batch<'r>(
         out.note("this command generates its own completions, and ignores those in the batch");
     }
     for (line, request) in batch.requests {
-        let prompt = request.map_err(Failure::input).and_then(|request| {
-            let max_tokens = request.max_tokens.unwrap_or(source.max_tokens);
-            let continuations = source
-                .continuations
-                .as_ref()
-                .map_or_else(Vec::new, |_| request.continuations);
-            let (request, ids) = encode(request.input)?;
-            EncodedRequest {
-                request,
-                ids,
-                max_tokens,
-                continuations,
+        let prompt = request.map_err(Failure::input).and_then(|mut request| {
+            if source.continuations.is_none() {
+                request.continuations.clear();
             }
-            .into_lines(descriptor, encoder, line)
+            encode_request(
+                descriptor,
+                encoder,
+                request,
+                line,
+                source.chat,
+                source.max_tokens,
+            )
         });
         match prompt {
             Ok(lines) => parsed.prompts.extend(lines),
@@ -331,6 +318,45 @@ fn encode_batch<'r>(
         }
     }
     Ok(parsed)
+}
+
+/// Tokenises and validates one request of a batch. Returns its prompt once for each given
+/// completion, or once if it has none.
+pub fn encode_request<'r>(
+    descriptor: &Descriptor,
+    encoder: &dyn Fn() -> Result<&'r PromptEncoder<'r>, Failure>,
+    request: batch::Request,
+    line: usize,
+    chat: Option<Chat<'_>>,
+    default_max_tokens: usize,
+) -> Result<Vec<PromptLine>, Failure> {
+    let (original, ids) = match request.input {
+        RequestInput::Ids(_) if chat.is_some() => return Err(ids_with_chat_error()),
+        RequestInput::Ids(ids) => (json!(ids), ids),
+        RequestInput::Text(text) => (
+            request_json(&text, chat),
+            encoder()?.encode_prompt(&text, chat)?,
+        ),
+        RequestInput::Messages(messages) => {
+            (json!(messages), encoder()?.encode_conversation(&messages)?)
+        }
+    };
+    let encoded = EncodedRequest {
+        request: original,
+        ids,
+        max_tokens: request.max_tokens.unwrap_or(default_max_tokens),
+        continuations: request.continuations,
+    };
+    encoded.into_lines(descriptor, encoder, line)
+}
+
+/// Prints a note for each unknown key of a batch.
+pub fn note_ignored(out: &Out, ignored: &[IgnoredKey]) {
+    for IgnoredKey { key, lines } in ignored {
+        out.note(&format!(
+            "unknown key or column {key:?}: ignored in {lines} of the batch's requests"
+        ));
+    }
 }
 
 /// Returns a text prompt as the inference log stores it: as messages in chat mode, and as a string

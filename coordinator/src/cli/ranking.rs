@@ -5,17 +5,41 @@ use super::output::Out;
 use super::scores::ScoredSequences;
 use super::texts::{CompletionEnd, TextDecoder, split_sequences};
 use obelysk_protocol::verifier::aggregate::Accepted;
+use obelysk_sdk::CompletionScore;
 use serde_json::{Value, json};
 use std::ops::Range;
 
 /// The likeliest of several scored continuations of one prompt.
-struct Likeliest {
+pub struct Likeliest {
     candidates: Range<usize>,
-    sequence: usize,
+    /// The index of the winner.
+    pub sequence: usize,
     /// Its log-probability minus that of the next likeliest.
     margin: f64,
     /// Whether the errors of the log-probabilities cannot change the winner.
-    is_certain: bool,
+    pub is_certain: bool,
+}
+
+impl Likeliest {
+    /// Compares the `candidates` among `scores`, if there are several with log-probabilities.
+    pub fn among(scores: &[CompletionScore], candidates: Range<usize>) -> Option<Self> {
+        let logprob = |index: usize| Some((scores.get(index)?.logprob()?, index));
+        let mut ranked: Vec<_> = candidates.clone().map(logprob).collect::<Option<_>>()?;
+        ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
+        let (&(best, sequence), others) = ranked.split_first()?;
+        let error = |index: usize| {
+            let score = &scores[index];
+            score.logprob_error().unwrap_or(0.0) * score.tokens().len() as f64
+        };
+        Some(Self {
+            candidates,
+            sequence,
+            margin: best - others.first()?.0,
+            is_certain: others
+                .iter()
+                .all(|&(other, index)| best - error(sequence) > other + error(index)),
+        })
+    }
 }
 
 /// The winners among the continuations of each prompt.
@@ -29,22 +53,7 @@ impl Ranking {
         let prompts: Vec<(usize, &[u32])> = prompts.enumerate().collect();
         let compare = |run: &[(usize, &[u32])]| {
             let candidates = run[0].0..run[0].0 + run.len();
-            let logprob = |index: usize| Some((scored.scores.get(index)?.logprob()?, index));
-            let mut ranked: Vec<_> = candidates.clone().map(logprob).collect::<Option<_>>()?;
-            ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-            let (&(best, sequence), others) = ranked.split_first()?;
-            let error = |index: usize| {
-                let score = &scored.scores[index];
-                score.logprob_error().unwrap_or(0.0) * score.tokens().len() as f64
-            };
-            Some(Likeliest {
-                candidates,
-                sequence,
-                margin: best - others.first()?.0,
-                is_certain: others
-                    .iter()
-                    .all(|&(other, index)| best - error(sequence) > other + error(index)),
-            })
+            Likeliest::among(scored.scores, candidates)
         };
         Self(
             prompts

@@ -392,3 +392,92 @@ fn the_library_proves_the_scores_that_it_measured() {
     assert!(rejection.to_string().contains("tolerance"), "{rejection}");
     assert!(second.tolerance(Tolerance::EXACT).verify(&proof).is_err());
 }
+
+#[test]
+fn a_benchmark_is_proved_in_parts_resumed_and_verified_against_its_questions() {
+    let home = home_with(MODEL);
+    let question =
+        |prompt: &str, choices: &[&str]| json!({ "prompt": prompt, "continuations": choices });
+    let write =
+        |name: &str, lines: &[&Value]| home.write(name, json!(lines).to_string().as_bytes());
+    let first = question("Hi", &["a", "b", "c"]);
+    // It has the first one's prompt, but is ranked on its own.
+    let second = question("Hi", &["d", "e"]);
+    let text = json!("Hey");
+    write("q.json", &[&first, &second, &text]);
+    let score = "score --batch q.json --out set --proof-tokens 6 --json";
+    let scored = run(&home, score).expect(0).json();
+    assert_eq!(scored["proofs"], 3);
+    let verify = || run(&home, "verify set --batch q.json --json");
+    let questions = verify().expect(0).json()["questions"].take();
+    assert_eq!(questions, scored["questions"]);
+
+    // One proof of everything has the same values.
+    let whole = run(&home, "score --batch q.json --out p.obk --json")
+        .expect(0)
+        .json();
+    let logprob = |index: usize| whole["scores"][index]["logprob"].as_f64().unwrap();
+    assert_eq!(questions[0]["logprobs"], json!([0, 1, 2].map(logprob)));
+    assert_eq!(
+        questions[1]["likeliest"],
+        usize::from(logprob(4) > logprob(3))
+    );
+    assert_eq!(questions[2]["likeliest"], Value::Null);
+    assert_says(
+        &run(&home, "verify p.obk --batch q.json").expect(0),
+        "line 3",
+    );
+
+    let rival = question("Hi", &["a", "b", "c", "x"]);
+    for (lines, reason) in [
+        (&[&first, &second, &text, &text][..], "end before line 4"),
+        (&[&first, &second], "goes on after"),
+        (&[&second, &first, &text], "sequence 0 is not the next text"),
+        (&[&rival, &second, &text], "which is on line 1"),
+        (
+            &[&first, &second, &question("He", &["y"])],
+            "which is on line 3",
+        ),
+    ] {
+        write("other.json", lines);
+        assert_says(
+            &run(&home, "verify set --batch other.json").expect(1),
+            reason,
+        );
+    }
+    assert_says(
+        &run(&home, "score --batch other.json --out set").expect(2),
+        "another --out",
+    );
+    for flags in ["--top-k 2", "--completion a", "--seed 1"] {
+        run(&home, &format!("verify set --batch q.json {flags}")).expect(2);
+    }
+    run(
+        &home,
+        &format!("verify set --batch q.json --model-id {:064}", 0),
+    )
+    .expect(1);
+
+    let middle = home.read("set/000001.obk");
+    home.write("set/000001.obk", &middle[..middle.len() - 1]);
+    assert_eq!(verify().expect(1).json()["questions"], Value::Null);
+    fs::remove_file(home.path("set/000001.obk")).unwrap();
+    assert_says(&verify().expect(1), "end before line 1");
+    let resumed = run(&home, score).expect(0);
+    assert_eq!(resumed.stderr.matches("kept set/").count(), 2);
+    assert_eq!(home.read("set/000001.obk"), middle);
+}
+
+#[test]
+fn a_benchmark_with_a_bad_line_is_refused_before_any_proof() {
+    let home = home_with(MODEL);
+    home.write(
+        "q.json",
+        br#"["Hi", {"prompt": "Hi", "continuations": []}]"#,
+    );
+    assert_says(
+        &run(&home, "score --batch q.json --out set/").expect(2),
+        "line 2",
+    );
+    assert!(!home.path("set").exists());
+}

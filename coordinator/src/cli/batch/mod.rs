@@ -37,7 +37,7 @@ const PROMPT_IDS_KEY: &str = "prompt_ids";
 const TABLE_EXTENSIONS: [&str; 3] = ["csv", "tsv", "tab"];
 
 /// The prompt of a request.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum RequestInput {
     /// Plain text.
     Text(String),
@@ -57,7 +57,7 @@ pub enum Continuation {
 }
 
 /// One request from a batch file.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Request {
     /// The prompt.
     pub input: RequestInput,

@@ -46,7 +46,8 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "text prompt chat system sequence completion stop prompt-ids completion-ids ended",
             ),
             ("Expected sampling", "sampled temperature seed top-k top-p"),
-            ("Answers of other engines", "tolerance scored"),
+            ("Answers of other engines", "tolerance"),
+            ("Scored texts", "scored continuation batch"),
             (
                 "Seed derived by a server",
                 "seed-key seed-nonce seed-signature choice",
@@ -116,15 +117,12 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["model register"],
         &[
-            (
-                "Quantisation",
-                "weights basis precision slice-weights accept-low-fidelity test-text",
-            ),
-            (
-                "Commitment",
-                "codewords suite hidden format security trees row-log",
-            ),
             DEVICE,
+            (
+                "Advanced",
+                "weights basis precision slice-weights accept-low-fidelity test-text codewords \
+                 suite hidden format security trees groups row-log",
+            ),
         ],
     ),
     (
