@@ -22,14 +22,14 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
     if forgeries:
         yield from forged_cases(forgeries)
     for honest in golden.values() if long else [golden[SHORT_RUN_PROOF]]:
-        yield from damaged_cases(honest, Random(f"{seed} {honest.name}"))
+        yield from damaged_cases(honest, Random(f"{seed} {honest.name}"), long=long)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("obelysk", type=Path, help="the path of the binary")
     parser.add_argument("--forgeries", type=Path, help="a folder of NAME/registered.obr and NAME/*.obk; honest*.obk are valid")
-    parser.add_argument("--long", action="store_true", help="damage every golden proof instead of one")
+    parser.add_argument("--long", action="store_true", help="do every kind of damage to every golden proof")
     parser.add_argument("--seed", type=int, default=0, help="chooses the damaged bits")
     parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this text")
     parser.add_argument("--verbose", action="store_true", help="print both verdicts of every case")

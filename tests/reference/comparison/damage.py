@@ -28,18 +28,23 @@ ENTRY_BYTES = {
 }
 
 
-def damaged_cases(honest: Case, random: Random) -> Iterator[Case]:
+def damaged_cases(honest: Case, random: Random, *, long: bool) -> Iterator[Case]:
+    """Always damages every kind of field of the proof. A short run has only a third of the other cases."""
     registration_reader = Reader(honest.registration, BadRegistration)
     proof_reader = Reader(honest.proof, Rejected)
     parsed = read_registration(registration_reader)
     read_proof(proof_reader, parsed)
 
+    def sample(damages: Iterator[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
+        every = list(damages)
+        return every if long else random.sample(every, len(every) // 3)
+
     def damaged(damage: str, registration: bytes, proof: bytes) -> Case:
         return Case(Kind.DAMAGED, f"{honest.name}, {damage}", registration, proof)
 
-    for damage, proof in (*damage_bytes(proof_reader, random), *damage_lists(proof_reader, random)):
+    for damage, proof in (*damage_bytes(proof_reader, random), *sample(damage_lists(proof_reader, random))):
         yield damaged(f"proof: {damage}", honest.registration, proof)
-    for damage, registration in damage_bytes(registration_reader, random):
+    for damage, registration in sample(damage_bytes(registration_reader, random)):
         # The proof gets the new model id, so that the verifiers go on to use the damaged numbers.
         model_id = parsed.model_id
         with suppress(BadRegistration, Unsupported):
