@@ -3,7 +3,7 @@
 use crate::internal::home::HomeFolder;
 use crate::internal::model_folder::ModelFolder;
 use crate::internal::reproduce::{self, OnFailure, Target};
-use crate::internal::resolve;
+use crate::internal::{known, resolve};
 use crate::progress::Callback;
 use crate::{Cluster, Error, Event, Model, ModelId, RegisterOptions, Rejection};
 use std::path::{Path, PathBuf};
@@ -80,6 +80,19 @@ impl Home {
             return Err(Error::AmbiguousModel(model.to_owned()));
         }
         Ok(self.model(resolve::open(&self.callback, &self.folder, model)?))
+    }
+
+    /// Like [`Self::open`], for a program that only verifies. A preset whose id ships with this
+    /// crate is opened without its weights: only its tokenizer is downloaded. `model` can also be
+    /// such an id in hexadecimal.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_for_verifying(&self, model: &str) -> Result<Model, Error> {
+        match known::find(&self.folder, model, None) {
+            Some(known) => Ok(self.model(known.open(&self.callback, &self.folder)?)),
+            None => self.open(model),
+        }
     }
 
     /// Like [`Self::open`], but requires this id. If a preset or `hf:` name has another id here, it

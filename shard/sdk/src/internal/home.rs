@@ -2,6 +2,7 @@
 //! `cache/`.
 
 use super::defaults::Defaults;
+use super::known;
 use super::model_folder::{ModelFolder, REGISTERED_FILE};
 use crate::error::{Error, RegistrationError};
 use obelysk_files::{Access, FileLock};
@@ -20,6 +21,8 @@ pub(crate) const MAX_NAME_LEN: usize = 64;
 /// Subfolder that records which registrations had their weights checked. It contains one empty file
 /// per model id.
 const CHECKED_FOLDER: &str = "checked";
+/// Extension of a second empty file in that folder, which says that the check had no source.
+const WITHOUT_SOURCE: &str = "without-source";
 /// Subfolder of the cache with one file per model that was registered on first use. The file names
 /// the release whose recipe was used.
 const FIRST_USE_FOLDER: &str = "first-use";
@@ -153,28 +156,60 @@ impl HomeFolder {
     }
 
     /// Returns whether a registration or a check has confirmed, with this home folder, that the
-    /// model allows at most one output per input.
+    /// model allows at most one output per input, or the id is a known one.
     ///
     /// The record cannot be stored in the model's own folder, because that folder may come from the
     /// prover.
     pub fn are_weights_checked(&self, model: &ModelFolder) -> bool {
-        self.root
-            .join(CHECKED_FOLDER)
-            .join(hex::encode(model.id))
-            .is_file()
+        self.check_record(&model.id).is_file() || known::with_id(&model.id).next().is_some()
     }
 
-    /// Records that the registration gives at most one answer per input. The record says nothing
-    /// about which published model it is.
+    /// Returns whether the registration is a known one, or was computed here from a source that the
+    /// user named. Only then do its logits have that source's scale.
+    pub fn is_source_checked(&self, model: &ModelFolder) -> bool {
+        let record = self.check_record(&model.id);
+        (record.is_file() && !record.with_extension(WITHOUT_SOURCE).exists())
+            || known::with_id(&model.id).next().is_some()
+    }
+
+    /// Records that the registration was computed from a source, and gives at most one answer per
+    /// input. The record says nothing about which published model it is.
     pub fn record_checked(&self, model: &ModelFolder) -> Result<(), Error> {
-        let folder = self.root.join(CHECKED_FOLDER);
-        std::fs::create_dir_all(&folder)?;
+        for record in self.prepare_check_records(model)? {
+            write_atomic(&record, &[])?;
+            if let Err(error) = std::fs::remove_file(record.with_extension(WITHOUT_SOURCE))
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                return Err(Error::Write(record, error));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records only that the registration gives at most one answer per input.
+    pub fn record_checked_without_source(&self, model: &ModelFolder) -> Result<(), Error> {
+        for record in self.prepare_check_records(model)? {
+            if !record.is_file() {
+                // In this order, an interruption never records more than was checked.
+                write_atomic(&record.with_extension(WITHOUT_SOURCE), &[])?;
+                write_atomic(&record, &[])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_record(&self, id: &[u8; 32]) -> PathBuf {
+        self.root.join(CHECKED_FOLDER).join(hex::encode(id))
+    }
+
+    /// Creates the folder of records, and returns the paths of this model's.
+    fn prepare_check_records(&self, model: &ModelFolder) -> Result<Vec<PathBuf>, Error> {
+        std::fs::create_dir_all(self.root.join(CHECKED_FOLDER))?;
         // Proofs made before sampling was supported use a different id for the same weights and
         // circuits.
-        let former_id = model.registered.former().map(|former_id| former_id.id());
-        std::iter::once(model.id)
-            .chain(former_id)
-            .try_for_each(|id| write_atomic(&folder.join(hex::encode(id)), &[]))
+        let former_id = model.registered.former().map(|former| former.id());
+        let ids = std::iter::once(model.id).chain(former_id);
+        Ok(ids.map(|id| self.check_record(&id)).collect())
     }
 
     /// Returns the folder that contains the registered models.

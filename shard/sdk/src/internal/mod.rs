@@ -16,6 +16,7 @@ pub mod hidden_text;
 pub mod home;
 pub mod host;
 pub mod job_bytes;
+pub mod known;
 pub mod local_prover;
 pub mod local_source;
 pub mod machine;

@@ -1,8 +1,8 @@
-//! Finds the registration that some release gives a published model, by registering the published
-//! weights with that release's recipe.
+//! Finds the registration that some release gives a published model: among the known ones, or by
+//! registering the published weights with that release's recipe.
 //!
 //! The wanted id may come from a proof or a coordinator. It only selects among registrations that
-//! are computed here, and never changes what a name stands for in the home folder.
+//! are shipped or computed here, and never changes what a name stands for in the home folder.
 
 use super::defaults::{Defaults, RELEASES};
 use super::home::HomeFolder;
@@ -10,7 +10,7 @@ use super::host::Host;
 use super::local_source::LocalSource;
 use super::model_folder::ModelFolder;
 use super::register::{Recipe, RegisterOptions, Trees, open_encoder, register_with_encoder};
-use super::{NodeSuite, resolve};
+use super::{NodeSuite, known, resolve};
 use crate::Error;
 use crate::error::RegistrationError;
 use obelysk_protocol::transcript::{Digest, HashSuite as _};
@@ -54,7 +54,7 @@ pub(crate) enum OnFailure {
 /// A registration of a published model that has the wanted id.
 #[non_exhaustive]
 pub struct Reproduced {
-    /// The registration, with its weights.
+    /// The registration. It has its weights, unless [`for_proof`] found a known one.
     pub model: ModelFolder,
     /// The release whose recipe gave it, unless it is the one that the name stands for here.
     pub release: Option<&'static str>,
@@ -87,16 +87,46 @@ pub fn for_proof(
         id: header.model_id,
         trees: Some(Trees::of_proof(&header)),
     };
+    let mut registered = open_registered(home, &name)?;
+    if let Some(model) = registered.take_if(|model| target.matches(model)) {
+        return Ok(Some(Reproduced {
+            model,
+            release: None,
+        }));
+    }
     if pinned_id.is_none()
-        && let Some(registered) = open_registered(home, &name)?
-        && !target.matches(&registered)
-        && home.first_use_release(&registered).is_none()
+        && let Some(registered) = &registered
+        && home.first_use_release(registered).is_none()
     {
         host.note(&format!(
             "`{name}` is registered here with another id than the proof's; if you expect another \
              release's registration of it, pass that id as --model-id"
         ));
         return Ok(None);
+    }
+    let is_default = |release| registered.is_none() && release == home.defaults().release;
+    let known = known::with_id(&target.id)
+        .filter(|known| known.preset == model)
+        .max_by_key(|known| is_default(known.release));
+    if let Some(known) = known {
+        let release = Some(known.release).filter(|&release| !is_default(release));
+        return Ok(match known.open(host, home) {
+            Ok(model) => Some(Reproduced { model, release }),
+            // The proof chose this id, so it must not turn a rejection into an error.
+            Err(error) => {
+                host.note(&format!(
+                    "the registration of release {} is not used: {error}",
+                    known.release
+                ));
+                None
+            }
+        });
+    }
+    if known::find(home, model, None).is_some() {
+        host.note(&format!(
+            "the proof has no known id of `{model}`, so it is compared with the published weights; \
+             to reject it at once, give a --model-id from `obelysk model list`"
+        ));
     }
     find(
         host,

@@ -1,6 +1,7 @@
 //! Defines the options for registering a model.
 
 use super::{Basis, Format, Precision, Security, TestText, Trees};
+use crate::error::RegistrationError;
 use crate::internal::NodeSuite;
 use crate::{DeviceChoice, Error};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -220,6 +221,31 @@ impl RegisterOptions {
     /// Refuses a security level that no model reaches with these options, before any download.
     pub(crate) fn check_security(&self) -> Result<(), Error> {
         self.security.check_suite(self.suite.id())
+    }
+
+    /// Refuses options with which no float model can be registered, before any download.
+    pub(crate) fn check_for_float_model(&self) -> Result<(), Error> {
+        // A name that is already registered may have shared trees.
+        let trees = self.chosen_trees(Some(Trees::Joint))?;
+        let for_contract = self.suite == Suite::Poseidon252;
+        let is_int8 = self.weights == Some(Weights::Int8);
+        let is_extended = self.precision == Some(Precision::Extended);
+        let error = if self.hidden && (for_contract || is_int8) {
+            RegistrationError::HiddenOptions
+        } else if self.row_log.is_some() && trees == Trees::Separate {
+            RegistrationError::RowLogNeedsJointTrees
+        } else if is_int8 && self.basis == Some(Basis::Rotated) {
+            RegistrationError::BasisNeedsFloatDecoder
+        } else if is_int8 && self.slice_weights.is_some() {
+            RegistrationError::SlicesNeedFloatDecoder
+        } else if is_int8 && is_extended {
+            RegistrationError::PrecisionNeedsFloatDecoder
+        } else if is_extended && !self.hidden && (for_contract || self.format == Some(Format::V2)) {
+            RegistrationError::UnsupportedPrecision
+        } else {
+            return Ok(());
+        };
+        Err(error.into())
     }
 
     /// Encodes and hashes the weights on this device; of several GPUs, the first is used. The model
