@@ -221,8 +221,10 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         .as_ref()
         .map(|folder| SourceKind::classify(folder, &model));
     let passed = all_passed(&checks);
-    if passed {
-        home.record_checked(&model)?;
+    match kind {
+        _ if !passed => {}
+        Some(SourceKind::Float | SourceKind::Integer) => home.record_checked(&model)?,
+        Some(SourceKind::OwnFolder) | None => home.record_checked_without_source(&model)?,
     }
     out.json(&serde_json::json!({
         "passed": passed, "model_id": hex(&model.id), "source": args.source, "source_folder": source_path, "source_kind": kind,

@@ -1,8 +1,11 @@
 //! Shows the gaps and log-probabilities of completions, for `prove`, `score` and `verify`.
 
+use super::home::Home;
 use super::output::Out;
 use super::ranking::Ranking;
 use super::texts::{self, TextDecoder, split_sequences};
+use super::verify;
+use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_sdk::{CompletionScore, TokenScore, Tolerance, Truncation};
 use serde_json::{Value, json};
@@ -24,6 +27,15 @@ impl ScoredSequences<'_> {
         self.scores.iter().all(|score| {
             score.is_exact() && score.truncation().is_none() && score.logprob().is_none()
         })
+    }
+
+    /// Returns the warnings about the model, for sequences that another machine computed.
+    pub fn model_warnings(&self, home: &Home, model: &ModelFolder) -> Vec<String> {
+        let mut warnings = verify::model_warnings(home, model);
+        if !self.is_plain() || self.sequences.iter().any(|s| s.sampling.is_some()) {
+            warnings.extend(verify::unchecked_scale(home, model));
+        }
+        warnings
     }
 
     /// Returns the value of the JSON key `scores`, which is null for plain exact answers.

@@ -15,6 +15,7 @@ use obelysk_endpoint::audit::{
     render_rejection,
 };
 use obelysk_endpoint::checkpoint::Checkpoint;
+use obelysk_sdk::internal::known;
 use std::path::Path;
 
 /// Maximum size of a report file; larger than a report on 100,000 long answers.
@@ -22,7 +23,10 @@ const MAX_REPORT_BYTES: u64 = 4 << 30;
 
 /// Runs `audit check`.
 pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
-    let models = open_models(out, home, None, &args.model)?;
+    let models = open_models(&args.model, |name| match known::find(home, name, None) {
+        Some(known) => Ok(known.open(out, home)?),
+        None => home.open(name),
+    })?;
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
     let scope = if args.randomness.is_some() {
         Scope::Auditor

@@ -8,7 +8,7 @@ use crate::cli::home::{Home, name_of, read_bounded};
 use crate::cli::model_files::ModelFiles;
 use crate::cli::output::hex;
 use crate::cli::texts::{CompletionEnd, TextDecoder};
-use crate::cli::verify::model_warnings;
+use crate::cli::verify::{model_warnings, unchecked_scale};
 use obelysk_endpoint::audit::{
     Assessment, AuditedModel, CheckedReport, Criteria, DecodedText, KnownHistory, Report, Scope,
 };
@@ -31,6 +31,8 @@ pub struct Assessor<'a> {
     criteria: Criteria,
     /// Each model with its text decoder, keyed by the model id in hexadecimal.
     decoders: BTreeMap<String, (&'a ModelFolder, TextDecoder)>,
+    /// The warning of each model whose logit scale was not checked, by the same key.
+    scale_warnings: BTreeMap<String, String>,
     /// Digest of the seed options. It changes whenever they do.
     pub seed_policy_digest: String,
 }
@@ -67,6 +69,7 @@ impl<'a> Assessor<'a> {
             }
         }
         let mut decoders = BTreeMap::new();
+        let mut scale_warnings = BTreeMap::new();
         for model in models {
             let files = ModelFiles::of(model);
             let decoder = TextDecoder::load(&files);
@@ -95,12 +98,16 @@ impl<'a> Assessor<'a> {
                     .iter()
                     .map(|warning| format!("{}: {warning}", audited.name)),
             );
+            if let Some(warning) = unchecked_scale(home, model) {
+                scale_warnings.insert(hex(&model.id), format!("{}: {warning}", audited.name));
+            }
             criteria.models.insert(hex(&model.id), audited);
             decoders.insert(hex(&model.id), (model, decoder));
         }
         Ok(Self {
             criteria,
             decoders,
+            scale_warnings,
             seed_policy_digest: digest.finalize().to_string(),
         })
     }
@@ -142,10 +149,24 @@ impl<'a> Assessor<'a> {
 
     /// Assesses a report that is not encrypted, given the findings on its proofs.
     pub fn assess(&self, report: &Report, checked: &CheckedReport) -> Assessment {
-        Assessment::new(report, &checked.findings, &self.criteria, &|line, body| {
-            self.decode(line, body)
-        })
-        .with_gaps(checked)
+        let mut assessment =
+            Assessment::new(report, &checked.findings, &self.criteria, &|line, body| {
+                self.decode(line, body)
+            })
+            .with_gaps(checked);
+        // Sampled and inexact answers depend on the scale of their model's logits.
+        let mut scale_warnings = self.scale_warnings.clone();
+        for (answer, entry) in assessment.answers.iter().zip(&report.entries) {
+            if let Some((line, _)) = entry.read()
+                && (line.sequence().sampling.is_some()
+                    || answer.gaps.is_some_and(|gaps| !gaps.is_exact()))
+            {
+                assessment
+                    .warnings
+                    .extend(scale_warnings.remove(&line.model_id));
+            }
+        }
+        assessment
     }
 
     /// Decodes a logged answer into its prompt and completion texts, with any end-of-sequence token

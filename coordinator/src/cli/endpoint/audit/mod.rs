@@ -50,7 +50,9 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         args.client.as_deref(),
         GenerateOn::Auto,
     )?;
-    let models = open_models(out, home, remote.as_ref(), &args.model)?;
+    let models = open_models(&args.model, |name| {
+        home.open_or_fetch(out, remote.as_ref(), name)
+    })?;
     if models.is_empty() {
         return Err(missing_argument(
             "--model with the model that gave the answers; it can be repeated",
@@ -197,14 +199,12 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
 /// # Errors
 /// Returns the error for the first model that cannot be opened.
 pub fn open_models(
-    out: &Out,
-    home: &Home,
-    remote: Option<&ClusterClient>,
     names: &[String],
+    open: impl Fn(&str) -> Result<ModelFolder, Failure>,
 ) -> Result<Vec<ModelFolder>, Failure> {
     let models = names
         .iter()
-        .map(|name| home.open_or_fetch(out, remote, name))
+        .map(|name| open(name))
         .collect::<Result<Vec<_>, _>>()?;
     let mut seen_ids = BTreeSet::new();
     Ok(models

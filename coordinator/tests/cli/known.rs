@@ -1,0 +1,120 @@
+//! Tests that presets with known ids verify without their weights.
+
+use crate::seeds::{copy_private_folder, golden_path};
+use crate::toy::{RunOutput, TestHome};
+use obelysk_sdk::internal::defaults::RELEASES;
+use obelysk_sdk::internal::known;
+use obelysk_test_support::http::{MockServer, Response};
+use serde_json::{Value, json};
+
+/// Returns a new home folder beside `p.obk`, a proof of `pocket` as release 0.2.0 registers it.
+fn new_machine() -> TestHome {
+    let home = TestHome::empty();
+    std::fs::copy(golden_path("known-1/pocket.obk"), home.path("p.obk")).unwrap();
+    home
+}
+
+fn id_of(preset: &str, release: &str) -> &'static str {
+    let mut all = known::all().iter();
+    let found = all.find(|known| known.preset == preset && known.release == release);
+    found.unwrap().model_id
+}
+
+/// Verifies `p.obk` with a hub that has no models.
+fn verify(home: &TestHome, defaults: &str, options: &[&str]) -> RunOutput {
+    let hub = MockServer::start(|_| Response::new(404, ""));
+    home.command(&[&["verify", "p.obk", "--json", "--model"], options].concat())
+        .env("OBELYSK_DEFAULTS", defaults)
+        .env("HF_ENDPOINT", hub.url())
+        .env("HF_HUB_CACHE", home.path("hub"))
+        .output()
+        .unwrap()
+        .into()
+}
+
+#[test]
+fn every_known_id_is_that_of_its_shipped_registration() {
+    let home = new_machine();
+    for known in known::all() {
+        assert!(RELEASES.iter().any(|r| r.release == known.release));
+        let commit = known.source.split_once('@').map(|(_, commit)| commit.len());
+        assert!(commit == Some(40) || known.source == "pocket", "{known:?}");
+        let is_proved = known.model_id == id_of("pocket", "0.2.0");
+        let output = verify(&home, "", &[known.preset, "--model-id", known.model_id]);
+        let verdict = output.expect((!is_proved).into()).json();
+        assert_eq!(verdict["model_id"], known.model_id);
+    }
+    assert!(!home.path("home/models").exists());
+    let released = std::fs::read(golden_path("upgrades.json")).unwrap();
+    let released: Value = serde_json::from_slice(&released).unwrap();
+    for release in ["4107a5c", "7ca264fa"] {
+        assert_eq!(
+            released["pocket"][release]["model_id"],
+            id_of("pocket", release)
+        );
+    }
+}
+
+#[test]
+fn a_preset_verifies_with_its_texts_and_without_being_registered() {
+    let home = new_machine();
+    let honest = ["pocket", "--prompt", "In the", "--completion", " four"];
+    assert_eq!(
+        verify(&home, "", &honest).expect(0).json()["warnings"],
+        json!([])
+    );
+    verify(&home, "", &["pocket", "--prompt", "In a"]).expect(1);
+    let other_default = verify(&home, "7ca264fa", &honest).expect(0);
+    assert!(
+        other_default
+            .stdout
+            .contains("the prover chose between them")
+    );
+
+    // Neither a changed cache nor a folder that is named like the id replaces the model.
+    let id = id_of("pocket", "0.2.0");
+    copy_private_folder(&golden_path("74861ab/home/models/drawn"), &home.path(id));
+    for file in ["registered.obr", "manifest.json", "tokenizer.json"] {
+        let other = home.read(&format!("{id}/{file}"));
+        home.write(&format!("home/cache/known/{id}/pocket/{file}"), &other);
+    }
+    verify(&home, "", &[id, "--prompt", "In the"]).expect(0);
+
+    let sdk = obelysk_sdk::Home::at(home.path("home")).unwrap();
+    let model = sdk.open_for_verifying("pocket").unwrap();
+    let verifier = obelysk_sdk::Verifier::new(&model).prompt("In the");
+    assert!(
+        verifier
+            .verify(home.read("p.obk"))
+            .unwrap()
+            .warnings()
+            .is_empty()
+    );
+    assert!(!home.path("home/models").exists());
+}
+
+#[test]
+fn a_known_id_of_one_preset_does_not_pass_for_another() {
+    let home = new_machine();
+    let pocket = id_of("pocket", "0.2.0");
+    let output = verify(&home, "", &["smollm2", "--model-id", pocket]);
+    assert_ne!(output.code, Some(0));
+    assert!(
+        output.stderr.contains("no known id of `smollm2`"),
+        "{}",
+        output.stderr
+    );
+}
+
+#[test]
+fn a_tokenizer_that_the_id_does_not_cover_is_not_used() {
+    let home = new_machine();
+    let download = home.path("home/cache/hf-HuggingFaceTB--SmolLM2-135M-Instruct");
+    copy_private_folder(&golden_path("74861ab/home/models/drawn"), &download);
+    let output = verify(&home, "", &[id_of("smollm2", "0.2.0"), "--prompt", "Hi"]).expect(2);
+    assert!(
+        output
+            .stderr
+            .contains("tokenizer of smollm2 is not available")
+    );
+}
