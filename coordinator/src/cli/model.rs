@@ -10,6 +10,7 @@ use super::model_check::span_circuits;
 use super::model_files::ModelFiles;
 use super::output::{Out, format_size, hex};
 use super::pocket::POCKET;
+use super::purpose::{Limits, Switches};
 use super::register::{QuantiseRequest, Quantiser, RegisterOptions, Trees};
 use super::register_cluster::{self, Options};
 use super::verify::MAX_PROOF_BYTES;
@@ -23,6 +24,7 @@ use obelysk_protocol::circuit::{encode, segment_count};
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::{link, soundness, stretching};
+use obelysk_sdk::internal::known;
 use obelysk_shard::registration::blank_input;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -34,9 +36,12 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
         ModelCommand::Fetch { from, out: dest } => {
             fetch(out, home, &from.with_preset_name(), dest.as_deref())
         }
-        ModelCommand::Validate { from, tokens, rate } => {
-            validate::run(out, home, from, tokens, rate)
-        }
+        ModelCommand::Validate {
+            from,
+            tokens,
+            rate,
+            purpose,
+        } => validate::run(out, home, from, tokens, rate, purpose.is_some()),
         ModelCommand::Quantise {
             source,
             out: dest,
@@ -74,6 +79,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
         ModelCommand::Register {
             source,
             name,
+            purposes,
             replace,
             codewords,
             suite,
@@ -98,6 +104,44 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 })
                 .ok_or_else(|| Failure::input("give the model a name with --name"))?;
             let groups = groups.map(usize::from);
+            let switches = Switches {
+                suite,
+                hidden,
+                trees,
+                groups,
+                weights,
+                format,
+            }
+            .serving(&purposes)?;
+            let Switches {
+                suite,
+                hidden,
+                trees,
+                ..
+            } = switches;
+            let options = encoder
+                .into_options()?
+                .replace(replace)
+                .suite(suite)
+                .codewords(codewords.into())
+                .weights(weights)
+                .hidden(hidden)
+                .accept_low_fidelity(accept_low_fidelity)
+                .test_text(test_text)
+                .basis(basis)
+                .precision(precision)
+                .slice_weights(slice_weights)
+                .format(format)
+                .security(security)
+                .trees(trees)
+                .groups(groups)
+                .row_log(row_log);
+            let weights = if purposes.is_empty() {
+                weights
+            } else {
+                register::check_request(home, &source, &name, &options)?;
+                switches.check_model(out, home, &source)?
+            };
             if let Some(address) = &cluster.coordinator {
                 let defaults = home.defaults();
                 let recipe = defaults.recipe;
@@ -119,27 +163,12 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                     trees,
                     groups,
                 };
-                return register_cluster::run(out, home, address, &cluster, options);
+                return register_cluster::run(out, home, address, &cluster, options, &purposes);
             }
-            let options = encoder
-                .into_options()?
-                .replace(replace)
-                .suite(suite)
-                .codewords(codewords.into())
-                .weights(weights)
-                .hidden(hidden)
-                .accept_low_fidelity(accept_low_fidelity)
-                .test_text(test_text)
-                .basis(basis)
-                .precision(precision)
-                .slice_weights(slice_weights)
-                .format(format)
-                .security(security)
-                .trees(trees)
-                .groups(groups)
-                .row_log(row_log);
+            let options = options.weights(weights);
             let model = register::fetch_and_register(out, home, &source, &name, &options)?;
-            print_registered(out, &name, &model);
+            let limits = Limits::of(out, &model.registered, &purposes)?;
+            print_registered(out, &name, &model, limits.as_ref());
             Ok(())
         }
         ModelCommand::Check(args) => super::model_check::run(out, home, &args),
@@ -250,12 +279,19 @@ fn quantise(
 }
 
 /// Prints the result of a successful registration.
-pub fn print_registered(out: &Out, name: &str, model: &ModelFolder) {
+fn print_registered(out: &Out, name: &str, model: &ModelFolder, limits: Option<&Limits>) {
     let max_proofs = model.registered.max_proofs();
-    out.json(&json!({ "name": name, "model_id": hex(&model.id), "folder": model.path, "hidden": max_proofs.is_some(), "proofs_left": max_proofs }));
+    let mut result = json!({ "name": name, "model_id": hex(&model.id), "folder": model.path, "hidden": max_proofs.is_some(), "proofs_left": max_proofs });
+    if let Some(limits) = limits {
+        limits.add_json(&mut result);
+    }
+    out.json(&result);
     out.field("registered", name);
     out.field("model id", hex(&model.id));
     out.field("folder", model.path.display());
+    if let Some(limits) = limits {
+        limits.print(out);
+    }
     if let Some(max_proofs) = max_proofs {
         out.field(
             "weights",
@@ -279,7 +315,7 @@ fn renew(
     let old = home.open(name)?;
     let encoder = register::open_encoder(out, home, options)?;
     let model = register::renew(out, &encoder, home, name, &old, link_path)?;
-    print_registered(out, name, &model);
+    print_registered(out, name, &model, None);
     out.field("same weights as", hex(&old.id));
     out.field("link proof", link_path.display());
     out.field(
@@ -372,6 +408,7 @@ fn list(out: &Out, home: &Home) -> Result<(), Failure> {
     let mut result = list_registered(out, home)?;
     let presets = available_models()?;
     result["presets"] = json!(presets);
+    result["known"] = json!(known::all());
     out.json(&result);
     out.line("");
     out.heading("Presets, downloaded and registered on first use");
@@ -387,7 +424,14 @@ fn list(out: &Out, home: &Home) -> Result<(), Failure> {
             model.name, model.kind
         ));
     }
-    out.line("\nName any other model on Hugging Face as hf:OWNER/NAME.");
+    out.line("\nName any other model on Hugging Face as hf:OWNER/NAME.\n");
+    out.heading("Known ids by release, which verify without weights");
+    for known in known::all() {
+        out.row(format_args!(
+            "{:<14} {:<9} {}",
+            known.preset, known.release, known.model_id
+        ));
+    }
     Ok(())
 }
 

@@ -17,7 +17,7 @@ pub use obelysk_sdk::internal::register::{
     old_registration_path, open_encoder, recompute, register as register_with, renew,
 };
 pub use obelysk_sdk::internal::resolve::{
-    cache_folder, default_name, fetch_and_register, fetch_into, find_preset,
+    cache_folder, check_request, default_name, fetch_and_register, fetch_into, find_preset,
 };
 use obelysk_sdk::internal::{register::CHAIN_RATE, resolve};
 use std::path::Path;

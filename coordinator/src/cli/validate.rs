@@ -1,20 +1,23 @@
 //! `obelysk model validate`: checks that a model is complete and can be proved, and estimates the
 //! resources that this needs. It never downloads a preset or an `hf:` model.
 
-mod layout;
+pub mod layout;
 
 use super::args::SourceArgs;
 use super::exit::{Code, Failure};
 use super::home::Home;
 use super::output::{Out, format_size};
-use super::register::{self, LocalSource};
+use super::purpose::forecast_contract;
+use super::register::{self, LocalSource, Trees};
 use layout::LayoutSummary;
 use obelysk_model::fetch::{Source, space};
+use obelysk_model::import::{ModelConfig, read_config};
 use obelysk_model::preset::Preset;
 use obelysk_model::validate::{
     self, Cost, Costs, DEFAULT_RATE, EstimateOptions, Outcome, ResourceEstimate, Validation,
 };
 use obelysk_node::model_folder::REGISTERED_FILE;
+use obelysk_starknet::model_cost::ModelCost;
 use serde_json::json;
 use std::path::Path;
 
@@ -30,6 +33,7 @@ pub fn run(
     source_args: SourceArgs,
     tokens: usize,
     rate: Option<f64>,
+    for_starknet: bool,
 ) -> Result<(), Failure> {
     let file = open_model_file(out, &source_args)?;
     let (source, preset) = match &file {
@@ -93,6 +97,10 @@ pub fn run(
             Err(failure) => validation.add("layout", Err(failure.error)),
         }
     }
+    if for_starknet {
+        let cost = starknet_cost(home, &folder, preset.as_ref());
+        validation.add("on Starknet", cost.map_err(|failure| failure.error));
+    }
     // A model that is already registered needs no more disk space.
     if let Some(costs) = costs
         .as_ref()
@@ -133,6 +141,17 @@ pub fn run(
         code: Code::Rejected,
         error,
     })
+}
+
+/// Describes the fees that the model's shape would have after `model register --for starknet`.
+fn starknet_cost(home: &Home, folder: &Path, preset: Option<&Preset>) -> Result<String, Failure> {
+    let config = match preset {
+        Some(preset) if !folder.is_dir() => ModelConfig::Decoder(validate::preset_config(preset)),
+        _ => read_config(folder)?,
+    };
+    let forecast = forecast_contract(&config, None, Some(Trees::Joint), home.defaults().recipe)?;
+    let cost = ModelCost::new(&forecast.registered).map_err(Failure::input)?;
+    Ok(cost.lines().join("; "))
 }
 
 /// Opens the source if it is a GGUF or ONNX file.

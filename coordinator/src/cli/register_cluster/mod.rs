@@ -21,6 +21,7 @@ use super::cluster::runtime;
 use super::exit::{Code, ExitCodeExt as _, Failure};
 use super::home::Home;
 use super::output::{Out, format_size, hex};
+use super::purpose::{Limits, Purpose};
 use super::register::{Basis, Format, Precision, Recipe, Security, TestText, Trees, is_model_file};
 pub use args::ClusterArgs;
 use driver::Driver;
@@ -95,6 +96,7 @@ pub fn run(
     address: &str,
     args: &ClusterArgs,
     options: Options<'_>,
+    purposes: &[Purpose],
 ) -> Result<(), Failure> {
     let name = options.name;
     // This only validates the name.
@@ -187,16 +189,23 @@ pub fn run(
         &[],
     )?;
     let model_id = hex(&assembled.manifest.model);
-    let result = serde_json::json!({
+    let mut result = serde_json::json!({
         "name": name, "model_id": model_id, "source": label, "bytes": assembled.manifest.bytes(), "replicas": replicas,
         "results": driver.totals.results, "wrong_nodes": driver.totals.outvoted, "fidelity": assembled.report,
     });
+    let limits = Limits::of(out, &assembled.registered, purposes)?;
+    if let Some(limits) = &limits {
+        limits.add_json(&mut result);
+    }
     cached.write(&result);
     out.json(&result);
     out.field("registered", name);
     out.field("model id", model_id);
     out.field("source", label);
     out.field("published", format_size(assembled.manifest.bytes()));
+    if let Some(limits) = &limits {
+        limits.print(out);
+    }
     driver
         .totals
         .outvoted
@@ -220,5 +229,8 @@ fn dialer(home: &Home, address: &str, args: &ClusterArgs) -> Result<Dialer, Fail
              --admin FILE",
         ));
     }
-    Ok(Dialer::new([address], Some(credential.client_identity())))
+    let addresses = [address]
+        .into_iter()
+        .chain(credential.coordinator_addresses()?);
+    Ok(Dialer::new(addresses, Some(credential.client_identity())))
 }

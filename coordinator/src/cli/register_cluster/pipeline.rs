@@ -78,6 +78,8 @@ pub struct AssembledModel {
     /// The list of the model's files and their blobs. It is not the manifest that the model id
     /// covers.
     pub manifest: ModelManifest,
+    /// The registration.
+    pub registered: Registered,
     /// The contents of the model's files other than the weights.
     pub small_files: Vec<Vec<u8>>,
     /// The fidelity report.
@@ -550,6 +552,7 @@ impl<'a> Pipeline<'a> {
             .collect::<Result<_, _>>()?;
         Ok(AssembledModel {
             manifest,
+            registered,
             small_files,
             report: serde_json::from_slice(report)?,
         })

@@ -63,6 +63,15 @@ pub fn registration(
 
 /// Returns the outline of a float model with all its layers.
 fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor, Failure> {
+    with_all_layers(validate::default_outline(config)?, config, recipe)
+}
+
+/// Gives an outline the number of layers of `config`, and the format of `recipe`.
+pub fn with_all_layers(
+    mut outline: Descriptor,
+    config: &ModelConfig,
+    recipe: Recipe,
+) -> Result<Descriptor, Failure> {
     fn repeat<T: Clone>(layers: &mut Vec<T>, count: usize) {
         *layers = layers.iter().cycle().take(count).cloned().collect();
     }
@@ -75,7 +84,6 @@ fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor, Fai
             "a model can have at most {MAX_LAYERS} layers"
         )));
     }
-    let mut outline = validate::default_outline(config)?;
     if outline.int16().is_some() {
         outline.set_sections(&recipe.format.sections())?;
     }
