@@ -18,6 +18,7 @@
 //! - [`Model`] generates and proves in this process, and [`Cluster`] does so on a cluster.
 //! - [`Model::score`] measures completions that another engine served, so that they can be proved.
 //! - [`Verifier`] checks a proof, its texts and its security.
+//! - [`verify_response`] checks a whole response of `obelysk serve`.
 //!
 //! All calls block, and none prints: progress goes to [`Home::on_event`]. An unoptimised build is
 //! very slow, and Cargo ignores the profiles of dependencies, so copy the settings in
@@ -33,6 +34,7 @@ mod model;
 mod progress;
 mod proof;
 mod request;
+mod response;
 mod verifier;
 
 pub use cluster::Cluster;
@@ -56,10 +58,14 @@ pub use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 pub use obelysk_protocol::verifier::{
     CompletionScore, SamplingPolicy, TokenLogprob, TokenScore, Tolerance, Verdict, Warning,
 };
+pub use obelysk_response::verify::{
+    Mismatch, ResponseError, ResponseOptions, VerifiedChoice, VerifiedResponse,
+};
 pub use obelysk_shard::registration::Codewords;
 pub use progress::Event;
 pub use proof::{Proof, ProveOptions};
 pub use request::{Prompt, Request, sampling};
+pub use response::{ResponseVerifier, verify_response};
 pub use verifier::{Verified, Verifier};
 
 /// The id of a registered model: a digest of its registration.

@@ -1,5 +1,8 @@
 //! Tests the public API on tiny models: registering, generating, proving and verifying.
 
+#[path = "api/responses.rs"]
+mod responses;
+
 use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_sdk::error::{ExpectationError, RegistrationError, RequestError};

@@ -66,7 +66,7 @@ impl RequestContext<'_> {
         };
         let code = header("x-error-code");
         let message = header("x-error-message");
-        if let Some(failure) = transient_failure(response) {
+        if let Some(failure) = transient_failure(response, self.token_origin.is_none()) {
             return RequestFailure::Transient(failure);
         }
         let model = self.model.to_owned();
@@ -109,7 +109,8 @@ impl RequestContext<'_> {
 }
 
 /// Returns a transient failure if the response's status is worth retrying (408, 429 or 5xx).
-pub fn transient_failure(response: &Response<Body>) -> Option<TransientFailure> {
+/// `lacks_token` says that the hub itself was asked, without an access token.
+pub fn transient_failure(response: &Response<Body>, lacks_token: bool) -> Option<TransientFailure> {
     let status = response.status();
     if !matches!(status.as_u16(), 408 | 429 | 500..) {
         return None;
@@ -117,10 +118,16 @@ pub fn transient_failure(response: &Response<Body>) -> Option<TransientFailure> 
     let wait = retry_delay(response.headers());
     let mut reason = format!("HTTP {status}");
     if status.as_u16() == 429 {
-        let wait_hint = wait
-            .map(|wait| format!("wait {} s, or ", wait.as_secs()))
-            .unwrap_or_default();
-        reason += &format!(" ({wait_hint}set HF_TOKEN to an access token for a higher rate limit)");
+        let wait_hint = wait.map_or_else(
+            || "try again later".to_owned(),
+            |wait| format!("wait {} s", wait.as_secs()),
+        );
+        let token_hint = if lacks_token {
+            ", or set HF_TOKEN to an access token for a higher rate limit"
+        } else {
+            ""
+        };
+        reason += &format!(" ({wait_hint}{token_hint})");
     }
     Some(TransientFailure {
         reason,
@@ -155,6 +162,16 @@ fn retry_delay(headers: &HeaderMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_is_advised_only_if_none_was_sent() {
+        let body = Body::builder().data("");
+        let response = Response::builder().status(429).body(body).unwrap();
+        for lacks_token in [false, true] {
+            let reason = transient_failure(&response, lacks_token).unwrap().reason;
+            assert_eq!(reason.contains("HF_TOKEN"), lacks_token, "{reason}");
+        }
+    }
 
     #[test]
     fn retry_delay_is_read_from_headers() {

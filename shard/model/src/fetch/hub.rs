@@ -38,7 +38,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client for a Hugging Face hub.
 #[derive(Clone, Debug)]
 pub struct Hub {
-    endpoint: String,
+    pub(super) endpoint: String,
     token: Option<Token>,
     /// Name of the variable that enables offline mode, if one does.
     offline: Option<&'static str>,
@@ -408,7 +408,7 @@ impl Hub {
                             "the storage server returned HTTP {status}"
                         ))
                     };
-                    return Err(transient_failure(&response)
+                    return Err(transient_failure(&response, false)
                         .map_or_else(expired, RequestFailure::Transient));
                 }
             }
@@ -488,7 +488,7 @@ fn next_page_url(links: &str) -> Option<String> {
 /// Returns the root certificates that this machine trusts (honouring `SSL_CERT_FILE` and
 /// `SSL_CERT_DIR`), because no others work behind a TLS-intercepting proxy. If the machine has
 /// none, as in a small container, returns the roots that browsers trust.
-fn root_certificates() -> RootCerts {
+pub fn root_certificates() -> RootCerts {
     let native = rustls_native_certs::load_native_certs().certs;
     if native.is_empty() {
         return RootCerts::WebPki;

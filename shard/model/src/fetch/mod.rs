@@ -22,7 +22,7 @@ mod wheel;
 
 pub use error::FetchError;
 pub use files::{DIGESTS_FILE, FileDigest, Record, digest};
-pub use hub::Hub;
+pub use hub::{Hub, root_certificates};
 
 use error::io_error_at;
 use staging::Staging;

@@ -185,25 +185,34 @@ impl TextDecoder {
     }
 
     /// Returns whether a completion decodes to `text`, with or without its final EOS token.
-    pub fn completion_matches(&self, prompt: &[u32], completion: &[u32], text: &str) -> bool {
-        let Ok(detokenizer) = &self.detokenizer else {
-            return false;
-        };
-        let eos_ids = self.eos_tokens.as_ref().map_or(&[][..], |eos| &eos.content);
-        detokenizer.completion_matches(
-            decoding_context(detokenizer, prompt),
-            completion,
-            eos_ids,
-            text,
-        )
+    pub(super) fn matches_until_stop(
+        &self,
+        prompt: &[u32],
+        completion: &[u32],
+        stops: &[String],
+        text: &str,
+    ) -> bool {
+        self.detokenizer.as_ref().is_ok_and(|detokenizer| {
+            let context = decoding_context(detokenizer, prompt);
+            detokenizer.matches_until_stop(context, completion, self.eos_ids(), stops, text)
+        })
     }
 
-    /// Returns a completion without its final EOS token, if it has one.
-    pub(super) fn without_eos<'a>(&self, completion: &'a [u32]) -> &'a [u32] {
-        let eos_ids = self.eos_tokens.as_ref().map_or(&[][..], |eos| &eos.content);
-        self.detokenizer.as_ref().map_or(completion, |detokenizer| {
-            detokenizer.without_eos(completion, eos_ids)
+    /// Returns whether a scored text has the tokens that it normally gets.
+    pub(super) fn has_usual_tokens(
+        &self,
+        prompt: &[u32],
+        completion: &[u32],
+        requires_end: bool,
+    ) -> bool {
+        self.detokenizer.as_ref().is_ok_and(|detokenizer| {
+            let context = decoding_context(detokenizer, prompt);
+            detokenizer.has_usual_tokens(context, completion, self.eos_ids(), requires_end)
         })
+    }
+
+    fn eos_ids(&self) -> &[u32] {
+        self.eos_tokens.as_ref().map_or(&[], |eos| &eos.content)
     }
 }
 

@@ -105,6 +105,8 @@ pub struct Verification<'a> {
     model: ModelFolder,
     /// Whether the home folder records that the weights have been checked.
     weights_checked: bool,
+    /// Whether that check compared them with a source.
+    source_checked: bool,
     text_decoder: TextDecoder,
     /// The token ids of an encoder's expected input.
     text_ids: Option<Vec<u32>>,
@@ -177,6 +179,7 @@ impl<'a> Verification<'a> {
             given_id: given_model.id,
             model,
             weights_checked,
+            source_checked: home.is_some_and(|home| home.is_source_checked(given_model)),
             text_decoder,
             text_ids,
             prompt_ids,
@@ -215,7 +218,8 @@ impl<'a> Verification<'a> {
         let options = self
             .expected
             .options()
-            .weights_checked(self.weights_checked);
+            .weights_checked(self.weights_checked)
+            .source_checked(self.source_checked);
         let verdict = verifier::verify(&self.model.registered, self.proof, &options)?;
         let accepted = verdict.accepted();
         if self
@@ -254,33 +258,15 @@ impl<'a> Verification<'a> {
             }
             if sequence == expected.selected_sequence && expected.completion.is_some() {
                 let (prompt, completion) = sequences[sequence];
-                let text_ids = self.text_decoder.without_eos(completion);
-                let has_usual_tokens = (text_ids == completion || expected.must_end_at_eos)
-                    && self
-                        .text_decoder
-                        .decode_pair(prompt, text_ids)
-                        .is_some_and(|[_, proved]| proved.exact);
-                if !has_usual_tokens {
+                if !self
+                    .text_decoder
+                    .has_usual_tokens(prompt, completion, expected.must_end_at_eos)
+                {
                     return Err(Rejection::Completion);
                 }
             }
         }
         Ok(())
-    }
-
-    /// Returns whether a completion reads as `text`, after it is cut at its first stop sequence.
-    fn completion_matches(&self, prompt: &[u32], completion: &[u32], text: &str) -> bool {
-        let before_stop = || {
-            let completion = self.text_decoder.without_eos(completion);
-            let [_, proved] = self.text_decoder.decode_pair(prompt, completion)?;
-            let stops = self.expected.stops.iter().filter(|stop| !stop.is_empty());
-            let end = stops.filter_map(|stop| proved.text.find(stop)).min()?;
-            Some(proved.text[..end] == *text)
-        };
-        before_stop().unwrap_or_else(|| {
-            self.text_decoder
-                .completion_matches(prompt, completion, text)
-        })
     }
 
     /// Checks the prompt tokens and completion text of the selected sequence, and the token ids and
@@ -315,11 +301,11 @@ impl<'a> Verification<'a> {
         if self.prompt_ids.as_ref().is_some_and(|ids| ids != prompt) {
             return Err(Rejection::Prompt);
         }
-        if expected
-            .completion
-            .as_ref()
-            .is_some_and(|text| !self.completion_matches(prompt, completion, text))
-        {
+        if expected.completion.as_ref().is_some_and(|text| {
+            !self
+                .text_decoder
+                .matches_until_stop(prompt, completion, &expected.stops, text)
+        }) {
             return Err(Rejection::Completion);
         }
         if !ids_match(

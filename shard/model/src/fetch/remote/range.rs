@@ -258,9 +258,10 @@ impl RemoteFile<'_> {
                         file: self.name.to_owned(),
                         status,
                     });
-                    return Err(
-                        transient_failure(&response).map_or(denied, AttemptFailure::Transient)
-                    );
+                    let is_hub = url.to_string().starts_with(&self.hub.endpoint);
+                    let lacks_token = is_hub && self.link.bearer.is_none();
+                    return Err(transient_failure(&response, lacks_token)
+                        .map_or(denied, AttemptFailure::Transient));
                 }
             }
         }

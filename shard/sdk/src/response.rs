@@ -1,0 +1,253 @@
+//! Verifies a response of `obelysk serve`, with files from that server or from a model's folder.
+
+use crate::ModelId;
+use obelysk_model::fetch::root_certificates;
+use obelysk_response::verify::{
+    Download, Evidence, Exchange, Progress, ResponseError, ResponseOptions, VerifiedResponse,
+    model_files, printable,
+};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use ureq::Agent;
+use ureq::tls::TlsConfig;
+
+/// The default time for proving and all downloads.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The limit on the body of an error response.
+const MAX_ERROR_BYTES: u64 = 64 << 10;
+
+/// Verifies that the model with this id gives `response` to `request`, with proofs from the server
+/// at `base_url`. [`ResponseVerifier`] takes an API key and options.
+///
+/// # Errors
+/// As [`ResponseVerifier::verify`].
+pub fn verify_response(
+    request: impl AsRef<[u8]>,
+    response: impl AsRef<[u8]>,
+    model_id: ModelId,
+    base_url: &str,
+) -> Result<VerifiedResponse, ResponseError> {
+    ResponseVerifier::new(model_id)
+        .server(base_url)
+        .verify(request, response)
+}
+
+/// Verifies the responses of one model: content, reasoning, tool calls, finish reason,
+/// log-probabilities and token counts. It trusts nothing but the model id.
+#[derive(Clone)]
+#[must_use]
+pub struct ResponseVerifier {
+    model_id: ModelId,
+    options: ResponseOptions,
+    base_url: Option<String>,
+    api_key: Option<String>,
+    timeout: Duration,
+    folder: Option<PathBuf>,
+    registration: Option<Vec<u8>>,
+    proofs: Vec<Vec<u8>>,
+}
+
+impl ResponseVerifier {
+    /// Creates a verifier for a model id, which must not come from the server.
+    pub fn new(model_id: ModelId) -> Self {
+        Self {
+            model_id,
+            options: ResponseOptions::default(),
+            base_url: None,
+            api_key: None,
+            timeout: DEFAULT_TIMEOUT,
+            folder: None,
+            registration: None,
+            proofs: Vec::new(),
+        }
+    }
+
+    /// Downloads whatever is missing from this server, such as `http://127.0.0.1:8000/v1`.
+    pub fn server(mut self, base_url: &str) -> Self {
+        self.base_url = Some(base_url.trim_end_matches('/').to_owned());
+        self
+    }
+
+    /// Sets the API key with which the request was sent.
+    pub fn api_key(mut self, key: &str) -> Self {
+        self.api_key = Some(key.to_owned());
+        self
+    }
+
+    /// Limits the time for proving and all downloads. The default is ten minutes.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets the tolerance and the other options.
+    pub const fn options(mut self, options: ResponseOptions) -> Self {
+        self.options = options;
+        self
+    }
+
+    /// Reads the registration and the tokenizer's files from a model's folder.
+    pub fn files(mut self, folder: impl Into<PathBuf>) -> Self {
+        self.folder = Some(folder.into());
+        self
+    }
+
+    /// Uses these bytes as the model's `registered.obr`.
+    pub fn registration(mut self, bytes: Vec<u8>) -> Self {
+        self.registration = Some(bytes);
+        self
+    }
+
+    /// Adds a proof. With any, none is downloaded.
+    pub fn proof(mut self, bytes: Vec<u8>) -> Self {
+        self.proofs.push(bytes);
+        self
+    }
+
+    /// Verifies a response, after waiting for its proofs. `request` is the JSON body that was sent.
+    /// `response` is the body that was received, or a JSON list of a stream's chunks.
+    ///
+    /// # Errors
+    /// [`ResponseError::Rejected`] is a verdict on the response. Any other error means that it
+    /// could not be checked.
+    pub fn verify(
+        &self,
+        request: impl AsRef<[u8]>,
+        response: impl AsRef<[u8]>,
+    ) -> Result<VerifiedResponse, ResponseError> {
+        let exchange = Exchange::read(
+            request.as_ref(),
+            response.as_ref(),
+            self.model_id,
+            self.options,
+        )?;
+        let mut files = self
+            .folder
+            .as_deref()
+            .map(|folder| self.read_folder(folder))
+            .transpose()?
+            .unwrap_or_default();
+        files.extend(
+            self.registration
+                .clone()
+                .map(|bytes| ("registered.obr".to_owned(), bytes)),
+        );
+        let started = Instant::now();
+        let mut agent = None;
+        loop {
+            let evidence = Evidence {
+                files: files
+                    .iter()
+                    .map(|(name, bytes)| (name.as_str(), bytes.as_slice()))
+                    .collect(),
+                proofs: self.proofs.iter().map(Vec::as_slice).collect(),
+            };
+            let downloads = match exchange.verify(&evidence)? {
+                Progress::Verified(verified) => return Ok(verified),
+                Progress::Downloads(downloads) => downloads,
+            };
+            for download in downloads {
+                let Some(base_url) = &self.base_url else {
+                    return Err(ResponseError::Unusable(format!(
+                        "{} is missing: copy it from the server's /v1/{}",
+                        download.name, download.path
+                    )));
+                };
+                std::thread::sleep(Duration::from_secs(download.delay_s));
+                let url = format!("{base_url}/{}", download.path);
+                let time_left = self.timeout.saturating_sub(started.elapsed());
+                let bytes = self
+                    .download(
+                        agent.get_or_insert_with(new_agent),
+                        &url,
+                        &download,
+                        time_left,
+                    )
+                    .map_err(|error| {
+                        ResponseError::Unavailable(format!(
+                            "{url}: {}",
+                            printable(&error.to_string())
+                        ))
+                    })?;
+                files.insert(download.name, bytes);
+            }
+        }
+    }
+
+    fn read_folder(&self, folder: &Path) -> Result<BTreeMap<String, Vec<u8>>, ResponseError> {
+        let read = |name: &str| {
+            let path = folder.join(name);
+            File::open(&path)
+                .and_then(|file| read_at_most(file, self.options.max_bytes))
+                .map(|bytes| (name.to_owned(), bytes))
+                .map_err(|error| ResponseError::Unavailable(format!("{}: {error}", path.display())))
+        };
+        model_files()
+            .filter(|name| folder.join(name).is_file())
+            .map(read)
+            .collect()
+    }
+
+    fn download(
+        &self,
+        agent: &Agent,
+        url: &str,
+        download: &Download,
+        time_left: Duration,
+    ) -> io::Result<Vec<u8>> {
+        if time_left.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let mut request = ureq::http::Request::builder()
+            .method(download.method)
+            .uri(url);
+        if let Some(key) = &self.api_key {
+            request = request.header("authorization", format!("Bearer {key}"));
+        }
+        let request = agent
+            .configure_request(request.body(()).map_err(io::Error::other)?)
+            .timeout_global(Some(time_left.min(Duration::from_secs(download.timeout_s))))
+            .build();
+        let (head, body) = agent.run(request).map_err(io::Error::other)?.into_parts();
+        if head.status != 200 {
+            let body = read_at_most(body.into_reader(), MAX_ERROR_BYTES).unwrap_or_default();
+            let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let message = body["error"]["message"].as_str().unwrap_or_default();
+            return Err(io::Error::other(format!("{} {message}", head.status)));
+        }
+        if body.content_length() > Some(download.max_bytes) {
+            return Err(too_large(download.max_bytes));
+        }
+        read_at_most(body.into_reader(), download.max_bytes)
+    }
+}
+
+fn new_agent() -> Agent {
+    Agent::config_builder()
+        .http_status_as_error(false)
+        // A server must not direct its client's requests elsewhere.
+        .max_redirects(0)
+        .tls_config(TlsConfig::builder().root_certs(root_certificates()).build())
+        .build()
+        .new_agent()
+}
+
+fn read_at_most(reader: impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if reader
+        .take(max_bytes.saturating_add(1))
+        .read_to_end(&mut bytes)? as u64
+        > max_bytes
+    {
+        return Err(too_large(max_bytes));
+    }
+    Ok(bytes)
+}
+
+fn too_large(max_bytes: u64) -> io::Error {
+    io::Error::other(format!("larger than the limit of {max_bytes} bytes"))
+}

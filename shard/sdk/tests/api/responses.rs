@@ -1,0 +1,125 @@
+//! Verifies the golden response with files from honest and bad servers. `protocol/bindings/test` has
+//! the table of verdicts.
+
+use obelysk_sdk::{
+    Mismatch, Model, ModelId, ResponseError, ResponseOptions, ResponseVerifier, verify_response,
+};
+use obelysk_test_support::http::{MockServer, Request, Response};
+use std::io::Write as _;
+use std::time::Duration;
+
+const GOLDEN: &str = "../../tests/golden/response-1";
+
+fn golden(name: &str) -> Vec<u8> {
+    std::fs::read(format!("{GOLDEN}/{name}")).unwrap()
+}
+
+fn model_id() -> ModelId {
+    Model::open(GOLDEN).unwrap().id()
+}
+
+fn file_of(request: &Request) -> &str {
+    let name = request.target.rsplit('/').next().unwrap();
+    if name.starts_with("prf_") {
+        "state.json"
+    } else {
+        name
+    }
+}
+
+/// The response's prompt has the time at which it was answered.
+#[test]
+fn a_response_verifies_on_a_later_day_and_a_changed_one_is_rejected() {
+    let server = MockServer::start(|request| match file_of(request) {
+        "state.json" if request.method == "GET" => Response::new(200, r#"{"state": "not_asked"}"#),
+        name => Response::new(200, golden(name)),
+    });
+    let response = String::from_utf8(golden("response.json")).unwrap();
+    let verify =
+        |body: &str| verify_response(golden("request.json"), body, model_id(), &server.url());
+    let verified = verify(&response).unwrap();
+    assert!(verified.unverified.contains(&"created".to_owned()));
+    assert!(verified.warnings.concat().contains("puts the time"));
+    let error = verify(&response.replace("\"pay\"", "\"erase\"")).unwrap_err();
+    let ResponseError::Rejected(Mismatch::Field { path, .. }) = error else {
+        panic!("{error}");
+    };
+    assert_eq!(path, "choices[0].message.tool_calls[0].function.name");
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Endless,
+    Huge,
+    Wrong,
+    Redirect,
+    Drip,
+}
+
+/// Returns the error that a server with this fault in this file causes.
+fn error_of(fault: Fault, file: &'static str, timeout: Duration) -> String {
+    let server = MockServer::start_raw(move |request, stream| {
+        assert_eq!(request.header("authorization"), Some("Bearer key"));
+        let mut body = golden(file_of(request));
+        let fault = (file_of(request) == file).then_some(fault);
+        let head = match fault {
+            Some(Fault::Huge) => "200 OK\r\nContent-Length: 1099511627776",
+            Some(Fault::Redirect) => "307 Moved\r\nLocation: /config.json",
+            _ => "200 OK",
+        };
+        if matches!(fault, Some(Fault::Wrong)) {
+            body.reverse();
+        }
+        write!(stream, "HTTP/1.0 {head}\r\n\r\n")?;
+        stream.write_all(&body)?;
+        loop {
+            match fault {
+                Some(Fault::Endless) => stream.write_all(&[0; 1 << 14])?,
+                Some(Fault::Drip) => {
+                    stream.write_all(b" ")?;
+                    std::thread::sleep(timeout / 10);
+                }
+                _ => return Ok(()),
+            }
+        }
+    });
+    let mut options = ResponseOptions::default();
+    options.max_bytes = 8 << 20;
+    let verifier = ResponseVerifier::new(model_id())
+        .server(&server.url())
+        .api_key("key")
+        .options(options)
+        .timeout(timeout);
+    match verifier.verify(golden("request.json"), golden("response.json")) {
+        Err(ResponseError::Unavailable(message)) => message,
+        other => panic!("{fault:?} {file}: {other:?}"),
+    }
+}
+
+#[test]
+fn a_bad_server_gives_an_error_and_no_verdict() {
+    for file in [
+        "manifest.json",
+        "registered.obr",
+        "tokenizer.json",
+        "state.json",
+        "proof.obk",
+    ] {
+        let wrong = if file == "state.json" {
+            "invalid proof state"
+        } else {
+            "is not the"
+        };
+        for (fault, expected) in [
+            (Fault::Endless, "larger than the limit"),
+            (Fault::Huge, "larger than the limit"),
+            (Fault::Redirect, ": 307"),
+            (Fault::Wrong, wrong),
+        ] {
+            let error = error_of(fault, file, Duration::from_secs(60));
+            assert!(error.contains(expected), "{fault:?} {file}: {error}");
+        }
+    }
+    let error = error_of(Fault::Drip, "manifest.json", Duration::from_millis(300));
+    assert!(error.contains("time"), "{error}");
+}
