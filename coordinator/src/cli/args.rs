@@ -279,6 +279,9 @@ pub enum ModelCommand {
         /// second on one core.
         #[arg(long, value_parser = parse_rate)]
         rate: Option<f64>,
+        /// Also check that a contract could verify this float model, and estimate the fees.
+        #[arg(long = "for", value_name = "PURPOSE", value_parser = ["starknet"])]
+        purpose: Option<String>,
     },
     /// Convert a float model to the integer model that is proved, and measure its fidelity to the
     /// original.
@@ -346,6 +349,10 @@ pub enum ModelCommand {
         /// Name to register under: letters, digits, `-`, `_` and `.` [default: the preset's name].
         #[arg(long)]
         name: Option<String>,
+        /// Choose the advanced options for a purpose, and print the limits that follow. Separate
+        /// several purposes with commas.
+        #[arg(long = "for", value_enum, value_name = "PURPOSE", value_delimiter = ',', conflicts_with_all = ["suite", "codewords"])]
+        purposes: Vec<super::purpose::Purpose>,
         /// Replace an existing model with the same name.
         #[arg(long)]
         replace: bool,
@@ -504,6 +511,9 @@ pub struct ProveArgs {
     /// cluster.
     #[arg(long)]
     pub model: String,
+    /// Print the cost of verifying the proof there, and stop before proving if that is impossible.
+    #[arg(long = "for", value_name = "VERIFIER", value_parser = ["starknet"])]
+    pub verifier: Option<String>,
     /// Text to embed, for an embedding model (encoder).
     #[arg(long)]
     pub text: Option<String>,
@@ -631,10 +641,11 @@ pub struct GenerateArgs {
 /// Arguments of `verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// Proof file.
+    /// Proof file, or with `--batch` a folder that `score` wrote.
     pub proof: PathBuf,
-    /// A registered model's name or folder, or a `registered.obr` file; these need no weights. Also
-    /// accepts a preset or hf:OWNER/NAME, which is downloaded and registered on first use.
+    /// A registered model's name or folder, a `registered.obr` file, or a preset or id that `model
+    /// list` shows as known; these need no weights. Any other preset or hf:OWNER/NAME is downloaded
+    /// and registered on first use.
     #[arg(long)]
     pub model: String,
     /// Require this model id (all 64 hexadecimal digits).
@@ -651,9 +662,12 @@ pub struct VerifyArgs {
     #[arg(long)]
     pub prompt: Option<String>,
     /// Require the prompt of this API request: a JSON body that was sent to `serve`, with its
-    /// messages and tools. Its sampling parameters are not compared.
+    /// messages and tools. Its sampling parameters are compared only with `--response`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "chat", "text"])]
     pub prompt_from: Option<PathBuf>,
+    /// Options that require a whole response to that request.
+    #[command(flatten)]
+    pub exchange: super::verify_response::ResponseArgs,
     /// Chat template options for the expected prompt.
     #[command(flatten)]
     pub chat: ChatArgs,
@@ -688,6 +702,14 @@ pub struct VerifyArgs {
     /// in their usual tokens. Can be repeated.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, requires_all = ["scored", "prompt"])]
     pub continuation: Vec<String>,
+    /// Require the scores of exactly the texts in this file, as given to `score --batch`, so that
+    /// no question or continuation can be left out.
+    #[arg(long, value_name = "FILE", conflicts_with_all = [
+        "opening", "text", "prompt", "prompt_from", "sequence", "completion", "stop", "tolerance",
+        "continuation", "prompt_ids", "completion_ids", "ended", "drawn", "temperature", "seed",
+        "TruncationArgs", "DerivedSeedArgs", "ResponseArgs",
+    ])]
+    pub batch: Option<PathBuf>,
     /// Require these prompt token ids. The file has one JSON array per line, for every
     /// sequence in the proof.
     #[arg(long, value_name = "FILE")]

@@ -48,6 +48,7 @@ mod otlp;
 mod output;
 mod prompts;
 mod prove;
+mod purpose;
 mod raft_membership;
 mod ranking;
 mod recovery;
@@ -58,10 +59,12 @@ mod relay;
 mod request_prompt;
 mod run;
 mod score;
+mod score_set;
 mod scores;
 mod secrets;
 mod serve;
 mod served;
+mod service_watch;
 mod status;
 mod stores;
 mod texts;
@@ -71,6 +74,7 @@ mod top;
 mod transport;
 mod validate;
 mod verify;
+mod verify_response;
 
 use args::{Cli, Command, CoordinatorCommand, JobCommand, LogFormat, NodeCommand};
 use bench::args::BenchCommand;
@@ -188,7 +192,10 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         Command::Audit(args) => endpoint::audit::run(out, home, &args),
         Command::Relay(command) => relay::run(out, home, command),
         Command::Bench(args) => bench::run(out, home, &args),
-        Command::Verify(args) => verify::run(out, home, &args),
+        Command::Verify(args) => match &args.batch {
+            Some(batch) => score_set::verify(out, home, &args, batch),
+            None => verify::run(out, home, &args),
+        },
         Command::Inspect(args) => inspect::run(out, home, &args),
         Command::Coordinator(CoordinatorCommand::Serve(args)) => serve::run(out, home, args),
         Command::Coordinator(CoordinatorCommand::Join(args)) => serve::join(out, home, args),

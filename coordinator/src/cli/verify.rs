@@ -13,14 +13,14 @@ use super::output::{Out, format_size, hex};
 use super::ranking::{Ranking, check_candidates};
 use super::scores::ScoredSequences;
 use super::texts::TextDecoder;
-use super::{hidden_text, register, request_prompt};
+use super::{hidden_text, register, request_prompt, verify_response};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
-use obelysk_protocol::verifier::verdict::registration_warning;
+use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
-use obelysk_sdk::internal::reproduce;
 pub use obelysk_sdk::internal::verification::{embedding, model_of_proof};
+use obelysk_sdk::internal::{known, reproduce};
 use obelysk_sdk::{Model, Prompt};
 use std::time::Instant;
 
@@ -30,10 +30,19 @@ pub const MAX_PROOF_BYTES: u64 = 1 << 30;
 
 /// Runs `verify`.
 pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
+    if args.proof.is_dir() {
+        return Err(Failure::input(format!(
+            "cannot read {}: it is a folder; if `score` wrote it, give its questions with --batch",
+            args.proof.display()
+        )));
+    }
     let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     // Warnings about the model and the prompt that the proof is compared with.
     let mut caveats = Vec::new();
     let folder = open_model(out, home, args, &proof_bytes, &mut caveats)?;
+    if let Some(response) = &args.exchange.response {
+        return verify_response::run(out, home, args, response, &folder, proof_bytes, caveats);
+    }
     let request_file = args.prompt_from.as_ref();
     let request = request_file
         .map(|file| request_prompt::read(out, &folder, file))
@@ -43,11 +52,12 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     if let Some(request) = request {
         caveats.extend(request.warning);
         verifier = verifier.prompt(Prompt::Ids(request.ids));
-        if let Some(ids) = request.concatenated_ids {
+        for (dialect, ids) in request.earlier_ids {
             let other = expectations::build_verifier(&named_model, args)?.prompt(Prompt::Ids(ids));
             if other.verify(&proof_bytes).is_ok() {
                 verifier = other;
-                caveats.push(obelysk_endpoint::messages::CONCATENATED_WARNING.to_owned());
+                caveats.extend(dialect.warning().map(str::to_owned));
+                break;
             }
         }
     }
@@ -123,9 +133,9 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
 
 /// Opens the model against which the proof is verified, and adds a caveat if the proof selected it.
 ///
-/// A preset or `hf:` name is registered here, from its published weights. A registration is never
-/// taken from a coordinator or from the proof.
-fn open_model(
+/// A preset's registration ships with the program, or is computed here from its published weights.
+/// It is never taken from a coordinator or from the proof.
+pub fn open_model(
     out: &Out,
     home: &Home,
     args: &VerifyArgs,
@@ -134,7 +144,10 @@ fn open_model(
 ) -> Result<ModelFolder, Failure> {
     let name = &args.model;
     let Some(found) = reproduce::for_proof(out, home, name, proof, args.model_id)? else {
-        return register::open(out, home, name);
+        return match known::find(home, name, args.model_id) {
+            Some(known) => Ok(known.open(out, home)?),
+            None => register::open(out, home, name),
+        };
     };
     if let Some(release) = found.release.filter(|_| args.model_id.is_none()) {
         caveats.push(format!(
@@ -186,7 +199,9 @@ fn sequences_of(verdict: &Verdict) -> ScoredSequences<'_> {
 /// Returns the default verifier options. They record whether a registration or `model check` with
 /// this home folder has confirmed that the model's weights allow at most one output per input.
 pub fn options(home: &Home, model: &ModelFolder) -> VerifyOptions {
-    VerifyOptions::default().weights_checked(home.are_weights_checked(model))
+    VerifyOptions::default()
+        .weights_checked(home.are_weights_checked(model))
+        .source_checked(home.is_source_checked(model))
 }
 
 /// Returns a verdict's warnings, for the JSON key `warnings`.
@@ -201,6 +216,13 @@ pub fn model_warnings(home: &Home, model: &ModelFolder) -> Vec<String> {
         .iter()
         .map(ToString::to_string)
         .collect()
+}
+
+/// Returns the warning for a conclusion in nats, unless [`model_warnings`] already implies it.
+pub fn unchecked_scale(home: &Home, model: &ModelFolder) -> Option<String> {
+    scale_warning(&model.registered, home.is_source_checked(model))
+        .filter(|_| model_warnings(home, model).is_empty())
+        .map(|warning| warning.to_string())
 }
 
 /// Prints warnings on stdout, so that they stay with the result that they qualify.

@@ -45,6 +45,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Expected text",
                 "text prompt chat system sequence completion stop prompt-ids completion-ids ended",
             ),
+            (
+                "API requests and responses",
+                "prompt-from response extra-proof sent-at unfinished",
+            ),
             ("Expected sampling", "sampled temperature seed top-k top-p"),
             ("Answers of other engines", "tolerance"),
             ("Scored texts", "scored continuation batch"),
