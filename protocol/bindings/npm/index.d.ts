@@ -184,3 +184,79 @@ export function createVerifier(
   registration: Bytes,
   module?: WebAssembly.Module | Promise<WebAssembly.Module>,
 ): Promise<Verifier>;
+
+/** The server refused a request, was unreachable or sent a wrong file. This is no verdict on a response. */
+export class RequestFailed extends Error {
+  name: "RequestFailed";
+  /** The HTTP status of a refusal. */
+  status?: number;
+}
+
+/** The server will not prove the response. */
+export class NotProved extends Error {
+  name: "NotProved";
+  state: "failed" | "not_asked" | "expired";
+}
+
+/** An unknown option is an error, and so is `null` or `undefined` for one that affects the verdict. */
+export interface ResponseOptions {
+  /** Your OpenAI client, or its base URL. Default: OPENAI_BASE_URL, with OPENAI_API_KEY. */
+  server?: string | URL | { baseURL: string; apiKey?: string | null };
+  /** The API key with which the request was sent, if `server` does not have it. */
+  apiKey?: string;
+  /** Accept tokens within this gap, in nats, of the model's own choice. Never take it from the server. */
+  tolerance?: number;
+  /** The Unix time of the request in seconds, which bounds the date in a chat template. */
+  sentAt?: number;
+  /** Accept the beginning of a stream, with a warning. */
+  unfinished?: boolean;
+  /** A party that you trust ran `obelysk model check --source`. Removes the warnings about the registration. */
+  weightsChecked?: boolean;
+  /** `registered.obr` and `MODEL_FILES` by name, or in Node their folder, instead of downloading them. */
+  files?: Record<string, Bytes | undefined> | string;
+  /** The response's proofs, instead of downloading them. */
+  proofs?: Bytes[];
+  /** The seconds allowed for proving and downloading. Default: 600. */
+  timeout?: number;
+  /** The limit on the size of all downloads. Default: 256 MiB. */
+  maxBytes?: number;
+  /** The compiled `obelysk_text.wasm`, if it cannot be fetched from this script's folder. */
+  module?: WebAssembly.Module | Promise<WebAssembly.Module>;
+}
+
+/** The proved answer behind one choice of a response. */
+export interface VerifiedChoice {
+  /** The identifier of its proof. */
+  digest: string;
+  /** Its sequence in that proof, counted from 0. */
+  sequence: number;
+  promptTokens: number;
+  completionTokens: number;
+  /** Whether each token is the model's own choice, and not only within the tolerance. */
+  exact: boolean;
+  /** The seed, if the answer was sampled. */
+  seed: number | null;
+  /** Whether the server could have chosen that seed, or declined the requested sampling. */
+  serverChoseSampling: boolean;
+}
+
+export interface VerifiedResponse {
+  modelId: string;
+  /** The security of the weakest proof. */
+  securityBits: number;
+  choices: VerifiedChoice[];
+  /** The paths of the response's fields about which the proofs say nothing. */
+  unverified: string[];
+  /** The ways in which the server or the registrar could have influenced the response. */
+  warnings: string[];
+}
+
+/**
+ * Verifies that a model gives this response to this request, after waiting for the proofs.
+ * @param request what you gave to OpenAI's client, or the HTTP body
+ * @param response what the client returned, the list of a stream's chunks, or the HTTP body
+ * @param modelId 64 hexadecimal digits. Never take them from the server.
+ * @throws {Rejected} with the reason
+ * @throws {RequestFailed | NotProved} if the response could not be checked
+ */
+export function verifyResponse(request: object | string, response: object | string, modelId: string, options?: ResponseOptions): Promise<VerifiedResponse>;

@@ -1,10 +1,21 @@
-// Verifies Obelysk proofs. This is a thin wrapper: `obelysk_verify.wasm` verifies proofs, and `obelysk_text.wasm` compares texts.
+// Verifies Obelysk proofs. This is a thin wrapper: `obelysk_verify.wasm` verifies proofs, and `obelysk_text.wasm` texts and
+// whole API responses. It is one file, so that a page can serve it without a bundler.
 
 const LENGTH_BYTES = 4;
 
 /** The verifier rejected the proof. The message gives the reason. */
 export class Rejected extends Error {
   name = "Rejected";
+}
+
+/** The server refused a request, was unreachable or sent a wrong file. This is no verdict on a response. */
+export class RequestFailed extends Error {
+  name = "RequestFailed";
+}
+
+/** The server will not prove the response. `state` is `failed`, `not_asked` or `expired`. */
+export class NotProved extends Error {
+  name = "NotProved";
 }
 
 /** The files that `withFiles` reads, as far as the model has them. */
@@ -21,6 +32,11 @@ const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored"];
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", "topK", "topP"];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
 const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "modelId"];
+const RESPONSE_OPTIONS = ["server", "apiKey", "files", "proofs", "timeout", "module", "tolerance", "sentAt", "unfinished", "weightsChecked", "maxBytes"];
+/** The default time for proving and all downloads. */
+const TIMEOUT_S = 600;
+const MAX_ERROR_BYTES = 64 << 10;
+const MAX_MESSAGE_CHARACTERS = 200;
 
 /**
  * Creates a verifier for one model's proofs.
@@ -44,7 +60,7 @@ export async function createVerifier(registration, module) {
   }
 
   async function withFiles(files, textModule) {
-    const { listing, contents } = concatenate(files);
+    const { listing, contents } = concatenate(selectFiles(files, MODEL_FILES));
     const texts = await Library.of(textModule ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
     function verifyTexts(proof, options = {}) {
       const { expected, others } = splitOptions(readOptions(options));
@@ -60,10 +76,114 @@ export async function createVerifier(registration, module) {
   return Object.freeze({ modelId, verify, inspect, withFiles });
 }
 
-/** Copies the model's files into one block, and lists their names and lengths. */
-function concatenate(files) {
-  const names = MODEL_FILES.filter((name) => files[name] !== undefined);
-  const parts = names.map((name) => bytesOf(files[name], name));
+/** Verifies that the model with this id gives `response` to `request`. `index.d.ts` describes the options. */
+export async function verifyResponse(request, response, modelId, options = {}) {
+  const { server, apiKey, files = {}, proofs = [], timeout = TIMEOUT_S, module, ...checks } = copyOptions(options, RESPONSE_OPTIONS);
+  checkModelId(modelId);
+  if (!(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
+  if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
+  const givenProofs = [...proofs].map((proof) => bytesOf(proof, "a proof"));
+  const call = {
+    model_id: modelId,
+    // JSON would drop an undefined option, whereas the module refuses a null.
+    options: Object.fromEntries(Object.entries(checks).map(([name, value]) => [snakeCase(name), JSON.stringify(value) ? value : null])),
+    proofs: givenProofs.map((proof) => proof.length),
+  };
+  const bodies = [await bodyOf(request), await bodyOf(response)];
+  const found = selectFiles(files, ["registered.obr", ...MODEL_FILES]);
+  const library = await Library.of(module ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
+  const deadline = Date.now() + timeout * 1000;
+  for (;;) {
+    const { listing, contents } = concatenate(found, givenProofs);
+    const result = library.invoke("obelysk_verify_response", await bodyOf({ ...call, files: listing }), ...bodies, contents);
+    if (result.verified) return camelCaseKeys(result.verified);
+    if (result.unavailable) throw new RequestFailed(result.unavailable);
+    if (result.not_proved) {
+      const { state, reason } = result.not_proved;
+      throw Object.assign(new NotProved(`${state}: ${reason}`), { state });
+    }
+    for (const file of result.downloads) found.set(file.name, await download(addressOf(server, apiKey), file, deadline));
+  }
+}
+
+/** Returns the bytes of an HTTP body, or the JSON of an object or of a stream's chunks. */
+async function bodyOf(given) {
+  let value = await given;
+  if (ArrayBuffer.isView(value) || value instanceof ArrayBuffer) return bytesOf(value, "a body");
+  if (value?.[Symbol.asyncIterator]) {
+    const chunks = [];
+    for await (const chunk of value) chunks.push(chunk);
+    value = chunks;
+  }
+  return new TextEncoder().encode(typeof value === "string" ? value : JSON.stringify(value));
+}
+
+/** Returns the base URL and the API key. The environment's key goes only to the environment's server. */
+function addressOf(server, apiKey) {
+  const environment = globalThis.process?.env ?? {};
+  const client = server ?? { baseURL: environment.OPENAI_BASE_URL, apiKey: environment.OPENAI_API_KEY };
+  const url = String(client.baseURL ?? client);
+  if (!/^https?:\/\//i.test(url)) throw new TypeError("files must be downloaded: give your OpenAI client or its base URL as server");
+  return { baseUrl: url.replace(/\/+$/, ""), key: apiKey ?? client.apiKey };
+}
+
+/** Makes a request that the module asks for, within its limits on size and time. */
+async function download({ baseUrl, key }, file, deadline) {
+  await new Promise((resolve) => setTimeout(resolve, file.delay_s * 1000));
+  const url = `${baseUrl}/${file.path}`;
+  const controller = new AbortController();
+  const expire = () => controller.abort(new Error("timed out"));
+  const timeLeft = Math.min(deadline - Date.now(), file.timeout_s * 1000, 2 ** 31 - 1);
+  const timer = timeLeft > 0 ? setTimeout(expire, timeLeft) : expire();
+  let status;
+  try {
+    const headers = key ? { authorization: `Bearer ${key}` } : {};
+    // A server must not direct its client's requests elsewhere.
+    const response = await fetch(url, { method: file.method, headers, redirect: "manual", signal: controller.signal });
+    if (response.status === 200) return await readAtMost(response, file.max_bytes);
+    status = response.status;
+    const message = readAtMost(response, MAX_ERROR_BYTES).then((body) => JSON.parse(new TextDecoder().decode(body)).error.message);
+    throw new Error(`${status} ${await message.catch(() => response.statusText)}`);
+  } catch (error) {
+    const message = (error.cause?.message || error.message).slice(0, MAX_MESSAGE_CHARACTERS).replace(/\p{C}/gu, "\ufffd");
+    throw Object.assign(new RequestFailed(`${url}: ${message}`), { status });
+  } finally {
+    clearTimeout(timer);
+    controller.abort();
+  }
+}
+
+/** Reads a body into one growing buffer, because a list of tiny chunks could take far more memory than its bytes. */
+async function readAtMost(response, maxBytes) {
+  const tooLarge = new Error(`larger than the limit of ${maxBytes} bytes`);
+  if (!response.headers.has("content-encoding") && Number(response.headers.get("content-length")) > maxBytes) throw tooLarge;
+  const reader = response.body.getReader();
+  let buffer = new Uint8Array(0);
+  let length = 0;
+  for (;;) {
+    const { done, value } = await reader.read();
+    if (done) return buffer.subarray(0, length);
+    const end = length + value.length;
+    if (end > maxBytes) throw tooLarge;
+    if (end > buffer.length) {
+      const larger = new Uint8Array(Math.min(2 * end, maxBytes));
+      larger.set(buffer);
+      buffer = larger;
+    }
+    buffer.set(value, length);
+    length = end;
+  }
+}
+
+/** Returns the bytes of those of the named files that are given. */
+function selectFiles(files, names) {
+  return new Map(names.filter((name) => files[name] !== undefined).map((name) => [name, bytesOf(files[name], name)]));
+}
+
+/** Copies files and proofs into one block, and lists the names and lengths of the files. */
+function concatenate(files, proofs = []) {
+  const names = [...files.keys()];
+  const parts = [...files.values(), ...proofs];
   const contents = new Uint8Array(parts.reduce((sum, part) => sum + part.length, 0));
   let offset = 0;
   for (const part of parts) {
@@ -73,13 +193,22 @@ function concatenate(files) {
   return { listing: names.map((name, i) => ({ name, bytes: parts[i].length })), contents };
 }
 
-/** Copies the options, including inherited ones. No misspelt name, missing value or wrong type may skip a check. */
-function readOptions(given) {
+/** Copies the options, including inherited ones, and refuses other names. */
+function copyOptions(given, names) {
   if (Object.prototype.toString.call(given) !== "[object Object]") throw new TypeError("the options must be an object");
   for (const name in given) {
-    if (!OPTIONS.includes(name)) throw new TypeError(`there is no option ${name}`);
+    if (!names.includes(name)) throw new TypeError(`there is no option ${name}`);
   }
-  const options = Object.fromEntries(OPTIONS.filter((name) => name in given).map((name) => [name, given[name]]));
+  return Object.fromEntries(names.filter((name) => name in given).map((name) => [name, given[name]]));
+}
+
+function checkModelId(value) {
+  if (!(typeof value === "string" && /^[0-9a-f]{64}$/i.test(value))) throw new TypeError("modelId must be 64 hexadecimal digits");
+}
+
+/** Copies the options of `verify`. No misspelt name, missing value or wrong type may skip a check. */
+function readOptions(given) {
+  const options = copyOptions(given, OPTIONS);
   for (const [name, value] of Object.entries(options)) {
     // Without a value, each of the other options is at its strictest.
     const isRequirement = TEXT_OPTIONS.includes(name) || (name === "seed" && (options.temperature || options.drawn));
@@ -87,7 +216,7 @@ function readOptions(given) {
     // The string "false" must not remove a warning or admit an answer.
     const needsBoolean = name === "ended" || (FLAG_OPTIONS.includes(name) && value && value !== 1);
     if (needsBoolean && typeof value !== "boolean") throw new TypeError(`${name} must be true or false`);
-    if (name === "modelId" && !(typeof value === "string" && /^[0-9a-f]{64}$/i.test(value))) throw new TypeError("modelId must be 64 hexadecimal digits");
+    if (name === "modelId") checkModelId(value);
   }
   return options;
 }
@@ -160,9 +289,10 @@ function call(exports, name, inputs) {
   return JSON.parse(json);
 }
 
+const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+
 /** Encodes the options for the module, which validates their values. */
 function optionBytes(options) {
-  const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
   const words = FLAG_OPTIONS.filter((name) => options[name]).map(snakeCase);
   for (const name of NUMBER_OPTIONS) {
     const value = options[name];
@@ -173,10 +303,10 @@ function optionBytes(options) {
   return new TextEncoder().encode(words.join(" "));
 }
 
-/** Converts the keys of a result and of its scores from snake_case to camelCase. */
+/** Converts the keys of a result and of its scores and choices from snake_case to camelCase. */
 function camelCaseKeys(result) {
   const camel = (key) => key.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
-  const convert = ([key, value]) => [camel(key), key === "scores" ? value.map(camelCaseKeys) : value];
+  const convert = ([key, value]) => [camel(key), ["scores", "choices"].includes(key) ? value.map(camelCaseKeys) : value];
   return Object.fromEntries(Object.entries(result).map(convert));
 }
 

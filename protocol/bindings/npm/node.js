@@ -2,9 +2,9 @@
 
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
-import { MODEL_FILES, createVerifier as create } from "./index.js";
+import { MODEL_FILES, createVerifier as create, verifyResponse as verify } from "./index.js";
 
-export { MODEL_FILES, Rejected } from "./index.js";
+export { MODEL_FILES, NotProved, Rejected, RequestFailed } from "./index.js";
 
 const modules = new Map();
 
@@ -14,9 +14,9 @@ function loadModule(name) {
 }
 
 /** Reads those of the model's files that a folder has. */
-async function readFolder(folder) {
+async function readFolder(folder, names = MODEL_FILES) {
   const files = {};
-  for (const name of MODEL_FILES) {
+  for (const name of names) {
     try {
       files[name] = await readFile(join(folder, name));
     } catch (error) {
@@ -31,4 +31,11 @@ export async function createVerifier(registration, module) {
   const withFiles = async (files, textModule) =>
     verifier.withFiles(typeof files === "string" ? await readFolder(files) : files, textModule ?? loadModule("./obelysk_text.wasm"));
   return Object.freeze({ ...verifier, withFiles });
+}
+
+export async function verifyResponse(request, response, modelId, options = {}) {
+  if (Object.prototype.toString.call(options) !== "[object Object]") throw new TypeError("the options must be an object");
+  const files = typeof options.files === "string" ? await readFolder(options.files, ["registered.obr", ...MODEL_FILES]) : options.files;
+  // A copy would lose inherited options.
+  return verify(request, response, modelId, { __proto__: options, files, module: options.module ?? loadModule("./obelysk_text.wasm") });
 }

@@ -81,7 +81,7 @@ def package_files() -> dict[str, bytes]:
 def workspace_files() -> set[Path]:
     """Return the files that cargo needs to load the workspace and to build the verifier."""
     members = (ROOT / "Cargo.toml").read_text().partition("\nmembers = [")[2].partition("]")[0]
-    files = {ROOT / name for name in ("Cargo.lock", "Cargo.toml", "LICENSE")}
+    files = {ROOT / name for name in ("Cargo.lock", "Cargo.toml", "LICENSE", "configs/known/ids.json")}
     for member in re.findall(r'"(.+)"', members):
         files |= {ROOT / member / "Cargo.toml", *(ROOT / member).rglob("*.rs")}
     return {path for path in files if "target" not in path.relative_to(ROOT).parts}

@@ -8,6 +8,8 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
+#[cfg(feature = "text")]
+mod exchange;
 mod json;
 #[cfg(feature = "proofs")]
 mod options;
@@ -18,6 +20,8 @@ mod response;
 #[cfg(feature = "text")]
 mod text;
 
+#[cfg(feature = "text")]
+pub use exchange::obelysk_verify_response;
 #[cfg(feature = "proofs")]
 pub use proofs::{
     obelysk_inspect, obelysk_model, obelysk_verify, obelysk_verify_hidden,

@@ -33,7 +33,7 @@ struct Request {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct FileEntry {
+pub(crate) struct FileEntry {
     name: String,
     bytes: usize,
 }
@@ -87,16 +87,16 @@ pub unsafe extern "C" fn obelysk_check_texts(
 }
 
 fn check_texts(request: &[u8], mut contents: &[u8]) -> Result<Checked, RequestError> {
-    let request: Request = serde_json::from_slice(request)?;
+    let mut request: Request = serde_json::from_slice(request)?;
+    // The server and batch files read this role in the same way.
+    for message in request.expected.messages.iter_mut().flatten() {
+        if message.role == "developer" {
+            message.role = "system".to_owned();
+        }
+    }
     let mut manifest_digest = [0; 32];
     hex::decode_to_slice(&request.manifest, &mut manifest_digest)?;
-    let mut given = BTreeMap::new();
-    for file in &request.files {
-        let content = contents
-            .split_off(..file.bytes)
-            .ok_or(RequestError::Lengths("files"))?;
-        given.insert(file.name.as_str(), content);
-    }
+    let given = split_files(&request.files, &mut contents).ok_or(RequestError::Lengths("files"))?;
     let files = CoveredFiles::authenticate(manifest_digest, &given).map_err(CheckError::File)?;
     let proved = split_ids(&request.ids, &request.sequences, &request.scored)
         .ok_or(RequestError::Lengths("sequences"))?;
@@ -107,6 +107,17 @@ fn check_texts(request: &[u8], mut contents: &[u8]) -> Result<Checked, RequestEr
         &request.named_ids,
         request.time,
     )?)
+}
+
+/// Takes the listed files from the start of `contents`. Returns `None` if it is too short.
+pub(crate) fn split_files<'n, 'c>(
+    files: &'n [FileEntry],
+    contents: &mut &'c [u8],
+) -> Option<BTreeMap<&'n str, &'c [u8]>> {
+    files
+        .iter()
+        .map(|file| Some((file.name.as_str(), contents.split_off(..file.bytes)?)))
+        .collect()
 }
 
 /// Splits a verdict's ids into its sequences. Returns `None` if there are too few.

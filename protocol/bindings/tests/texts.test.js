@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { createVerifier } from "@obelysk/verify";
+import { createVerifier, verifyResponse } from "@obelysk/verify";
 
 const table = JSON.parse(readFileSync(process.env.OBELYSK_TEXTS, "utf8"));
 // Node takes a `.js` file outside a package for CommonJS, so import the page's module from its text.
@@ -32,6 +32,12 @@ for (const row of table) {
     assert.equal(warnings.length, row.warnings.length);
   });
 }
+
+test("the role developer is read as the server reads it", async () => {
+  const { folder, proof, options, texts } = rowNamed("true chat");
+  const messages = options.messages.map(({ role, content }) => ({ role: role.replace("system", "developer"), content }));
+  assert.equal((await verifierFor(folder)).verify(readFileSync(proof), { messages }).texts[0].prompt, texts[0].prompt);
+});
 
 test("a misspelt option or a missing text does not skip a comparison", async () => {
   const { folder, proof } = rowNamed("true chat");
@@ -62,51 +68,62 @@ test("no missing or false value switches a check off", async () => {
 async function pageOf(name) {
   const { folder, proof, options } = rowNamed(name);
   const verifier = await verifierFor(folder);
-  const verify = (options) => {
+  const bytes = readFileSync(proof);
+  const verify = async (options, exchange) => {
     try {
-      return { accepted: { ...verifier.verify(readFileSync(proof), options), seconds: 0 } };
+      const accepted = exchange
+        ? await verifyResponse(exchange.request, exchange.chunks, exchange.modelId, { ...options, files: folder, proofs: [bytes] })
+        : verifier.verify(bytes, options);
+      return { accepted: { ...accepted, seconds: 0 } };
     } catch (error) {
       return { reason: error.message, judged: error.name === "Rejected", inexact: error.inexact };
     }
   };
-  return { verify, turn: { input: { messages: options.messages }, text: options.completion, stopped: false } };
+  const request = { model: "toy", messages: options.messages };
+  return { verify, turn: { request, modelId: verifier.modelId, ...streamOf(options.completion) } };
+}
+
+/** Returns the part of a turn that delivers this text. */
+function streamOf(content, stopped = false) {
+  const choices = [{ index: 0, delta: { role: "assistant", content }, finish_reason: stopped ? null : "length" }];
+  return { stopped, chunks: [{ id: `chatcmpl-${"0".repeat(32)}`, object: "chat.completion.chunk", created: 0, model: "toy", choices }] };
 }
 
 const shownText = ({ spans }) => spans.map((span) => span.text).join("");
 
 test("the page accepts a true text, and rejects a changed one", async () => {
   const { verify, turn } = await pageOf("true chat");
-  const verdict = await page.judgeTurn(verify, turn, 0, 0);
+  const verdict = await page.judgeTurn(verify, turn, 0);
   assert.equal(verdict.tone, "verified");
-  assert.equal(shownText(verdict), turn.text);
+  const text = page.textOf(turn.chunks);
+  assert.equal(shownText(verdict), text);
   assert.ok(verdict.spans.every((span) => !span.title));
   assert.match(verdict.note, /cut off/);
   for (const change of [
-    { text: `${turn.text}!` },
-    { text: turn.text.slice(0, -1) },
-    { text: `${turn.text}!`, stopped: true },
-    { input: { messages: turn.input.messages.slice(1) } },
-    { sampling: { temperature: 0.5, seed: 1 } },
+    streamOf(`${text}!`),
+    streamOf(text.slice(0, -1)),
+    streamOf(`${text}!`, true),
+    { request: { ...turn.request, messages: turn.request.messages.slice(1) } },
+    { request: { ...turn.request, temperature: 0.5, seed: 1 } },
+    // This answer is in the proof, but for another prompt.
+    streamOf(rowNamed("true second sequence").options.completion),
   ]) {
-    assert.equal((await page.judgeTurn(verify, { ...turn, ...change }, 0, 0)).label, "✗ Rejected", JSON.stringify(change));
+    assert.equal((await page.judgeTurn(verify, { ...turn, ...change }, 0)).label, "✗ Rejected", JSON.stringify(change));
   }
-  assert.deepEqual((await page.judgeTurn(verify, { ...turn, text: "No" }, 0, 0)).facts, [{ name: "Proved text", value: turn.text }]);
-  const stopped = { ...turn, text: turn.text.slice(0, 1), stopped: true };
-  assert.equal(shownText(await page.judgeTurn(verify, stopped, 0, 0)), stopped.text);
-  // The server names another sequence of the proof.
-  assert.equal((await page.judgeTurn(verify, turn, 1, 0)).label, "✗ Rejected");
+  assert.match((await page.judgeTurn(verify, { ...turn, ...streamOf("No") }, 0)).summary, /is "No", but the proof gives ".+"/);
+  assert.equal(shownText(await page.judgeTurn(verify, { ...turn, ...streamOf(text[0], true) }, 0)), text[0]);
 });
 
 test("the page gives no verdict with a tokenizer that the model id does not cover", async () => {
   const { verify, turn } = await pageOf("other-tokenizer.json");
-  assert.equal((await page.judgeTurn(verify, turn, 0, 0)).label, "Not verified");
+  assert.equal((await page.judgeTurn(verify, turn, 0)).label, "Not verified");
 });
 
 test("the page needs the user's tolerance for a served answer, and marks its tokens", async () => {
   const { verify, turn } = await pageOf("within the tolerance");
-  assert.equal((await page.judgeTurn(verify, turn, 0, 0)).label, "✗ Outside your tolerance");
+  assert.equal((await page.judgeTurn(verify, turn, 0)).label, "✗ Outside your tolerance");
   assert.equal((await page.judgeFile(verify, 0)).label, "✗ Outside your tolerance");
-  const verdict = await page.judgeTurn(verify, turn, 0, 10);
+  const verdict = await page.judgeTurn(verify, turn, 10);
   assert.match(verdict.label, /^✓ Verified within tolerance 10/);
   assert.equal(shownText(verdict), "é");
   // Both tokens of the character are marked on it.

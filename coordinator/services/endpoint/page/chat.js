@@ -4,12 +4,12 @@
 import { Badge, Exchange } from "./answer.js";
 import { download, element, find, showError } from "./dom.js";
 import { proofFile, proofStates, RequestError, stream } from "./server.js";
-import { judgeTurn, pending, unverified } from "./verdict.js";
+import { judgeTurn, pending, textOf, unverified } from "./verdict.js";
 import { verify } from "./verifier.js";
 
 /** Limits the answer: small models do not always stop, and long answers take longer to prove. */
 const MAX_TOKENS = 200;
-const HISTORY_KEY = "obelysk-chat";
+const HISTORY_KEY = "obelysk-chat-2";
 const NO_PROOF = {
   not_asked: "This server does not prove this answer",
   expired: "The server no longer has this proof",
@@ -35,8 +35,8 @@ class TurnView {
 
   #show(verdict) {
     const note = this.turn.stopped ? (this.turn.brokenOff ? "The server broke off this answer." : "The answer was stopped.") : verdict.note;
-    this.exchange.show(verdict.spans ?? [{ text: this.turn.text }], note);
-    const save = () => download(`${this.turn.proofId}.obk`, this.#proof.bytes);
+    this.exchange.show(verdict.spans ?? [{ text: textOf(this.turn.chunks) }], note);
+    const save = () => download(`${this.turn.proofId}.obk`, this.#proof);
     this.#badge.show(verdict, ...(this.#proof ? [element("button", { className: "quiet", onclick: save }, "Download proof")] : []));
   }
 
@@ -45,10 +45,10 @@ class TurnView {
     const waiting = "The answer is not verified until its proof has been checked in your browser.";
     this.#show(pending("Waiting for the proof …", waiting));
     try {
-      for await (const { state, percent, sequence, reason } of proofStates(this.turn.proofId)) {
+      for await (const { state, percent, reason } of proofStates(this.turn.proofId)) {
         if (!this.exchange.node.isConnected) return;
         if (state === "proving") this.#badge.show(pending(`Proving … ${Number(percent)} %`, waiting));
-        else if (state === "proved") this.#proof = { sequence, bytes: await proofFile(this.turn.proofId) };
+        else if (state === "proved") this.#proof = await proofFile(this.turn.proofId);
         else if (!["answering", "queued"].includes(state)) this.#show(unverified([NO_PROOF[state] ?? "There is no proof", reason].filter(Boolean).join(": ")));
       }
     } catch (error) {
@@ -62,8 +62,8 @@ class TurnView {
     if (!this.#proof) return;
     const number = ++this.#verificationCount;
     this.#show(pending("Verifying …", "Your browser is checking the proof."));
-    const run = (options) => verify(this.turn.model, this.#proof.bytes, options);
-    const verdict = await judgeTurn(run, this.turn, this.#proof.sequence, chosenTolerance()).catch((error) => unverified(error.message));
+    const run = (options, exchange) => verify(this.turn.request.model, this.#proof, options, exchange);
+    const verdict = await judgeTurn(run, this.turn, chosenTolerance()).catch((error) => unverified(error.message));
     // The tolerance may have changed meanwhile.
     if (number === this.#verificationCount) this.#show(verdict);
   }
@@ -100,25 +100,24 @@ export function verifyAgain() {
 function samplingFor({ seed_key: key, accepts_raw_seed: acceptsSeed }, temperature) {
   if (temperature === 0) return undefined;
   const [seed, ...words] = crypto.getRandomValues(new Uint32Array(5));
-  // Prefer a raw seed, which this page can check.
+  // Prefer a raw seed, which can be checked even if the answer is stopped before its signature arrives.
   return acceptsSeed ? { temperature, seed } : { temperature, seed_key: key, seed_nonce: words.map((word) => word.toString(16).padStart(8, "0")).join("") };
 }
 
 /** Streams an answer into its view. */
 async function receive({ turn, exchange }, signal) {
-  const path = turn.input.messages ? "/v1/chat/completions" : "/v1/completions";
-  const { proofId, events } = await stream(path, { model: turn.model, ...turn.input, ...turn.sampling, max_tokens: MAX_TOKENS, prove: true }, signal);
+  const path = turn.request.messages ? "/v1/chat/completions" : "/v1/completions";
+  const { proofId, events } = await stream(path, turn.request, signal);
   turn.proofId = proofId;
   let finished = false;
-  for await (const { choices, obelysk } of events) {
-    const text = choices[0]?.delta?.content ?? choices[0]?.text ?? "";
+  for await (const chunk of events) {
+    const text = textOf([chunk]);
     const form = find("#ask");
     const follows = form.getBoundingClientRect().top < innerHeight;
-    turn.text += text;
+    turn.chunks.push(chunk);
     exchange.text.append(text);
     if (follows) form.scrollIntoView({ block: "nearest" });
-    turn.seedSignature ??= obelysk?.proofs[0].seed_signature;
-    finished ||= Boolean(choices[0]?.finish_reason);
+    finished ||= Boolean(chunk.choices[0]?.finish_reason);
   }
   if (!finished) throw new RequestError(0, "The response ended before the answer was complete.");
 }
@@ -130,10 +129,11 @@ async function receive({ turn, exchange }, signal) {
 export async function ask(model, question, temperature, signal) {
   const history = views.flatMap(({ turn }) => [
     { role: "user", content: turn.question },
-    { role: "assistant", content: turn.text },
+    { role: "assistant", content: textOf(turn.chunks) },
   ]);
   const input = model.obelysk.kind === "chat" ? { messages: [...history, { role: "user", content: question }] } : { prompt: question };
-  const view = new TurnView({ model: model.id, question, input, sampling: samplingFor(model.obelysk, temperature), text: "", stopped: false });
+  const request = { model: model.id, ...input, ...samplingFor(model.obelysk, temperature), max_tokens: MAX_TOKENS, prove: true, stream: true };
+  const view = new TurnView({ modelId: model.obelysk.model_id, question, request, sentAt: Date.now() / 1000, chunks: [], stopped: false });
   const { turn, exchange } = view;
   // Screen readers announce the answer once, when it is complete.
   Object.assign(exchange.text, { ariaLive: "polite", ariaBusy: "true" });
@@ -147,7 +147,7 @@ export async function ask(model, question, temperature, signal) {
   }
   exchange.text.ariaBusy = "false";
   if (!exchange.node.isConnected) return true;
-  if (turn.stopped && !turn.text) {
+  if (turn.stopped && !textOf(turn.chunks)) {
     exchange.node.remove();
     return false;
   }

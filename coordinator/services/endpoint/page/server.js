@@ -39,7 +39,7 @@ export const bytes = async (path) => new Uint8Array(await (await request(path)).
 /** Sends a streaming request. Returns its server-sent events, and the id of its proof, which is known before the answer. */
 export async function stream(path, body, signal) {
   const headers = { "content-type": "application/json" };
-  const response = await request(path, { method: "POST", headers, body: JSON.stringify({ ...body, stream: true }), signal });
+  const response = await request(path, { method: "POST", headers, body: JSON.stringify(body), signal });
   return { proofId: response.headers.get("x-obelysk-proof-id"), events: eventsOf(response) };
 }
 

@@ -1,7 +1,11 @@
 // Decides what the page says about a proof. This file does not touch the document, so that tests can run it in Node.
 //
 // A verdict has a `tone` (verified, caution, failed or pending), the badge's `label`, a `summary` sentence and a list of `facts`.
-// `verify(options)` verifies the proof, and returns `{ accepted }` or `{ reason, judged, inexact }`.
+// `verify(options, exchange)` verifies the proof, and with `exchange` a whole response.
+// It returns `{ accepted }` or `{ reason, judged, inexact }`.
+
+/** The verifier rejects a response that is dated further from `sentAt`. */
+const MAX_SKEW_S = 300;
 
 /** A verdict that says nothing about the answer yet. */
 export const pending = (label, summary) => ({ tone: "pending", label, summary, facts: [] });
@@ -12,40 +16,47 @@ export const unverified = (reason) => ({ tone: "caution", label: "Not verified",
 const sentence = (text) => `${text.replace(/^the /, "The ").replace(/\.$/, "")}.`;
 const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 
+/** Returns the answer in a stream's chunks. */
+export const textOf = (chunks) => chunks.map(({ choices: [choice] }) => choice?.delta?.content ?? choice?.text ?? "").join("");
+
 /**
- * Verifies that a proof is for one turn of the chat.
- * @param turn what this page sent (`input`, `sampling`) and what it shows (`text`, `stopped`)
- * @param sequence the answer's index in the proof. This alone comes from the server, and a false one fails the comparison.
+ * Verifies one turn of the chat.
+ * @param turn the `request` that this page sent to `modelId` at `sentAt`, the `chunks` that it received, and whether they `stopped` early
  * @param tolerance the user's choice
  */
-export async function judgeTurn(verify, turn, sequence, tolerance) {
-  const { temperature, seed } = turn.sampling ?? {};
-  // The server may have generated more tokens before it noticed a stop.
-  const completion = turn.stopped ? {} : { completion: turn.text };
-  const options = { ...turn.input, sequence, temperature, ...(seed === undefined ? {} : { seed }), tolerance };
-  const index = sequence ?? 0;
-  const result = await verify({ ...options, ...completion });
-  if (!result.accepted) {
-    // If only the text differs, show what the model said instead.
-    const otherText = result.judged && !result.inexact && !turn.stopped && (await verify(options)).accepted;
-    return otherText ? { ...refusal(result), facts: [{ name: "Proved text", value: otherText.texts[index].completion }] } : refusal(result);
-  }
+export async function judgeTurn(verify, { request, chunks, modelId, sentAt, stopped }, tolerance) {
+  // A wrong clock is no reason to reject an answer. Without `sentAt`, a date in the prompt gives a warning.
+  const time = Math.abs(sentAt - chunks[0]?.created) < MAX_SKEW_S ? { sentAt } : {};
+  const result = await verify({ tolerance, ...time, unfinished: stopped }, { request, chunks, modelId });
+  if (!result.accepted) return refusal(result);
   const { accepted } = result;
-  if (turn.stopped && !accepted.texts[index].completion.startsWith(turn.text)) {
-    return refusal({ judged: true, reason: "the proof is valid, but its completion does not begin with the text shown" });
+  const [choice] = accepted.choices;
+  const text = textOf(chunks);
+  const drawn = choice.seed === null ? null : { temperature: request.temperature, seed: choice.seed };
+  const answer = (!choice.exact && (await markedAnswer(verify, choice.sequence, text, tolerance))) || {
+    spans: [{ text }],
+    facts: decodingFacts(choice.promptTokens, choice.completionTokens, drawn),
+  };
+  const reasoning = chunks.map(({ choices }) => choices[0]?.delta?.reasoning_content ?? "").join("");
+  const facts = [...(reasoning ? [{ name: "Reasoning", value: reasoning }] : []), ...answer.facts, ...proofFacts(accepted)];
+  const note = chunks.some(({ choices }) => choices[0]?.finish_reason === "length") ? END_NOTES.cut_off : undefined;
+  if (choice.serverChoseSampling) {
+    const doubt = "The server could have chosen the seed or the sampling, and so this answer.";
+    return { tone: "caution", label: "Valid proof, seed not checked", summary: doubt, facts, spans: answer.spans, note };
   }
-  const answer = describeSequence(accepted, index, turn.stopped ? turn.text.length : Infinity);
-  const input = turn.input.messages ? "this conversation" : "this prompt";
-  const summary = answer.exact
+  const input = request.messages ? "this conversation" : "this prompt";
+  const summary = choice.exact
     ? `The model gives exactly this text for ${input}.`
-    : `Each token is the model's first choice for ${input}, or within your tolerance of it. The others are marked.`;
-  const seedCheck = turn.sampling && seed === undefined ? [uncheckedSeed(turn, accepted.modelId, index)] : [];
-  const facts = [...answer.facts, ...seedCheck, ...proofFacts(accepted)];
-  if (seedCheck.length) {
-    const doubt = "The server could have tried many seeds and chosen this answer.";
-    return { tone: "caution", label: "Valid proof, seed not checked", summary: doubt, facts, spans: answer.spans, note: answer.note };
-  }
-  return { ...acceptance(accepted, answer.exact, tolerance), summary, facts, spans: answer.spans, note: turn.stopped ? undefined : answer.note };
+    : `Each token is the model's first choice for ${input}, or within your tolerance of it.`;
+  return { ...acceptance(accepted, choice.exact, tolerance), summary, facts, spans: answer.spans, note };
+}
+
+/** Describes the gaps of a verified answer, and marks them in its text unless reasoning or special tokens come between. */
+async function markedAnswer(verify, sequence, text, tolerance) {
+  const { accepted } = await verify({ drawn: true, sequence, tolerance });
+  if (!accepted) return undefined;
+  const { spans, facts } = describeSequence(accepted, sequence, text.length);
+  return { spans: accepted.texts[sequence].completion.startsWith(text) ? spans : [{ text }], facts };
 }
 
 /** Verifies a proof file about which nothing is expected, and returns its verdict with the texts of its `sequences`. */
@@ -121,12 +132,7 @@ function describeSequence({ texts, scores, sequences, sampling, tokenTexts }, in
   });
   // The end token has no text to mark.
   if (titles.length && offset <= length) spans.push({ text: " ∎", title: `the answer ends here, but ${titles.join("; ")}` });
-  const drawn = sampling[index];
-  const [promptTokens, completionTokens] = sequences[index];
-  const facts = [
-    { name: "Tokens", value: `${promptTokens} in the prompt, ${completionTokens} in the answer` },
-    { name: "Decoding", value: drawn ? `sampled at temperature ${drawn.temperature} with seed ${drawn.seed}` : "greedy" },
-  ];
+  const facts = decodingFacts(...sequences[index], sampling[index]);
   if (!score.exact) {
     facts.push(
       { name: "Gaps", value: `largest ${score.largestGap.toFixed(3)}, sum ${score.gapSum.toFixed(3)} nats` },
@@ -137,17 +143,17 @@ function describeSequence({ texts, scores, sequences, sampling, tokenTexts }, in
   return { exact: score.exact, spans, facts, note: completion === null ? "The proof hides the answer." : END_NOTES[end] };
 }
 
+function decodingFacts(promptTokens, completionTokens, drawn) {
+  return [
+    { name: "Tokens", value: `${promptTokens} in the prompt, ${completionTokens} in the answer` },
+    { name: "Decoding", value: drawn ? `sampled at temperature ${drawn.temperature} with seed ${drawn.seed}` : "greedy" },
+  ];
+}
+
 function proofFacts({ warnings, modelId, securityBits, seconds }) {
   return [
     ...warnings.map((value) => ({ name: "Warning", value })),
     { name: "Model id", value: modelId },
     { name: "Security", value: `${securityBits.toFixed(1)} bits, verified in ${seconds.toFixed(2)} s` },
   ];
-}
-
-/** Shows how to check a seed that the server derived from a nonce, because the page cannot verify a BLS signature. */
-function uncheckedSeed({ sampling: { temperature, seed_key: key, seed_nonce: nonce }, seedSignature }, modelId, sequence) {
-  const options = `--model-id ${modelId} --sequence ${sequence} --temperature ${temperature} --seed-key ${key} --seed-nonce ${nonce}`;
-  const remedy = seedSignature ? ` Run obelysk verify with your prompt and ${options} --seed-signature ${seedSignature}` : "";
-  return { name: "Seed", value: `Not checked in this browser.${remedy}` };
 }

@@ -21,8 +21,11 @@ async function downloadModel(name) {
   return { registration, files: Object.fromEntries(MODEL_FILES.map((file, i) => [file, contents[i]])) };
 }
 
-/** Verifies a proof and its texts. Returns `{ accepted }`, or `{ reason, judged, inexact }`, where `judged` means rejected. */
-export async function verify(name, proof, options) {
+/**
+ * Verifies a proof and its texts or, with `exchange`, a whole response.
+ * Returns `{ accepted }`, or `{ reason, judged, inexact }`, where `judged` means rejected.
+ */
+export async function verify(name, proof, options, exchange) {
   if (!models.has(name)) models.set(name, downloadModel(name));
   const model = await models.get(name).catch((error) => {
     models.delete(name);
@@ -30,6 +33,6 @@ export async function verify(name, proof, options) {
   });
   const number = ++requestCount;
   const result = new Promise((resolve) => pending.set(number, resolve));
-  worker.postMessage({ number, name, ...model, proof, options });
+  worker.postMessage({ number, name, ...model, proof, options, exchange });
   return Promise.race([result, workerFailure]);
 }

@@ -1,5 +1,5 @@
 // Verifies proofs in a web worker, so that the page stays responsive.
-import { createVerifier } from "/assets/verify/index.js";
+import { createVerifier, verifyResponse } from "/assets/verify/index.js";
 
 const verifiers = new Map();
 
@@ -9,11 +9,14 @@ function verifierOf(name, registration, files) {
   return verifiers.get(name);
 }
 
-self.onmessage = async ({ data: { number, name, registration, files, proof, options } }) => {
+self.onmessage = async ({ data: { number, name, registration, files, proof, options, exchange } }) => {
   try {
-    const verifier = await verifierOf(name, registration, files);
+    const verifier = exchange ? undefined : await verifierOf(name, registration, files);
     const from = performance.now();
-    const accepted = verifier.verify(proof, options);
+    const evidence = { files: { ...files, "registered.obr": registration }, proofs: [proof] };
+    const accepted = exchange
+      ? await verifyResponse(exchange.request, exchange.chunks, exchange.modelId, { ...options, ...evidence })
+      : verifier.verify(proof, options);
     self.postMessage({ number, accepted: { ...accepted, seconds: (performance.now() - from) / 1000 } });
   } catch (error) {
     verifiers.delete(name);

@@ -1,9 +1,11 @@
 """Verifies Obelysk proofs of LLM inference.
 
+>>> verified = obelysk.verify_response(request, response, model_id, server=client)
 >>> accepted = obelysk.verify(Path("p.obk").read_bytes(), Path("registered.obr").read_bytes())
 """
 
 from ._client import Client, NotProved, RequestFailed
+from ._response import VerifiedChoice, VerifiedResponse, verify_response
 from ._verifier import (
     MODEL_FILES,
     Accepted,
@@ -34,7 +36,10 @@ __all__ = [
     "Texts",
     "TokenLogprob",
     "TokenScore",
+    "VerifiedChoice",
+    "VerifiedResponse",
     "inspect",
     "model_id",
     "verify",
+    "verify_response",
 ]

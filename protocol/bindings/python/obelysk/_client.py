@@ -23,7 +23,7 @@ _TRANSIENT = {408, 429, 500, 502, 503, 504}
 
 
 class RequestFailed(Exception):
-    """The server rejected a request or was unreachable. `status` is the HTTP status, or None."""
+    """The server rejected a request, was unreachable or sent a wrong file. `status` is the HTTP status, or None."""
 
     def __init__(self, text: str, status: int | None = None) -> None:
         """Store the message and the HTTP status."""

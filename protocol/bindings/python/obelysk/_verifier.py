@@ -17,6 +17,7 @@ _LIBRARIES = {"win32": "obelysk_verify.dll", "darwin": "libobelysk_verify.dylib"
 _LENGTH_BYTES = 4
 _FUNCTIONS = {
     "obelysk_verify_with_options": 3,
+    "obelysk_verify_response": 4,
     "obelysk_check_texts": 2,
     "obelysk_inspect": 1,
     "obelysk_model": 1,
@@ -271,10 +272,14 @@ def model_id(registration: Bytes) -> str:
     return str(_call("obelysk_model", registration)["model_id"])
 
 
-def _check_model(registration: bytes, expected: object) -> None:
-    if not isinstance(expected, str) or not re.fullmatch(r"[0-9a-fA-F]{64}", expected):
+def _model_id_digits(given: object) -> str:
+    if not isinstance(given, str) or not re.fullmatch(r"[0-9a-fA-F]{64}", given):
         raise TypeError("model_id must be 64 hexadecimal digits")
-    if (found := model_id(registration)) != expected.lower():
+    return given.lower()
+
+
+def _check_model(registration: bytes, expected: object) -> None:
+    if _model_id_digits(expected) != (found := model_id(registration)):
         raise Rejected(f"the registration is of model {found}, not of the one that you gave")
 
 
@@ -290,12 +295,16 @@ def _options(flags: dict[str, bool], numbers: dict[str, float | None]) -> bytes:
     return " ".join(words).encode()
 
 
+def _read_files(files: Files, names: Iterable[str]) -> dict[str, bytes]:
+    """Return the contents of those of the named files that exist."""
+    if isinstance(files, Mapping):
+        return {name: _bytes(files[name]) for name in names if name in files}
+    return {name: Path(files, name).read_bytes() for name in names if Path(files, name).is_file()}
+
+
 def _check_texts(verdict: dict[str, Any], registration: bytes, files: Files, expected: dict[str, Any]) -> dict[str, Any]:
     """Compare an accepted proof's ids with the expected texts. Return the fields that this adds to the verdict."""
-    if isinstance(files, Mapping):
-        contents = {name: _bytes(files[name]) for name in MODEL_FILES if name in files}
-    else:
-        contents = {name: Path(files, name).read_bytes() for name in MODEL_FILES if Path(files, name).is_file()}
+    contents = _read_files(files, MODEL_FILES)
     tokens = [token for score in verdict["scores"] for token in score["tokens"]]
     choices = {token["choice"] for token in tokens if token["choice"] != token["id"]}
     request = {

@@ -1,0 +1,101 @@
+"""Makes one HTTP request to an untrusted server, within limits on its size and total time."""
+
+import http.client
+import io
+import json
+import socket
+import time
+import urllib.request
+from typing import Any
+
+from ._client import RequestFailed
+
+_BLOCK_BYTES = 64 << 10
+_MAX_MESSAGE_CHARACTERS = 200
+
+
+class _DeadlineReader(io.RawIOBase):
+    """Reads a socket until a deadline. A socket's own timeout would start again with every byte."""
+
+    def __init__(self, connection: socket.socket, deadline: float) -> None:
+        self._connection = connection
+        self._file = connection.makefile("rb", buffering=0)
+        self._deadline = deadline
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int | None:
+        self._connection.settimeout(_time_left(self._deadline))
+        return self._file.readinto(buffer)
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
+class _DeadlineHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
+    """Opens connections whose responses, including their headers, must arrive before a deadline."""
+
+    def __init__(self, deadline: float) -> None:
+        super().__init__()
+        self._deadline = deadline
+
+    def do_open(self, http_class: Any, req: urllib.request.Request, **options: Any) -> http.client.HTTPResponse:
+        def connect(*arguments: Any, **options: Any) -> Any:
+            connection = http_class(*arguments, **options)
+            connection.response_class = self._response
+            return connection
+
+        return super().do_open(connect, req, **options)
+
+    def _response(self, connection: socket.socket, *arguments: Any, **options: Any) -> Any:
+        response: Any = http.client.HTTPResponse(connection, *arguments, **options)
+        response.fp.close()
+        response.fp = io.BufferedReader(_DeadlineReader(connection, self._deadline))
+        return response
+
+
+def download(method: str, url: str, key: str | None, max_bytes: int, deadline: float) -> bytearray:
+    """Return the body of a response, or raise RequestFailed. `deadline` is a value of `time.monotonic`."""
+    # This opener follows no redirect: a server must not direct its client's requests elsewhere.
+    opener = urllib.request.OpenerDirector()
+    opener.add_handler(urllib.request.ProxyHandler())
+    opener.add_handler(_DeadlineHandler(deadline))
+    request = urllib.request.Request(url, method=method, headers={"Authorization": f"Bearer {key}"} if key else {})
+    try:
+        with opener.open(request, timeout=_time_left(deadline)) as response:
+            if response.status != 200:
+                raise RequestFailed(f"{url}: {response.status} {_printable(_explanation(response))}", response.status)
+            return _read_at_most(response, max_bytes)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise RequestFailed(f"{url}: {_printable(str(error))}") from error
+
+
+def _read_at_most(response: http.client.HTTPResponse, max_bytes: int) -> bytearray:
+    body = bytearray()
+    # Unlike `read`, `readinto` stays within its buffer even if a chunk announces a negative size.
+    block = memoryview(bytearray(_BLOCK_BYTES))
+    while len(body) + (response.length or 0) <= max_bytes:
+        count = response.readinto(block)
+        if not count:
+            return body
+        body += block[:count]
+    raise ValueError(f"larger than the limit of {max_bytes} bytes")
+
+
+def _explanation(response: http.client.HTTPResponse) -> str:
+    try:
+        return str(json.loads(_read_at_most(response, _BLOCK_BYTES))["error"]["message"])
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return response.reason
+
+
+def _printable(text: str) -> str:
+    return repr(text[:_MAX_MESSAGE_CHARACTERS])[1:-1]
+
+
+def _time_left(deadline: float) -> float:
+    if (seconds := deadline - time.monotonic()) <= 0:
+        raise TimeoutError("timed out")
+    return seconds

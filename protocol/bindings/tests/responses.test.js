@@ -1,0 +1,69 @@
+// Tests that `verifyResponse` and the web page give the CLI's verdicts, and that a bad server gives an error.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { verifyResponse } from "@obelysk/verify";
+
+const camelCase = (object) =>
+  Object.fromEntries(Object.entries(object).map(([key, value]) => [key.replace(/_(.)/g, (_, letter) => letter.toUpperCase()), value]));
+const { folder, modelId, rows } = camelCase(JSON.parse(readFileSync(process.env.OBELYSK_RESPONSES, "utf8")));
+const servers = JSON.parse(process.env.OBELYSK_SERVERS);
+const page = await import(`data:text/javascript;base64,${readFileSync(join(process.env.OBELYSK_PAGE, "verdict.js"), "base64")}`);
+
+function verify({ request, response, proofs, options }, more = {}) {
+  const evidence = { files: folder, proofs: proofs.map((proof) => readFileSync(proof)), weightsChecked: true };
+  return verifyResponse(request, response, modelId, { ...evidence, ...camelCase(options), ...more });
+}
+
+for (const row of rows) {
+  test(row.name, async () => {
+    const { accepted, reason, securityBits, ...verdict } = camelCase(row.verdict);
+    if (row.code === 2) return assert.rejects(verify(row), { name: "Error", message: new RegExp(row.says) });
+    if (!accepted) return assert.rejects(verify(row), { name: "Rejected", message: reason, inexact: reason.includes("tolerance") });
+    const { securityBits: bits, ...found } = await verify(row);
+    assert.ok(Math.abs(bits - securityBits) < 1e-9);
+    assert.deepEqual(found, { ...verdict, choices: verdict.choices.map(camelCase) });
+  });
+}
+
+for (const row of rows.filter(({ request, response }) => Array.isArray(response) && !request.input)) {
+  test(`the page on ${row.name}`, async () => {
+    const worker = (options, { request, chunks }) =>
+      verify({ proofs: row.proofs, request, response: chunks, options }).then(
+        (accepted) => ({ accepted: { ...accepted, seconds: 0 } }),
+        (error) => ({ reason: error.message, judged: error.name === "Rejected" }),
+      );
+    const turn = { request: row.request, chunks: row.response, modelId, stopped: row.options.unfinished === true };
+    const { tone, facts } = await page.judgeTurn(worker, turn, 0);
+    assert.equal(tone, row.code === 0 ? "verified" : "failed");
+    assert.deepEqual(facts.filter(({ name }) => name === "Warning").map(({ value }) => value), row.verdict.warnings ?? []);
+  });
+}
+
+test("no mistake switches a check off", async () => {
+  const [row] = rows;
+  for (const options of [{ sentAt: undefined }, { sentAt: Date.now }, { sentAt: NaN }, { unfinished: "false" }, { tolerance: "1" }]) {
+    await assert.rejects(verify(row, options), { name: "Error" });
+  }
+  await assert.rejects(verify(row, { sent_at: 1 }), TypeError);
+  await assert.rejects(verifyResponse(row.request, row.response, modelId, Object.create({ sentAt: 1 })), { name: "Rejected" });
+  for (const id of [undefined, null, false, ""]) await assert.rejects(verifyResponse(row.request, row.response, id), TypeError);
+});
+
+test("a bad server gives an error and no verdict", async () => {
+  const [request, response] = ["request.json", "response.json"].map((name) => readFileSync(join(servers.golden, name)));
+  const id = JSON.parse(response).obelysk.model_id;
+  assert.equal((await verifyResponse(request, response, id, { server: servers.honest })).modelId, id);
+  for (const { server, timeout, error, message } of servers.cases) {
+    await assert.rejects(verifyResponse(request, response, id, { server, timeout, maxBytes: 8 << 20 }), { name: error, message: new RegExp(message) });
+  }
+});
+
+test("the modules have no path of the machine that built them", () => {
+  for (const name of ["obelysk_verify.wasm", "obelysk_text.wasm"]) {
+    const text = readFileSync(new URL(`./node_modules/@obelysk/verify/${name}`, import.meta.url), "latin1");
+    assert.equal(text.match(/rustlib\/src|\.cargo\/|\.rustup\/|\/(home|root|Users)\//)?.[0], undefined, name);
+  }
+});

@@ -1,0 +1,83 @@
+"""Writes a one-layer Llama whose greedy answer is always `SCRIPT`: reasoning, awkward text and a tool call."""
+
+import json
+import random
+import struct
+from pathlib import Path
+
+END, TURN, NOTE = SPECIAL = (b"<|end|>", b"<|turn|>", b"<|note|>")
+IMAGINED_CALL = b'Not <tool_call>{"name": "pay", "arguments": {"euros": 9}}</tool_call>'
+CALL = (b"<tool_call>", b'{"name": "pay", "arguments": {"euros": 5}}', b"</tool_call>")
+SCRIPT = (b"<think>", IMAGINED_CALL, b"</think>", b"Caf", b"\xc3", b"\xa9", NOTE, b" now.", *CALL, END)
+"""The answer's tokens. Two of them form one character, and a special token is in the middle."""
+TEMPLATE = (
+    "{% if dated %}{{ strftime_now('%j %X') }}{% endif %}{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}"
+    "{% for m in messages %}<|turn|>{{ m.role[0] }}{{ m.content }}"
+    "{% for call in m.tool_calls or [] %}<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}<|end|>{% endfor %}"
+    "{% if add_generation_prompt %}<|turn|>a{% if thinking %}<think>{% endif %}{% endif %}"
+)
+"""With the variable `dated`, the prompt has the time. With `thinking`, it opens the reasoning."""
+WIDTH = 32
+TOKENS = list(dict.fromkeys([*(bytes([byte]) for byte in range(256)), *SPECIAL, *SCRIPT]))
+
+
+def tokenizer() -> dict[str, object]:
+    """Return a byte-level tokenizer without merges."""
+    visible = [*range(33, 127), *range(161, 173), *range(174, 256)]
+    letters = {byte: chr(256 + index) for index, byte in enumerate(byte for byte in range(256) if byte not in visible)}
+    vocabulary = {token.decode("latin-1").translate(letters): index for index, token in enumerate(TOKENS)}
+    flags = dict.fromkeys(("normalized", "single_word", "lstrip", "rstrip"), False)
+    added = [
+        {"id": TOKENS.index(token), "content": token.decode(), "special": token in SPECIAL, **flags}
+        for token in (*SPECIAL, SCRIPT[0])
+    ]
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
+    model = {"type": "BPE", "vocab": vocabulary, "merges": []}
+    return {"version": "1.0", "added_tokens": added, "pre_tokenizer": byte_level, "decoder": byte_level, "model": model}
+
+
+def weights() -> bytes:
+    """Return a safetensors file. Channel i of the embedding means that token i of the script is next."""
+    noise = random.Random(1)
+
+    def matrix(rows: int) -> list[list[float]]:
+        return [[noise.gauss(0, 0.02) for _ in range(WIDTH)] for _ in range(rows)]
+
+    embedding, head, ones = matrix(len(TOKENS)), matrix(len(TOKENS)), [[1.0] * WIDTH]
+    for index, token in enumerate(TOKENS):
+        embedding[index][SCRIPT.index(token) + 1 if token in SCRIPT[:-1] else 0] = 1
+    for channel, token in enumerate(SCRIPT):
+        head[TOKENS.index(token)][channel] = 2
+    tensors = {"model.embed_tokens": embedding, "lm_head": head, "model.norm": ones}
+    for part in ("self_attn.q", "self_attn.k", "self_attn.v", "self_attn.o", "mlp.gate", "mlp.up", "mlp.down"):
+        tensors[f"model.layers.0.{part}_proj"] = matrix(WIDTH)
+    tensors |= {f"model.layers.0.{part}_layernorm": ones for part in ("input", "post_attention")}
+    header, data = {}, b""
+    for name, rows in tensors.items():
+        start = len(data)
+        data += b"".join(struct.pack(f"<{WIDTH}f", *row) for row in rows)
+        shape = [len(rows), WIDTH] if len(rows) > 1 else [WIDTH]
+        header[f"{name}.weight"] = {"dtype": "F32", "shape": shape, "data_offsets": [start, len(data)]}
+    encoded = json.dumps(header).encode()
+    return struct.pack("<Q", len(encoded)) + encoded + data
+
+
+def write(folder: Path) -> None:
+    """Write the checkpoint into a new folder."""
+    config = {
+        "architectures": ["LlamaForCausalLM"],
+        "model_type": "llama",
+        "hidden_size": WIDTH,
+        "intermediate_size": WIDTH,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 1,
+        "vocab_size": len(TOKENS),
+        "max_position_embeddings": 128,
+        "rms_norm_eps": 1e-5,
+        "tie_word_embeddings": False,
+        "eos_token_id": TOKENS.index(END),
+    }
+    folder.mkdir(parents=True)
+    (folder / "model.safetensors").write_bytes(weights())
+    for name, content in {"config": config, "tokenizer": tokenizer(), "tokenizer_config": {"chat_template": TEMPLATE}}.items():
+        (folder / f"{name}.json").write_text(json.dumps(content))

@@ -1,0 +1,101 @@
+"""Tests that `verify_response` gives the CLI's verdicts, notices any changed field and withstands bad servers."""
+
+import json
+import os
+import re
+import unittest
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import obelysk
+
+TABLE = json.loads(Path(os.environ["OBELYSK_RESPONSES"]).read_text())
+SERVERS = json.loads(os.environ["OBELYSK_SERVERS"])
+UNPROVED = re.compile(r"(^|response\.)(id|created|created_at|obelysk\.(receipt|ignored|proofs\[\d+\]\.state))$")
+"""The only fields of an honest response that may be left unverified."""
+
+
+def verify(row: dict[str, Any], **options: Any) -> obelysk.VerifiedResponse:
+    """Verify a row of the table, whose model the CLI has checked."""
+    proofs = [Path(proof).read_bytes() for proof in row["proofs"]]
+    options = {"files": TABLE["folder"], "proofs": proofs, "weights_checked": True} | row["options"] | options
+    return obelysk.verify_response(row["request"], row["response"], TABLE["model_id"], **options)
+
+
+def changes(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the path of each field that must be verified, with a copy of the JSON in which it has another value."""
+    if UNPROVED.search(path):
+        return
+    if isinstance(value, dict) and value:
+        for name, item in value.items():
+            yield from ((at, value | {name: other}) for at, other in changes(item, f"{path}.{name}".removeprefix(".")))
+    elif isinstance(value, list) and value:
+        for index, item in enumerate(value):
+            # A stream's chunks have the paths of a whole response.
+            found = changes(item, path and f"{path}[{index}]")
+            yield from ((at, [*value[:index], other, *value[index + 1 :]]) for at, other in found)
+    elif isinstance(value, bool):
+        yield path, not value
+    elif isinstance(value, int | float):
+        yield path, value + (1 if isinstance(value, int) else 1e-6)
+    else:
+        yield path, f"{value or ''}x"
+
+
+class Responses(unittest.TestCase):
+    """Whole responses."""
+
+    def test_verdicts_are_those_of_the_cli(self) -> None:
+        """Reasons, warnings and unverified fields agree."""
+        for row in TABLE["rows"]:
+            with self.subTest(row["name"]):
+                if row["code"] == 2:
+                    self.assertRaisesRegex(ValueError, row["says"], verify, row)
+                elif row["code"] == 1:
+                    self.assertRaisesRegex(obelysk.Rejected, f"^{re.escape(row['verdict']['reason'])}$", verify, row)
+                else:
+                    verified = verify(row)
+                    self.assertEqual(asdict(verified) | {"accepted": True, "reason": None}, row["verdict"])
+                    self.assertEqual([path for path in verified.unverified if not UNPROVED.search(path)], [])
+
+    def test_any_changed_field_is_rejected(self) -> None:
+        """Each kind of field is changed once or, with OBELYSK_LONG, once in each response."""
+        seen = set()
+        for row in (row for row in TABLE["rows"] if row["honest"] and not isinstance(row["response"], str)):
+            for path, response in changes(row["response"]):
+                kind = re.sub(r"\[\d+\]|^response\.|(?<=^choices\[\d\]\.logprobs\.top_logprobs).*", "", path)
+                if (key := (kind, os.environ.get("OBELYSK_LONG") and row["name"])) not in seen:
+                    seen.add(key)
+                    with self.subTest(row["name"], path=path):
+                        self.assertRaises(obelysk.Rejected, verify, row | {"response": response})
+        self.assertGreater(len(seen), 100)
+
+    def test_an_added_field_is_named(self) -> None:
+        """A gateway may add fields outside the answers."""
+        row = TABLE["rows"][0]
+        self.assertIn("cost", verify(row | {"response": row["response"] | {"cost": 3}}).unverified)
+
+    def test_no_mistake_switches_a_check_off(self) -> None:
+        """Missing values, wrong types and unknown options are errors."""
+        row = TABLE["rows"][0]
+        for options in ({"sent_at": None}, {"unfinished": "false"}, {"weights_checked": 1}, {"tolerance": "1"}):
+            self.assertRaises(ValueError, verify, row, **options)
+        self.assertRaises(TypeError, verify, row, sentAt=1)
+        for model_id in (None, "", False):
+            self.assertRaises(TypeError, obelysk.verify_response, row["request"], row["response"], model_id)
+
+    def test_a_bad_server_gives_an_error_and_no_verdict(self) -> None:
+        """The same files verify if the server behaves."""
+        request, response = (Path(SERVERS["golden"], f"{name}.json").read_text() for name in ("request", "response"))
+        model_id = obelysk.model_id(Path(SERVERS["golden"], "registered.obr").read_bytes())
+        self.assertEqual(obelysk.verify_response(request, response, model_id, server=SERVERS["honest"]).model_id, model_id)
+        for case in SERVERS["cases"]:
+            with self.subTest(case["server"]), self.assertRaisesRegex(getattr(obelysk, case["error"]), case["message"]):
+                limits = {"timeout": case["timeout"], "max_bytes": 8 << 20}
+                obelysk.verify_response(request, response, model_id, server=case["server"], **limits)
+
+
+if __name__ == "__main__":
+    unittest.main()
