@@ -1,6 +1,6 @@
 //! Tests which leases the scheduler grants for a job with layer groups.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use obelysk_coordinator::core::{Effect, Fact, Input, JobId, NodeId, Policy, State, Work};
 use obelysk_node::{Verdict, WorkKind};
@@ -35,8 +35,14 @@ fn failed(node: NodeId, epoch: u64) -> Input {
     }
 }
 
+/// A scheduler and its clock.
+struct Cluster {
+    state: State,
+    now_ms: u64,
+}
+
 /// Returns a scheduler with one node for each of these GPU sizes, and the groups on the first two.
-fn cluster(gpu_bytes: &[u64]) -> State {
+fn cluster(gpu_bytes: &[u64]) -> Cluster {
     let mut state = State::new(Policy {
         lease_ms: 60_000,
         away_grace_ms: 1000,
@@ -57,7 +63,7 @@ fn cluster(gpu_bytes: &[u64]) -> State {
     }
     state.mark_grouped(MODEL);
     state.place_model(MODEL, NODES.into());
-    state
+    Cluster { state, now_ms: 0 }
 }
 
 /// Runs a generated text's job as far as it gets. `fault` may replace the answer to a lease.
@@ -68,9 +74,10 @@ fn run(
     run_jobs(&mut cluster(&gpu_bytes), [JOB], fault)
 }
 
-/// Like [`run`], for jobs that are submitted together.
+/// Like [`run`], for jobs that are submitted together. A result arrives after its `core_us`,
+/// because the scheduler believes no more CPU time than has passed.
 fn run_jobs(
-    state: &mut State,
+    cluster: &mut Cluster,
     jobs: impl IntoIterator<Item = JobId>,
     mut fault: impl FnMut(NodeId, u64, Work) -> Option<Vec<Input>>,
 ) -> Vec<Effect> {
@@ -91,20 +98,33 @@ fn run_jobs(
             },
         ]
     };
+    let Cluster { state, now_ms } = cluster;
     let mut inputs: VecDeque<_> = jobs.into_iter().flat_map(submit).collect();
+    let mut later: BTreeMap<u64, VecDeque<Input>> = BTreeMap::new();
     let mut effects = Vec::new();
-    while let Some(input) = inputs.pop_front() {
+    while let Some(input) = inputs.pop_front().or_else(|| {
+        (*now_ms, inputs) = later.pop_first()?;
+        inputs.pop_front()
+    }) {
         if let Input::JobSubmitted { job, .. } = input {
             state.offer_forward_results(job, states.into());
         }
-        for effect in state.apply(0, input) {
+        for effect in state.apply(*now_ms, input) {
             match effect.clone() {
                 Effect::Assign {
                     node, epoch, work, ..
-                } => inputs.extend(
-                    fault(node, epoch, work)
-                        .unwrap_or_else(|| vec![done(node, epoch, result_of(work))]),
-                ),
+                } => {
+                    let honest = || vec![done(node, epoch, result_of(work))];
+                    for answer in fault(node, epoch, work).unwrap_or_else(honest) {
+                        let queue = match answer {
+                            Input::WorkDone { core_us, .. } if core_us >= 1000 => {
+                                later.entry(*now_ms + core_us / 1000).or_default()
+                            }
+                            _ => &mut inputs,
+                        };
+                        queue.push_back(answer);
+                    }
+                }
                 Effect::Check {
                     job, work, epoch, ..
                 } => {
@@ -203,13 +223,13 @@ fn a_gpu_that_is_too_small_gets_no_group_or_a_single_attempt() {
 
 #[test]
 fn spare_nodes_load_one_group_each_under_a_lasting_queue_but_not_in_a_burst() {
-    let mut state = cluster(&[0; 4]);
+    let mut cluster = cluster(&[0; 4]);
     let mut jobs = (0..).map(|n| JobId([n; 32]));
     // Proves some jobs whose items take five seconds, and returns each node's groups.
     let mut groups_of_nodes = |count| {
         let mut groups = [const { BTreeSet::new() }; 4];
         let effects = run_jobs(
-            &mut state,
+            &mut cluster,
             jobs.by_ref().take(count),
             |node, epoch, work| {
                 groups[node.0 as usize - 1].insert(work.segment);

@@ -38,6 +38,8 @@ impl State {
             |(other, job): (&JobId, &Job)| *other != id && job.agenda.queue_len(node) > 0;
         if self.is_spare(job, node) && !self.fleet.weights.holds_any(node, model) {
             self.fleet.weights.clear_wait(model, work.segment);
+            // The node is free again before its result is accepted, and must not take a second group.
+            self.fleet.weights.mark_resident(node, model, work.segment);
         } else if self.jobs.iter().any(is_waiting) {
             let ms = self.duration_ms(self.fleet.cost(model, work), node);
             self.fleet.weights.add_wait(model, work.segment, ms);
