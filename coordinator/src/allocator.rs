@@ -1,6 +1,7 @@
 //! Wraps the program's allocator, so that a node can say when it runs out of memory.
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::io::Write as _;
 
 use mimalloc::MiMalloc;
 
@@ -11,6 +12,15 @@ pub struct ReportingAllocator;
 fn reported(pointer: *mut u8, bytes: usize) -> *mut u8 {
     if pointer.is_null() {
         obelysk_node::out_of_memory::report(bytes);
+        // A panic holds a lock while it prints its backtrace, and the standard library would wait
+        // for that same lock to report this failure.
+        if std::thread::panicking() {
+            let _ = writeln!(
+                std::io::stderr(),
+                "memory allocation of {bytes} bytes failed"
+            );
+            std::process::abort();
+        }
     }
     pointer
 }

@@ -41,20 +41,36 @@ const CLOSE_DELAY: Duration = Duration::from_millis(300);
 /// Number of work items per segment, one of each kind: forward, commit, prove and open.
 const ITEMS_PER_SEGMENT: usize = 4;
 
-/// A tokio runtime for one command.
-pub struct Runtime(tokio::runtime::Runtime);
+/// Time for which a command that has ended waits for its blocking tasks.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A tokio runtime for one command. It is `None` only while it is dropped.
+pub struct Runtime(Option<tokio::runtime::Runtime>);
+
+impl Drop for Runtime {
+    /// Bounds the shutdown, or one stuck task would make the process ignore every stop signal.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        }
+    }
+}
 
 impl Runtime {
+    fn inner(&self) -> &tokio::runtime::Runtime {
+        self.0.as_ref().expect("the runtime is not being dropped")
+    }
+
     /// Runs `work` to completion. The future is boxed, because tokio's scheduler would otherwise be
     /// monomorphised for each command.
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         let work: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(work);
-        self.0.block_on(work)
+        self.inner().block_on(work)
     }
 
     /// Enters the runtime's context, so that this thread can spawn tasks and processes on it.
     pub fn enter(&self) -> tokio::runtime::EnterGuard<'_> {
-        self.0.enter()
+        self.inner().enter()
     }
 }
 
@@ -63,7 +79,7 @@ pub fn runtime() -> Result<Runtime, Failure> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map(Runtime)
+        .map(|runtime| Runtime(Some(runtime)))
         .code(Code::Internal)
 }
 

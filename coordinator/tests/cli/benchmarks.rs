@@ -75,7 +75,6 @@ fn the_simulator_matches_a_cluster_with_the_default_groups() {
 }
 
 #[test]
-#[ignore = "long: it has hung once, for an unknown reason"]
 fn the_simulator_matches_a_cluster_with_joint_trees() {
     assert_eq!(
         assert_simulation_matches_cluster("--trees joint", 2)["trees"],
@@ -121,6 +120,28 @@ fn simulated_gpus_speed_up_a_70b_proof_without_loading_the_coordinator() {
         chart.contains(&format!("4 groups: {:.1} s", seconds(0, 2))),
         "{chart}"
     );
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_killed_benchmark_leaves_no_process() {
+    use std::io::{BufRead as _, BufReader};
+    let home = TestHome::empty();
+    let mut bench = home
+        .command(&["bench", "scale", "--shape", "32,2,1,16,32"])
+        .env("OBELYSK_LOG", "info")
+        .stdout(std::process::Stdio::null())
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(bench.stderr.take().unwrap()).lines();
+    let has_node = lines.any(|line| line.unwrap().contains("joined"));
+    bench.kill().unwrap();
+    bench.wait().unwrap();
+    assert!(has_node);
+    // All processes share this pipe, so it closes when the last has ended.
+    let reader = std::thread::spawn(move || lines.map_while(Result::ok).count());
+    crate::faults::wait_until("all processes end", || reader.is_finished());
 }
 
 #[test]

@@ -33,6 +33,10 @@ const KILL_DELAY: Duration = Duration::from_secs(1);
 /// Nodes that use less than [`IDLE_CORE_SECONDS`] in this time have stopped loading.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 const IDLE_CORE_SECONDS: f64 = 0.2;
+/// A cluster has stalled if none of its processes uses [`MIN_ACTIVE_CORE_SECONDS`] within this many
+/// polls: ten minutes, without any time for which the machine was suspended.
+const STALL_POLLS: u32 = 6000;
+const MIN_ACTIVE_CORE_SECONDS: f64 = 10.0;
 /// Default memory cap of the coordinator and the client, unless the nodes' cap is lower.
 const SMALL_PROCESS_BYTES: u64 = 2_000_000_000;
 
@@ -240,6 +244,9 @@ struct CappedCluster {
     /// The coordinator, then the nodes.
     processes: Vec<Process>,
     usage: Vec<Usage>,
+    polls: u32,
+    /// The CPU time of each process at the last check for a stall.
+    checked_core_seconds: Vec<f64>,
 }
 
 impl CappedCluster {
@@ -309,8 +316,10 @@ impl CappedCluster {
             work_dir: work_dir.to_owned(),
             address,
             model_name,
+            checked_core_seconds: vec![0.0; processes.len()],
             processes,
             usage: Vec::new(),
+            polls: 0,
         };
         cluster.wait_for_nodes(args.nodes)?;
         if is_pushed {
@@ -408,7 +417,7 @@ impl CappedCluster {
     }
 
     /// Samples the resource usage of all processes, and fails if any has exited other than the
-    /// `killed` one.
+    /// `killed` one, or if the cluster has stalled.
     fn require_running(&mut self, killed: Option<&str>) -> Result<(), Failure> {
         for process in self
             .processes
@@ -428,7 +437,24 @@ impl CappedCluster {
                 .code(Code::Cluster);
             }
         }
+        self.polls += 1;
+        if self.polls.is_multiple_of(STALL_POLLS) && self.was_idle() {
+            return Err(anyhow!(
+                "the cluster has been idle for ten minutes; set OBELYSK_LOG=info to see why"
+            ))
+            .code(Code::Cluster);
+        }
         Ok(())
+    }
+
+    /// Returns whether all processes have been idle since the last call, if the system tells.
+    fn was_idle(&mut self) -> bool {
+        let mut is_idle = self.node_core_seconds() > 0.0;
+        for (process, checked) in self.processes.iter().zip(&mut self.checked_core_seconds) {
+            let used = process.usage().core_seconds;
+            is_idle &= used - std::mem::replace(checked, used) < MIN_ACTIVE_CORE_SECONDS;
+        }
+        is_idle
     }
 
     /// Generates and proves from a client that has no weights, and returns the client's JSON

@@ -40,12 +40,26 @@ pub fn command(home: &Path, memory_cap: Option<u64>) -> Result<Command, Failure>
         .arg("--home")
         .arg(home)
         .arg("--json")
+        // The cap counts reserved memory, and glibc would reserve a heap for each thread.
+        .env("MALLOC_ARENA_MAX", "1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
     if std::env::var_os(crate::cli::LOG_VARIABLE).is_none() {
         command.env(crate::cli::LOG_VARIABLE, "warn");
     }
+    #[cfg(target_os = "linux")]
+    end_with_this_thread(&mut command);
     Ok(command)
+}
+
+/// Has the kernel kill the child if the benchmark is killed. A coordinator would run for ever.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "a child's settings have no safe interface")]
+fn end_with_this_thread(command: &mut Command) {
+    use rustix::process::{Signal, set_parent_process_death_signal};
+    use std::os::unix::process::CommandExt as _;
+    // SAFETY: the closure makes one system call, and neither allocates nor locks.
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
 }
 
 impl Process {
