@@ -449,21 +449,24 @@ fn generation_and_scoring_survive_a_killed_stage_and_a_restarted_coordinator() {
     );
 }
 
-/// Starts three nodes, of which `node0` lies.
-fn cluster_with_a_liar() -> Cluster {
-    let honest = registrar_home();
-    // The dishonest node has the model's registration, but another model's weights.
+/// Creates a home with the model's registration, but another model's weights.
+fn liar_home(honest: &TestHome) -> TestHome {
     let liar = register_decoder(4);
     for (name, bytes) in crate::toy::folder_contents(&honest.path("home/models/tiny")) {
         if !name.starts_with("segment") || !name.ends_with(".bin") {
             liar.write(&format!("home/models/tiny/{name}"), &bytes);
         }
     }
+    liar
+}
+
+/// Starts three nodes, of which `node0` lies.
+fn cluster_with_a_liar() -> Cluster {
+    let honest = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);
     cluster.push_model(&honest);
-    // The liar joins first, which keeps it from being the last stage. With only the head segment,
-    // it would send no false activations and could not be identified.
-    cluster.add_node(liar);
+    // The liar joins first, which keeps it from being the last stage.
+    cluster.add_node(liar_home(&honest));
     cluster.wait_for_placement(1);
     (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
     let shares = cluster.wait_for_placement(3);
@@ -494,6 +497,31 @@ fn a_lying_stage_is_quarantined_and_the_other_nodes_take_over() {
         failed.stderr
     );
     cluster.run(&prove).expect(0);
+}
+
+#[test]
+fn a_stage_that_lies_only_in_the_last_group_is_quarantined() {
+    let honest = registrar_home();
+    let liar = registrar_home();
+    let head = format!("home/models/tiny/segment-{:04}.bin", SEGMENTS - 1);
+    liar.write(&head, &register_decoder(4).read(&head));
+    let mut cluster = Cluster::start(SETTINGS);
+    cluster.push_model(&honest);
+    // Only the liar can hold the model, so it is the only stage.
+    cluster.add_node_with(liar, &[]);
+    (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
+    cluster.wait_for_placement(3);
+    let prove = [
+        "prove",
+        "--ids",
+        "5,6,7",
+        "--max-tokens",
+        "4",
+        "--out",
+        "p.obk",
+    ];
+    let failed = cluster.run(&prove).expect(3);
+    assert_eq!(cluster.quarantined_nodes(), ["node0"], "{}", failed.stderr);
 }
 
 #[test]

@@ -209,6 +209,38 @@ fn a_lost_state_is_recomputed_and_must_be_the_one_that_was_committed() {
 }
 
 #[test]
+fn a_false_text_is_blamed_only_on_a_node_that_chose_it_or_committed_to_it() {
+    // Every node but `committer` finds the text false. Returns the quarantined nodes.
+    let blamed = |is_attributed: bool, committer: Option<NodeId>| {
+        let mut cluster = cluster(&[0; 3]);
+        if is_attributed {
+            cluster.state.attribute_text_to_last_stage(JOB);
+        }
+        let effects = run_jobs(&mut cluster, [JOB], |node, epoch, work| {
+            let succeeds = work.segment == 0
+                || work.kind == WorkKind::Forward
+                || (work.kind == WorkKind::Commit && committer == Some(node));
+            let disagreement = Input::WorkFailed {
+                node,
+                epoch,
+                disagrees: true,
+                reason: "the text is false".to_owned(),
+            };
+            (!succeeds).then(|| vec![disagreement])
+        });
+        let history = history(&effects);
+        assert!(history.ends_with("failed"), "{history}");
+        let nodes = history
+            .split(' ')
+            .filter_map(|entry| entry.strip_prefix("quarantine@"));
+        nodes.collect::<String>()
+    };
+    assert_eq!(blamed(false, None), "");
+    assert_eq!(blamed(true, None), "1");
+    assert_eq!(blamed(false, Some(NODES[1])), "2");
+}
+
+#[test]
 fn a_gpu_that_is_too_small_gets_no_group_or_a_single_attempt() {
     let effects = run([GROUP_BYTES - 1, GROUP_BYTES], |_, _, _| None);
     assert_eq!(

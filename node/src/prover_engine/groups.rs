@@ -252,7 +252,11 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             .with_prover(on_span, |prover| {
                 prover.commit(&self.input, input_state, &on_output)
             })
-            .map_err(job_error)?;
+            .map_err(|error| match error {
+                // This contradicts the stage that chose the tokens, or a node that committed to them.
+                JobError::Completion { .. } => EngineError::Disagrees(error.to_string()),
+                error => job_error(error),
+            })?;
         caches.commit_count.fetch_add(1, Ordering::Relaxed);
         let (&[root], Some(&after)) = (committed.roots(), after.get()) else {
             return Err(EngineError::Internal(

@@ -6,11 +6,9 @@
 
 use obelysk_net::engine::WorkKind;
 
-use crate::fact::Fact;
 use crate::job::{Job, ResultRecord};
 use crate::limits::MAX_JOBS;
 use crate::messages::{Effect, emit_event};
-use crate::outcome::JobEvent;
 use crate::state::State;
 use crate::types::{JobId, NodeId, Work};
 
@@ -129,30 +127,12 @@ impl Job {
             return;
         };
         let output = self.empty_blob;
-        self.set_result(
-            work,
-            ResultRecord {
-                node,
-                needs: needs.clone(),
-                output,
-            },
-        );
-        self.record_earlier_usage(work.kind, 0, 0);
-        effects.push(Effect::Record(Fact::Accepted {
-            job: id,
-            work,
+        let record = ResultRecord {
             node,
             needs,
             output,
-            core_us: 0,
-            peak_bytes: 0,
-        }));
-        let event = JobEvent::Accepted {
-            work,
-            node,
-            done: self.accepted_count(work.kind),
-            total: self.segments,
         };
-        emit_event(id, event, effects);
+        self.record_earlier_usage(work.kind, 0, 0);
+        self.accept(id, work, record, None, effects);
     }
 }

@@ -235,6 +235,8 @@ pub(super) struct Job {
     /// Number of disputes that no third party could settle.
     pub(super) unresolved_disputes: u32,
     pub(super) forward_source: ForwardSource,
+    /// The last forward result as it was offered, if its author chose all tokens of the text.
+    pub(super) text_source: Option<ResultRecord>,
     /// Time since which no node has been able to work on the job.
     pub(super) waiting_since_ms: Option<u64>,
     /// Index of the items by scheduling state.
@@ -289,6 +291,7 @@ impl Job {
             excluded_nodes: BTreeSet::new(),
             unresolved_disputes: 0,
             forward_source: ForwardSource::WorkItems,
+            text_source: None,
             waiting_since_ms: None,
             agenda: Agenda::default(),
             workers: WorkerSet::default(),

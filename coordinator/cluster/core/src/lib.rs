@@ -28,6 +28,7 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
 
+mod acceptance;
 mod advance;
 mod agenda;
 mod apply;

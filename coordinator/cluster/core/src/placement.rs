@@ -5,11 +5,9 @@
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
-use crate::fact::Fact;
 use crate::job::{ForwardSource, Job, ResultRecord};
 use crate::limits::MAX_ATTEMPTS;
 use crate::messages::{Effect, emit_event};
-use crate::outcome::JobEvent;
 use crate::state::State;
 use crate::types::{JobId, NodeId, Work};
 
@@ -33,6 +31,17 @@ impl Job {
     fn checks_text_of_stages(&self, work: Work) -> bool {
         self.forward_source != ForwardSource::WorkItems
             && work == Work::new(WorkKind::Commit, self.segments - 1)
+    }
+
+    /// Returns the node that is contradicted if another disagrees with the item's inputs.
+    ///
+    /// The last layer group has no output state, so its commit can only contradict the text. No
+    /// node answers for that, except a stage that chose the tokens from the same input.
+    pub(super) fn accountable_node(&self, work: Work) -> Option<NodeId> {
+        let (suspect, author) = self.suspect_result(work)?;
+        let checks_text = self.is_grouped && work == Work::new(WorkKind::Commit, self.segments - 1);
+        let chose_text = self.accepted(suspect.kind, suspect.segment) == self.text_source.as_ref();
+        (!checks_text || chose_text).then_some(author)
     }
 
     /// Returns whether a failure of this item starts the cross-check or falls within it.
@@ -84,6 +93,15 @@ impl State {
     /// a result that does not follow from its predecessor.
     pub fn offer_forward_results(&mut self, job: JobId, results: Vec<(NodeId, BlobRef)>) {
         self.offered_forwards = Some((job, results));
+    }
+
+    /// Declares that the author of the job's last offered result chose all of its tokens, from that
+    /// result's input. With layer groups, it is then quarantined if other nodes find them false.
+    ///
+    /// No claim about the model's output may come from the client or from another node, or they
+    /// could have an honest stage blamed.
+    pub fn attribute_text_to_last_stage(&mut self, job: JobId) {
+        self.attributed_job = Some(job);
     }
 
     /// Handles a failed commit of the head segment for a text that the stages generated, which may
@@ -138,6 +156,7 @@ impl State {
 
     /// Accepts the forward results that were supplied for a job that has just opened.
     pub(super) fn accept_offered_forwards(&mut self, id: JobId, effects: &mut Vec<Effect>) {
+        let is_attributed = self.attributed_job.take() == Some(id);
         let Some((_, results)) = self.offered_forwards.take().filter(|(job, _)| *job == id) else {
             return;
         };
@@ -151,36 +170,15 @@ impl State {
                 return;
             };
             job.forward_source = ForwardSource::Stages;
-            job.set_result(
-                work,
-                ResultRecord {
-                    node,
-                    needs: needs.clone(),
-                    output,
-                },
-            );
-            // The states between groups stay on the nodes, so a new leader must not look for them.
-            if !job.is_grouped {
-                effects.push(Effect::Record(Fact::Accepted {
-                    job: id,
-                    work,
-                    node,
-                    needs,
-                    output,
-                    core_us: 0,
-                    peak_bytes: 0,
-                }));
+            let record = ResultRecord {
+                node,
+                needs,
+                output,
+            };
+            if is_attributed && segment + 1 == job.segments {
+                job.text_source = Some(record.clone());
             }
-            emit_event(
-                id,
-                JobEvent::Accepted {
-                    work,
-                    node,
-                    done: segment + 1,
-                    total: job.segments,
-                },
-                effects,
-            );
+            job.accept(id, work, record, None, effects);
         }
     }
 }

@@ -213,8 +213,8 @@ impl State {
         job.drop_stale_dispute(lease.work);
         let blames_other = disagrees
             && job
-                .suspect_result(lease.work)
-                .is_some_and(|(_, author)| author != node);
+                .accountable_node(lease.work)
+                .is_some_and(|author| author != node);
         if blames_other {
             if !self.may_settle(lease.job, lease.work, node) {
                 return;

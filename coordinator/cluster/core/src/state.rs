@@ -58,6 +58,8 @@ pub struct State {
     pub(super) grouped_models: BTreeSet<[u8; 32]>,
     /// Forward-pass results, saved during generation, for the job that is submitted next.
     pub(super) offered_forwards: Option<(JobId, Vec<(NodeId, BlobRef)>)>,
+    /// That job, if its last stage chose all of its tokens.
+    pub(super) attributed_job: Option<JobId>,
 }
 
 impl State {
@@ -86,6 +88,7 @@ impl State {
             placements: BTreeMap::new(),
             grouped_models: BTreeSet::new(),
             offered_forwards: None,
+            attributed_job: None,
         }
     }
 

@@ -13,6 +13,7 @@
 
 use obelysk_net::engine::{Verdict, WorkKind};
 
+use crate::acceptance::LeaseUsage;
 use crate::fact::Fact;
 use crate::job::{CandidateResult, Dispute};
 use crate::limits::MAX_TIES;
@@ -121,38 +122,15 @@ impl State {
             ..
         } = candidate;
         let node = record.node;
-        let dependencies = record.needs.clone();
-        let output = record.output;
         item.lease = None;
         item.hedge_lease = None;
         let dispute = item.dispute.take();
         let challenge = job.current_challenge();
-        job.set_result(work, record);
-        let done = job.accepted_count(work.kind);
-        let total = job.segments;
-        // Steps of the joint opening are not recorded, which saves a disk sync. After a restart the
-        // joint opening starts again.
-        if work.kind != WorkKind::Joint {
-            out.push(Effect::Record(Fact::Accepted {
-                job: id,
-                work,
-                node,
-                needs: dependencies,
-                output,
-                core_us,
-                peak_bytes,
-            }));
-        }
-        emit_event(
-            id,
-            JobEvent::Accepted {
-                work,
-                node,
-                done,
-                total,
-            },
-            out,
-        );
+        let usage = LeaseUsage {
+            core_us,
+            peak_bytes,
+        };
+        job.accept(id, work, record, Some(usage), out);
         job.drop_stale_after(work, challenge)
             .into_iter()
             .for_each(|event| emit_event(id, event, out));

@@ -479,7 +479,7 @@ impl Shared {
             let ledger = self.ledger.lock();
             ledger.ended(job).is_some() || ledger.open_jobs().any(|(id, _)| id == job)
         };
-        let mut forward_results = Vec::new();
+        let mut forward_results = generation::ForwardResults::default();
         if !already_submitted {
             let reservation = self.store.reserve_memory(blob).await?;
             // Retry for longer than a leader with a full disk keeps leading when it could hand

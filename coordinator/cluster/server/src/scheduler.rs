@@ -90,7 +90,7 @@ pub(super) enum Command {
         /// The job's priority and the bytes of memory that each segment needs.
         requirements: (u8, Vec<u64>),
         /// The first forward results and their authors, if generation already computed them.
-        forward_results: Vec<(NodeId, BlobRef)>,
+        forward_results: crate::generation::ForwardResults,
         watcher: Watcher,
         /// Notified once the job is durably accepted or known to have ended.
         opened: oneshot::Sender<()>,
@@ -505,7 +505,11 @@ impl Scheduler {
                     priority,
                     peak_bytes,
                 });
-                self.state.offer_forward_results(job, forward_results);
+                self.state
+                    .offer_forward_results(job, forward_results.results);
+                if forward_results.is_text_attributed {
+                    self.state.attribute_text_to_last_stage(job);
+                }
                 self.feed(Input::JobSubmitted {
                     job,
                     model,

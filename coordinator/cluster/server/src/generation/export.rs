@@ -52,6 +52,17 @@ pub(super) struct UploadedResult {
     node: NodeId,
     input_digest: [u8; 32],
     output: BlobRef,
+    /// Whether the node's route chose all tokens of the job's texts.
+    is_own_text: bool,
+}
+
+/// What generation hands to a job.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardResults {
+    /// The first forward results, each with the node that produced it.
+    pub(crate) results: Vec<(NodeId, BlobRef)>,
+    /// Whether the last stage answers for all that the job claims about the model's output.
+    pub(crate) is_text_attributed: bool,
 }
 
 /// A job's request for saved rows. `forward_results` collects the uploads, and stops waiting when
@@ -76,6 +87,8 @@ pub(super) struct Export {
     /// The sequences that the export needs, each with its number of leading rows. Emptied when the
     /// uploads are requested.
     pub(super) prefixes: Vec<Prefix>,
+    /// Whether the stages chose all tokens of those sequences.
+    pub(super) is_own_text: bool,
     /// The nodes that have yet to cache their states, with the segments that each ran.
     expected_caches: BTreeMap<NodeId, Range<u32>>,
     /// Size of each segment's output hidden state.
@@ -107,6 +120,7 @@ impl Export {
         Self {
             request,
             prefixes,
+            is_own_text: false,
             state_bytes,
             expected_uploaders: BTreeMap::new(),
             expected_caches: BTreeMap::new(),
@@ -163,6 +177,7 @@ impl Export {
                     node,
                     input_digest: input.digest,
                     output,
+                    is_own_text: self.is_own_text,
                 });
             }
         }
@@ -264,9 +279,9 @@ pub(crate) async fn forward_results(
     job: JobId,
     model: ModelId,
     spec: &[u8],
-) -> Vec<(NodeId, BlobRef)> {
+) -> ForwardResults {
     let Some(input) = shared.checker.public_input(&model, spec) else {
-        return Vec::new();
+        return ForwardResults::default();
     };
     let is_grouped = shared
         .checker
@@ -275,7 +290,7 @@ pub(crate) async fn forward_results(
     // Stages save the states between layers, but without groups a long text also needs those between
     // passes.
     if !is_grouped && input.tokens() > MAX_TOKENS {
-        return Vec::new();
+        return ForwardResults::default();
     }
     // `input.ids` holds each sequence's prompt followed by its completion, and `sequence.prompt`
     // and `sequence.completion` are their lengths.
@@ -305,6 +320,9 @@ pub(crate) async fn forward_results(
     while let Some(upload) = receiver.recv().await {
         uploads.push(upload);
     }
+    // A statement's output is its token lists, which the client supplies.
+    let is_text_attributed =
+        input.output.is_empty() && uploads.iter().any(|upload| upload.is_own_text);
     let results = consistent_prefix(uploads);
     if is_grouped {
         let mut cached = shared
@@ -317,7 +335,10 @@ pub(crate) async fn forward_results(
         }
         cached.truncate(MAX_CACHED_STATES);
     }
-    results
+    ForwardResults {
+        results,
+        is_text_attributed,
+    }
 }
 
 /// Makes a stage upload a state that it has cached, for a job. Returns whether it is then in the
@@ -442,6 +463,7 @@ pub(crate) async fn serve_upload(
         node,
         input_digest: input.0,
         output,
+        is_own_text: false,
     });
     Ok(())
 }
@@ -456,6 +478,7 @@ mod tests {
             node: NodeId(segment + 1),
             input_digest: BlobRef::of(input).digest,
             output: BlobRef::of(output),
+            is_own_text: false,
         }
     }
 

@@ -40,7 +40,7 @@ pub(super) use clients::{serve_generate, serve_placement};
 use deployment::{Client, Deployment};
 use drafts::Draft;
 use export::{CachedState, ExportRequest, UploadGrant};
-pub(super) use export::{fetch_state, forward_results, serve_upload};
+pub(super) use export::{ForwardResults, fetch_state, forward_results, serve_upload};
 use host::Host;
 pub(super) use host::serve as serve_stages;
 use routes::Occupied;

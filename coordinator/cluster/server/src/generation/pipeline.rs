@@ -106,6 +106,8 @@ struct Sequence {
     done_rows: usize,
     /// Rows of stage memory reserved for this sequence.
     reserved_rows: usize,
+    /// Whether the present route chose the whole completion.
+    is_own_text: bool,
 }
 
 /// A scored text, after the checked `part` was applied to it.
@@ -162,6 +164,14 @@ impl Pipeline {
             .is_some_and(|sequence| sequence.done_rows >= prefix.rows)
     }
 
+    /// Returns whether the last stage chose every token of a sequence's completion, from the rows
+    /// that it has now. Otherwise some came from the client or from an earlier route.
+    pub(super) fn is_own_text(&self, sequence: u64) -> bool {
+        self.sequences
+            .get(&sequence)
+            .is_some_and(|sequence| sequence.is_own_text)
+    }
+
     /// Returns the number of unfinished sequences.
     pub(super) fn running_count(&self) -> usize {
         self.running_rows().count()
@@ -206,6 +216,7 @@ impl Pipeline {
         });
         self.released.extend(dropped.map(|(number, _)| number));
         for sequence in self.sequences.values_mut() {
+            sequence.is_own_text = false;
             sequence.sent_rows = 0;
             sequence.done_rows = 0;
             sequence.draft.clear();
@@ -214,6 +225,7 @@ impl Pipeline {
 
     fn insert(&mut self, role: SequenceRole, tokens: Vec<u32>, reserved_rows: usize) -> u64 {
         let number = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
+        let is_own_text = matches!(&role, SequenceRole::Generating { prompt, .. } if prompt.completion.is_empty());
         self.sequences.insert(
             number,
             Sequence {
@@ -224,6 +236,7 @@ impl Pipeline {
                 sent_rows: 0,
                 done_rows: 0,
                 reserved_rows,
+                is_own_text,
             },
         );
         number
@@ -272,6 +285,7 @@ impl Pipeline {
         sequence.done_rows = sequence.sent_rows;
         sequence.reserved_rows = self.shape.max_rows(&prompt);
         sequence.tokens = tokens;
+        sequence.is_own_text = false;
         sequence.role = SequenceRole::Generating {
             prompt,
             end_tokens: Vec::new(),

@@ -122,11 +122,12 @@ impl Deployment {
             self.retained_at.insert(sequence, Instant::now());
             prefixes.push(Prefix::new(sequence, fed_rows(text)));
         }
+        let mut export = Export::new(request, prefixes.clone(), &self.shape.widths);
+        export.is_own_text = prefixes
+            .iter()
+            .all(|prefix| self.replicas[replica].is_own_text(prefix.sequence));
         self.export_count += 1;
-        self.exports.insert(
-            self.export_count,
-            Export::new(request, prefixes.clone(), &self.shape.widths),
-        );
+        self.exports.insert(self.export_count, export);
         let capacity = self
             .capacity(&self.replicas[replica].route(), hosts)
             .unwrap_or(0);
