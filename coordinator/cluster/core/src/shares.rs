@@ -21,16 +21,24 @@ impl State {
 
     /// Returns the job with the lowest usage among those with hot items (items that the scheduler
     /// must re-evaluate). Ties go to the job that arrived first.
+    ///
+    /// Layer groups that are ready to be proved go before all others: proving frees their
+    /// witnesses, which further commits would displace. They count towards usage all the same.
     pub(super) fn next_job(&self) -> Option<JobId> {
         let has_hot_items = |id: &&JobId| {
             self.jobs
                 .get(*id)
                 .is_some_and(|job| job.agenda.has_hot_items())
         };
+        let is_proving_groups = |id: &JobId| {
+            self.jobs
+                .get(id)
+                .is_some_and(|job| job.is_grouped && job.current_challenge().is_some())
+        };
         self.queue
             .iter()
             .filter(has_hot_items)
-            .min_by_key(|id| self.shares.usage(**id))
+            .min_by_key(|id| (!is_proving_groups(id), self.shares.usage(**id)))
             .copied()
     }
 
