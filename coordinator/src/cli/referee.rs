@@ -4,16 +4,17 @@
 
 use super::home::name_of;
 use super::output::Out;
-use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
+use obelysk_model::weights::segment_shapes;
 use obelysk_node::engine::Engine;
 use obelysk_node::machine::MemoryBudget;
 use obelysk_node::{CacheLimits, ModelFolder, SuiteEngine};
+use obelysk_protocol::circuit::segment_count;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Maximum weight size of any segment of a model that the coordinator will rerun. Proving a segment
-/// takes about three times that much memory.
-const MAX_SEGMENT_WEIGHT_BYTES: u64 = 256 << 20;
+/// Maximum weight size of a work item that the coordinator will rerun. Proving it takes about three
+/// times that much memory.
+const MAX_ITEM_WEIGHT_BYTES: usize = 256 << 20;
 /// The referee's memory budget. Disputes are rare, so its caches are sized like those of a small
 /// node.
 const BUDGET_BYTES: u64 = 1 << 30;
@@ -37,15 +38,20 @@ pub fn build_engine(out: &Out, models: Vec<ModelFolder>, folder: &Path) -> Optio
         .then(|| SuiteEngine::with_limits(None, false, small_models, limits).into_shared())
 }
 
-/// Returns whether the weights of every segment fit in `MAX_SEGMENT_WEIGHT_BYTES`.
+/// Returns whether the weights of every layer group, or else of every segment, are within the limit.
 fn is_small(model: &ModelFolder) -> bool {
-    let descriptor = &model.registered.descriptor;
-    let estimate =
-        ResourceEstimate::estimate(descriptor, descriptor.layer_count() as u64, 1, DEFAULT_RATE);
-    estimate.is_ok_and(|estimate| {
-        estimate
-            .segments
-            .iter()
-            .all(|segment| segment.weight_bytes <= MAX_SEGMENT_WEIGHT_BYTES)
+    let registered = &model.registered;
+    let descriptor = &registered.descriptor;
+    let items = if registered.is_grouped() {
+        registered.groups().ranges().to_vec()
+    } else {
+        (0..segment_count(descriptor))
+            .map(|segment| segment..segment + 1)
+            .collect()
+    };
+    items.into_iter().all(|segments| {
+        let shapes = segments.flat_map(|segment| segment_shapes(descriptor, segment));
+        let weights: usize = shapes.map(|(_, inputs, outputs)| inputs * outputs).sum();
+        weights * descriptor.weight_digits() <= MAX_ITEM_WEIGHT_BYTES
     })
 }
