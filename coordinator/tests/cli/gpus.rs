@@ -157,6 +157,7 @@ fn the_shim_device_counts_gpu_operations_without_a_gpu() {
             .as_array()
             .expect("a list");
         assert_eq!(segments.len(), 4);
+        assert_eq!(result["models"][0]["groups"], 2);
         // `waits` counts the calls that block until the device is idle. `committed_twice_bytes`
         // counts the codeword bytes that were hashed more than once.
         assert!(

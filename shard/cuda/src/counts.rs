@@ -2,6 +2,7 @@
 //! synchronisations, copies and repeated work. It measures no time.
 
 use crate::CudaBackend;
+use crate::estimate::{GroupEvent, prove_blank_group};
 use crate::host::Host;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::merge::merge;
@@ -167,9 +168,9 @@ pub fn count_driver_calls(
 
 /// A proof with all counts of its device operations.
 #[non_exhaustive]
-pub struct CountedProof {
+pub struct CountedProof<P = Proof> {
     /// The proof.
-    pub proof: Proof,
+    pub proof: P,
     /// Counts per segment, summed over all devices.
     pub segments: Vec<SegmentCounts>,
     /// Counts per device.
@@ -187,21 +188,33 @@ pub fn prove_counted_with_calls(
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
 ) -> Result<CountedProof, JobError> {
-    let segments = model.registered.segments(input).count();
-    let calls = Mutex::new(vec![DriverCalls::default(); segments]);
-    let take_calls = || backend.devices().map(Host::take_driver_calls);
-    take_calls().for_each(drop);
-    let after_step = |segment: usize| {
-        let mut calls = calls.lock().unwrap_or_else(PoisonError::into_inner);
-        take_calls().for_each(|step| calls[segment].add(&step));
-    };
-    let (proof, segments, gpus) = prove_and_count(backend, model, input, &after_step)?;
-    let calls = calls.into_inner().unwrap_or_else(PoisonError::into_inner);
-    Ok(CountedProof {
-        proof,
-        segments,
-        gpus,
-        calls,
+    count(backend, model, input, |after_step| {
+        let mode = model.registered.default_mode();
+        let progress = |_, done: usize, _| after_step(done - 1);
+        Ok(prove_with_mode(backend, model, input, mode, &progress)?.0)
+    })
+}
+
+/// Counts a model's layer groups on devices that compute nothing, and therefore make no proof. Each
+/// group runs alone, as on a node, and its opening is counted with its last span.
+///
+/// # Errors
+/// Same as [`prove_counted`].
+pub fn count_groups(
+    backend: &CudaBackend<Host>,
+    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
+    input: &PublicInput,
+) -> Result<CountedProof<()>, JobError> {
+    count(backend, model, input, |after_step| {
+        for group in ProofLayout::new(&model.registered, input).groups() {
+            let on_event = |event| match (event, group.spans().last()) {
+                (GroupEvent::Span(segment), _) => after_step(segment),
+                (GroupEvent::Proved, Some(span)) => after_step(span.start),
+                _ => {}
+            };
+            prove_blank_group(backend, model, input, group.index(), &on_event)?;
+        }
+        Ok(())
     })
 }
 
@@ -214,17 +227,17 @@ pub fn prove_counted_by_gpu(
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
 ) -> Result<(Proof, Vec<SegmentCounts>, Vec<GpuCounts>), JobError> {
-    prove_and_count(backend, model, input, &|_| ())
+    let counted = prove_counted_with_calls(backend, model, input)?;
+    Ok((counted.proof, counted.segments, counted.gpus))
 }
 
-/// Implements [`prove_counted_by_gpu`]. Calls `after_step` with the segment that was just committed
-/// or proved.
-fn prove_and_count(
+/// Counts the operations of `prove`, which reports each segment that it has committed or proved.
+fn count<P>(
     backend: &CudaBackend<Host>,
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
-    after_step: &(dyn Fn(usize) + Sync),
-) -> Result<(Proof, Vec<SegmentCounts>, Vec<GpuCounts>), JobError> {
+    prove: impl FnOnce(&(dyn Fn(usize) + Sync)) -> Result<P, JobError>,
+) -> Result<CountedProof<P>, JobError> {
     let descriptor = &model.registered.descriptor;
     // A device sees only the allocations of the memory pool, so the backend counts the buffers.
     let take_counts = || {
@@ -240,15 +253,17 @@ fn prove_and_count(
     let segment_count = model.registered.segments(input).count();
     let no_counts = |_| vec![Counts::default(); segment_count];
     let per_device = Mutex::new(take_counts().map(no_counts).collect::<Vec<_>>());
-    let progress = |_, done: usize, _| {
+    let calls = Mutex::new(vec![DriverCalls::default(); segment_count]);
+    let take_calls = || backend.devices().map(Host::take_driver_calls);
+    take_calls().for_each(drop);
+    let proof = prove(&|segment| {
         let mut per_device = per_device.lock().unwrap_or_else(PoisonError::into_inner);
         for (segments, counts) in per_device.iter_mut().zip(take_counts()) {
-            segments[done - 1].add(&counts);
+            segments[segment].add(&counts);
         }
-        after_step(done - 1);
-    };
-    let mode = model.registered.default_mode();
-    let (proof, _) = prove_with_mode(backend, model, input, mode, &progress)?;
+        let mut calls = calls.lock().unwrap_or_else(PoisonError::into_inner);
+        take_calls().for_each(|step| calls[segment].add(&step));
+    })?;
     let per_device = per_device
         .into_inner()
         .unwrap_or_else(PoisonError::into_inner)
@@ -268,13 +283,14 @@ fn prove_and_count(
         let span = layout.spans().find(|span| span.start == segment);
         compare_with_minimum(descriptor, input, span.unwrap_or(segment..segment + 1), sum)
     };
-    Ok((
+    Ok(CountedProof {
         proof,
-        (0..segment_count)
+        segments: (0..segment_count)
             .map(segment_total)
             .collect::<Result<_, _>>()?,
         gpus,
-    ))
+        calls: calls.into_inner().unwrap_or_else(PoisonError::into_inner),
+    })
 }
 
 /// Compares a span's counts with the minimum that its circuit requires.

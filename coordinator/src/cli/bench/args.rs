@@ -214,10 +214,10 @@ pub struct LayerArgs {
     #[arg(long, value_enum, default_value_t = CodewordStorage::Auto)]
     pub codewords: CodewordStorage,
     /// Merkle trees of the registration, as for `model register`. A peer uses its own default.
-    #[arg(long, value_enum, conflicts_with_all = ["device", "estimate"])]
+    #[arg(long, value_enum, conflicts_with = "estimate")]
     pub trees: Option<crate::cli::register::Trees>,
     /// Number of layer groups, as for `model register`. A peer uses its own default.
-    #[arg(long, value_name = "N", conflicts_with_all = ["device", "estimate"])]
+    #[arg(long, value_name = "N", conflicts_with = "estimate")]
     pub groups: Option<std::num::NonZeroUsize>,
     /// `shim` counts the GPU launches and copies for a shape of any size, without computing or
     /// timing anything. `cuda:N` measures one layer on GPU N, beside the estimate for it.

@@ -91,6 +91,11 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
             "an estimate is for one layer on one whole GPU: remove --layers, --split and --gpu-gib",
         ));
     }
+    if args.trees.is_some() || args.groups.is_some() {
+        return Err(Failure::input(
+            "a GPU is measured with the default groups: remove --trees and --groups",
+        ));
+    }
     let gpu = args
         .device
         .as_deref()

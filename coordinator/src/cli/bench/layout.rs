@@ -38,11 +38,20 @@ impl LayoutArgs {
         home: &Home,
         model: &RandomModel,
     ) -> Result<Registered, Failure> {
-        let descriptor = model.descriptor();
-        let request = LayoutRequest::new(&self.options(), home.defaults().recipe)?;
-        let layout = request.resolve(descriptor.clone(), descriptor.layer_count())?;
-        Ok(layout.blank_registration()?)
+        blank_registration(home, &self.options(), model)
     }
+}
+
+/// Like [`LayoutArgs::blank_registration`], for any options.
+pub fn blank_registration(
+    home: &Home,
+    options: &RegisterOptions,
+    model: &RandomModel,
+) -> Result<Registered, Failure> {
+    let descriptor = model.descriptor();
+    let request = LayoutRequest::new(options, home.defaults().recipe)?;
+    let layout = request.resolve(descriptor.clone(), descriptor.layer_count())?;
+    Ok(layout.blank_registration()?)
 }
 
 /// Parses a preset's name or a list of dimensions. `layers` replaces its number of layers.

@@ -6,29 +6,34 @@ use super::super::exit::{Code, ExitCodeExt as _, Failure};
 use super::super::home::Home;
 use super::super::output::{Out, format_size};
 use super::args::{BenchArgs, LayerArgs};
-use super::gpu::TILE_BUDGET_DIVISOR;
 use super::layer::random_model;
-use super::{Model, bench_input};
+use super::{Model, bench_input, layout};
 use obelysk_cuda::counts::{
-    BUDGET_BYTES, CountedProof, Counts, DriverCalls, GpuCounts, SegmentCounts,
+    BUDGET_BYTES, CountedProof, Counts, DriverCalls, GpuCounts, SegmentCounts, count_groups,
     prove_counted_with_calls,
 };
+use obelysk_cuda::estimate::write_blank_tree;
 use obelysk_cuda::groups::form_groups;
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, DeviceError, attempt};
 use obelysk_model::random_model::Shape;
 use obelysk_model::source::WEIGHT_BYTES;
-use obelysk_model::{StoredModel, WeightSource as _};
+use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::{ModelFolder, NodeSuite, local_prover};
+use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::aggregate::check_input;
-use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::job::LoadedModel;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_shard::group::weight_cache_bytes;
+use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::registration::{Codewords, register_with_codewords};
 use serde::Serialize;
+use std::path::Path;
 
 /// The value of `--device` that selects the shim.
 pub const DEVICE_NAME: &str = "shim";
+
+type ShimModel = LoadedModel<NodeSuite, CudaBackend<Host>>;
 
 /// Counts for one proof on GPUs that start with nothing cached.
 #[derive(Debug, Serialize)]
@@ -64,7 +69,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
         let input = bench_input(&model, tokens)?;
         let shim_model = folder.load_with_limits(
             WEIGHT_BYTES / 2,
-            BUDGET_BYTES / TILE_BUDGET_DIVISOR,
+            weight_cache_bytes(BUDGET_BYTES, &folder.registered),
             &|_| (),
         )?;
         let (proof, row) = count_operations(
@@ -72,7 +77,9 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
             vec![host.with_budget(BUDGET_BYTES)],
             &shim_model,
             &input,
+            prove_counted_with_calls,
         )?;
+        let proof = proof.write();
         if proof != local_prover::prove(&model, &input)?.0.write() {
             return Err(Failure {
                 code: Code::Internal,
@@ -104,23 +111,13 @@ fn count_model(
     let dir = tempfile::Builder::new()
         .prefix(".bench-")
         .tempdir_in(home.root())?;
-    // A counting device returns zeros, so it needs commitments that were made the same way. It
-    // cannot open a joint tree, whose leaves the CPU checks.
-    let mut security = model.registered.security;
-    if security.is_joint() {
-        out.note("without NVRTC, the counts are for separate trees, not this model's joint ones");
-        security = SecurityParams::standard(model.registered.descriptor.blowup_log());
-    }
-    let registered = register_with_codewords::<NodeSuite, _>(
-        &CudaBackend::new(Host::counting()),
+    let registered = register_blank(
+        out,
+        &model.registered,
         &*model.model,
-        security,
-        model.registered.manifest,
-        dir.path(),
         Codewords::default(),
-        &|_| (),
-    )
-    .code(Code::Input)?;
+        dir.path(),
+    )?;
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
         let mut input = bench_input(model, tokens)?;
@@ -130,10 +127,10 @@ fn count_model(
             registered.clone(),
             StoredModel::open(&folder.path, WEIGHT_BYTES / 2)?,
             dir.path().to_owned(),
-            BUDGET_BYTES / TILE_BUDGET_DIVISOR,
+            weight_cache_bytes(BUDGET_BYTES, &registered),
         );
         let devices = vec![Host::counting().with_budget(BUDGET_BYTES)];
-        rows.push(count_operations(out, devices, &counted, &input)?.1);
+        rows.push(count_only(out, devices, &counted, &input)?);
     }
     out.json(&serde_json::json!({ "device": DEVICE_NAME, "rows": rows, "compared": false }));
     Ok(())
@@ -163,21 +160,17 @@ pub fn count_layers(
         let dir = tempfile::Builder::new()
             .prefix(".bench-")
             .tempdir_in(home.root())?;
-        let backend = CudaBackend::new(Host::counting());
-        let security = SecurityParams::standard(source.descriptor().blowup_log());
-        let bar = out.bar(source.segments(), "registering");
-        let registered = register_with_codewords::<NodeSuite, _>(
-            &backend,
-            &source,
-            security,
-            // A random model has no tokenizer or other files, so its manifest digest is zero.
-            [0; 32],
-            dir.path(),
-            args.codewords.into(),
-            &|done| bar.set_position(done as u64),
-        );
-        bar.finish_and_clear();
-        let registered = registered.code(Code::Input)?;
+        let codewords = args.codewords.into();
+        let options = args.layout().options().codewords(codewords);
+        let planned = layout::blank_registration(home, &options, &source)?;
+        source.save_seed(dir.path())?;
+        // The layout chooses the row length and the code rate.
+        std::fs::write(
+            dir.path().join("descriptor.bin"),
+            encode(&planned.descriptor),
+        )?;
+        let open_weights = || StoredModel::open(dir.path(), 0);
+        let registered = register_blank(out, &planned, &open_weights()?, codewords, dir.path())?;
         let mut rows = Vec::new();
         for &tokens in &args.tokens {
             // No kernel runs, so the LM head always predicts token 0.
@@ -200,40 +193,86 @@ pub fn count_layers(
                 let dir = dir.path().to_owned();
                 let model = LoadedModel::with_tile_limit(
                     registered.clone(),
-                    source.clone(),
+                    open_weights()?,
                     dir,
-                    gpus * budget / TILE_BUDGET_DIVISOR,
+                    weight_cache_bytes(gpus * budget, &registered),
                 );
-                rows.push(
-                    count_operations(
-                        out,
-                        // `usize::MAX` is the number of the copy at which the simulated link
-                        // between the GPUs fails, so it never does.
-                        Host::counting()
-                            .with_budget(budget)
-                            .linked_devices(gpus, usize::MAX),
-                        &model,
-                        &input,
-                    )?
-                    .1,
-                );
+                rows.push(count_only(
+                    out,
+                    // `usize::MAX` is the number of the copy at which the simulated link
+                    // between the GPUs fails, so it never does.
+                    Host::counting()
+                        .with_budget(budget)
+                        .linked_devices(gpus, usize::MAX),
+                    &model,
+                    &input,
+                )?);
             }
         }
-        models.push(serde_json::json!({ "layers": layers, "rows": rows }));
+        models.push(serde_json::json!({ "layers": layers, "groups": registered.groups().count(), "rows": rows }));
     }
     out.json(&serde_json::json!({ "shape": args.shape, "device": DEVICE_NAME, "models": models }));
     Ok(())
 }
 
-fn count_operations(
+/// Returns a registration like `model` that a counting device can prove, with its trees in `dir`.
+/// Such a device returns zeros, so it cannot open real commitments.
+fn register_blank(
+    out: &Out,
+    model: &Registered,
+    weights: &dyn WeightSource,
+    codewords: Codewords,
+    dir: &Path,
+) -> Result<Registered, Failure> {
+    if model.is_grouped() {
+        for group in 0..model.groups().count() {
+            write_blank_tree(model, group, dir).code(Code::Input)?;
+        }
+        return Ok(model.clone());
+    }
+    let mut security = model.security;
+    if security.is_joint() {
+        out.note("no kernel runs, so the counts are for separate trees instead of joint ones");
+        security = SecurityParams::standard(model.descriptor.blowup_log());
+    }
+    let bar = out.bar(weights.segments(), "registering");
+    let registered = register_with_codewords::<NodeSuite, _>(
+        &CudaBackend::new(Host::counting()),
+        weights,
+        security,
+        model.manifest,
+        dir,
+        codewords,
+        &|done| bar.set_position(done as u64),
+    );
+    bar.finish_and_clear();
+    registered.code(Code::Input)
+}
+
+/// Counts operations on devices that run no kernel.
+fn count_only(
     out: &Out,
     devices: Vec<Host>,
-    model: &LoadedModel<NodeSuite, CudaBackend<Host>>,
+    model: &ShimModel,
     input: &PublicInput,
-) -> Result<(Vec<u8>, Row), Failure> {
+) -> Result<Row, Failure> {
+    Ok(if model.registered.is_grouped() {
+        count_operations(out, devices, model, input, count_groups)?.1
+    } else {
+        count_operations(out, devices, model, input, prove_counted_with_calls)?.1
+    })
+}
+
+fn count_operations<P>(
+    out: &Out,
+    devices: Vec<Host>,
+    model: &ShimModel,
+    input: &PublicInput,
+    prove: impl Fn(&CudaBackend<Host>, &ShimModel, &PublicInput) -> Result<CountedProof<P>, JobError>,
+) -> Result<(P, Row), Failure> {
     let backend = form_groups(devices, usize::MAX).swap_remove(0);
     let spinner = out.spinner(format!("counting {} tokens", input.tokens()));
-    let outcome = attempt(|| prove_counted_with_calls(&backend, model, input));
+    let outcome = attempt(|| prove(&backend, model, input));
     spinner.finish_and_clear();
     let CountedProof {
         proof,
@@ -251,7 +290,7 @@ fn count_operations(
         driver_calls: calls.iter().map(DriverCalls::total).collect(),
     };
     print_row(out, &row);
-    Ok((proof.write(), row))
+    Ok((proof, row))
 }
 
 fn print_row(out: &Out, row: &Row) {

@@ -79,13 +79,7 @@ impl<'a, D: Device> BlankGroup<'a, D> {
             epoch: None,
         };
         let registered = registered.with_blank_groups(groups).map_err(job_error)?;
-        let log_n = registered.opening().log_n();
-        let node_count = (2 << (log_n - pruned_levels(log_n))) - 1;
-        (registered.group_roots().get(index))
-            .and_then(|&root| JointTree::from_nodes(vec![root; node_count]))
-            .ok_or_else(|| job_error("the model has no such group"))?
-            .write(&group_tree_path(scratch, index))
-            .map_err(job_error)?;
+        write_blank_tree(&registered, index, scratch)?;
         let tile_bytes = weight_cache_bytes(backend.own_memory().unwrap_or(0), &registered);
         let weights = ZeroWeights(descriptor.clone());
         let model =
@@ -117,22 +111,44 @@ impl<'a, D: Device> BlankGroup<'a, D> {
         input: &PublicInput,
         on_event: &(dyn Fn(GroupEvent) + Sync),
     ) -> Result<(), EstimateError> {
-        let registered = &self.model.registered;
-        let segments = ProofLayout::new(registered, input).groups()[self.index].segments();
-        let state = vec![0; state_len(&registered.descriptor, input, segments.start)];
-        match attempt(|| {
-            prove_group_alone(
-                self.backend,
-                &self.model,
-                input,
-                self.index,
-                state,
-                on_event,
-            )
-        })? {
-            // The very last step compares the opened symbols with the roots.
-            Ok(()) | Err(JobError::Aggregate(AggregateError::Answer { .. })) => Ok(()),
-            Err(error) => Err(job_error(error)),
-        }
+        attempt(|| prove_blank_group(self.backend, &self.model, input, self.index, on_event))?
+            .map_err(job_error)
+    }
+}
+
+/// Writes a tree for group `index` that has the registered root, but commits to nothing.
+///
+/// # Errors
+/// [`EstimateError::Job`] if the model has no such group, or the file cannot be written.
+pub fn write_blank_tree(
+    registered: &Registered,
+    index: usize,
+    scratch: &Path,
+) -> Result<(), EstimateError> {
+    let log_n = registered.opening().log_n();
+    let node_count = (2 << (log_n - pruned_levels(log_n))) - 1;
+    (registered.group_roots().get(index))
+        .and_then(|&root| JointTree::from_nodes(vec![root; node_count]))
+        .ok_or_else(|| job_error("the model has no such group"))?
+        .write(&group_tree_path(scratch, index))
+        .map_err(job_error)?;
+    Ok(())
+}
+
+/// Makes every call of a group's proof on a device whose downloads are zeros.
+pub(crate) fn prove_blank_group<D: Device>(
+    backend: &CudaBackend<D>,
+    model: &LoadedModel<Blake2s, CudaBackend<D>>,
+    input: &PublicInput,
+    index: usize,
+    on_event: &(dyn Fn(GroupEvent) + Sync),
+) -> Result<(), JobError> {
+    let registered = &model.registered;
+    let segments = ProofLayout::new(registered, input).groups()[index].segments();
+    let state = vec![0; state_len(&registered.descriptor, input, segments.start)];
+    match prove_group_alone(backend, model, input, index, state, on_event) {
+        // The very last step compares the opened symbols with the roots.
+        Err(JobError::Aggregate(AggregateError::Answer { .. })) => Ok(()),
+        outcome => outcome,
     }
 }

@@ -16,7 +16,8 @@ mod spec;
 mod timeline;
 mod tracer;
 
-pub use blank_model::BlankGroup;
+pub(crate) use blank_model::prove_blank_group;
+pub use blank_model::{BlankGroup, write_blank_tree};
 pub use group::{GroupEstimate, estimate_group};
 pub use layer::{EstimateError, LayerEstimate, estimate_layer, prove_around_layer};
 pub use sample_group::{GroupEvent, SampleGroup, prove_group_alone};

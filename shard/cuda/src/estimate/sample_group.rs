@@ -109,6 +109,8 @@ pub enum GroupEvent {
     Committing,
     /// The state for the next group is known.
     Output,
+    /// The span that starts at this segment is committed, or later proved.
+    Span(usize),
     /// The root is known.
     Committed,
     /// The seed is known.
@@ -126,7 +128,7 @@ impl GroupEvent {
         match self {
             Self::Committing | Self::Proving => Some(true),
             Self::Committed | Self::Proved => Some(false),
-            Self::Output | Self::Opening => None,
+            Self::Output | Self::Span(_) | Self::Opening => None,
         }
     }
 }
@@ -149,7 +151,16 @@ pub fn prove_group_alone<D: Device>(
     let layout = ProofLayout::new(registered, input);
     let group = layout.groups().get(index).ok_or(JobError::Place)?;
     let devices = [ProverDevice { backend, model }];
-    let prover = GroupProver::new(&devices, group)?;
+    let spans = group.spans();
+    let steps = AtomicUsize::new(0);
+    let progress = |_| {
+        let step = steps.fetch_add(1, Ordering::Relaxed);
+        on_event(GroupEvent::Span(spans[step % spans.len()].start));
+        if step + 1 == 2 * spans.len() {
+            on_event(GroupEvent::Opening);
+        }
+    };
+    let prover = GroupProver::new(&devices, group)?.with_progress(&progress);
 
     on_event(GroupEvent::Committing);
     let on_output = |_| on_event(GroupEvent::Output);
@@ -157,16 +168,8 @@ pub fn prove_group_alone<D: Device>(
     on_event(GroupEvent::Committed);
 
     let seed = ProofSeed::draw(backend, registered, &statement, committed.roots());
-    let spans_left = AtomicUsize::new(group.spans().len());
-    let progress = |_| {
-        if spans_left.fetch_sub(1, Ordering::Relaxed) == 1 {
-            on_event(GroupEvent::Opening);
-        }
-    };
     on_event(GroupEvent::Proving);
-    let piece = prover
-        .with_progress(&progress)
-        .prove(&statement, &seed, committed);
+    let piece = prover.prove(&statement, &seed, committed);
     on_event(GroupEvent::Proved);
     piece.map(drop)
 }
