@@ -4,8 +4,9 @@
 use crate::lab::{Lab, Machine};
 use obelysk_model::toy::{Shape, model_with_shape};
 use obelysk_node::{NodeBackend, NodeSuite};
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::registration::register;
+use obelysk_shard::registration::{register, register_groups};
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
@@ -129,8 +130,20 @@ impl Fleet {
     /// returns `None` if the lab cannot be set up.
     #[track_caller]
     pub fn start(nodes: usize) -> Option<Self> {
+        Self::start_with(nodes, None)
+    }
+
+    /// Like [`Self::start`], with layer groups instead of separate trees.
+    #[track_caller]
+    pub fn start_grouped(nodes: usize) -> Option<Self> {
+        let groups = Groups::from_sizes([2; LAYERS / 2 + 1]).expect("groups");
+        Self::start_with(nodes, Some(&groups))
+    }
+
+    #[track_caller]
+    fn start_with(nodes: usize, groups: Option<&Groups>) -> Option<Self> {
         let lab = Lab::create(nodes as u32 + 1)?;
-        let folder = prepare_folder(SETTINGS);
+        let folder = prepare_folder_with(SETTINGS, groups);
         let host = Lab::address(COORDINATOR);
         let listen = format!("{host}:7450");
         let serve = [
@@ -298,18 +311,30 @@ impl Fleet {
 
 /// Creates a temporary folder with a registered model and the coordinator's settings.
 pub fn prepare_folder(settings: &str) -> TempDir {
+    prepare_folder_with(settings, None)
+}
+
+fn prepare_folder_with(settings: &str, groups: Option<&Groups>) -> TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     let model_folder = folder.path().join("home/models/toy");
     let model = model_with_shape(5, SHAPE);
     model.save(&model_folder, None).expect("saved");
-    let registered = register::<NodeSuite, _>(
-        &NodeBackend::default(),
-        &model,
-        SecurityParams::standard(2),
-        [7; 32],
-        &model_folder,
-        &|_| (),
-    );
+    let backend = NodeBackend::default();
+    let security = SecurityParams::standard(2);
+    let registered = match groups {
+        Some(groups) => register_groups::<NodeSuite, _>(
+            &backend,
+            &model,
+            groups,
+            security,
+            [7; 32],
+            &model_folder,
+            &|_| (),
+        ),
+        None => {
+            register::<NodeSuite, _>(&backend, &model, security, [7; 32], &model_folder, &|_| ())
+        }
+    };
     std::fs::write(
         model_folder.join("registered.obr"),
         registered.expect("registers").write(),
