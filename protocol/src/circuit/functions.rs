@@ -132,15 +132,13 @@ impl FunctionLayout {
     /// [`BuildError`] if no circuits can be built from the descriptor, or if it has layer
     /// features.
     pub fn of_model(descriptor: &Descriptor, exp: &ExpTables) -> Result<Self, BuildError> {
-        if descriptor
+        if let Some(feature) = descriptor
             .int16()
-            .is_some_and(|model| model.has_layer_features())
+            .and_then(|model| model.layer_feature_name())
         {
             return Err(BuildError::Shape {
                 segment: descriptor.name().to_owned(),
-                reason: "the contract does not verify layer features, such as experts: register \
-                    the model with the suite blake2s"
-                    .to_owned(),
+                reason: format!("the model has {feature}, which the contract does not verify"),
             });
         }
         let input = smallest_input(descriptor);

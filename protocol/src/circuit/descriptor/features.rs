@@ -292,6 +292,33 @@ impl Int16Model {
         self.layers.iter().any(Int16Layer::has_features)
     }
 
+    /// Names one of the model's layer features for a message, if it has any.
+    #[must_use]
+    pub fn layer_feature_name(&self) -> Option<&'static str> {
+        let any = |has: fn(&LayerFeatures) -> bool| {
+            self.layers.iter().any(|layer| has(&layer.features()))
+        };
+        [
+            (any(|f| f.experts.is_some()), "a mixture of experts"),
+            (any(|f| f.slice.is_some()), "sliced layers"),
+            (any(|f| !f.sinks.is_empty()), "attention sinks"),
+            (any(|f| f.qk_norm.is_some()), "norms of queries and keys"),
+            (any(|f| f.post_norms.is_some()), "norms after its branches"),
+            (any(|f| f.score_cap.or(f.logit_cap).is_some()), "a soft cap"),
+            (
+                any(|f| f.frequencies.is_some()),
+                "rotary frequencies that differ between layers",
+            ),
+            (
+                any(|f| f.mix_fraction != 0 || f.stream_shift != 0),
+                "extended precision",
+            ),
+            (self.has_layer_features(), "layer features"),
+        ]
+        .into_iter()
+        .find_map(|(is_present, name)| is_present.then_some(name))
+    }
+
     /// Returns the soft cap on the logits, if it is part of the proved function.
     #[must_use]
     pub fn logit_cap(&self) -> Option<SoftCap> {
