@@ -90,6 +90,11 @@ fn checked_in_artifacts_match_their_sources() {
             cairo.join("artifacts/records"),
         ),
         (
+            cairo.join("example"),
+            "example::Decision",
+            cairo.join("artifacts/example"),
+        ),
+        (
             cairo.join("spend"),
             "obelysk_spend::SpendVerifier",
             cairo.join("artifacts/spend"),
