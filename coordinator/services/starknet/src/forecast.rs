@@ -13,7 +13,7 @@ use crate::transaction::CALL_OVERHEAD;
 use obelysk_protocol::chain::calldata::{OpenedShape, TreeShape};
 use obelysk_protocol::chain::calls::{Limits, MAX_CALL, MAX_CARRIED, takes_second_encoding};
 use obelysk_protocol::chain::cost;
-use obelysk_protocol::chain::joint::Plan;
+use obelysk_protocol::chain::joint::{Plan, Work};
 use obelysk_protocol::chain::lists::evaluations;
 use obelysk_protocol::chain::{HALVES, NONCES, Program, SYMBOLS, Shape, programs};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -30,7 +30,11 @@ pub use crate::compat::forecast::*;
 /// minimises the number of queries, which drives the cost of calldata and gas.
 pub const CHAIN_RATE: u8 = 4;
 pub(crate) const TREE_FELT_GAS: u64 = cost::TREE_FELT_GAS;
+/// The share of their planned gas that calls for joint trees were measured not to use, in percent.
+/// The planner's rates cannot be lowered, because journals depend on its packing.
+const UNUSED_TREE_GAS_PERCENT: u64 = 12;
 const TREES_LABEL: &str = "trees";
+pub(crate) const JOIN_LABEL: &str = "join";
 
 /// Breakdown of a session's calldata, in felts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -58,6 +62,8 @@ pub struct Forecast {
     max_felts: usize,
     /// Estimated L2 gas of each call.
     gas: Vec<u64>,
+    /// The part of the calls' gas that is not expected to be used.
+    unused_gas: u64,
     /// Maximum gas of the calls that share a transaction, if not only their size limits them.
     max_gas: Option<u64>,
     /// The number of transactions that any account can send, if these are too full for some.
@@ -124,12 +130,21 @@ impl Forecast {
         }
         model.opening().validate().map_err(input_error)?;
         let programs = programs(&model, shape).map_err(input_error)?;
+        Self::at_typical_positions(&model, shape, &programs)
+    }
+
+    /// Forecasts a session of a model that is registered for on-chain verification.
+    pub(crate) fn at_typical_positions(
+        model: &Registered,
+        shape: &Shape,
+        programs: &[Program],
+    ) -> Result<Self, ChainError> {
         let positions = typical_positions(&model.opening());
-        let carried = Self::from_programs(&model, shape, &programs, &positions, MAX_CARRIED)?;
+        let carried = Self::from_programs(model, shape, programs, &positions, MAX_CARRIED)?;
         if !model.is_joint() {
             return Ok(carried);
         }
-        let plan = Plan::new(&model, shape, &programs, &positions, Limits::FULL);
+        let plan = Plan::new(model, shape, programs, &positions, Limits::FULL);
         Ok(Self {
             carried_transactions: Some(carried.transactions()),
             ..Self::from_plan(plan.map_err(input_error)?, Limits::FULL)
@@ -150,6 +165,9 @@ impl Forecast {
             ..Self::default()
         };
         for call in plan.calls {
+            if matches!(call.work, Work::Trees { .. }) {
+                forecast.unused_gas += call.gas * UNUSED_TREE_GAS_PERCENT / 100;
+            }
             forecast.add_call(call.label, call.felts, call.gas);
         }
         forecast
@@ -246,7 +264,7 @@ impl Forecast {
             + extension_felts(params.clear_len())
             + 1;
         forecast.add_entry_call(
-            "join",
+            JOIN_LABEL,
             session_felts + 4 + 3 * segments + reduced_claim_felts + header_felts + folding_felts,
         );
         forecast.add_open_trees_calls(params, &trees, positions);
@@ -414,7 +432,7 @@ impl Forecast {
     /// Returns the approximate total L2 gas, for an account that is charged by gas rather than by
     /// Cairo steps.
     pub fn l2_gas(&self) -> u64 {
-        self.gas.iter().sum()
+        self.gas.iter().sum::<u64>() - self.unused_gas
     }
 }
 
@@ -457,6 +475,6 @@ pub fn typical_positions(params: &OpeningParams) -> Vec<usize> {
     positions
 }
 
-fn input_error(reason: impl std::fmt::Display) -> ChainError {
+pub(crate) fn input_error(reason: impl std::fmt::Display) -> ChainError {
     ChainError::Input(reason.to_string())
 }

@@ -6,6 +6,8 @@
 //! process has it open, if it belongs to another session, or if a line is missing. It contains no
 //! key; signatures are recomputed from its entries.
 
+pub mod replication;
+
 use crate::ChainError;
 use crate::chain::LandedTransaction;
 use crate::fee::Bounds;

@@ -27,6 +27,7 @@ pub mod fee;
 pub mod forecast;
 pub mod journal;
 mod keystore;
+pub mod model_cost;
 mod network;
 pub mod new_account;
 mod number;

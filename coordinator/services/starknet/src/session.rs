@@ -249,6 +249,8 @@ impl<'a> Session<'a> {
     /// that reverted is not retried unless `retry_reverted` is set.
     pub async fn run(&mut self) -> Result<Vec<LandedTransaction>, ChainError> {
         self.check_chain().await?;
+        // An open attempt is about to be resent, and may not have been replicated yet.
+        self.replicate_journal().await?;
         for step in 0..self.steps.len() {
             match self.resolve_open_attempts(step).await {
                 Err(ChainError::Dropped { hash, reason, .. })
@@ -296,7 +298,24 @@ impl<'a> Session<'a> {
             }
             remaining = &remaining[batch.len()..];
         }
+        self.replicate_journal().await?;
         Ok(self.completed_transactions())
+    }
+
+    async fn replicate_journal(&self) -> Result<(), ChainError> {
+        let progress = match self.steps {
+            [only] => only.label.clone(),
+            steps => format!(
+                "{} of {} transactions, {} STRK paid",
+                self.records()
+                    .iter()
+                    .filter(|record| record.done.is_some())
+                    .count(),
+                steps.len(),
+                strk_rounded_up(self.paid())
+            ),
+        };
+        self.journal.replicate(progress).await
     }
 
     /// Reports progress after a step of a multi-step session has completed.
@@ -527,6 +546,7 @@ impl<'a> Session<'a> {
                 offer: None,
             },
         })?;
+        self.replicate_journal().await?;
         Ok(Some(signed))
     }
 

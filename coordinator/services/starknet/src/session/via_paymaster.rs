@@ -145,6 +145,7 @@ impl Session<'_> {
                 offer: Some(offer),
             };
             self.journal.push(Entry::Signed { step, attempt })?;
+            self.replicate_journal().await?;
             self.resolve_open_attempts(step).await?;
             if self.journal.records()[step].done.is_some() {
                 return Ok(());

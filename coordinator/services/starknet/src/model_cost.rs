@@ -1,0 +1,202 @@
+//! Decides before any proving whether the contract can verify a model or a job, and what that
+//! costs. Contacts no node.
+
+use crate::ChainError;
+use crate::fee::{MAX_L2_GAS, MIN_L2_PRICE, strk_rounded_up};
+use crate::forecast::{Forecast, JOIN_LABEL, input_error};
+use crate::network::Network;
+use crate::session::MAX_STEPS;
+use obelysk_protocol::chain::calls::{self, MAX_CALL};
+use obelysk_protocol::chain::{Shape, programs};
+use obelysk_protocol::circuit::descriptor::MAX_INT8_TOKENS;
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::Registered;
+use serde::Serialize;
+use std::fmt;
+
+/// Length of the text by whose cost models are compared, in tokens.
+const TYPICAL_TOKENS: u32 = 64;
+/// Half of a forecast text is its answer, up to this many tokens.
+const MAX_ANSWER_TOKENS: u32 = 64;
+/// Rows in the smallest block of a long text. The size of a call changes with the number of blocks.
+const BLOCK_ROWS: u32 = 64;
+
+/// Returns the reason why the contract verifies no proof of this kind of registration, if any.
+#[must_use]
+pub fn unsupported(model: &Registered) -> Option<String> {
+    let int16 = model.descriptor.int16();
+    if let Some(feature) = int16.and_then(|model| model.layer_feature_name()) {
+        return Some(format!(
+            "the model has {feature}, which the contract does not verify"
+        ));
+    }
+    let reason = if model.suite() != Poseidon252::ID {
+        "the contract needs a model with public weights, registered with --suite poseidon252"
+    } else if model.is_grouped() {
+        "the contract cannot verify layer groups: register the model with --trees joint"
+    } else {
+        return None;
+    };
+    Some(reason.to_owned())
+}
+
+/// The estimated cost of submitting one proof.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct JobCost {
+    /// Number of tokens in all prompts and answers.
+    pub tokens: u64,
+    /// Number of transactions from an account that is charged by gas, without the one that
+    /// registers the model.
+    pub transactions: usize,
+    /// Their L2 gas.
+    pub l2_gas: u64,
+    /// Whether each segment has its own opening, which costs more than these figures.
+    pub is_lower_bound: bool,
+}
+
+impl JobCost {
+    /// Estimates the cost of the proof of an input.
+    ///
+    /// # Errors
+    /// The reason why that proof could not be submitted, and what to change.
+    pub fn new(model: &Registered, input: &PublicInput, mode: Mode) -> Result<Self, ChainError> {
+        Self::of_shape(model, &Shape::of(input), mode)
+    }
+
+    fn of_shape(model: &Registered, shape: &Shape, mode: Mode) -> Result<Self, ChainError> {
+        if let Some(reason) = unsupported(model) {
+            return Err(ChainError::Input(reason));
+        }
+        model.opening().validate().map_err(input_error)?;
+        let programs = programs(model, shape).map_err(input_error)?;
+        calls::descriptor(model, shape, &programs).map_err(input_error)?;
+        let forecast = Forecast::at_typical_positions(model, shape, &programs)?;
+        let cost = Self {
+            tokens: shape.ids(),
+            transactions: forecast.transactions(),
+            l2_gas: forecast.l2_gas(),
+            is_lower_bound: model.opens_each(mode),
+        };
+        match cost.exceeded_limit(&forecast) {
+            Some(limit) => Err(input_error(format!("with {} tokens, {limit}", cost.tokens))),
+            None => Ok(cost),
+        }
+    }
+
+    fn exceeded_limit(&self, forecast: &Forecast) -> Option<String> {
+        const SHORTEN: &str = "prove fewer tokens at once, or use a smaller model";
+        for ((label, felts), &gas) in forecast.calls.iter().zip(forecast.call_gas()) {
+            let remedy = match label.as_str() {
+                JOIN_LABEL if self.is_lower_bound => continue,
+                JOIN_LABEL => "register the model with --trees joint",
+                _ => SHORTEN,
+            };
+            if *felts > MAX_CALL {
+                return Some(format!(
+                    "the call `{label}` needs {felts} felts, but a transaction holds {MAX_CALL}: \
+                     {remedy}"
+                ));
+            }
+            if gas > MAX_L2_GAS {
+                return Some(format!(
+                    "the call `{label}` needs about {gas} L2 gas, but a transaction may use \
+                     {MAX_L2_GAS}: {remedy}"
+                ));
+            }
+        }
+        (self.transactions > MAX_STEPS)
+            .then(|| format!("a proof needs more than {MAX_STEPS} transactions: {SHORTEN}"))
+    }
+
+    /// Returns the fee in fri at a network's lowest gas price, if it has one.
+    #[must_use]
+    pub fn lowest_fee(&self, network: &Network) -> Option<u128> {
+        network.public_name().map(|_| self.lowest_public_fee())
+    }
+
+    fn lowest_public_fee(&self) -> u128 {
+        u128::from(self.l2_gas) * MIN_L2_PRICE
+    }
+}
+
+impl fmt::Display for JobCost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} {} transactions, {:.2} G of L2 gas, {} STRK at the lowest public price",
+            if self.is_lower_bound {
+                "at least"
+            } else {
+                "about"
+            },
+            self.transactions,
+            self.l2_gas as f64 / 1e9,
+            strk_rounded_up(self.lowest_public_fee())
+        )
+    }
+}
+
+/// The cost of a model's proofs in mode 2, and the longest text that can be submitted. Half of each
+/// text, up to 64 tokens, is the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ModelCost {
+    /// A text of 64 tokens, or the longest if that is shorter.
+    pub typical: JobCost,
+    /// The longest text, rounded down to whole blocks of rows.
+    pub longest: JobCost,
+}
+
+impl ModelCost {
+    /// Estimates the costs from a registration, whose roots may be blank.
+    ///
+    /// # Errors
+    /// The reason why not even the shortest text can be submitted.
+    pub fn new(model: &Registered) -> Result<Self, ChainError> {
+        let is_decoder = model.descriptor.generates();
+        let cost = |tokens: u32| {
+            let answer = (tokens / 2).min(MAX_ANSWER_TOKENS);
+            let shape = if is_decoder {
+                Shape::Sequences(vec![Sequence::greedy(tokens - answer, answer)])
+            } else {
+                Shape::Text(tokens as usize)
+            };
+            JobCost::of_shape(model, &shape, Mode::Aggregated)
+        };
+        let typical_tokens = TYPICAL_TOKENS.min(model.descriptor.positions());
+        let typical = cost(typical_tokens).ok();
+        // A decoder's last token has no row.
+        let tokens_of =
+            |rows: u32| (rows + u32::from(is_decoder)).min(model.descriptor.positions());
+        let mut longest = typical.map_or_else(|| cost(tokens_of(1)), Ok)?;
+        let first_rows = typical.map_or(1, |_| typical_tokens) + 1;
+        let has_blocks = model.descriptor.int16().is_some();
+        // Long texts take long to forecast and rarely fit, so bisection would be slower.
+        for rows in first_rows..=MAX_INT8_TOKENS as u32 {
+            let is_full = rows.is_power_of_two() || has_blocks && rows.is_multiple_of(BLOCK_ROWS);
+            if is_full && u64::from(tokens_of(rows)) > longest.tokens {
+                let Ok(found) = cost(tokens_of(rows)) else {
+                    break;
+                };
+                longest = found;
+            }
+        }
+        Ok(Self {
+            typical: typical.unwrap_or(longest),
+            longest,
+        })
+    }
+
+    /// Describes the typical and the longest text, in one line each.
+    #[must_use]
+    pub fn lines(&self) -> [String; 2] {
+        let Self { typical, longest } = self;
+        [
+            format!("{} tokens: {typical}", typical.tokens),
+            format!("at most {} tokens: {longest}", longest.tokens),
+        ]
+    }
+}
