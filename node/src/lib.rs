@@ -42,7 +42,7 @@ pub use obelysk_net::{
     transport, usage,
 };
 #[doc(hidden)]
-pub use obelysk_net::{service, watch};
+pub use obelysk_net::{backoff, service, watch};
 #[doc(inline)]
 pub use obelysk_sdk::internal::encoder::Encoder;
 #[doc(inline)]

@@ -314,7 +314,7 @@ fn nothing_is_called_stored_unless_the_service_confirms_it() {
             2,
             "does not respond like an upload service",
         ),
-        Case("irys:", accept_item, 3, "cannot return it"),
+        Case("irys:", accept_item, 3, "not yet confirmed"),
         Case(
             "irys:",
             |request| on_upload(request, Response::new(201, "")),
@@ -333,7 +333,7 @@ fn nothing_is_called_stored_unless_the_service_confirms_it() {
             3,
             "OBELYSK_ARWEAVE_KEY",
         ),
-        Case("arweave:", accept_item, 3, "cannot return it"),
+        Case("arweave:", accept_item, 3, "not yet confirmed"),
         Case("ipfs:", fail_to_pin, 3, r"is not pinned\u{1b}"),
         Case(
             "",
@@ -379,6 +379,7 @@ fn nothing_is_called_stored_unless_the_service_confirms_it() {
         let variables = [
             ("IRYS_TOKEN", WALLET_KEY),
             ("MARKETPLACE_URL", &url),
+            ("OBELYSK_STORE_CONFIRM_SECONDS", "0"),
             ("MARKETPLACE_API_KEY", "hush"),
         ];
         let command = report.command(&["--privacy", "private", "--store", &store]);
@@ -390,6 +391,32 @@ fn nothing_is_called_stored_unless_the_service_confirms_it() {
             "{message}"
         );
     }
+}
+
+#[test]
+fn a_late_confirmation_is_awaited() {
+    let first_upload = std::sync::OnceLock::new();
+    let server = MockServer::start(move |request| {
+        if request.method == "POST" {
+            first_upload.get_or_init(std::time::Instant::now);
+            ok(json!({ "id": BASE64URL_NOPAD.encode(&item_id(request)) }))
+        } else if first_upload
+            .get()
+            .is_some_and(|at| at.elapsed().as_secs() >= 4)
+        {
+            ok(json!({ "status": "CONFIRMED" }))
+        } else {
+            not_found()
+        }
+    });
+    let report = Report::new("late-confirmation");
+    let store = format!("arweave:{}", server.url());
+    run_with(
+        report.command(&["--privacy", "private", "--store", &store]),
+        &[],
+    )
+    .expect(0);
+    assert!(report.manifest()["files"][0]["address"].is_string());
 }
 
 #[test]

@@ -17,10 +17,11 @@ use crate::cli::exit::Failure;
 use crate::cli::output::format_size;
 use crate::cli::secrets::loaded::variable;
 use data_encoding::BASE64URL_NOPAD;
+use obelysk_node::backoff::Backoff;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::Value;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
 /// Environment variable with the URL of an Irys node.
@@ -35,9 +36,13 @@ const IRYS_CHUNKING_BYTES: u64 = 50_000_000;
 const IRYS_CHUNK_BYTES: u64 = 25_000_000;
 /// Turbo has each route with and without this prefix, and a proxy may pass only one of the two.
 const TURBO_VERSION_PREFIX: &str = "v1/";
-/// A service may need a moment to index an item, so it is asked this often, with these pauses.
-const CONFIRM_ATTEMPTS: u32 = 5;
-const CONFIRM_PAUSE: Duration = Duration::from_millis(700);
+/// Seconds that a service gets to confirm each started GiB of an item, as in Turbo's SDK.
+const CONFIRM_S_PER_GIB: u64 = 150;
+/// Environment variable with the seconds to wait for a confirmation instead.
+const CONFIRM_VARIABLE: &str = "OBELYSK_STORE_CONFIRM_SECONDS";
+/// The first and the longest pause between two requests for a confirmation.
+const MIN_CONFIRM_PAUSE: Duration = Duration::from_millis(500);
+const MAX_CONFIRM_PAUSE: Duration = Duration::from_secs(10);
 /// Error message for a key in an unknown format. It follows the name of the environment variable.
 const INVALID_KEY_MESSAGE: &str = "is not a Solana wallet key: give the JSON array from a \
                                    `solana-keygen` file, or the base58 key that a wallet exports";
@@ -148,6 +153,7 @@ impl ArweaveStore {
     /// Uploads one file, and returns its address once the service has confirmed it.
     pub fn upload_file(&self, file: &LocalFile) -> Result<String, StoreError> {
         let item = DataItem::sign(&self.wallet, file).map_err(|error| file.read_error(&error))?;
+        let timeout = confirmation_timeout(item.bytes)?;
         let mut prefix = "";
         let mut response = if self.service == Service::Irys && item.bytes >= IRYS_CHUNKING_BYTES {
             self.send_in_chunks(&item, file)?
@@ -179,16 +185,18 @@ impl ArweaveStore {
             None if self.service == Service::Irys => vec![base58_id.as_str(), &base64_id],
             None => vec![base64_id.as_str()],
         };
-        for attempt in 0..CONFIRM_ATTEMPTS {
-            std::thread::sleep(CONFIRM_PAUSE * attempt.min(1));
-            for id in &ids {
-                if self.has_item(prefix, id)? {
-                    return Ok(self.address(id));
-                }
-            }
+        if let Some(id) = self.wait_for_item(prefix, &ids, timeout)? {
+            return Ok(self.address(id));
         }
+        // An accepted item is probably stored and paid for, so no other store is tried.
         Err(if response.status == 200 {
-            StoreError::lost(&file.name())
+            StoreError::Mismatch(format!(
+                "accepted {} as item {}, but it is not yet confirmed after {} s: look that id up \
+                 later, or repeat the command",
+                file.name(),
+                ids[0],
+                timeout.as_secs()
+            ))
         } else {
             StoreError::Unavailable(format!(
                 "has not confirmed {} ({}): check your funds there",
@@ -196,6 +204,28 @@ impl ArweaveStore {
                 response.status.as_u16()
             ))
         })
+    }
+
+    /// Returns the id under which the service confirms an item, or `None` after the timeout.
+    fn wait_for_item<'a>(
+        &self,
+        prefix: &str,
+        ids: &[&'a str],
+        timeout: Duration,
+    ) -> Result<Option<&'a str>, StoreError> {
+        let started = Instant::now();
+        let mut backoff = Backoff::new(MIN_CONFIRM_PAUSE, MAX_CONFIRM_PAUSE);
+        loop {
+            for id in ids {
+                if self.has_item(prefix, id)? {
+                    return Ok(Some(id));
+                }
+            }
+            let Some(remaining) = timeout.checked_sub(started.elapsed()) else {
+                return Ok(None);
+            };
+            std::thread::sleep(backoff.next_delay().min(remaining));
+        }
     }
 
     fn require_success(&self, response: &JsonResponse, file: &LocalFile) -> Result<(), StoreError> {
@@ -357,6 +387,16 @@ impl Service {
             Self::Irys => "irys",
         }
     }
+}
+
+fn confirmation_timeout(item_bytes: u64) -> Result<Duration, StoreError> {
+    let seconds = match variable(CONFIRM_VARIABLE) {
+        Some(text) => text
+            .parse()
+            .map_err(|_| StoreError::Local(format!("{CONFIRM_VARIABLE} must be a whole number")))?,
+        None => CONFIRM_S_PER_GIB * item_bytes.div_ceil(1 << 30),
+    };
+    Ok(Duration::from_secs(seconds))
 }
 
 /// Returns whether a response may be that of a proxy that does not pass the route.
