@@ -9,22 +9,35 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
+use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_starknet::ChainError;
 use obelysk_starknet::chain::Network;
 use obelysk_starknet::command::{
     self, AccountArgs, FeeArgs, KeyArgs, NodeArgs, PayArgs, Report, SubmitArgs, felt,
 };
-use obelysk_starknet::fee::parse_strk;
+use obelysk_starknet::fee::{parse_strk, strk, strk_rounded_up};
+use obelysk_starknet::journal::replication::{self, CheckpointStore};
+use obelysk_starknet::model_cost::{JobCost, unsupported};
 use obelysk_starknet::submit::Submission;
 
 pub use obelysk_coordinator_server::SubmitSettings;
-use obelysk_coordinator_server::{Delivery, Destination};
+use obelysk_coordinator_server::{Checkpoints, Delivery, Destination};
 
-/// The reason why a model with layer groups is proved, but not submitted.
-const NO_GROUPS: &str =
-    "the contract cannot verify layer groups: register the model with --trees joint";
+/// Keeps a submission's journals in the coordinators' replicated state.
+struct LedgerCheckpoints(Checkpoints);
+
+impl CheckpointStore for LedgerCheckpoints {
+    fn save(
+        &self,
+        checkpoint: String,
+        progress: String,
+    ) -> Pin<Box<dyn Future<Output = bool> + Send + '_>> {
+        Box::pin(self.0.save(checkpoint, progress))
+    }
+}
 
 /// Submits proofs to one contract.
 pub struct Submitter {
@@ -55,10 +68,9 @@ impl Submitter {
             .into_iter()
             .filter(|model| model.suite() == Poseidon252::ID)
             .filter(|model| {
-                if model.is_grouped() {
-                    tracing::warn!(model = hex::encode(model.id()), "{NO_GROUPS}");
-                }
-                !model.is_grouped()
+                unsupported(model)
+                    .inspect(|reason| tracing::warn!(model = hex::encode(model.id()), "{reason}"))
+                    .is_none()
             });
         Ok(Self {
             args,
@@ -77,6 +89,7 @@ impl Submitter {
         &self,
         model: &Arc<Registered>,
         proof: Arc<Vec<u8>>,
+        checkpoints: Option<Checkpoints>,
     ) -> Result<Report, ChainError> {
         let account = self.args.account()?;
         let model = model.clone();
@@ -93,7 +106,40 @@ impl Submitter {
                 "internal error while preparing the submission ({e}); report this"
             ))
         })??;
-        command::register_and_deliver(&self.args, &account, &submission, &self.home).await
+        let sending = command::register_and_deliver(&self.args, &account, &submission, &self.home);
+        let Some(mut checkpoints) = checkpoints else {
+            return sending.await;
+        };
+        let previous = checkpoints.take_previous();
+        let store = Box::new(LedgerCheckpoints(checkpoints));
+        replication::attach(sending, &self.home, previous.as_deref(), store)?.await
+    }
+
+    /// Submits a proof, and decides whether a failure is retried.
+    async fn deliver(
+        &self,
+        model: [u8; 32],
+        proof: Arc<Vec<u8>>,
+        checkpoints: Option<Checkpoints>,
+    ) -> Delivery {
+        let Some(model) = self.model(&model) else {
+            return Delivery::Later(
+                "the model is not registered for on-chain submission at this coordinator"
+                    .to_owned(),
+            );
+        };
+        match self.submit(&model, proof, checkpoints).await {
+            Ok(report) => Delivery::Done(summary(&report)),
+            Err(ChainError::FeeAboveBound { need, bound }) => Delivery::Later(format!(
+                "the spending limit stopped it, because it could cost up to {need} STRK, and \
+                 {bound} are allowed: wait for a lower gas price, or restart the coordinators with \
+                 a higher --max-fee"
+            )),
+            Err(error) if error.is_final() => Delivery::Never(format!(
+                "{error}; the proof itself is still valid, and you can retry with `obelysk submit`"
+            )),
+            Err(error) => Delivery::Later(error.to_string()),
+        }
     }
 }
 
@@ -114,13 +160,8 @@ impl Destination for Submitter {
             .ok()
             .filter(|registered| registered.id() == *model)
             .ok_or("the model's published registration is damaged; use `obelysk submit`")?;
-        if registered.suite() != Poseidon252::ID {
-            return Err(
-                "the contract needs a model registered with --suite poseidon252".to_owned(),
-            );
-        }
-        if registered.is_grouped() {
-            return Err(NO_GROUPS.to_owned());
+        if let Some(reason) = unsupported(&registered) {
+            return Err(reason);
         }
         let mut models = self.models.lock().unwrap_or_else(PoisonError::into_inner);
         models.insert(*model, Arc::new(registered));
@@ -132,32 +173,60 @@ impl Destination for Submitter {
         model: [u8; 32],
         proof: Arc<Vec<u8>>,
     ) -> Pin<Box<dyn Future<Output = Delivery> + Send + '_>> {
-        Box::pin(async move {
-            let Some(model) = self.model(&model) else {
-                return Delivery::Later(
-                    "the model is not registered for on-chain submission at this coordinator"
-                        .to_owned(),
-                );
-            };
-            match self.submit(&model, proof).await {
-                Ok(report) => {
-                    let paid = report.json["paid"]
-                        .as_str()
-                        .map(|paid| format!(", {paid} STRK"))
-                        .unwrap_or_default();
-                    Delivery::Done(format!(
-                        "{}{paid}",
-                        report.text.lines().next().unwrap_or_default()
-                    ))
-                }
-                Err(error) if error.is_final() => Delivery::Never(format!(
-                    "{error}; the proof itself is still valid, and you can retry with `obelysk \
-                     submit`"
-                )),
-                Err(error) => Delivery::Later(error.to_string()),
-            }
-        })
+        Box::pin(self.deliver(model, proof, None))
     }
+
+    fn resume(
+        &self,
+        model: [u8; 32],
+        proof: Arc<Vec<u8>>,
+        checkpoints: Checkpoints,
+    ) -> Pin<Box<dyn Future<Output = Delivery> + Send + '_>> {
+        Box::pin(self.deliver(model, proof, Some(checkpoints)))
+    }
+
+    fn check(&self, model: &[u8; 32], spec: &[u8]) -> Result<Option<String>, String> {
+        let Some(model) = self.model(model) else {
+            return Ok(None);
+        };
+        let spec = JobSpec::decode(spec).map_err(|error| error.to_string())?;
+        let mode = Mode::from_id(spec.mode).ok_or("its mode is unknown")?;
+        let cost = JobCost::new(&model, &spec.input(), mode).map_err(|error| error.to_string())?;
+        // A paymaster may pay the fees itself.
+        if self.args.paymaster.is_none()
+            && let Ok(network) = self.args.pay.node.network.parse::<Network>()
+            && let Some((fee, limit)) = cost.lowest_fee(&network).zip(self.args.pay.fee.max_fee)
+            && fee > limit
+        {
+            return Err(format!(
+                "it costs about {} STRK at the lowest gas price, but the coordinator's spending \
+                 limit is {} for each proof: prove fewer tokens, or raise its --max-fee",
+                strk_rounded_up(fee),
+                strk(limit)
+            ));
+        }
+        Ok(Some(cost.to_string()))
+    }
+}
+
+/// Describes a finished submission in one line.
+fn summary(report: &Report) -> String {
+    let verdict = report.text.lines().next().unwrap_or_default();
+    let receipt = &report.json;
+    let Some((transactions, paid)) = receipt["transactions"]
+        .as_array()
+        .zip(receipt["paid"].as_str())
+    else {
+        return verdict.to_owned();
+    };
+    let gas = transactions
+        .iter()
+        .filter_map(|transaction| transaction["l2_gas"].as_u64())
+        .fold(0, u64::saturating_add);
+    format!(
+        "{verdict}, {} transactions, {gas} L2 gas, {paid} STRK",
+        transactions.len()
+    )
 }
 
 /// Converts the coordinator's settings into the arguments of `obelysk submit`.

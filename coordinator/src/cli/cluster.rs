@@ -331,16 +331,16 @@ pub fn submit(
     client: Option<&Client>,
     spec: &JobSpec,
     segments: usize,
-    priority: u8,
+    origin: JobOrigin,
 ) -> Result<JobResult, Failure> {
     let (identity, other_addresses) = client.map_or((None, &[][..]), |client| {
         (Some(&client.identity), &client.addresses)
     });
     let submitter = Submitter {
-        name: "obelysk prove",
+        name: origin.client,
         identity,
         others: other_addresses,
-        priority,
+        priority: origin.priority,
     };
     runtime()?.block_on(async {
         let mut bar = JobBar::new(out, segments);
@@ -363,6 +363,29 @@ pub fn submit(
             }
         }
     })
+}
+
+/// The command that submits a job to a running cluster, and the priority that it asks for.
+#[derive(Clone, Copy)]
+pub struct JobOrigin {
+    client: &'static str,
+    priority: u8,
+}
+
+impl JobOrigin {
+    pub const fn prove(priority: u8) -> Self {
+        Self {
+            client: "obelysk prove",
+            priority,
+        }
+    }
+
+    pub const fn audit(priority: u8) -> Self {
+        Self {
+            client: obelysk_coordinator_server::AUDIT_CLIENT,
+            priority,
+        }
+    }
 }
 
 /// Counts a job's completed steps over all kinds of work.

@@ -11,6 +11,8 @@ use super::observe::{
 };
 use super::observe_args::JobCommand;
 use super::output::{Out, format_size, hex};
+use super::service_watch::ServiceWatch;
+use obelysk_coordinator_server::{SUBMISSIONS_SERVICE, SubmissionStatus};
 use obelysk_node::WorkKind;
 use obelysk_protocol::wire::{ItemPhase, JobCancel, JobEntry, LogEntry, MAX_PAGE, Message};
 use serde_json::json;
@@ -139,6 +141,17 @@ async fn fetch_events(client: &AdminClient, job: [u8; 32]) -> Result<Vec<LogEntr
     }
 }
 
+/// Fetches the state of a job's submission, if it has one.
+async fn fetch_submission(client: &AdminClient, job: &JobEntry) -> Option<SubmissionStatus> {
+    if !is_finished(job) {
+        return None;
+    }
+    let mut watch = ServiceWatch::new(SUBMISSIONS_SERVICE);
+    let all = watch.fetch::<SubmissionStatus>(client).await;
+    watch.close().await;
+    all?.into_iter().find(|status| status.job.0 == job.job)
+}
+
 async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Failure> {
     let items = client.items(job).await?;
     // For a finished job, the event log records which node produced each result.
@@ -155,27 +168,31 @@ async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Fai
         .iter()
         .map(|event| json!({ "work": event.work, "node": event.node, "digest": hex(&event.digest.digest) }))
         .collect();
-    let onchain = log
+    let submission = fetch_submission(client, job).await;
+    // The log has only this coordinator's events, but a leader of version 0.1 has nothing else.
+    let current = submission
+        .as_ref()
+        .map(|status| (&status.state, &status.text));
+    let history = log
         .iter()
-        .rfind(|event| ON_CHAIN_EVENTS.contains(&event.event.as_str()));
-    value["on_chain"] = onchain.map_or(
-        json!(null),
-        |event| json!({ "event": event.event, "text": event.text }),
-    );
-    let skipped = log
-        .iter()
-        .rfind(|event| onchain.is_none() && event.event == "skipped");
-    value["not_submitted"] = json!(skipped.map(|event| &event.text));
+        .map(|event| (&event.event, &event.text))
+        .chain(current);
+    let onchain = history
+        .clone()
+        .rfind(|(event, _)| ON_CHAIN_EVENTS.contains(&event.as_str()));
+    let skipped = history
+        .clone()
+        .rfind(|(event, _)| onchain.is_none() && *event == "skipped");
+    value["on_chain"] = json!(onchain.map(|(event, text)| json!({ "event": event, "text": text })));
+    value["not_submitted"] = json!(skipped.map(|(_, text)| text));
+    value["submission"] = json!(submission);
     out.json(&value);
     out.field("job", hex(&job.job));
     out.field("model", hex(&job.model));
     out.field("state", state_name(job));
     out.field("", summary(job));
-    if let Some(event) = onchain.or(skipped) {
-        out.field(
-            "on chain",
-            format_args!("{}: {}", event.event, strip_control_chars(&event.text)),
-        );
+    if let Some((state, text)) = current.or(onchain).or(skipped) {
+        out.field("on chain", strip_control_chars(&format!("{state}: {text}")));
     }
     // `ALL` lists the four kinds of work that every job has, without mode 2's joint steps.
     for (kind, (done, core_us)) in WorkKind::ALL

@@ -25,6 +25,7 @@ use obelysk_sdk::internal::generate::Tokens;
 use obelysk_sdk::internal::generation_devices::GenerationDevices;
 use obelysk_sdk::internal::prove::{self, DevicePlan, PendingJob};
 pub use obelysk_sdk::internal::prove::{ProofWithCost, encode_text as tokens};
+use obelysk_starknet::model_cost::{JobCost, unsupported};
 use std::path::Path;
 
 /// The refusal of `--device` together with a cluster.
@@ -65,6 +66,13 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         .temperature
         .is_some_and(|temperature| temperature > 0);
     prove::check_hiding(&model, hide, is_sampled)?;
+    if let Some(reason) = args
+        .verifier
+        .as_ref()
+        .and_then(|_| unsupported(&model.registered))
+    {
+        return Err(unsubmittable(reason));
+    }
     if !in_process {
         prove::check_nodes_can_prove(&model.registered, mode)?;
     }
@@ -124,13 +132,23 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         mode,
         hide,
     )?;
+    let chain_cost = args
+        .verifier
+        .as_ref()
+        .map(|_| JobCost::new(&model.registered, &job.spec().input(), mode))
+        .transpose()
+        .map_err(unsubmittable)?;
+    if let Some(cost) = chain_cost {
+        out.field("on Starknet", cost);
+    }
     let texts = TextDecoder::load(&ModelFiles::of(&model));
     let split = min_gpus_per_segment(&model, job.spec(), &gpus, args.split)?;
     let spec = job.into_permitted_spec(&model)?;
     let proved = match &args.coordinator {
         Some(address) => {
             let credential = args.client.as_deref();
-            at_coordinator(out, home, &model, &spec, address, credential, args.priority)?
+            let origin = cluster::JobOrigin::prove(args.priority);
+            at_coordinator(out, home, &model, &spec, address, credential, origin)?
         }
         None if in_process => {
             print_split(out, &gpus, split);
@@ -149,19 +167,19 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         .transpose()?;
     write_atomic(&args.out, &proved.proof)?;
     let left = ProofCounter::for_model(&model).and_then(|count| count.remaining().ok());
-    // Without a coordinator the answer was computed here, so nobody else could have chosen it.
-    let warnings = if args.coordinator.is_some() {
-        verify::model_warnings(home, &model)
-    } else {
-        Vec::new()
-    };
     let scored = ScoredSequences {
         ids: &ids,
         sequences: &spec.sequences,
         scores: &scores,
     };
+    // Without a coordinator the answer was computed here, so nobody else could have chosen it.
+    let warnings = if args.coordinator.is_some() {
+        scored.model_warnings(home, &model)
+    } else {
+        Vec::new()
+    };
     out.json(&serde_json::json!({
-        "scores": scored.scores_json(),
+        "scores": scored.scores_json(), "starknet": chain_cost,
         "proofs_left": left, "opening": opening, "warnings": warnings,
         "seconds": proved.seconds, "core_seconds": proved.core_seconds, "peak_memory_bytes": proved.peak_memory_bytes,
         "proof_bytes": proved.proof.len(), "nodes": proved.nodes, "phases": proved.phases,
@@ -200,6 +218,12 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     );
     verify::print_warnings(out, &warnings);
     Ok(())
+}
+
+fn unsubmittable(reason: impl std::fmt::Display) -> Failure {
+    Failure::input(format!(
+        "the proof could not be submitted, so nothing was proved: {reason}"
+    ))
 }
 
 /// Returns the `--model` with which `verify` finds the model that the user called `name`. A model
@@ -359,12 +383,12 @@ pub fn at_coordinator(
     spec: &JobSpec,
     address: &str,
     credential: Option<&Path>,
-    priority: u8,
+    origin: cluster::JobOrigin,
 ) -> Result<ProofWithCost, Failure> {
     let address = address.parse()?;
     let identity = client::find_credential(home, &address, credential)?;
     let segments =
         obelysk_node::job_bytes::items_per_kind(&model.registered, spec.input().tokens());
-    let result = cluster::submit(out, &address, identity.as_ref(), spec, segments, priority)?;
+    let result = cluster::submit(out, &address, identity.as_ref(), spec, segments, origin)?;
     Ok(prove::accept_from_cluster(model, spec, result)?)
 }

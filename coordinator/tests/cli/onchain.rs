@@ -28,10 +28,10 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A Starknet devnet with the verifier contract deployed.
 pub struct TestChain {
-    runtime: tokio::runtime::Runtime,
+    pub runtime: tokio::runtime::Runtime,
     pub devnet: Devnet,
-    account: Account,
-    contract: Felt,
+    pub account: Account,
+    pub contract: Felt,
 }
 
 impl TestChain {
@@ -165,6 +165,7 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
+#[ignore = "long: a journey kills the leader of three coordinators"]
 fn a_proof_is_verified_on_chain_despite_a_coordinator_crash() {
     let sandbox = TestHome::empty();
     let test = "a_proof_is_verified_on_chain_despite_a_coordinator_crash";

@@ -150,9 +150,11 @@ pub(super) fn spawn_sampler(
                 }
                 continue;
             };
-            shared
-                .observer
-                .update_desired_nodes(&snapshot.view, &shared.config.scale_policy());
+            shared.observer.update_desired_nodes(
+                &snapshot.view,
+                shared.tasks.nodes_needed(),
+                &shared.config.scale_policy(),
+            );
             shared
                 .observer
                 .metrics
@@ -175,12 +177,14 @@ fn build_sample(
     let mut sample = MetricsSnapshot {
         cores: connected_cores(snapshot),
         desired_nodes: desired,
+        submission_jobs: delivery::status::counts(shared),
         queued_core_us,
         store_bytes: [shared.store.memory_bytes(), shared.config.max_store_bytes],
         queued_commands: shared.waiting_commands(),
         traffic: shared.observer.traffic.total(),
         own_expiry_unix_s,
         is_leader: is_leader(shared),
+        is_store_failing: shared.store.write_health.current_problem().is_some(),
         dropped_log_lines: shared.observer.journal().dropped(),
         ..MetricsSnapshot::default()
     };

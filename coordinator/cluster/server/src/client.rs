@@ -77,7 +77,15 @@ pub(super) async fn serve(
         connection.clone(),
         blobs.clone(),
     ));
-    let outcome = run_job(shared, connection, &mut send, &mut recv, &blobs).await;
+    let outcome = run_job(
+        shared,
+        connection,
+        &mut send,
+        &mut recv,
+        &blobs,
+        &hello.name,
+    )
+    .await;
     if outcome.is_ok() {
         let _ = send.finish();
         // The client still has to download its proof. Wait until it says goodbye or disconnects.
@@ -93,6 +101,7 @@ async fn run_job(
     send: &mut SendStream,
     recv: &mut RecvStream,
     blobs: &ClientBlobs,
+    client: &str,
 ) -> Result<(), TransportError> {
     let (spec_ref, model, key, priority) = match with_request_timeout(read_message(recv)).await? {
         Some(Message::SubmitOnce(submit)) => {
@@ -118,7 +127,7 @@ async fn run_job(
     let job_key = key.map_or_else(new_submission_key, Ok);
     let submitted = async {
         shared
-            .submit(spec.to_vec(), model, priority, job_key?)
+            .submit(spec.to_vec(), model, priority, job_key?, client)
             .await
     };
     let mut handle = match submitted.await {
@@ -142,6 +151,17 @@ async fn run_job(
         }),
     )
     .await?;
+    if let Some(notice) = handle.submission_notice.take() {
+        let event = Event {
+            job,
+            phase: "submission".to_owned(),
+            done: 0,
+            total: 0,
+            node: 0,
+            text: clip(notice, MAX_TEXT_BYTES),
+        };
+        write_message(send, &Message::Event(event)).await?;
+    }
     let mut changes = shared.membership_changes();
     loop {
         tokio::select! {

@@ -5,9 +5,13 @@
 //! recorded. The next leader therefore continues the work and may resend a proof that was just
 //! sent, so a [`Destination`] must be idempotent.
 
+pub(super) mod admission;
+mod checkpoints;
+pub(super) mod status;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_consensus::Role;
@@ -19,10 +23,12 @@ use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{BlobRef, MAX_TEXT_BYTES};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use super::context::SchedulerGate;
 use super::{Shared, clip};
+pub use checkpoints::Checkpoints;
+use status::SubmissionStatus;
 
 /// Interval between checks for proofs to send.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,6 +39,11 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// The job log event for a proof that is not offered to the destination.
 const SKIPPED: &str = "skipped";
+const SUBMITTING: &str = "submitting";
+const DELAYED: &str = "delayed";
+/// No further delivery starts while the checkpoints of delayed ones exceed this size, so that the
+/// record always fits in a log entry.
+const MAX_CHECKPOINT_BYTES: usize = 4 << 20;
 
 /// The outcome of sending a proof.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +80,48 @@ pub trait Destination: Send + Sync + 'static {
         model: [u8; 32],
         proof: Arc<Vec<u8>>,
     ) -> Pin<Box<dyn Future<Output = Delivery> + Send + '_>>;
+
+    /// Like [`Destination::send`], for a destination that passes state on to the next attempt.
+    fn resume(
+        &self,
+        model: [u8; 32],
+        proof: Arc<Vec<u8>>,
+        _checkpoints: Checkpoints,
+    ) -> Pin<Box<dyn Future<Output = Delivery> + Send + '_>> {
+        self.send(model, proof)
+    }
+
+    /// Checks the specification of a job of an accepted model, and describes the cost of sending
+    /// its proof if that is known. May block.
+    ///
+    /// # Errors
+    /// The reason why the proof could never be sent.
+    fn check(&self, _model: &[u8; 32], _spec: &[u8]) -> Result<Option<String>, String> {
+        Ok(None)
+    }
+}
+
+/// The part of this coordinator's forwarding that sessions use. None of it is replicated.
+#[derive(Default)]
+pub(super) struct Forwarding {
+    pub(super) destination: OnceLock<Arc<dyn Destination>>,
+    /// The states that unfinished deliveries have reached in this term.
+    unfinished: Mutex<BTreeMap<JobId, SubmissionStatus>>,
+    /// Checking a job builds its circuits, so jobs take turns.
+    check_turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Forwarding {
+    fn unfinished(&self) -> MutexGuard<'_, BTreeMap<JobId, SubmissionStatus>> {
+        self.unfinished
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_state(&self, job: JobId, state: &str, text: &str) {
+        self.unfinished()
+            .insert(job, SubmissionStatus::new(job, state, text));
+    }
 }
 
 /// The record of proof deliveries, which is kept in the ledger (the coordinators' replicated
@@ -87,6 +140,8 @@ pub(super) struct Deliveries {
     published_since_unix_s: Option<u64>,
     /// For each finished delivery, whether it succeeded and the destination's message.
     outcomes: BTreeMap<JobId, (bool, String)>,
+    /// The last checkpoint of each unfinished delivery. A leader of version 0.1 drops these.
+    checkpoints: BTreeMap<JobId, String>,
 }
 
 impl Deliveries {
@@ -120,7 +175,8 @@ impl Deliveries {
     }
 
     /// Parses the record's lines: `to <since> <destination>`, `published <since> models`,
-    /// `takes <model id> model`, and `done <job id> <message>` or `never <job id> <message>`.
+    /// `takes <model id> model`, `checkpoint <job id> <text>`, and `done <job id> <message>` or
+    /// `never <job id> <message>`.
     fn decode(bytes: &[u8]) -> Self {
         let mut deliveries = Self::default();
         for line in std::str::from_utf8(bytes).unwrap_or_default().lines() {
@@ -136,6 +192,9 @@ impl Deliveries {
                 }
                 ("published", Ok(since), _) => deliveries.published_since_unix_s = Some(since),
                 ("takes", _, Ok(model)) => drop(deliveries.models.insert(model.0)),
+                ("checkpoint", _, Ok(job)) => {
+                    drop(deliveries.checkpoints.insert(JobId(job.0), text.to_owned()))
+                }
                 ("done" | "never", _, Ok(job)) => drop(
                     deliveries
                         .outcomes
@@ -159,6 +218,9 @@ impl Deliveries {
         for (job, (is_delivered, text)) in &self.outcomes {
             let keyword = if *is_delivered { "done" } else { "never" };
             out += &format!("{keyword} {} {}\n", Id(job.0), line(text));
+        }
+        for (job, checkpoint) in &self.checkpoints {
+            out += &format!("checkpoint {} {checkpoint}\n", Id(job.0));
         }
         out.into_bytes()
     }
@@ -204,6 +266,7 @@ pub(super) async fn run(
         skipped_jobs: BTreeSet::new(),
         published_models: Vec::new(),
     };
+    let mut last_term = None;
     loop {
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -218,6 +281,11 @@ pub(super) async fn run(
         else {
             continue;
         };
+        if last_term.replace(term) != Some(term) {
+            forwarder.retries.clear();
+            forwarder.skipped_jobs.clear();
+            shared.forwarding.unfinished().clear();
+        }
         let mut role = shared.role.clone();
         tokio::select! {
             () = forwarder.send_next(&shared, term) => {}
@@ -250,32 +318,33 @@ impl Forwarder {
             deliveries.since_unix_s = self.since_unix_s;
             deliveries.published_since_unix_s = Some(self.since_unix_s);
             deliveries.models.clear();
-            return commit_deliveries(shared, term, &deliveries).await;
+            commit_deliveries(shared, term, &deliveries).await;
+            return;
         }
         if deliveries.published_since_unix_s.is_none() {
             self.abandon_backlog(shared, &mut deliveries);
             deliveries.published_since_unix_s = Some(unix_now());
-            return commit_deliveries(shared, term, &deliveries).await;
+            commit_deliveries(shared, term, &deliveries).await;
+            return;
         }
         self.add_models(shared, term, &mut deliveries).await;
         let Some(PendingProof { job, ended, proof }) =
-            self.next_pending_proof(&shared.ledger, &deliveries)
+            self.next_pending_proof(shared, &mut deliveries)
         else {
             return;
         };
         if !self.retries.contains_key(&job) {
-            shared.observer.on_delivery_event(
-                job,
-                &ended,
-                "submitting",
-                &format!("to {}", self.destination.name()),
-            );
+            let text = format!("to {}", self.destination.name());
+            shared.forwarding.set_state(job, SUBMITTING, &text);
+            shared
+                .observer
+                .on_delivery_event(job, &ended, SUBMITTING, &text);
         }
         let store = shared.store.in_this_term();
         let bytes = tokio::task::spawn_blocking(move || store.get(proof)).await;
         let delivery = match bytes {
             Ok(Ok(bytes)) => {
-                self.send(shared, term, &mut deliveries, ended.model, bytes)
+                self.send(shared, term, &mut deliveries, job, ended.model, bytes)
                     .await
             }
             // The term has ended, or the process is stopping.
@@ -295,6 +364,7 @@ impl Forwarder {
             .observer
             .on_delivery_event(job, &ended, event_name(is_delivered), &text);
         deliveries.outcomes.insert(job, (is_delivered, text));
+        deliveries.checkpoints.remove(&job);
         let ended_jobs = shared
             .ledger
             .lock()
@@ -334,37 +404,26 @@ impl Forwarder {
                     continue;
                 }
             };
-            match self.offer_model(ended.model, registration).await {
+            match offer_model(self.destination.clone(), ended.model, registration).await {
                 Ok(()) => drop(deliveries.models.insert(ended.model)),
                 Err(reason) => {
-                    shared.observer.on_delivery_event(
-                        job,
-                        &ended,
-                        SKIPPED,
-                        &clip(reason, MAX_TEXT_BYTES),
-                    );
+                    let text = clip(reason, MAX_TEXT_BYTES);
+                    shared.forwarding.set_state(job, SKIPPED, &text);
+                    shared
+                        .observer
+                        .on_delivery_event(job, &ended, SKIPPED, &text);
                     skipped_jobs.insert(job);
                 }
             }
         }
+        shared
+            .forwarding
+            .unfinished()
+            .retain(|job, status| status.state != SKIPPED || skipped_jobs.contains(job));
         self.skipped_jobs = skipped_jobs;
         if deliveries.models.len() > previous_count {
             commit_deliveries(shared, term, deliveries).await;
         }
-    }
-
-    /// Offers a model to the destination. The error says why its proofs cannot be sent.
-    async fn offer_model(
-        &self,
-        model: [u8; 32],
-        registration: Option<Arc<Vec<u8>>>,
-    ) -> Result<(), String> {
-        let registration = registration
-            .ok_or("the model is neither published nor registered here with --suite poseidon252")?;
-        let destination = self.destination.clone();
-        tokio::task::spawn_blocking(move || destination.add_model(&model, &registration))
-            .await
-            .map_err(|error| error.to_string())?
     }
 
     /// Marks the proofs that version 0.1 skipped as never to be sent, because an upgrade must not
@@ -412,32 +471,51 @@ impl Forwarder {
         shared: &Shared,
         term: u64,
         deliveries: &mut Deliveries,
+        job: JobId,
         model: [u8; 32],
         proof: Arc<Vec<u8>>,
     ) -> Delivery {
         let destination = self.destination.clone();
-        let mut sending = destination.send(model, proof);
+        let (requests, mut saves) = mpsc::channel(1);
+        let previous = deliveries.checkpoints.get(&job).cloned();
+        let mut sending = destination.resume(model, proof, Checkpoints { previous, requests });
         loop {
-            if let Ok(delivery) = tokio::time::timeout(POLL_INTERVAL, &mut sending).await {
-                return delivery;
+            tokio::select! {
+                delivery = &mut sending => return delivery,
+                Some(save) = saves.recv() => {
+                    deliveries.checkpoints.insert(job, save.checkpoint);
+                    let progress = clip(save.progress, MAX_TEXT_BYTES);
+                    shared.forwarding.set_state(job, SUBMITTING, &progress);
+                    let _ = save.committed.send(commit_deliveries(shared, term, deliveries).await);
+                }
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             self.add_models(shared, term, deliveries).await;
         }
     }
 
-    /// Returns the oldest proof that is ready to be sent.
+    /// Forgets the state of deliveries that are over, and returns the oldest proof that is ready to
+    /// be sent.
     fn next_pending_proof(
         &mut self,
-        ledger: &SharedLedger,
-        deliveries: &Deliveries,
+        shared: &Shared,
+        deliveries: &mut Deliveries,
     ) -> Option<PendingProof> {
-        let unsent = deliveries.unsent_jobs(ledger);
-        self.retries
-            .retain(|job, _| unsent.iter().any(|(unsent_job, _)| unsent_job == job));
+        let unsent = deliveries.unsent_jobs(&shared.ledger);
+        let ids: BTreeSet<JobId> = unsent.iter().map(|(job, _)| *job).collect();
+        self.retries.retain(|job, _| ids.contains(job));
+        deliveries.checkpoints.retain(|job, _| ids.contains(job));
+        shared
+            .forwarding
+            .unfinished()
+            .retain(|job, _| ids.contains(job));
+        let checkpoint_bytes: usize = deliveries.checkpoints.values().map(String::len).sum();
+        let may_start = checkpoint_bytes <= MAX_CHECKPOINT_BYTES;
         let now = Instant::now();
         let (job, ended) = unsent
             .into_iter()
             .filter(|(_, ended)| self.destination.takes(&ended.model))
+            .filter(|(job, _)| may_start || deliveries.checkpoints.contains_key(job))
             .filter(|(job, _)| {
                 self.retries
                     .get(job)
@@ -457,13 +535,12 @@ impl Forwarder {
             .map_or(Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), |retry| {
                 retry.backoff
             });
+        let text = clip(format!("{reason}; it is tried again"), MAX_TEXT_BYTES);
+        shared.forwarding.set_state(job, DELAYED, &text);
         if previous.is_none_or(|retry| retry.reason != reason) {
-            shared.observer.on_delivery_event(
-                job,
-                ended,
-                "delayed",
-                &clip(format!("{reason}; it is tried again"), MAX_TEXT_BYTES),
-            );
+            shared
+                .observer
+                .on_delivery_event(job, ended, DELAYED, &text);
         }
         let due_at = Instant::now() + backoff.next_delay();
         self.retries.insert(
@@ -477,6 +554,19 @@ impl Forwarder {
     }
 }
 
+/// Offers a model to the destination. The error says why its proofs cannot be sent.
+async fn offer_model(
+    destination: Arc<dyn Destination>,
+    model: [u8; 32],
+    registration: Option<Arc<Vec<u8>>>,
+) -> Result<(), String> {
+    let registration = registration
+        .ok_or("the model is neither published nor registered here with --suite poseidon252")?;
+    tokio::task::spawn_blocking(move || destination.add_model(&model, &registration))
+        .await
+        .map_err(|error| error.to_string())?
+}
+
 /// The next attempt at a failed delivery.
 struct Retry {
     due_at: Instant,
@@ -485,17 +575,18 @@ struct Retry {
     reason: String,
 }
 
-/// Commits the record to the ledger. If that fails, whichever coordinator leads next sends the
-/// proof again.
-async fn commit_deliveries(shared: &Shared, term: u64, deliveries: &Deliveries) {
+/// Commits the record to the ledger, and returns whether that succeeded. Otherwise whichever
+/// coordinator leads next continues from the previous record.
+async fn commit_deliveries(shared: &Shared, term: u64, deliveries: &Deliveries) -> bool {
     let storage: Arc<LedgerStorage> = shared.storage.clone();
     let bytes = deliveries.encode();
     let written =
         tokio::task::spawn_blocking(move || storage.write_in(term, Document::Deliveries, &bytes))
             .await;
-    if let Ok(Err(error)) = written {
-        tracing::warn!(%error, "cannot record the outcome of a proof delivery; it will be retried");
+    if let Ok(Err(error)) = &written {
+        tracing::warn!(%error, "cannot record the state of a proof delivery; it will be retried");
     }
+    matches!(written, Ok(Ok(())))
 }
 
 #[cfg(test)]
@@ -513,6 +604,7 @@ mod tests {
             published_since_unix_s: Some(78),
             models: [[0xab; 32]].into(),
             outcomes: ended.into(),
+            checkpoints: [(JobId([3; 32]), "two  spaces".to_owned())].into(),
         };
         assert_eq!(Deliveries::decode(&deliveries.encode()), deliveries);
         assert_eq!(Deliveries::decode(b""), Deliveries::default());
@@ -526,6 +618,7 @@ mod tests {
             Deliveries::decode(old_format_text.as_bytes()),
             Deliveries {
                 models: BTreeSet::new(),
+                checkpoints: BTreeMap::new(),
                 published_since_unix_s: None,
                 ..deliveries.clone()
             }

@@ -69,7 +69,9 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 pub use config::{CoordinatorConfig, CoordinatorError, LocalConfig, SubmitSettings};
 use connection_limits::ConnectionLimiter;
 use context::{SchedulerGate, SchedulerUnavailable};
-pub use delivery::{Delivery, Destination};
+pub use delivery::admission::{AUDIT_CLIENT, SERVE_CLIENT};
+pub use delivery::status::{SUBMISSIONS_SERVICE, SubmissionStatus};
+pub use delivery::{Checkpoints, Delivery, Destination};
 use models::PublishedModels;
 pub(crate) use models::referenced_blobs;
 use observer::Observer;
@@ -136,6 +138,7 @@ pub(crate) struct Shared {
     relay: std::sync::OnceLock<relay_access::KeyIssuer>,
     /// The secret without which a standalone coordinator refuses backups.
     backup_key: std::sync::OnceLock<blake3::Hash>,
+    forwarding: delivery::Forwarding,
     /// This coordinator's Raft member, or `None` if it is standalone.
     raft: Option<Arc<RaftConsensus>>,
     role: watch::Receiver<Role>,
@@ -272,6 +275,7 @@ impl Coordinator {
             fallback: std::sync::OnceLock::new(),
             relay: std::sync::OnceLock::new(),
             backup_key: std::sync::OnceLock::new(),
+            forwarding: delivery::Forwarding::default(),
             raft,
             role: role.clone(),
             evictions: broadcast::channel(MAX_EVICTIONS).0,
@@ -440,6 +444,7 @@ impl Shared {
         model: [u8; 32],
         priority: u8,
         key: [u8; 16],
+        client: &str,
     ) -> Result<JobHandle, CoordinatorError> {
         self.models
             .load_registration(&self.checker, model)
@@ -480,7 +485,9 @@ impl Shared {
             ledger.ended(job).is_some() || ledger.open_jobs().any(|(id, _)| id == job)
         };
         let mut forward_results = generation::ForwardResults::default();
+        let mut submission_notice = None;
         if !already_submitted {
+            submission_notice = delivery::admission::admit(self, client, model, &spec).await?;
             let reservation = self.store.reserve_memory(blob).await?;
             // Retry for longer than a leader with a full disk keeps leading when it could hand
             // over.
@@ -515,6 +522,7 @@ impl Shared {
             .map_err(|_| CoordinatorError::Stopped)?;
         let handle = JobHandle {
             shared: self.clone(),
+            submission_notice,
             job,
             segments,
             events,
@@ -615,6 +623,7 @@ impl Handle {
     /// Starts forwarding the proofs of finished jobs to a destination whenever this coordinator is
     /// the leader.
     pub fn forward_proofs(&self, destination: Arc<dyn Destination>) {
+        let _ = self.shared.forwarding.destination.set(destination.clone());
         tokio::spawn(delivery::run(
             Arc::downgrade(&self.shared),
             destination,
@@ -689,7 +698,7 @@ impl Handle {
         priority: u8,
     ) -> Result<JobHandle, CoordinatorError> {
         self.shared
-            .submit(spec, model, priority, new_submission_key()?)
+            .submit(spec, model, priority, new_submission_key()?, "")
             .await
     }
 
@@ -709,6 +718,8 @@ impl Handle {
 /// Handle of a job in progress: yields events while the job runs, then its result.
 pub struct JobHandle {
     shared: Arc<Shared>,
+    /// Tells the client whether the proof will be submitted on chain.
+    submission_notice: Option<String>,
     job: JobId,
     segments: u32,
     events: mpsc::Receiver<Progress>,

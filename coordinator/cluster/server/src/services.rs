@@ -11,6 +11,7 @@ use obelysk_net::service::{
 };
 use obelysk_net::transport::quinn::{Connection, RecvStream, SendStream};
 
+use super::delivery::status;
 use super::models::NodeGrants;
 use super::recovery::transfer;
 use super::{Shared, generation};
@@ -86,6 +87,9 @@ async fn dispatch(
         }
         (placement::SERVICE, Caller::Admin(key)) => {
             generation::serve_placement(shared, key, send, recv).await
+        }
+        (status::SUBMISSIONS_SERVICE, Caller::Admin(key)) => {
+            status::serve(shared, key, send, recv).await
         }
         _ => service::refuse_unknown(send).await,
     }

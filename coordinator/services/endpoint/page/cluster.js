@@ -36,12 +36,15 @@ function time(seconds) {
   return seconds < 3600 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h ${Math.floor(seconds / 60) % 60} min`;
 }
 
-function show({ status, nodes, jobs, rates, placement }) {
+function show({ status, nodes, jobs, rates, placement, submissions }) {
   find("#summary").textContent =
     `${status.nodes.here ?? 0} nodes with ${status.cores} cores · ${rates.cores.toFixed(1)} busy · ` +
     `${bytes(rates.received_bytes)}/s in, ${bytes(rates.sent_bytes)}/s out · ${status.jobs.done ?? 0} jobs done`;
   fill("#jobs", jobs.map((job) => [
     cell(short(job.id), job.id), cell(short(job.model), job.model), cell(job.state), cell(bar(job.percent, 100), `${job.percent} %`), cell(time(job.left_s)),
+  ]));
+  fill("#submissions", submissions.map(({ job, state, text }) => [
+    cell(short(job), job), cell(state), cell(text.replace(/(0x[0-9a-f]{8})[0-9a-f]+/g, "$1…"), text),
   ]));
   fill("#nodes", nodes.map((node) => [
     cell(node.name, node.id), cell(node.state), cell(`${node.cores}`),

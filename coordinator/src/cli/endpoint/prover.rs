@@ -224,7 +224,7 @@ fn prove_remotely(
         (Some(&client.identity), &client.addresses)
     });
     let submitter = Submitter {
-        name: "obelysk serve",
+        name: obelysk_coordinator_server::SERVE_CLIENT,
         identity,
         others: other_addresses,
         priority: PRIORITY,

@@ -691,6 +691,9 @@ impl<'a> Run<'a> {
         }
         line.extend(self.cluster_args());
         line.extend(self.device_args()?);
+        if args.sending.submit {
+            line.extend(to_args(&[&"--for", &"starknet"]));
+        }
         let output = self.run_subcommand(Step::Prove, &line)?;
         Ok((vec![PathBuf::from(PROOF_FILE)], output))
     }

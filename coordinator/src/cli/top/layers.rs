@@ -1,51 +1,12 @@
-//! Fetches the layer placement (which node holds which layers) from the coordinator, and formats it
-//! as text and JSON for `obelysk top`.
+//! Formats the layer placement (which node holds which layers) as text and JSON for `obelysk top`.
 //!
 //! A share is the range of a model's segments that one node proves. Segment 0 is the embedding, the
 //! last segment is the head, and each segment between them is one layer.
 
-use super::super::admin::AdminClient;
 use super::super::observe::{short_id, strip_control_chars};
-use obelysk_node::service::placement::{self, Share};
-use obelysk_node::service::{LeaderStream, ServiceError};
+use obelysk_node::service::placement::Share;
 use serde_json::{Value, json};
 use std::ops::Range;
-
-/// Polls the coordinator for the placement, reusing one stream.
-#[derive(Default)]
-pub struct PlacementWatch {
-    stream: Option<LeaderStream>,
-    /// Whether the coordinator runs an older release that does not support placement.
-    is_unsupported: bool,
-}
-
-impl PlacementWatch {
-    /// Returns every node's share of every model, or an empty list if the coordinator cannot
-    /// provide them now.
-    pub async fn shares(&mut self, admin: &AdminClient) -> Vec<Share> {
-        let stream_result = match (self.stream.take(), admin.dialer()) {
-            (Some(stream), _) => Ok(stream),
-            (None, Ok(mut dialer)) if !self.is_unsupported => dialer.open(placement::SERVICE).await,
-            (None, _) => return Vec::new(),
-        };
-        self.is_unsupported = matches!(stream_result, Err(ServiceError::Unsupported(_)));
-        let Ok(mut stream) = stream_result else {
-            return Vec::new();
-        };
-        let Ok(shares) = placement::shares(&mut stream).await else {
-            return Vec::new();
-        };
-        self.stream = Some(stream);
-        shares
-    }
-
-    /// Closes the stream.
-    pub async fn close(self) {
-        if let Some(stream) = self.stream {
-            stream.close().await;
-        }
-    }
-}
 
 fn model_name(share: &Share) -> String {
     share.model_name.as_deref().map_or_else(

@@ -12,10 +12,11 @@ use super::home::Home;
 use super::observe::{is_finished, item_json, job_json, status_json, worker_json};
 use super::observe_args::TopArgs;
 use super::output::Out;
+use super::service_watch::ServiceWatch;
 use anyhow::anyhow;
-use layers::PlacementWatch;
+use obelysk_coordinator_server::{SUBMISSIONS_SERVICE, SubmissionStatus};
 use obelysk_endpoint::dashboard;
-use obelysk_node::service::placement::Share;
+use obelysk_node::service::placement::{self, Share};
 use obelysk_protocol::wire::{ItemEntry, JobEntry, Status, WorkerEntry};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use serde_json::{Value, json};
@@ -26,6 +27,8 @@ use tokio::sync::watch;
 
 /// Maximum number of jobs whose work items are fetched. More would not fit on a screen.
 const MAX_DETAILED_JOBS: usize = 4;
+/// Maximum number of submissions that are shown.
+const MAX_SUBMISSIONS: usize = 8;
 /// Timeout for fetching one snapshot, after which the coordinator is shown as unreachable.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the keyboard is polled.
@@ -43,6 +46,14 @@ pub struct Snapshot {
     jobs: Vec<(JobEntry, Vec<ItemEntry>)>,
     /// The job that ended most recently.
     last_ended: Option<JobEntry>,
+    /// Submissions to a contract: first the active ones, then the newest.
+    submissions: Vec<SubmissionStatus>,
+}
+
+/// The services that each snapshot polls.
+struct Watches {
+    placement: ServiceWatch,
+    submissions: ServiceWatch,
 }
 
 /// The latest snapshot, the previous snapshot (for computing rates), and the error of the last
@@ -71,11 +82,14 @@ pub fn run(out: &Out, home: &Home, args: &TopArgs) -> Result<(), Failure> {
         .transpose()
         .code(Code::Internal)?;
     let mut state = TopState::default();
-    let mut placement = PlacementWatch::default();
+    let mut watches = Watches {
+        placement: ServiceWatch::new(placement::SERVICE),
+        submissions: ServiceWatch::new(SUBMISSIONS_SERVICE),
+    };
     let mut refresh_count = 0;
     let outcome = loop {
         let started = Instant::now();
-        runtime.block_on(refresh(&mut state, &mut admin, &mut placement, home, args));
+        runtime.block_on(refresh(&mut state, &mut admin, &mut watches, home, args));
         refresh_count += 1;
         let display_result = match (&mut terminal, &web) {
             (Some(terminal), _) => terminal
@@ -105,7 +119,8 @@ pub fn run(out: &Out, home: &Home, args: &TopArgs) -> Result<(), Failure> {
     if terminal.is_some() {
         ratatui::restore();
     }
-    runtime.block_on(placement.close());
+    runtime.block_on(watches.placement.close());
+    runtime.block_on(watches.submissions.close());
     if let Some(admin) = admin {
         admin.close();
     }
@@ -147,7 +162,7 @@ fn is_quit_key(key: KeyEvent) -> bool {
 async fn refresh(
     state: &mut TopState,
     admin: &mut Option<AdminClient>,
-    placement: &mut PlacementWatch,
+    watches: &mut Watches,
     home: &Home,
     args: &TopArgs,
 ) {
@@ -156,7 +171,7 @@ async fn refresh(
             Some(client) => client,
             None => AdminClient::open(home, &args.admin).await?,
         };
-        let snapshot = fetch_snapshot(&client, placement).await?;
+        let snapshot = fetch_snapshot(&client, watches).await?;
         *admin = Some(client);
         Ok::<_, Failure>(snapshot)
     };
@@ -175,10 +190,7 @@ async fn refresh(
     }
 }
 
-async fn fetch_snapshot(
-    admin: &AdminClient,
-    placement: &mut PlacementWatch,
-) -> Result<Snapshot, Failure> {
+async fn fetch_snapshot(admin: &AdminClient, watches: &mut Watches) -> Result<Snapshot, Failure> {
     let status = admin.status().await?;
     let workers = admin.workers().await?;
     let all_jobs = admin.jobs().await?;
@@ -200,11 +212,16 @@ async fn fetch_snapshot(
         jobs.push((job, items));
     }
     let taken_at = Instant::now();
+    let mut submissions: Vec<SubmissionStatus> =
+        watches.submissions.fetch(admin).await.unwrap_or_default();
+    submissions.sort_by_key(|submission| !submission.is_active());
+    submissions.truncate(MAX_SUBMISSIONS);
     Ok(Snapshot {
         taken_at,
         status,
         workers,
-        shares: placement.shares(admin).await,
+        shares: watches.placement.fetch(admin).await.unwrap_or_default(),
+        submissions,
         jobs,
         last_ended,
     })
@@ -286,6 +303,7 @@ fn snapshot_json(state: &TopState) -> Value {
         "status": status_json(&latest.status), "nodes": latest.workers.iter().map(worker_json).collect::<Vec<Value>>(),
         "jobs": latest.jobs.iter().map(job).collect::<Vec<Value>>(),
         "placement": latest.shares.iter().map(layers::to_json).collect::<Vec<Value>>(),
+        "submissions": latest.submissions,
         "rates": { "items": rates.items, "cores": rates.busy_cores, "received_bytes": rates.received_bytes, "sent_bytes": rates.sent_bytes },
     })
 }

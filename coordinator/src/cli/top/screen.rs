@@ -230,6 +230,15 @@ fn job_lines(snapshot: &Snapshot, width: u16) -> Vec<Line<'static>> {
             strip_control_chars(&job.reason)
         ))));
     }
+    for submission in &snapshot.submissions {
+        let line = format!(
+            "on chain: job {} {}  {}",
+            short_id(&submission.job.0),
+            submission.state,
+            submission.text
+        );
+        lines.push(Line::from(strip_control_chars(&line)));
+    }
     if snapshot.jobs.is_empty() && snapshot.last_ended.is_none() {
         lines.push(Line::from(dim("no jobs yet")));
     }
@@ -393,6 +402,7 @@ mod tests {
             ],
             jobs: vec![job(segments)],
             last_ended: None,
+            submissions: Vec::new(),
         };
         TopState {
             latest: Some(snapshot(now + Duration::from_secs(2), 14)),

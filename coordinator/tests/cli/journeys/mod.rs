@@ -9,6 +9,7 @@ mod administration;
 mod cluster;
 mod repeated;
 mod steps;
+mod submission;
 
 use Choice::*;
 

@@ -15,6 +15,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 
+use crate::delivery::status::STATES as SUBMISSION_STATES;
+
 /// One low-cardinality label.
 type Label = [(&'static str, &'static str); 1];
 /// Two low-cardinality labels.
@@ -44,6 +46,7 @@ pub struct Metrics {
     pub(crate) submissions: Family<Label, Counter>,
     pub(crate) quarantines: Counter,
     jobs: Family<Label, Gauge>,
+    submission_jobs: Family<Label, Gauge>,
     items: Family<Labels, Gauge>,
     nodes: Family<Label, Gauge>,
     cores: Gauge,
@@ -55,6 +58,7 @@ pub struct Metrics {
     frame_bytes: Family<Labels, Counter>,
     queued_commands: Gauge,
     is_leader: Gauge,
+    is_store_failing: Gauge,
     certificate_expiry: Family<Label, Gauge>,
     dropped_log_lines: Counter,
     cpu_seconds: Seconds,
@@ -70,6 +74,7 @@ pub struct MetricsSnapshot {
     pub(crate) items: [[u32; ItemPhase::ALL.len()]; WorkKind::EVERY.len()],
     pub(crate) nodes: [u32; NodeState::ALL.len()],
     pub(crate) cores: u32,
+    pub(crate) submission_jobs: [u64; SUBMISSION_STATES.len()],
     pub(crate) desired_nodes: u32,
     /// CPU time of the queued work, in core-microseconds.
     pub(crate) queued_core_us: u64,
@@ -77,6 +82,7 @@ pub struct MetricsSnapshot {
     pub(crate) store_bytes: [u64; 2],
     pub(crate) queued_commands: usize,
     pub(crate) is_leader: bool,
+    pub(crate) is_store_failing: bool,
     pub(crate) traffic: Bytes,
     pub(crate) own_expiry_unix_s: u64,
     pub(crate) node_expiry_unix_s: Option<u64>,
@@ -143,6 +149,11 @@ impl Default for Metrics {
                 "submissions",
                 "Events of proof submissions to a contract, by event",
             ),
+            submission_jobs: register(
+                r,
+                "submission_jobs",
+                "Retained jobs, by the state of their submission to a contract",
+            ),
             quarantines: register(r, "quarantines", "Nodes quarantined for wrong results"),
             jobs: register(r, "jobs", "Jobs in progress, by state"),
             items: register(
@@ -197,6 +208,11 @@ impl Default for Metrics {
                 Family::default(),
             ),
             queued_commands: register(r, "command_queue", "Commands queued for the scheduler"),
+            is_store_failing: register(
+                r,
+                "blob_store_failing",
+                "1 while the leader cannot store blobs, otherwise 0",
+            ),
             is_leader: register(r, "leader", "1 while this coordinator leads, otherwise 0"),
             certificate_expiry: register_with_unit(
                 r,
@@ -292,6 +308,11 @@ impl Metrics {
                 .get_or_create(&[("state", state.name())])
                 .set(count.into());
         }
+        for (state, count) in SUBMISSION_STATES.into_iter().zip(snapshot.submission_jobs) {
+            self.submission_jobs
+                .get_or_create(&[("state", state)])
+                .set(gauge_value(count));
+        }
         self.cores.set(snapshot.cores.into());
         self.desired_nodes
             .get_or_create(&[("pool", POOL)])
@@ -304,6 +325,7 @@ impl Metrics {
         self.queued_commands
             .set(gauge_value(snapshot.queued_commands as u64));
         self.is_leader.set(snapshot.is_leader.into());
+        self.is_store_failing.set(snapshot.is_store_failing.into());
         for (direction, total) in [
             ("received", snapshot.traffic.received),
             ("sent", snapshot.traffic.sent),

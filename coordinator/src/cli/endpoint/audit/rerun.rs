@@ -2,6 +2,7 @@
 //! cluster if the weights are only there.
 
 use super::runner::Runner;
+use crate::cli::cluster::JobOrigin;
 use crate::cli::cluster::LocalCluster;
 use crate::cli::endpoint::args::AuditArgs;
 use crate::cli::exit::Failure;
@@ -336,7 +337,7 @@ impl<'a> ModelAnswers<'a> {
                         &spec,
                         address,
                         credential,
-                        DEFAULT_PRIORITY,
+                        JobOrigin::audit(DEFAULT_PRIORITY),
                     )
                 }
             });

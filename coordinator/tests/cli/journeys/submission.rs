@@ -1,0 +1,360 @@
+//! Follows a job from its admission to a contract that acts on its answer.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use obelysk_model::tiny::{self, Family, Options};
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_starknet::Felt;
+use obelysk_starknet::class::Artifact;
+use obelysk_starknet::session::{self, Step};
+use obelysk_starknet::transaction::Call;
+use obelysk_test_support::http::{MockServer, Response};
+use serde_json::{Value, json};
+
+use super::cluster::{Cluster, Machine, wait_until};
+use crate::onchain::TestChain;
+
+const PROMPT: [u64; 6] = [3, 1, 4, 1, 5, 9];
+/// Eight tokens, so that the claim packs them into two felts.
+const PROVE: &str = "prove --model tiny --ids 3,1,4,1,5,9 --max-tokens 2 --ignore-eos --out p.obk";
+
+/// Returns a machine with the model `tiny`, which has more queries instead of slow grinding.
+fn model_owner() -> Machine {
+    let owner = Machine::new("auto", None);
+    let options = Options {
+        layers: 1,
+        vocab: tiny::MIN_VOCAB,
+        positions: 1024,
+        ..Options::for_family(Family::Llama)
+    };
+    std::fs::create_dir_all(owner.path("checkpoint")).unwrap();
+    tiny::write(Family::Llama, &owner.home.path("checkpoint"), 1, &options).unwrap();
+    owner.home.write_short_texts("checkpoint");
+    owner.run(
+        "model register checkpoint --name tiny --suite poseidon252 --trees joint --weights int16",
+    );
+    let file = "home/models/tiny/registered.obr";
+    let mut registered = Registered::read(&owner.home.read(file)).unwrap();
+    registered.security = SecurityParams {
+        queries: registered.security.queries * 5 / 4,
+        g_seed: 0,
+        g_fold: 0,
+        g_query: 0,
+    }
+    .joint();
+    owner.home.write(file, &registered.write());
+    owner
+}
+
+/// Waits until the only job's submission is in this state, and returns its text.
+fn wait_for_state(coordinator: &Machine, state: &str) -> String {
+    wait_until(state, || {
+        let query =
+            |line: &str| serde_json::from_str::<Value>(&coordinator.try_run(line).stdout).ok();
+        let job = query(&format!(
+            "job show {}",
+            query("job list")?[0]["id"].as_str()?
+        ))?;
+        let status = &job["on_chain"];
+        assert_ne!(status["event"], "unverified", "{status}");
+        (status["event"] == state).then(|| status["text"].as_str().unwrap().to_owned())
+    })
+}
+
+/// A network that holds back the third transaction, and delivers it at the worst moment: after the
+/// next leader has simulated the remaining steps, and before it signs one.
+#[derive(Default)]
+struct SlowNetwork {
+    transactions: usize,
+    held_request: Option<Vec<u8>>,
+    is_cut: bool,
+}
+
+impl SlowNetwork {
+    fn respond(&mut self, node: &str, body: &[u8]) -> Response {
+        let forward = |body: &[u8]| {
+            let agent = ureq::Agent::config_builder()
+                .proxy(None)
+                .build()
+                .new_agent();
+            let response = agent.post(node).content_type("application/json").send(body);
+            response.unwrap().body_mut().read_to_vec().unwrap()
+        };
+        let request: Value = serde_json::from_slice(body).unwrap();
+        if request["method"] == "starknet_addInvokeTransaction" {
+            self.transactions += 1;
+            if self.transactions == 3 {
+                self.held_request = Some(body.to_vec());
+                self.is_cut = true;
+            }
+        }
+        if self.is_cut {
+            return Response::new(503, "");
+        }
+        let response = forward(body);
+        let is_simulated = request["method"] == "starknet_estimateFee"
+            && serde_json::from_slice::<Value>(&response).unwrap()["result"]
+                .as_array()
+                .is_some_and(|fees| fees.len() > 1);
+        if let Some(held) = self.held_request.take_if(|_| is_simulated) {
+            forward(&held);
+        }
+        Response::new(200, response)
+    }
+}
+
+fn set_gas_price(chain: &TestChain, fri: u64) {
+    let prices = json!({ "l2_gas_price_fri": fri, "generate_block": true });
+    chain
+        .runtime
+        .block_on(chain.devnet.request("devnet_setGasPrice", prices))
+        .unwrap();
+}
+
+#[test]
+fn a_submission_outlives_its_leader_and_a_contract_acts_on_the_answer() {
+    let folder = tempfile::tempdir().unwrap();
+    let Some(chain) = TestChain::new("a_submission_outlives_its_leader", folder.path()) else {
+        return;
+    };
+    let owner = model_owner();
+    chain.write_account_file(&owner.home.path("account.json"));
+    let network = Arc::new(Mutex::new(SlowNetwork::default()));
+    let proxy = MockServer::start({
+        let network = network.clone();
+        let node = chain.devnet.url().to_owned();
+        move |request| network.lock().unwrap().respond(&node, &request.body)
+    });
+    let payment = format!(
+        "--network devnet --account {} --rpc {} --max-fee 100",
+        owner.path("account.json"),
+        proxy.url()
+    );
+    let flags = format!("--submit --contract {:#x} {payment}", chain.contract);
+    let mut cluster = Cluster::start(3, "auto", &flags);
+    cluster.add_nodes(1, None);
+    owner.run(&format!("model push tiny {}", cluster.admin));
+    let sent_before = chain.transactions_sent();
+
+    set_gas_price(&chain, 1_000_000_000_000_000);
+    let output = owner
+        .try_run(&format!(
+            "{PROVE} --for starknet {}",
+            cluster.client_flags(&owner)
+        ))
+        .expect(0);
+    assert!(
+        output.stderr.contains("will be submitted to contract"),
+        "{}",
+        output.stderr
+    );
+    let proved = output.json();
+    let reason = wait_for_state(&cluster.coordinators[0], "delayed");
+    assert!(reason.contains("the spending limit stopped it"), "{reason}");
+    assert_eq!(chain.transactions_sent(), sent_before);
+
+    set_gas_price(&chain, 1_000_000_000);
+    wait_until("a transaction is on its way", || {
+        network.lock().unwrap().is_cut.then_some(())
+    });
+    let members = cluster.run("coordinator members");
+    let leader = members["members"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|member| member["leads"] == true)
+        .unwrap();
+    cluster.coordinators.retain_mut(|machine| {
+        let is_leader = machine.started()["coordinator"] == leader["id"];
+        if is_leader {
+            machine.process.as_mut().unwrap().kill();
+        }
+        !is_leader
+    });
+    assert_eq!(cluster.coordinators.len(), 2);
+    network.lock().unwrap().is_cut = false;
+    let survivor = &cluster.coordinators[0];
+    let result = wait_for_state(survivor, "verified");
+    println!(
+        "{result}; {} sent; estimate: {}",
+        chain.transactions_sent() - sent_before,
+        proved["starknet"]
+    );
+
+    // The result counts the successful transactions of both leaders. One more registered the model.
+    let figure = |unit| -> u64 {
+        result
+            .split(", ")
+            .find_map(|part| part.strip_suffix(unit))
+            .unwrap()
+            .parse()
+            .unwrap()
+    };
+    assert_eq!(
+        chain.transactions_sent() - sent_before,
+        figure(" transactions") + 1
+    );
+    let gas = figure(" L2 gas");
+    assert!(proved["starknet"]["l2_gas"].as_u64().unwrap().abs_diff(gas) * 100 <= gas * 15);
+    assert_eq!(
+        survivor.run("top --count 1")["submissions"][0]["text"],
+        result
+    );
+    drop(cluster);
+
+    let ids: Vec<u64> = serde_json::from_value(proved["ids"].clone()).unwrap();
+    check_example_contract(&chain, &owner, &payment, &ids[PROMPT.len()..]);
+}
+
+fn check_example_contract(chain: &TestChain, owner: &Machine, payment: &str, answer: &[u64]) {
+    let artifacts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../protocol/cairo/artifacts");
+    let [sierra, casm] = ["example.sierra.json", "example.casm.json"].map(|name| {
+        std::fs::copy(artifacts.join(name), owner.path(name)).unwrap();
+        artifacts.join(name)
+    });
+    owner.run(&format!(
+        "chain declare example.sierra.json example.casm.json {payment}"
+    ));
+    let class = Artifact::read(&sierra, &casm).unwrap().hash();
+    let felt = |value: &Value| Felt::from_hex(value.as_str().unwrap()).unwrap();
+    let key = felt(&owner.run("chain key p.obk --model tiny")["key"]);
+    let deploy = |key: Felt, token: u64| {
+        let arguments = format!("{:#x} {key:#x} {token} 6 3 1 4 1 5 9", chain.contract);
+        felt(&owner.run(&format!("chain deploy {class:#x} {arguments} {payment}"))["contract"])
+    };
+    let node = chain.devnet.chain();
+    let decide = |contract: Felt, prompt: &[u64], answer: &[u64], expected: &str| {
+        let data = [
+            &[prompt.len() as u64],
+            prompt,
+            &[answer.len() as u64],
+            answer,
+        ]
+        .concat();
+        let call = Call::new(
+            contract,
+            "decide",
+            data.into_iter().map(Felt::from).collect(),
+        );
+        let steps = [Step {
+            label: "decide".to_owned(),
+            calls: vec![call.unwrap()],
+        }];
+        let folder = tempfile::tempdir().unwrap();
+        let journal = folder.path().join("journal");
+        let outcome = chain.runtime.block_on(async {
+            session::run(
+                node,
+                &chain.account,
+                &steps,
+                session::Options::default(),
+                &journal,
+            )
+            .await?;
+            node.call(&Call::new(contract, "outcome", Vec::new())?)
+                .await
+        });
+        match outcome {
+            Ok(outcome) => assert_eq!(outcome, [Felt::from_bytes_be_slice(expected.as_bytes())]),
+            Err(error) => assert!(
+                error
+                    .to_string()
+                    .contains(&format!("would fail: {expected}")),
+                "{error}"
+            ),
+        }
+    };
+    let contract = deploy(key, answer[0]);
+    decide(
+        contract,
+        &PROMPT,
+        &[answer[0], answer[1] + 1],
+        "not verified",
+    );
+    // These ids have the verified claim, but move a token of the prompt into the answer.
+    decide(
+        contract,
+        &PROMPT[..5],
+        &[&PROMPT[5..], answer].concat(),
+        "another prompt",
+    );
+    decide(contract, &PROMPT, answer, "approved");
+    decide(contract, &PROMPT, answer, "already decided");
+    decide(deploy(key, answer[0] + 1), &PROMPT, answer, "rejected");
+    decide(
+        deploy(key + Felt::ONE, answer[0]),
+        &PROMPT,
+        answer,
+        "not verified",
+    );
+}
+
+#[test]
+fn a_job_that_cannot_be_submitted_is_refused_or_announced_before_it_is_proved() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let mut owner = model_owner();
+    owner.home.register_toy("toy", 1);
+    owner
+        .home
+        .write("account.json", br#"{"address":"0x5","private_key":"0x7"}"#);
+    std::fs::set_permissions(
+        owner.path("account.json"),
+        std::fs::Permissions::from_mode(0o600),
+    )
+    .unwrap();
+    let node = MockServer::start(|_| Response::new(503, ""));
+    owner.start(&format!(
+        "coordinator serve --listen 127.0.0.1:0 --metrics-listen 127.0.0.1:0 --submit --contract \
+         0x5 --network sepolia --rpc {} --account account.json --max-fee 0.01",
+        node.url()
+    ));
+    let started = owner.started();
+    let remote = format!("--coordinator {}", started["address"].as_str().unwrap());
+    let assert_refused = |line: String, code, reason: &str| {
+        let output = owner.try_run(&line).expect(code);
+        let text = output.stdout + &output.stderr;
+        assert!(
+            text.contains("could not be submitted") && text.contains(reason),
+            "{text}"
+        );
+    };
+    let long = format!(
+        "prove --model tiny --out p.obk --max-tokens 1 --ids 1{}",
+        ",1".repeat(500)
+    );
+    let sampled = format!("{PROVE} --temperature 1");
+    for (request, reason) in [(long, "prove fewer tokens"), (sampled, "is sampled")] {
+        assert_refused(format!("{request} --for starknet"), 2, reason);
+        assert_refused(format!("{request} {remote}"), 3, reason);
+    }
+    assert_refused(format!("{PROVE} {remote}"), 3, "spending limit is 0.01");
+    let other_suite = "prove --model toy --out p.obk --ids 3,1,4";
+    assert_refused(format!("{other_suite} --for starknet"), 2, "poseidon252");
+    assert_eq!(owner.run("job list"), json!([]));
+
+    let _worker = crate::nodes::node(&owner.home, &crate::nodes::token(&owner.home), &[]);
+    let notes = owner
+        .try_run(&format!("{other_suite} {remote}"))
+        .expect(0)
+        .stderr;
+    assert!(notes.contains("will not be submitted"), "{notes}");
+    let agent = ureq::Agent::config_builder()
+        .proxy(None)
+        .build()
+        .new_agent();
+    wait_until("the metric counts the job", || {
+        let mut response = agent
+            .get(started["metrics"].as_str().unwrap())
+            .call()
+            .unwrap();
+        let metrics = response.body_mut().read_to_string().unwrap();
+        metrics
+            .contains("obelysk_submission_jobs{state=\"skipped\"} 1")
+            .then_some(())
+    });
+    let job = owner.run("job list")[0]["id"].clone();
+    let job = owner.run(&format!("job show {}", job.as_str().unwrap()));
+    assert_eq!(job["submission"]["state"], "skipped");
+    assert!(node.requests().is_empty());
+}
