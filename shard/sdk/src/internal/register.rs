@@ -315,9 +315,9 @@ fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool
     {
         return Err(RegistrationError::UnsupportedPrecision.into());
     }
-    if int16.is_some_and(Int16Model::has_layer_features) {
+    if let Some(feature) = int16.and_then(Int16Model::layer_feature_name) {
         FeaturePolicy::for_suite(options.suite)
-            .check(Some("layer features"), options.format.unwrap_or_default())?;
+            .check(Some(feature), options.format.unwrap_or_default())?;
     }
     Ok(int16.is_some())
 }
