@@ -25,3 +25,8 @@ test("plain, streamed, sampled and tool-calling responses verify", async () => {
   joined.choices[0].message.tool_calls[0].function.arguments = '{"city": "Rome"}';
   await assert.rejects(verify(tools, joined), { name: "Rejected", message: /arguments/ });
 });
+
+test("a proof that was not requested is demanded", async () => {
+  const request = { ...chat, max_tokens: 1, prove: false };
+  assert.equal((await verify(request, await client.chat.completions.create(request))).choices[0].completionTokens, 1);
+});

@@ -138,6 +138,7 @@ async function download({ baseUrl, key }, file, deadline) {
   let status;
   try {
     const headers = key ? { authorization: `Bearer ${key}` } : {};
+    if (file.method === "POST") headers["content-type"] = "application/json";
     // A server must not direct its client's requests elsewhere.
     const response = await fetch(url, { method: file.method, headers, redirect: "manual", signal: controller.signal });
     if (response.status === 200) return await readAtMost(response, file.max_bytes);

@@ -204,6 +204,8 @@ impl ResponseVerifier {
         }
         let mut request = ureq::http::Request::builder()
             .method(download.method)
+            // The server refuses a POST without a content type.
+            .header("content-type", "application/json")
             .uri(url);
         if let Some(key) = &self.api_key {
             request = request.header("authorization", format!("Bearer {key}"));

@@ -62,7 +62,9 @@ def download(method: str, url: str, key: str | None, max_bytes: int, deadline: f
     opener = urllib.request.OpenerDirector()
     opener.add_handler(urllib.request.ProxyHandler())
     opener.add_handler(_DeadlineHandler(deadline))
-    request = urllib.request.Request(url, method=method, headers={"Authorization": f"Bearer {key}"} if key else {})
+    # The server refuses a POST without a content type.
+    headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {})
+    request = urllib.request.Request(url, method=method, headers=headers)
     try:
         with opener.open(request, timeout=_time_left(deadline)) as response:
             if response.status != 200:

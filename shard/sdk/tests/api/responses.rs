@@ -32,6 +32,7 @@ fn file_of(request: &Request) -> &str {
 fn a_response_verifies_on_a_later_day_and_a_changed_one_is_rejected() {
     let server = MockServer::start(|request| match file_of(request) {
         "state.json" if request.method == "GET" => Response::new(200, r#"{"state": "not_asked"}"#),
+        _ if request.header("content-type").is_none() => Response::new(415, ""),
         name => Response::new(200, golden(name)),
     });
     let response = String::from_utf8(golden("response.json")).unwrap();
