@@ -18,6 +18,7 @@ const RELAY_ARGUMENTS: &str = "coordinator/src/cli/relay/args.rs";
 const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/secrets/args.rs";
 const SCORE_ARGUMENTS: &str = "coordinator/src/cli/score.rs";
 const SERVED_ARGUMENTS: &str = "coordinator/src/cli/served.rs";
+const RESPONSE_ARGUMENTS: &str = "coordinator/src/cli/verify_response.rs";
 const RUN_ARGUMENTS: &str = "coordinator/src/cli/run/args.rs";
 const CHAIN_ARGUMENTS: &str = "coordinator/services/starknet/src/command.rs";
 const POOL_ARGUMENTS: &str = "coordinator/services/pool/src/command/args.rs";
@@ -87,6 +88,7 @@ fn argument_sources() -> String {
         + &read(RUN_ARGUMENTS)
         + &read(SCORE_ARGUMENTS)
         + &read(SERVED_ARGUMENTS)
+        + &read(RESPONSE_ARGUMENTS)
         + &read(CHAIN_ARGUMENTS)
         + &read(POOL_ARGUMENTS)
 }
