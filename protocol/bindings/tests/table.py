@@ -135,7 +135,7 @@ def row(program: str, case: Case, proof: Path) -> dict[str, Any]:
     verdict = {"reason": found["reason"]}
     if found["accepted"]:
         # The program also warns about tokenizer files, which the packages do not read.
-        warnings = [warning for warning in found["warnings"] if "could have chosen" in warning]
+        warnings = [warning for warning in found["warnings"] if "could have chosen" in warning or "chose the scale" in warning]
         verdict = {key: found[key] for key in KEYS} | {"warnings": warnings, "scored": []}
     files = {"registration": str(case.registration), "proof": str(proof)}
     return {"name": case.name, **files, "options": case.options, "verdict": verdict}
