@@ -37,7 +37,12 @@ pub(super) async fn serve(
         let Some((request, _)) = service::receive(recv, 0).await? else {
             return Ok(());
         };
-        let final_response = match respond(shared, is_admin, request, send).await? {
+        let result = respond(shared, is_admin, request, send).await?;
+        if result.is_err() && shared.is_stepping_down().await {
+            // Without a final response, the client repeats its request.
+            return Ok(());
+        }
+        let final_response = match result {
             Ok(()) => Response::Done,
             Err(error) => Response::Failed(error.to_string()),
         };

@@ -110,6 +110,17 @@ impl Shared {
         (!coordinators.leads).then_some(coordinators)
     }
 
+    /// Returns whether a request that has just failed should go to the next leader. A leader's writes
+    /// fail shortly before it steps down, so this waits briefly for that.
+    pub(super) async fn is_stepping_down(&self) -> bool {
+        let mut role = self.role.clone();
+        let stepped_down = role.wait_until(|role: &Role| !matches!(role, Role::Leader { .. }));
+        self.raft.is_some()
+            && tokio::time::timeout(LEADER_READY_TIMEOUT, stepped_down)
+                .await
+                .is_ok()
+    }
+
     /// Subscribes to membership changes, so that long-lived connections can forward them.
     pub(super) fn membership_changes(&self) -> Option<watch::Receiver<Membership>> {
         let mut changes = self.raft.as_ref()?.membership();

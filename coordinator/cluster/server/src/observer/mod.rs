@@ -651,11 +651,20 @@ impl Observer {
     }
 
     /// Recomputes the autoscaler's desired number of nodes from the current view.
-    pub(super) fn update_desired_nodes(&self, view: &View, policy: &ScalePolicy) {
+    pub(super) fn update_desired_nodes(
+        &self,
+        view: &View,
+        registering_nodes: u32,
+        policy: &ScalePolicy,
+    ) {
         let inner = &mut *self.inner();
         let generating =
             std::mem::replace(&mut inner.peak_generating_nodes, inner.generating_nodes);
-        let demand = FleetDemand::of(view, &inner.costs, generating);
+        let demand = FleetDemand::of(
+            view,
+            &inner.costs,
+            generating.saturating_add(registering_nodes),
+        );
         inner.demand = demand.cpu();
         let wanted = demand.nodes(typical_cores(view), policy);
         inner.desired_nodes = inner.scaler.update(view.now_ms, wanted, policy);

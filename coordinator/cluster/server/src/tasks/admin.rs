@@ -57,6 +57,9 @@ pub(crate) async fn serve(
     session.changed.mark_changed();
     let mut answer = session.open(&clip(source, MAX_TEXT_BYTES)).await;
     while shared.scheduler_queue().await.is_ok() {
+        if answer.is_err() && shared.is_stepping_down().await {
+            break;
+        }
         let (response, payload) =
             answer.unwrap_or_else(|error| (Response::Failed(error.to_string()), Vec::new()));
         service::send(send, &response, &payload).await?;

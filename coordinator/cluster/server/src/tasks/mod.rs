@@ -30,6 +30,8 @@ pub(super) use worker::serve as serve_node;
 /// Number of events by which an administrator may lag: one per node at the maximum fleet size.
 /// Beyond that, it must open its run again.
 const MAX_EVENTS: usize = super::MAX_NODES;
+/// Number of nodes without which a run cannot start: two must agree on each result.
+const MIN_NODES: usize = 2;
 
 /// The nodes that accept tasks, and their current assignments.
 #[derive(Debug)]
@@ -76,6 +78,22 @@ impl Default for Tasks {
 impl Tasks {
     fn workers(&self) -> MutexGuard<'_, BTreeMap<NodeKeyId, WorkerState>> {
         self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the autoscaling demand: the nodes that have a task, and enough for any open run.
+    pub(super) fn nodes_needed(&self) -> u32 {
+        let busy = self
+            .workers()
+            .values()
+            .filter(|worker| worker.assignment.is_some())
+            .count();
+        // Each open run subscribes to the events.
+        let minimum = if self.events.receiver_count() > 0 {
+            MIN_NODES
+        } else {
+            0
+        };
+        u32::try_from(busy.max(minimum)).unwrap_or(u32::MAX)
     }
 
     fn assignment(&self, node: NodeKeyId) -> Option<Assignment> {
