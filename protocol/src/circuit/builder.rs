@@ -704,7 +704,12 @@ impl Builder {
         } else {
             cases
         } {
-            match self.magnitude_bound(&expr.substitute(case)) {
+            let bound = if case.is_empty() {
+                self.magnitude_bound(expr)
+            } else {
+                self.magnitude_bound(&expr.substitute(case))
+            };
+            match bound {
                 Err(col) => return self.fail_unbound(name, Some(col)),
                 Ok(magnitude) if magnitude + i128::from(slack) >= i128::from(P) => {
                     let segment = self.circuit.name.clone();

@@ -531,31 +531,20 @@ impl Circuit {
                 .iter()
                 .flat_map(|r| r.terms.iter().map(|t| &t.1)),
         );
-        let mut coords: Vec<Coord> = evals
-            .flat_map(|e| e.lo.iter().chain(&e.hi))
-            .copied()
-            .collect();
-        for r in &self.relations {
-            coords.extend(r.constant.iter().flat_map(|c| c.2.iter().copied()));
-        }
-        for p in &self.products {
-            for f in &p.factors {
-                if let Factor::Eq { coords: c, .. } = f {
-                    coords.extend(c);
-                }
-            }
-        }
-        let claim_vars = coords
-            .iter()
-            .filter_map(|c| {
-                if let Coord::Rho(k) = c {
-                    Some(k + 1)
-                } else {
-                    None
-                }
-            })
-            .max()
-            .unwrap_or(0);
+        let constants = self.relations.iter().flat_map(|r| &r.constant);
+        let factors = self.products.iter().flat_map(|p| &p.factors);
+        let eq_points = factors.filter_map(|factor| match factor {
+            Factor::Eq { coords, .. } => Some(coords),
+            _ => None,
+        });
+        let points = evals
+            .flat_map(|e| [&e.lo, &e.hi])
+            .chain(constants.map(|c| &c.2))
+            .chain(eq_points);
+        let claim_vars = points.flatten().fold(0, |len, coord| match coord {
+            Coord::Rho(k) => len.max(k + 1),
+            _ => len,
+        });
         let matrix_vars = self
             .matrices
             .iter()

@@ -385,7 +385,7 @@ fn reads_mask(circuit: &Circuit) -> bool {
     let inputs = circuit.lookups.iter().flat_map(|l| &l.inputs);
     inputs
         .chain(circuit.constraints.iter().map(|e| &e.expr))
-        .any(|e| e.sources().contains(&Source::Mask))
+        .any(|e| e.terms().any(|term| term.factors.contains(&Source::Mask)))
 }
 
 #[cfg(test)]

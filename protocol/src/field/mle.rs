@@ -139,7 +139,8 @@ impl IntWeights {
     pub fn inner(&self, v: &[i32]) -> QM31 {
         let mut sums = [M31::from_u32_unchecked(0); 4];
         for (i, v) in v.chunks(1 << INT_ROW_LOG).enumerate() {
-            let inner_product = if v.iter().all(|v| v.unsigned_abs() <= MAX_SMALL_INT) {
+            let magnitudes = v.iter().fold(0, |bits, v| bits | v.unsigned_abs());
+            let inner_product = if magnitudes <= MAX_SMALL_INT {
                 small_inner_product
             } else {
                 wide_inner_product

@@ -5,9 +5,11 @@
 //! `x_k`, and every sumcheck binds `x_0` (the lowest bit) first. A point `z` is a slice with `z[k]`
 //! for `x_k`.
 
+mod block_weights;
 mod mle;
 mod poly;
 
+pub(crate) use block_weights::BlockWeights;
 pub use mle::{
     IntWeights, eq_at_index, eq_at_offset, eq_eval, eq_vector, fold, identity_mle, inner, lt_mle,
     mle_eval, mle_eval_base, mle_eval_ints,

@@ -13,7 +13,7 @@ use super::points::{coordinates, low_corner};
 use super::value::{Checks, Sum, Value};
 use crate::circuit::expr::Source;
 use crate::circuit::segment::{Circuit, log2_ceil};
-use crate::field::{QM31, RoundPoly, ZERO, eq_at_offset, eq_eval};
+use crate::field::{BlockWeights, QM31, RoundPoly, ZERO, eq_eval};
 use crate::transcript::{HashSuite, Transcript};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -222,13 +222,11 @@ pub fn stack_value<V: Value>(
     }
     let (offsets, _) = circuit.placement();
     let mut value = V::Form::from(ZERO);
+    // Columns of one size are placed in order, so each size has its own cursor.
+    let mut weights: Vec<_> = (0..=r.len()).map(|_| BlockWeights::new(r)).collect();
     for ((col, offset), &v) in circuit.columns.iter().zip(offsets).zip(columns) {
-        let n = col.log_size;
-        value += V::Form::from(v)
-            * eq_at_offset(
-                offset >> n,
-                coordinates("r", r, n, r.len().saturating_sub(n))?,
-            );
+        let n = coordinates("r", r, 0, col.log_size)?.len();
+        value += V::Form::from(v) * weights[n].of(offset, n);
     }
     Ok(value)
 }

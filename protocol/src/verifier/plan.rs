@@ -15,7 +15,7 @@ use super::tables;
 use super::value::Value;
 use crate::circuit::expr::{Expr, Source, Term};
 use crate::circuit::segment::{self, Circuit, LeafKind};
-use crate::field::{ONE, QM31, ZERO, eq_at_offset, eq_vector, mle_eval_ints, signed, signed_ext};
+use crate::field::{BlockWeights, ONE, QM31, ZERO, eq_vector, mle_eval_ints, signed, signed_ext};
 use std::collections::BTreeMap;
 
 /// The linear terms that share one point: `sum_x eq(point, x) sum_i coef_i column_i(x)`.
@@ -136,7 +136,7 @@ pub fn plan<V: Value>(
                 builder.add_linear_term(
                     &lo,
                     col,
-                    item_weight * signed_ext(*coef) * points.block_weight(eval, b)?,
+                    item_weight * signed(*coef) * points.block_weight(eval, b)?,
                 );
             }
         }
@@ -178,6 +178,7 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
         let mut masks: BTreeMap<Source, QM31> = BTreeMap::new();
         let alphas = powers(input.alpha, 1 + self.circuit.tuple_len());
         let mut covered_weight = ZERO;
+        let mut block_weights = BlockWeights::new(&rho);
         // Each lookup or table occupies a block of `2^n` leaves. Its denominators are
         // `beta - tag - sum_k alpha^(k+1) entry_k`, where the tag identifies the table. Its
         // numerators are 1 or a public 0/1 mask for a lookup, and minus the multiplicity for a
@@ -185,8 +186,8 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
         let circuit = self.circuit;
         for leaf in circuit.leaves() {
             let n = leaf.log_size;
-            let (lo, hi) = rho.split_at(n);
-            let block_weight = eq_at_offset(leaf.offset >> n, hi);
+            let lo = &rho[..n];
+            let block_weight = block_weights.of(leaf.offset, n);
             covered_weight += block_weight;
             match leaf.kind {
                 LeafKind::Lookup(i) => {

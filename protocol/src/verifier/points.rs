@@ -380,11 +380,12 @@ pub fn tile_weights(
         let input_weights = eq_vector(input_tile_point);
         let output_weights = eq_vector(output_tile_point);
         for &wn in output_weights.iter().take(output_tiles) {
+            let weight = g * wn;
             out.extend(
                 input_weights
                     .iter()
                     .take(input_tiles)
-                    .map(|&wk| g * wn * wk),
+                    .map(|&wk| weight * wk),
             );
         }
     }

@@ -44,8 +44,9 @@ impl Writer {
         self.length(values.len());
         self.0
             .extend(values.first().iter().flat_map(|v| v.to_le_bytes()));
+        let neighbours = values.iter().zip(values.get(1..).unwrap_or_default());
         self.0
-            .extend(values.windows(2).map(|w| w[1].wrapping_sub(w[0]) as u8));
+            .extend(neighbours.map(|(a, b)| b.wrapping_sub(*a) as u8));
     }
 }
 
@@ -149,10 +150,10 @@ impl Reader<'_> {
         }
         let mut value = i32::from_le_bytes(self.array(field)?);
         let mut out = vec![value];
-        for &step in self.take(field, n - 1)? {
+        out.extend(self.take(field, n - 1)?.iter().map(|step| {
             value = value.wrapping_add(i32::from(step.cast_signed()));
-            out.push(value);
-        }
+            value
+        }));
         Ok(out)
     }
 }

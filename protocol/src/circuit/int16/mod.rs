@@ -371,24 +371,29 @@ fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static st
     let vectors_are_valid = biases_are_valid(&layer.q_bias, queries)
         && biases_are_valid(&layer.k_bias, keys)
         && biases_are_valid(&layer.gate_bias, model.inner_width(layer));
-    // The activation is encoded as differences of neighbouring entries, so each difference must fit
-    // in an i8.
-    let step_fits = |w: &[i32]| i8::try_from(i64::from(w[1]) - i64::from(w[0])).is_ok();
-    let activation = layer.activation_table();
-    let activation_is_valid = activation.len() == 1 << 16
-        && activation.iter().all(|v| v.unsigned_abs() < 1 << 20)
-        && activation.windows(2).all(step_fits);
     let shifts_are_valid =
         layer.gated.is_none_or(|s| (1..=14).contains(&s)) && (1..=12).contains(&layer.score_shift);
     let is_valid = projection_is_valid(&layer.o)
         && projection_is_valid(&layer.down)
         && (layer.o.low == 8 || layer.features().mix_fraction != 0)
         && vectors_are_valid
-        && activation_is_valid
+        && is_valid_activation(layer.activation_table())
         && shifts_are_valid;
     if is_valid {
         features::check(model, layer)
     } else {
         Err("a shift is outside its range, or a vector has the wrong length")
     }
+}
+
+/// Returns whether a table has `2^16` entries below `2^20` in absolute value. It is encoded as
+/// differences of neighbouring entries, so each of those must also fit in an i8.
+fn is_valid_activation(table: &[i32]) -> bool {
+    // Loops without an early exit vectorise. A difference can wrap only if an entry is too large.
+    let magnitudes = table.iter().fold(0, |bits, v| bits | v.unsigned_abs());
+    let neighbours = table.iter().zip(table.get(1..).unwrap_or_default());
+    let steps = neighbours.fold(0, |bits, (a, b)| {
+        bits | b.wrapping_sub(*a).wrapping_add(128)
+    });
+    table.len() == 1 << 16 && magnitudes < 1 << 20 && (0..256).contains(&steps)
 }
