@@ -17,5 +17,6 @@ mod packed;
 pub mod peak;
 pub mod prover;
 pub mod registration;
+mod unfilled;
 pub mod witness;
 mod zeroed;

@@ -142,7 +142,7 @@ pub(crate) fn span_weight_stack(descriptor: &Descriptor, segments: &[&[Matrix]])
         weight_count.next_multiple_of(row_len)
     };
     let plane_len: usize = segments.iter().map(padded_len).sum();
-    let mut bytes = crate::zeroed::vec(digits * plane_len);
+    let mut bytes = crate::unfilled::vec(digits * plane_len);
     for digit in 0..digits {
         let mut offset = digit * plane_len;
         for &matrices in segments {
@@ -154,8 +154,11 @@ pub(crate) fn span_weight_stack(descriptor: &Descriptor, segments: &[&[Matrix]])
                 };
                 offset += write_tiles(descriptor, matrix, data, &mut bytes[offset..]);
             }
-            offset = offset.next_multiple_of(row_len);
+            let end = offset.next_multiple_of(row_len);
+            bytes[offset..end].fill(0);
+            offset = end;
         }
+        bytes[offset..(digit + 1) * plane_len].fill(0);
     }
     ByteRows {
         bytes,

@@ -8,13 +8,16 @@ use bytemuck::Zeroable;
 /// If the allocation fails, with an out-of-memory message. A node reports this message as the
 /// reason why the work item failed.
 pub(crate) fn vec<T: Zeroable>(len: usize) -> Vec<T> {
-    bytemuck::try_zeroed_vec(len).unwrap_or_else(|()| {
-        let bytes = len.saturating_mul(size_of::<T>());
-        panic!(
-            "out of memory: cannot allocate {bytes} bytes; use a machine with more memory, or \
-             fewer tokens"
-        )
-    })
+    bytemuck::try_zeroed_vec(len)
+        .unwrap_or_else(|()| out_of_memory(len.saturating_mul(size_of::<T>())))
+}
+
+#[cold]
+pub(crate) fn out_of_memory(bytes: usize) -> ! {
+    panic!(
+        "out of memory: cannot allocate {bytes} bytes; use a machine with more memory, or fewer \
+         tokens"
+    )
 }
 
 #[cfg(test)]

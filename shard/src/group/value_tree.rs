@@ -81,7 +81,7 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
         let _span = tracing::info_span!("encode").entered();
         let level = pruned_levels(self.log_n);
         match self.on_host {
-            Some(builder) => GroupTree::prune(&builder.finish()),
+            Some(builder) => builder.finish_group(),
             None => GroupTree::from_upper(self.download::<S>(backend, level)),
         }
     }

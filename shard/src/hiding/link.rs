@@ -54,7 +54,7 @@ pub fn link<S: HashSuite, B: Backend>(
         joint_trees.extend(weight_trees(new)?);
         let mut builder = JointTreeBuilder::new::<S>(code.log_n(), 1);
         builder.push(random_commitment.leaf_parts::<S>(backend));
-        let fresh_tree = GroupTree::prune(&builder.finish());
+        let fresh_tree = builder.finish_group();
         random_commitment.set_joint_root(fresh_tree.root());
         joint_trees.push(fresh_tree);
     }

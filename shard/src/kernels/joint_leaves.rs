@@ -10,6 +10,7 @@ use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_poseidon::JointSponges;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
+use obelysk_protocol::verifier::merkle::flat_index;
 
 /// The unfinished leaf hashes of a joint tree.
 pub(crate) struct JointLeaves {
@@ -91,6 +92,17 @@ impl JointLeaves {
         };
         states.copy_from_slice(saved);
         Some(())
+    }
+
+    /// Like [`Self::into_tree`], without the levels below `level`.
+    pub(crate) fn into_tree_above(mut self, level: u32) -> HostTree {
+        if let States::Blake2s(states) = &mut self.states
+            && let Some(nodes) = states.take_level(level)
+        {
+            return build_tree(Registers::best(), self.hasher, nodes);
+        }
+        let tree = self.into_tree();
+        HostTree::from_flat(tree.flat()[flat_index(tree.depth(), level, 0)..].to_vec())
     }
 
     /// Builds the tree, once all parts are absorbed.

@@ -1,10 +1,11 @@
 //! Provides helpers shared by all backends: expanding public columns into rows, and mapping the
 //! index bits of claims.
 
+use obelysk_model::wide;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Coord, PublicColumn};
 use obelysk_protocol::circuit::table::TableColumn;
-use obelysk_protocol::field::{M31, signed};
+use obelysk_protocol::field::{M31, P, signed};
 
 #[doc(hidden)]
 pub use crate::compat::kernels_rows::*;
@@ -60,18 +61,32 @@ pub fn derived_rows(circuit: &Circuit, source: Source, n: usize) -> Vec<M31> {
 pub(crate) fn table_column(column: &TableColumn, log_size: usize) -> Vec<M31> {
     let rows = 0..1usize << log_size;
     match column {
-        TableColumn::Identity { offset } => rows.map(|i| signed(i as i64 + offset)).collect(),
-        TableColumn::Fields { offset, fields } => {
-            let value = |i: usize| {
-                fields.iter().fold(*offset, |sum, field| {
-                    sum + field.scale * (i >> field.from & ((1 << field.len) - 1)) as i64
-                })
-            };
-            rows.map(|i| signed(value(i))).collect()
+        TableColumn::Identity { .. }
+        | TableColumn::Fields { .. }
+        | TableColumn::LowBits
+        | TableColumn::TopBit => {
+            // These are affine in the bits of the row, so each bit adds a constant to a copy.
+            let value = |row: usize| signed(column.value(row, log_size));
+            let mut values: Vec<M31> = crate::unfilled::vec(rows.len());
+            values[0] = value(0);
+            for bit in 0..log_size {
+                let step = (value(1 << bit) - value(0)).0;
+                let (known, rest) = values.split_at_mut(1 << bit);
+                wide!(for (out, known) in rest.iter_mut().zip(known) {
+                    out.0 = (known.0 + step).min((known.0 + step).wrapping_sub(P));
+                });
+            }
+            values
         }
-        TableColumn::Function(values) | TableColumn::HalfFunction(values) => rows
-            .map(|i| signed(values.get(i).map_or(0, |&v| v.into())))
-            .collect(),
+        TableColumn::Function(values) | TableColumn::HalfFunction(values) => {
+            let mut out: Vec<M31> = crate::zeroed::vec(rows.len());
+            wide!(for (out, &v) in out.iter_mut().zip(values.iter()) {
+                // A negative value gets 2p added, which is -2 in 32 bits.
+                let positive = v.wrapping_add(v >> 31 << 1).cast_unsigned();
+                out.0 = positive.min(positive.wrapping_sub(P));
+            });
+            out
+        }
         TableColumn::Later(column) if log_size > 0 => {
             let mut values = table_column(column, log_size);
             values[0] = values[1];

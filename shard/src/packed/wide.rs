@@ -4,7 +4,7 @@
 //! makes room for the next four.
 
 use super::extension::{Coordinates, reduce_wide, wide_product};
-use super::{N_LANES, PackedM31, PackedQM31, Unit, cast_packs, reduced, shared};
+use super::{N_LANES, PackedM31, PackedQM31, Unit, cast_packs, packs, reduced, shared};
 use obelysk_protocol::field::{M31, P, QM31};
 
 /// Number of products that fit in a 64-bit lane.
@@ -30,20 +30,25 @@ impl<'a> Term<'a> {
     }
 }
 
-/// Adds the terms to `out`.
+/// Sets `out` to `constant` plus the terms, or adds them to `out` if there is no constant.
 ///
 /// # Panics
 /// Panics if a term is shorter than `out`.
 #[inline(always)]
-pub fn add_combination<U: Unit>(out: &mut [PackedQM31<U>], terms: &[Term<'_>]) {
+pub fn combine<U: Unit>(out: &mut [PackedQM31<U>], constant: Option<QM31>, terms: &[Term<'_>]) {
     let len = out.len();
+    let mut overwrites = constant.is_some();
+    let constant = PackedQM31::<U>::broadcast(constant.unwrap_or_default());
+    if overwrites && terms.is_empty() {
+        out.fill(constant);
+    }
     for terms in terms.chunks(TERMS_PER_PASS) {
         match terms {
             [a] => {
                 let weight = a.weight.map(M31::from_u32_unchecked);
                 let weight = PackedQM31::<U>::broadcast(QM31::from_m31_array(weight));
                 for (out, &v) in out.iter_mut().zip(cast_packs::<_, U>(&a.values[..len])) {
-                    *out += weight * v;
+                    *out = weight * v + if overwrites { constant } else { *out };
                 }
             }
             [a, b] => {
@@ -51,22 +56,61 @@ pub fn add_combination<U: Unit>(out: &mut [PackedQM31<U>], terms: &[Term<'_>]) {
                 let a = cast_packs::<_, U>(&a.values[..len]);
                 let b = cast_packs::<_, U>(&b.values[..len]);
                 for ((out, a), b) in out.iter_mut().zip(a).zip(b) {
-                    *out += PackedQM31::from_registers(
+                    let sum = PackedQM31::from_registers(
                         #[inline(always)]
                         |k| combine_two(weights, a.at(k), b.at(k)),
                     );
+                    *out = sum + if overwrites { constant } else { *out };
                 }
             }
             _ => {
                 for (i, out) in out.iter_mut().enumerate() {
-                    *out += PackedQM31::from_registers(
+                    let sum = PackedQM31::from_registers(
                         #[inline(always)]
                         |k| combine_many(terms, i, k),
                     );
+                    *out = sum + if overwrites { constant } else { *out };
                 }
             }
         }
+        overwrites = false;
     }
+}
+
+/// Returns `sum_j weights[j] rows[j][i]` for canonical base-field weights. The bounds are those of
+/// [`combine_many`].
+#[inline(always)]
+pub fn combine_column<U: Unit, const N: usize>(
+    rows: &[[PackedM31<U>; N]],
+    weights: &[M31],
+    i: usize,
+) -> PackedM31<U> {
+    let (rows, last_rows) = rows.as_chunks::<PRODUCTS_PER_LANE>();
+    let (weights, last_weights) = weights.as_chunks::<PRODUCTS_PER_LANE>();
+    let [sum] = packs!(U, k => {
+        let mut sums = [U::splat(0); 2];
+        for (row, &weight) in last_rows.iter().zip(last_weights) {
+            sums = multiply_add(sums, row[i].at(k), weight);
+        }
+        for (rows, weights) in rows.iter().zip(weights) {
+            sums = [shrunk(sums[0]), shrunk(sums[1])];
+            for (row, &weight) in rows.iter().zip(weights) {
+                sums = multiply_add(sums, row[i].at(k), weight);
+            }
+        }
+        [reduce_wide(sums[0], sums[1])]
+    });
+    PackedM31(sum)
+}
+
+/// Adds `weight · v` to the 64-bit sums of the even and the odd lanes.
+#[inline(always)]
+fn multiply_add<U: Unit>([even, odd]: [U; 2], v: U, weight: M31) -> [U; 2] {
+    let weight = U::splat(weight.0);
+    [
+        even.add_wide(v.products(weight)),
+        odd.add_wide(v.odd().products(weight)),
+    ]
 }
 
 /// Combines two registers. Two products leave room to double the weights, which puts the bits above

@@ -4,6 +4,7 @@
 //! A tree's file has a header of 64 bytes, then all nodes level by level, starting at the leaves.
 
 use super::commitment::{RegistrationError, map};
+use super::group_tree::{GroupTree, pruned_levels};
 use crate::kernels::{Hasher, HostTree, JointLeaves, LeafParts};
 use crate::packed::Registers;
 use memmap2::Mmap;
@@ -69,6 +70,18 @@ impl JointTreeBuilder {
         self.leaves.restore(oracles, states)?;
         self.missing_parts = missing_parts;
         Some(())
+    }
+
+    /// Like [`Self::finish`], but never stores the levels that a group's tree omits.
+    pub(crate) fn finish_group(self) -> GroupTree {
+        assert!(self.missing_parts == 0, "the joint tree lacks an oracle");
+        let tree = self
+            .leaves
+            .into_tree_above(pruned_levels(self.positions.ilog2()));
+        GroupTree::from_upper(JointTree {
+            depth: tree.depth(),
+            nodes: Nodes::InMemory(tree),
+        })
     }
 
     /// Hashes the inner nodes and returns the tree.

@@ -107,7 +107,7 @@ impl GroupWeights {
         }
         Ok(Self {
             segments,
-            tree: GroupTree::prune(&builder.finish()),
+            tree: builder.finish_group(),
             digests,
         })
     }

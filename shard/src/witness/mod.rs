@@ -193,10 +193,10 @@ fn write_cells(cells: &mut [M31], first: usize, value: &impl Fn(usize) -> i64) {
     }
 }
 
-/// Builds a column on all cores; `write` receives each chunk with the index of its first cell. This
+/// Builds a column on all cores; `write` must fill each chunk, and gets the index of its first cell. This
 /// function is not generic, so that the threading code is not compiled once per column.
 fn write_in_parallel(len: usize, write: &(dyn Fn(usize, &mut [M31]) + Sync)) -> Vec<M31> {
-    let mut cells: Vec<M31> = crate::zeroed::vec(len);
+    let mut cells: Vec<M31> = crate::unfilled::vec(len);
     cells
         .par_chunks_mut(CELLS_PER_TASK)
         .enumerate()

@@ -3,7 +3,8 @@
 use super::WitnessError;
 use super::table_rows::find_rows;
 use crate::kernels::rows::{derived_rows, table_column};
-use crate::kernels::simd::add_products;
+use crate::kernels::simd::Monomials;
+use crate::packed::Registers;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Lookup};
@@ -88,6 +89,9 @@ struct LookupSources<'a> {
     derived: &'a DerivedRows,
 }
 
+/// Number of lookups for each row of a table from which a task's own counts pay off.
+const MIN_LOOKUPS_PER_ROW: usize = 4;
+
 fn count_table(
     circuit: &Circuit,
     sources: LookupSources<'_>,
@@ -110,14 +114,17 @@ fn count_table(
         })
     };
     // Each parallel task counts into its own table; the tables are summed at the end.
+    let lookup_rows: usize = lookups.iter().map(|lookup| 1 << lookup.log_size).sum();
+    let max_tasks = (lookup_rows >> circuit.tables[table].log_size) / MIN_LOOKUPS_PER_ROW;
     let tasks = lookups
         .par_iter()
-        .with_min_len(lookups.len() / (4 * rayon::current_num_threads()));
+        .with_min_len(lookups.len() / max_tasks.clamp(1, 4 * rayon::current_num_threads()));
     let counts = tasks
         .fold(|| Ok(zero_counts()), add_lookup)
         .reduce(|a, b| add(a?, b?))
         .unwrap_or_else(|| Ok(zero_counts()))?;
-    Ok(counts.into_iter().map(|n| signed(i64::from(n))).collect())
+    // A circuit has fewer than p lookups into one table.
+    Ok(bytemuck::cast_vec(counts))
 }
 
 /// Returns the contents of a table's columns, with an empty vector for a column that a tuple cannot
@@ -165,22 +172,9 @@ fn count_lookup(
             .collect();
         find_rows(&table.index, &entries, &mut rows);
         let mask = mask_rows.map(|mask| &mask[from..from + count]);
-        let is_active = |i: usize| mask.is_none_or(|mask| mask[i].0 != 0);
-        // A negative row becomes an index past the end of every table.
-        let indexed_rows = || rows.iter().map(|&row| row as usize).enumerate();
-        let mut first_invalid = count;
-        for (i, row) in indexed_rows().filter(|&(i, _)| is_active(i)) {
-            let Some(hits) = counts.get_mut(row) else {
-                first_invalid = i;
-                break;
-            };
-            *hits += 1;
-        }
+        let mut first_invalid = add_hits(&rows, mask, counts);
         for (column, entry) in columns.iter().zip(&entries).filter(|(c, _)| !c.is_empty()) {
-            let differs =
-                |((i, row), v): ((usize, usize), &M31)| column.get(row) != Some(v) && is_active(i);
-            let position = indexed_rows().zip(*entry).position(differs);
-            first_invalid = first_invalid.min(position.unwrap_or(count));
+            first_invalid = first_invalid.min(first_difference(&rows, mask, column, entry));
         }
         if first_invalid < count {
             return Err(WitnessError::Lookup {
@@ -194,6 +188,41 @@ fn count_lookup(
         }
     }
     Ok(())
+}
+
+/// Counts the rows that the mask leaves active. Returns the index of the first that is outside the
+/// table, or the number of rows.
+#[inline(never)]
+fn add_hits(rows: &[i64], mask: Option<&[M31]>, counts: &mut [u32]) -> usize {
+    // A negative row becomes an index past the end of every table.
+    let mut misses = |&row: &i64| {
+        counts
+            .get_mut(row as usize)
+            .map(|hits| *hits += 1)
+            .is_none()
+    };
+    let first = match mask {
+        None => rows.iter().position(misses),
+        Some(mask) => rows
+            .iter()
+            .zip(mask)
+            .position(|(row, bit)| bit.0 != 0 && misses(row)),
+    };
+    first.unwrap_or(rows.len())
+}
+
+/// Returns the index of the first active entry that differs from its row of a table's column, or
+/// the number of rows.
+#[inline(never)]
+fn first_difference(rows: &[i64], mask: Option<&[M31]>, column: &[M31], entries: &[M31]) -> usize {
+    let differs = |(i, (&row, entry)): (usize, (&i64, &M31))| {
+        column.get(row as usize) != Some(entry) && mask.is_none_or(|mask| mask[i].0 != 0)
+    };
+    rows.iter()
+        .zip(entries)
+        .enumerate()
+        .position(differs)
+        .unwrap_or(rows.len())
 }
 
 /// A lookup's input expression, prepared for evaluation chunk by chunk. Short factors are repeated
@@ -231,13 +260,11 @@ impl<'a> Expression<'a> {
         {
             return chunk(column);
         }
-        buffer.fill(signed(0));
-        let mut chunks = Vec::new();
+        let mut sum = Monomials::default();
         for (coef, factors) in &self.0 {
-            chunks.clear();
-            chunks.extend(factors.iter().map(chunk));
-            add_products(buffer, *coef, &chunks);
+            sum.push(*coef, factors.iter().map(chunk));
         }
+        sum.write(Registers::best(), buffer);
         buffer
     }
 }

@@ -155,7 +155,7 @@ impl Chip {
 
 /// Binds the lowest variable of base-field rows to `r`, which gives `len` extension-field rows.
 fn bind_base(registers: Registers, v: &[PackedM31], len: usize, r: QM31) -> SimdExt {
-    let mut out = SimdExt::zeros(len);
+    let mut out = SimdExt::unfilled(len);
     let v = in_pairs(v);
     vectorised!(registers, U => {
         let r = PackedQM31::<U>::broadcast(r);

@@ -8,14 +8,14 @@ use crate::packed::{
     Multiplier, N_LANES, PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised,
 };
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::field::{M31, QM31, ZERO};
 
 /// Number of output packs per parallel task, chosen so that their sums stay in the L1 cache.
 const PACKS_PER_TASK: usize = 64;
 
 /// Adds a linear combination of base-field vectors to `out`.
 pub(super) fn add_combination(registers: Registers, out: &mut [PackedQM31], terms: &[Term<'_>]) {
-    vectorised!(registers, U => wide::add_combination::<U>(cast_packs_mut(out), terms));
+    vectorised!(registers, U => wide::combine::<U>(cast_packs_mut(out), None, terms));
 }
 
 /// Sets `out` to a constant plus a linear combination of base-field vectors.
@@ -25,13 +25,7 @@ pub(super) fn set_combination(
     constant: QM31,
     terms: &[Term<'_>],
 ) {
-    vectorised!(registers, U => {
-        let constant = PackedQM31::<U>::broadcast(constant);
-        for out in cast_packs_mut::<_, U>(out) {
-            *out = constant;
-        }
-    });
-    add_combination(registers, out, terms);
+    vectorised!(registers, U => wide::combine::<U>(cast_packs_mut(out), Some(constant), terms));
 }
 
 /// Computes `out += w v` for an extension-field vector `v`.
@@ -63,13 +57,13 @@ pub(super) fn combination(
     len: usize,
     terms: &[(&[PackedM31], QM31)],
 ) -> SimdExt {
-    let mut out = SimdExt::zeros(len);
+    let mut out = SimdExt::unfilled(len);
     let tasks = out.packs.par_chunks_mut(PACKS_PER_TASK).enumerate();
     tasks.for_each(|(task, out)| {
         let terms = terms
             .iter()
             .map(|&(values, weight)| Term::new(weight, &values[task * PACKS_PER_TASK..]));
-        add_combination(registers, out, &terms.collect::<Vec<_>>());
+        set_combination(registers, out, ZERO, &terms.collect::<Vec<_>>());
     });
     out
 }
@@ -98,7 +92,7 @@ pub(super) fn combine_widened_rows(
     h: u32,
     coefficients: &[QM31],
 ) -> SimdExt {
-    let mut out = SimdExt::zeros(1 << h);
+    let mut out = SimdExt::unfilled(1 << h);
     let buffer = || crate::zeroed::vec::<PackedM31>(coefficients.len() * PACKS_PER_TASK);
     let tasks = out.packs.par_chunks_mut(PACKS_PER_TASK).enumerate();
     tasks.for_each_init(buffer, |buffer, (task, out)| {
@@ -109,7 +103,7 @@ pub(super) fn combine_widened_rows(
         }
         let pieces = buffer.chunks_exact(PACKS_PER_TASK).zip(coefficients);
         let terms = pieces.map(|(piece, &weight)| Term::new(weight, piece));
-        add_combination(registers, out, &terms.collect::<Vec<_>>());
+        set_combination(registers, out, ZERO, &terms.collect::<Vec<_>>());
     });
     out
 }
@@ -125,47 +119,4 @@ pub(super) fn evaluate_slots(
     rows.par_chunks_exact(weights.len())
         .map(|slot| inner_product(registers, slot, &weights))
         .collect()
-}
-
-/// Computes `out += coefficient · product of factors`, row by row. All slices must have the same
-/// length.
-pub(crate) fn add_products(out: &mut [M31], coefficient: M31, factors: &[&[M31]]) {
-    add_products_with(Registers::best(), out, coefficient, factors);
-}
-
-/// Like [`add_products`], with the given instruction set.
-pub(super) fn add_products_with(
-    registers: Registers,
-    out: &mut [M31],
-    coefficient: M31,
-    factors: &[&[M31]],
-) {
-    if !out.len().is_multiple_of(N_LANES) {
-        for (i, out) in out.iter_mut().enumerate() {
-            *out += factors
-                .iter()
-                .fold(coefficient, |product, factor| product * factor[i]);
-        }
-        return;
-    }
-    vectorised!(registers, U => {
-        let scale = PackedM31::<U>::broadcast(coefficient);
-        let out = out.chunks_exact_mut(N_LANES);
-        let Some((first, others)) = factors.split_first() else {
-            for out in out {
-                (PackedM31::load(out) + scale).canonical().store(out);
-            }
-            return;
-        };
-        for (i, (out, first)) in out.zip(first.chunks_exact(N_LANES)).enumerate() {
-            let mut product = PackedM31::<U>::load(first);
-            if coefficient.0 != 1 {
-                product = product * scale;
-            }
-            for factor in others {
-                product = product * PackedM31::load(&factor[i * N_LANES..]);
-            }
-            (PackedM31::load(out) + product).canonical().store(out);
-        }
-    });
 }

@@ -2,7 +2,8 @@
 //! path by input size.
 
 use super::encode::{
-    aligned_zeros, encode_at, encode_part, encode_row, encode_tailed, is_small, pack_count,
+    aligned_unfilled, aligned_zeros, encode_at, encode_part, encode_row, encode_tailed, is_small,
+    pack_count,
 };
 use super::hash;
 use super::joint::Rows;
@@ -183,7 +184,7 @@ impl CommitKernels for Simd {
         let tables = self.twiddle_tables(shape.log_n());
         let n = 1usize << shape.log_n();
         let len = (rows.len() >> shape.h) * n;
-        let mut out = aligned_zeros(len);
+        let mut out = aligned_unfilled(len);
         if n < N_LANES {
             let codewords = rows
                 .chunks_exact(1 << shape.h)

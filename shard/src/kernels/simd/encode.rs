@@ -61,6 +61,13 @@ pub(super) fn aligned_zeros(len: usize) -> Vec<PackedM31> {
     crate::zeroed::vec(pack_count(len))
 }
 
+/// Like [`aligned_zeros`], for a caller that writes all `len` elements. Lanes past them are zero.
+pub(super) fn aligned_unfilled(len: usize) -> Vec<PackedM31> {
+    let mut packs = crate::unfilled::vec(pack_count(len));
+    cast_slice_mut::<_, u32>(&mut packs)[len..].fill(0);
+    packs
+}
+
 /// Returns whether a code is too small for the 16-lane FFT.
 pub(super) fn is_small(shape: CodeShape) -> bool {
     shape.h < fft::MIN_LOG

@@ -31,6 +31,14 @@ impl SimdExt {
         }
     }
 
+    /// Returns a vector whose packs the caller must all write.
+    pub(super) fn unfilled(len: usize) -> Self {
+        Self {
+            packs: crate::unfilled::vec(len.div_ceil(N_LANES)),
+            len,
+        }
+    }
+
     /// Packs a slice.
     #[must_use]
     pub fn from_host(values: &[QM31]) -> Self {
@@ -79,7 +87,7 @@ impl SimdExt {
         &self,
         reduce_chunk: impl Fn(&mut [PackedQM31], &[PackedQM31]) + Sync,
     ) -> Self {
-        let mut out = Self::zeros(self.len.div_ceil(2));
+        let mut out = Self::unfilled(self.len.div_ceil(2));
         out.packs
             .par_chunks_mut(PACKS_PER_TASK)
             .zip(in_pairs(&self.packs).par_chunks(2 * PACKS_PER_TASK))
@@ -127,7 +135,7 @@ pub(super) fn sum_tasks<const N: usize>(tasks: Tasks<impl Indexed<Item = [QM31; 
 /// Computes `out[i + len(low)·j] = low[i]·high[j]`. The length of `low` must be a multiple of 16.
 pub(super) fn outer(registers: Registers, low: &[QM31], high: &[QM31]) -> SimdExt {
     let low = SimdExt::from_host(low);
-    let mut out = SimdExt::zeros(low.len * high.len());
+    let mut out = SimdExt::unfilled(low.len * high.len());
     let rows = out
         .packs
         .par_chunks_mut(low.packs.len())
@@ -276,7 +284,7 @@ pub(super) fn encode(
                 .iter()
                 .map(|p| p.into_packed_m31s()[k])
                 .collect();
-            let mut dst = encode::aligned_zeros(1 << shape.log_n());
+            let mut dst = encode::aligned_unfilled(1 << shape.log_n());
             if tail.is_empty() {
                 encode::encode_row(registers, tables, shape, &src, &mut dst);
             } else {
@@ -288,7 +296,11 @@ pub(super) fn encode(
         .collect();
     let join = |i: usize| PackedQM31::from_packed_m31s(std::array::from_fn(|k| codewords[k][i]));
     SimdExt {
-        packs: (0..codewords[0].len()).map(join).collect(),
+        packs: (0..codewords[0].len())
+            .into_par_iter()
+            .with_min_len(PACKS_PER_TASK)
+            .map(join)
+            .into_vec(),
         len: 1 << shape.log_n(),
     }
 }
@@ -307,7 +319,7 @@ pub(super) fn fold_word(
     let half = M31::from_u32_unchecked(1 << 30);
     let weights = [(ONE - alpha) * half, alpha * half];
     let inverse = &tables.inverse[round as usize];
-    let mut out = SimdExt::zeros(codeword.len / 2);
+    let mut out = SimdExt::unfilled(codeword.len / 2);
     let tasks = out
         .packs
         .par_chunks_mut(PACKS_PER_TASK)

@@ -110,20 +110,12 @@ pub(super) fn digest_words<U: Unit>(digests: &[Digest; 16]) -> State {
     interleave_rows::<U, 8>(&bytemuck::cast(*digests), 4)
 }
 
-/// Reads up to 64 bytes of one message as the words of a block, padded with zeros.
-#[inline]
-pub(super) fn message_words(bytes: &[u8]) -> Lane {
-    let mut out = ZERO;
-    bytemuck::cast_slice_mut(&mut out)[..bytes.len()].copy_from_slice(bytes);
-    out
-}
-
 /// Computes an inner tree level by hashing every pair in `below`. The caller must use its scalar
 /// path for fewer than 16 pairs.
 pub(super) fn level(registers: Registers, below: &[Digest]) -> Vec<Digest> {
     debug_assert!(below.len().is_multiple_of(32));
     let start = initial_state(NODE_PERSONAL);
-    let mut out = vec![[0u8; 32]; below.len() / 2];
+    let mut out = crate::unfilled::vec::<Digest>(below.len() / 2);
     out.par_chunks_mut(HASHES_PER_TASK).zip(below.par_chunks(2 * HASHES_PER_TASK)).for_each(|(out, below)| {
         vectorised!(registers, U => {
             for (out, pairs) in out.as_chunks_mut().0.iter_mut().zip(below.as_chunks::<32>().0) {

@@ -2,7 +2,7 @@
 //! positions at a time.
 
 use super::Simd;
-use super::encode::{aligned_zeros, encode_part, is_small, pack_count};
+use super::encode::{aligned_unfilled, encode_part, is_small, pack_count};
 use super::hash::{self, BLOCK, Lane, State};
 use super::shared::StackedRows;
 use super::trees::{Batch, GROUPS_PER_TASK, ROW_GAP_PACKS, ROWS_PER_BATCH};
@@ -36,7 +36,7 @@ impl JointLeafStates {
     pub(crate) fn new(registers: Registers, positions: usize, part_count: usize) -> Self {
         Self {
             registers,
-            states: vec![hash::initial_state(JOINT_PERSONAL); positions / N_LANES],
+            states: initial_states(hash::initial_state(JOINT_PERSONAL), positions / N_LANES),
             pending: None,
             absorbed: 0,
             part_count,
@@ -85,14 +85,35 @@ impl JointLeafStates {
         });
     }
 
+    /// Returns the nodes of a level of the tree, or `None` if there are fewer than 16.
+    pub(crate) fn take_level(&mut self, level: u32) -> Option<Vec<Digest>> {
+        let registers = self.registers;
+        (self.states.len() >= 1 << level).then(|| {
+            let mut states = std::mem::take(&mut self.states);
+            let subtrees = states.par_chunks_exact_mut(1 << level);
+            subtrees
+                .map(|states| hash::subtree_roots(registers, states))
+                .into_vec()
+                .into_flattened()
+        })
+    }
+
     /// Returns the leaf hashes, with spare capacity for the rest of their tree.
     pub(crate) fn finish(self) -> Vec<Digest> {
         let positions = self.states.len() * N_LANES;
-        let mut digests = crate::zeroed::vec(2 * positions);
+        let mut digests = crate::unfilled::vec(2 * positions);
         digests.truncate(positions);
         write_digests(self.registers, &self.states, &mut digests);
         digests
     }
+}
+
+/// Returns `count` copies of a state, which all threads write.
+fn initial_states(state: State, count: usize) -> Vec<State> {
+    let tasks = (0..count)
+        .into_par_iter()
+        .with_min_len(GROUPS_PER_ABSORB_TASK);
+    tasks.map(|_| state).into_vec()
 }
 
 /// Writes the parts of one group of 16 positions into half a block. Words that pad a part are left
@@ -179,12 +200,11 @@ impl Simd {
         let h = shape.h as usize;
         let row_packs = pack_count(1 << h);
         let stride = row_packs + ROW_GAP_PACKS;
-        let mut scratch: Vec<PackedM31> = crate::zeroed::vec(ROWS_PER_BATCH * stride);
-        let mut states = Vec::with_capacity(row_packs);
-        let mut digests = crate::zeroed::vec(1 << shape.log_n());
+        let mut scratch: Vec<PackedM31> = crate::unfilled::vec(ROWS_PER_BATCH * stride);
+
+        let mut digests = crate::unfilled::vec(1 << shape.log_n());
         for (part, digests) in digests.chunks_exact_mut(1 << h).enumerate() {
-            states.clear();
-            states.resize(row_packs, hash::leaf_state());
+            let mut states = initial_states(hash::leaf_state(), row_packs);
             for first_row in (0..row_count).step_by(ROWS_PER_BATCH) {
                 let scratch = &mut scratch[..ROWS_PER_BATCH.min(row_count - first_row) * stride];
                 let encode = |buffer: &mut Vec<PackedM31>, (i, out): (usize, &mut [PackedM31])| {
@@ -193,7 +213,7 @@ impl Simd {
                         Rows::Stacked(rows) => &rows.packs()[row * row_packs..][..row_packs],
                         Rows::Computed(fill) => {
                             if buffer.is_empty() {
-                                *buffer = aligned_zeros(1 << h);
+                                *buffer = aligned_unfilled(1 << h);
                             }
                             fill(row, cast_slice_mut(buffer));
                             buffer

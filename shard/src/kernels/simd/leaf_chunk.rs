@@ -33,7 +33,7 @@ struct Halves(Vec<PackedM31>);
 
 impl Halves {
     fn new(registers: Registers, values: &[PackedM31]) -> Self {
-        let mut out: Vec<PackedM31> = crate::zeroed::vec(values.len());
+        let mut out: Vec<PackedM31> = crate::unfilled::vec(values.len());
         vectorised!(registers, U => {
             let (even, odd) = cast_packs_mut::<_, U>(&mut out).split_at_mut(values.len() / 2);
             let pairs = cast_packs::<_, U>(values).chunks_exact(2);
@@ -60,7 +60,8 @@ struct BaseLines {
 impl BaseLines {
     fn new(registers: Registers, values: &[PackedM31]) -> Self {
         let len = values.len() / 4;
-        let [mut at_zero, mut slopes] = [(); 2].map(|()| crate::zeroed::vec::<PackedM31>(2 * len));
+        let [mut at_zero, mut slopes] =
+            [(); 2].map(|()| crate::unfilled::vec::<PackedM31>(2 * len));
         vectorised!(registers, U => {
             let at_zero = cast_packs_mut::<_, U>(&mut at_zero);
             let slopes = cast_packs_mut::<_, U>(&mut slopes);
@@ -107,7 +108,7 @@ struct Summand {
 impl LeafChunk<'_> {
     /// Returns `constant + terms` for every pair of leaves.
     fn per_pair(&self, constant: QM31, terms: &[Term<'_>]) -> Vec<PackedQM31> {
-        let mut out = crate::zeroed::vec(self.packs / 2);
+        let mut out = crate::unfilled::vec(self.packs / 2);
         set_combination(self.registers, &mut out, constant, terms);
         out
     }
@@ -176,7 +177,7 @@ impl LeafChunk<'_> {
 
     /// Uses `1/(c + w x) + 1/(c + w y) = (2 c + w (x + y)) / (c² + c w (x + y) + w² x y)`.
     fn sums_of_single_entry(&self, entry: &Entry<'_>) -> Run {
-        let mut buffer: Vec<PackedM31> = crate::zeroed::vec(self.packs);
+        let mut buffer: Vec<PackedM31> = crate::unfilled::vec(self.packs);
         let (sums, products) = buffer.split_at_mut(self.packs / 2);
         vectorised!(self.registers, U => {
             let pairs = cast_packs::<_, U>(&entry.values).chunks_exact(2);
@@ -231,7 +232,7 @@ impl LeafChunk<'_> {
     /// Returns the summand of consecutive chunks at `r`, or its slopes if there is no `r`.
     fn summand(chunks: &[Self], r: Option<QM31>, batching: Batching) -> Summand {
         let packs = chunks.iter().map(|chunk| chunk.packs / 4).sum();
-        let factors = || [(); 2].map(|()| crate::zeroed::vec(packs));
+        let factors = || [(); 2].map(|()| crate::unfilled::vec(packs));
         let has_numerators = chunks.iter().any(|chunk| chunk.numerators.is_some());
         let mut out = Summand {
             first: factors(),

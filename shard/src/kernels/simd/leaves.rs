@@ -5,8 +5,8 @@
 //! Leaves are never stored. A chunk holds their tuples, and borrows those that are plain columns.
 
 use super::chip::repeat_column;
-use super::combine::{add_products, add_products_with};
 use super::leaf_chunk::{self, LeafChunk};
+use super::monomials::Monomials;
 use super::proof::Column;
 use super::shared::{SharedPacks, StackedRows};
 use super::siblings::{CHUNK_LOG, CHUNK_PACKS};
@@ -169,7 +169,9 @@ impl<'a> Sources<'a> {
                 let table = &circuit.tables[i];
                 let multiplicities = self.columns[table.multiplicity as usize].values();
                 let negated = StackedRows::from_writer(multiplicities.len(), |out| {
-                    add_products(out, signed(-1), &[multiplicities]);
+                    let mut sum = Monomials::default();
+                    sum.push(signed(-1), [multiplicities]);
+                    sum.write(Registers::best(), out);
                 });
                 let entries = table.columns.iter().map(|column| {
                     Entry::Rows(Rows(
@@ -297,17 +299,17 @@ impl Block {
     /// Returns at most one chunk of the block's leaves, starting at pack `offset` of the block.
     fn read(&self, registers: Registers, offset: usize, packs: usize) -> LeafChunk<'_> {
         let sum = |terms: &[(M31, Vec<Rows>)]| {
-            let mut out: Vec<PackedM31> = crate::zeroed::vec(packs);
-            let mut slices: Vec<&[M31]> = Vec::new();
+            let mut sum = Monomials::default();
             for (coefficient, factors) in terms {
-                slices.clear();
-                slices.extend(
+                sum.push(
+                    *coefficient,
                     factors
                         .iter()
-                        .map(|rows| cast_slice::<_, M31>(rows.slice(offset, packs))),
+                        .map(|rows| cast_slice(rows.slice(offset, packs))),
                 );
-                add_products_with(registers, cast_slice_mut(&mut out), *coefficient, &slices);
             }
+            let mut out: Vec<PackedM31> = crate::unfilled::vec(packs);
+            sum.write(registers, cast_slice_mut(&mut out));
             Cow::Owned(out)
         };
         let entries = self.tuple.iter().map(|(weight, entry)| leaf_chunk::Entry {

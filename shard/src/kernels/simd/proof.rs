@@ -80,6 +80,18 @@ impl ProofKernels for Simd {
         eq(self.registers, point)
     }
 
+    fn eq_among(&self, point: &[QM31], offset: usize, vars: usize) -> SimdExt {
+        // The values repeat above the point's variables.
+        let period = (offset + point.len())
+            .max(N_LANES.ilog2() as usize)
+            .min(vars);
+        let values = SimdExt::from_host(&Reference.eq_among(point, offset, period));
+        SimdExt {
+            packs: values.packs.repeat(1 << (vars - period)),
+            len: 1 << vars,
+        }
+    }
+
     fn drop_low(&self, v: &SimdExt) -> SimdExt {
         drop_low(self.registers, v)
     }

@@ -1,7 +1,7 @@
 //! Stores a witness in host memory as stacked rows: its columns laid end to end in one buffer,
 //! which the commitment cuts into rows. Columns are shared views into that buffer.
 
-use super::encode::aligned_zeros;
+use super::encode::aligned_unfilled;
 use crate::packed::{N_LANES, PackedM31};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_parallel::prelude::*;
@@ -55,7 +55,7 @@ impl Deref for StackedRows {
 impl StackedRows {
     /// Copies `values` into an aligned buffer.
     pub(super) fn new(values: &[M31]) -> Self {
-        let mut packs = aligned_zeros(values.len());
+        let mut packs = aligned_unfilled(values.len());
         cast_slice_mut(&mut packs)[..values.len()].copy_from_slice(values);
         Self {
             packs: Arc::new(packs),
@@ -69,19 +69,21 @@ impl StackedRows {
     /// # Panics
     /// Panics if two columns overlap. A circuit's layout never overlaps.
     pub(super) fn from_columns(values: Vec<Vec<M31>>, offsets: &[usize], len: usize) -> Self {
-        let mut packs = aligned_zeros(len);
+        let mut packs = aligned_unfilled(len);
         let mut columns: Vec<(usize, Vec<M31>)> = offsets.iter().copied().zip(values).collect();
         columns.sort_unstable_by_key(|(offset, _)| *offset);
         let mut unwritten = &mut cast_slice_mut::<_, M31>(&mut packs)[..len];
         let mut end = 0;
         let mut copies = Vec::with_capacity(columns.len());
         for (offset, column) in columns {
-            let (destination, after) =
-                std::mem::take(&mut unwritten)[offset - end..].split_at_mut(column.len());
+            let (gap, rest) = std::mem::take(&mut unwritten).split_at_mut(offset - end);
+            bytemuck::fill_zeroes(gap);
+            let (destination, after) = rest.split_at_mut(column.len());
             unwritten = after;
             end = offset + destination.len();
             copies.push((column, destination));
         }
+        bytemuck::fill_zeroes(unwritten);
         // Each column is freed as soon as it is copied.
         copies
             .into_par_iter()
@@ -92,9 +94,9 @@ impl StackedRows {
         }
     }
 
-    /// Allocates `len` elements and initialises them with `write`.
+    /// Allocates `len` elements and has `write` set all of them.
     pub(super) fn from_writer(len: usize, write: impl FnOnce(&mut [M31])) -> Self {
-        let mut packs = aligned_zeros(len);
+        let mut packs = aligned_unfilled(len);
         write(&mut cast_slice_mut(&mut packs)[..len]);
         Self {
             packs: Arc::new(packs),

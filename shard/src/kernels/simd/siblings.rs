@@ -33,15 +33,15 @@ impl Run {
         num: [&[PackedM31]; 2],
         den: [&[PackedQM31]; 2],
     ) -> Self {
-        let mut out = Self::zeroed(den[0].len());
+        let mut out = Self::unfilled(den[0].len());
         vectorised!(registers, U => out.set_sums::<U, PackedM31<U>>(num.map(cast_packs), den.map(cast_packs)));
         out
     }
 
-    fn zeroed(packs: usize) -> Self {
+    fn unfilled(packs: usize) -> Self {
         Self {
-            num: crate::zeroed::vec(packs),
-            den: crate::zeroed::vec(packs),
+            num: crate::unfilled::vec(packs),
+            den: crate::unfilled::vec(packs),
         }
     }
 
@@ -73,7 +73,7 @@ impl Siblings {
         let split = |select: fn(&Run) -> &[PackedQM31]| {
             let len = runs[0].den.len() / 2;
             let [mut even, mut odd] =
-                [(); 2].map(|()| crate::zeroed::vec::<PackedQM31>(len * runs.len()));
+                [(); 2].map(|()| crate::unfilled::vec::<PackedQM31>(len * runs.len()));
             for ((run, even), odd) in runs
                 .iter()
                 .zip(even.chunks_mut(len))
@@ -96,7 +96,7 @@ impl Siblings {
 
     /// Returns the parents.
     pub(super) fn sums(&self, registers: Registers) -> Run {
-        let mut out = Run::zeroed(self.den[0].len());
+        let mut out = Run::unfilled(self.den[0].len());
         let num = self.num.each_ref().map(Vec::as_slice);
         let den = self.den.each_ref().map(Vec::as_slice);
         vectorised!(registers, U => out.set_sums::<U, PackedQM31<U>>(num.map(cast_packs), den.map(cast_packs)));

@@ -1,42 +1,78 @@
 //! Computes a few symbols of the codeword of a row that does not fit in the cache.
 //!
-//! The top layers of the FFT treat the row as a matrix, and transform each of its columns alone.
-//! They are therefore run on a narrow strip of columns at a time, and only for the blocks that
-//! contain a wanted position. The row is read once, and the lower layers see only those blocks.
+//! The row is cut into *pieces* of 128 cells. After all FFT layers above a piece, each wanted piece
+//! of the codeword is a linear combination of the row's pieces. The row is read once, in *strips*:
+//! 256 pieces at equal distances, which the top layers combine with each other.
+//!
+//! While many wanted pieces share a block, its butterflies serve them all. Once few are left, each
+//! is summed directly, with one reduction for all its terms.
 
-use super::encode::{TwiddleTables, aligned_zeros, encode_part};
+use super::encode::{TwiddleTables, aligned_unfilled, encode_part};
 use crate::kernels::CodeShape;
 use crate::packed::fft::PositionFilter;
+use crate::packed::wide::combine_column;
 use crate::packed::{N_LANES, PackedM31, Registers, cast_packs, cast_packs_mut, vectorised};
-use bytemuck::{cast_slice, cast_slice_mut};
-use obelysk_protocol::field::M31;
+use bytemuck::{Zeroable, cast_slice, cast_slice_mut};
+use obelysk_protocol::field::{M31, signed};
+use std::ops::Range;
 
 /// log2 of the shortest row for which this is used. Shorter rows fit in the L2 cache.
 pub(super) const MIN_ROW_LOG: u32 = 18;
-/// Number of top layers. Below them, nearly every query has a block to itself.
+/// log2 of the number of pieces in a strip, which then takes 128 KiB.
 const TOP_LAYERS: usize = 8;
-/// Number of columns in a strip, which then takes 128 KiB.
-const STRIP_COLUMNS: usize = 128;
-const STRIP_PACKS: usize = STRIP_COLUMNS / N_LANES;
+const PIECE_LOG: usize = 7;
+const PIECE_PACKS: usize = (1 << PIECE_LOG) / N_LANES;
+/// The most wanted pieces in a block that are summed directly. A term costs about a third of a
+/// butterfly.
+const MAX_SUMMED_PIECES: usize = 2;
+
+type Piece = [PackedM31; PIECE_PACKS];
 
 /// Encodes rows at one set of positions.
 pub(super) struct SparseEncoder<'a> {
     registers: Registers,
     tables: &'a TwiddleTables,
-    positions: &'a [usize],
-    /// log2 of the length of a block.
-    block_log: usize,
-    /// The blocks of the codeword that contain a position, in ascending order.
-    blocks: Vec<usize>,
+    /// log2 of the number of strips.
+    strips_log: usize,
+    /// The pieces of the codeword that contain a position, in ascending order.
+    wanted: Vec<WantedPiece>,
+    /// The index of each position in the wanted pieces, laid end to end.
+    offsets: Vec<usize>,
+}
+
+/// A piece of the codeword.
+struct WantedPiece {
+    index: usize,
+    /// The weight of each piece of a strip. Its first `2^k` entries serve the last `k` top layers.
+    piece_weights: Vec<M31>,
+    /// The weight of each strip.
+    strip_weights: Vec<M31>,
 }
 
 /// The buffers of one thread.
 pub(super) struct Buffers {
     /// A strip of the row, followed by room for its halves at every layer.
     strip: Vec<PackedM31>,
-    /// The wanted blocks after the top layers.
-    blocks: Vec<PackedM31>,
-    encoded_block: Vec<PackedM31>,
+    /// The sum of the strips so far, for each wanted piece.
+    sums: Vec<Piece>,
+}
+
+/// Returns the weights with which these FFT layers combine their inputs at a position. Each layer
+/// adds its twiddle times the upper half to the lower half, or subtracts it.
+fn input_weights(tables: &TwiddleTables, position: usize, layers: Range<usize>) -> Vec<M31> {
+    let mut weights = vec![signed(1)];
+    for layer in layers {
+        let twiddle = tables.twiddle(layer, position >> (layer + 1));
+        let factor = if position >> layer & 1 == 0 {
+            twiddle
+        } else {
+            -twiddle
+        };
+        for i in 0..weights.len() {
+            weights.push(weights[i] * factor);
+        }
+    }
+    weights
 }
 
 impl<'a> SparseEncoder<'a> {
@@ -44,129 +80,137 @@ impl<'a> SparseEncoder<'a> {
         registers: Registers,
         tables: &'a TwiddleTables,
         shape: CodeShape,
-        positions: &'a [usize],
+        positions: &[usize],
     ) -> Self {
-        let block_log = shape.h as usize - TOP_LAYERS;
-        let mut blocks: Vec<usize> = positions.iter().map(|p| p >> block_log).collect();
-        blocks.sort_unstable();
-        blocks.dedup();
+        let h = shape.h as usize;
+        let mut indices: Vec<usize> = positions.iter().map(|p| p >> PIECE_LOG).collect();
+        indices.sort_unstable();
+        indices.dedup();
+        let wanted = |&index: &usize| WantedPiece {
+            index,
+            piece_weights: input_weights(tables, index << PIECE_LOG, h - TOP_LAYERS..h),
+            strip_weights: input_weights(tables, index << PIECE_LOG, PIECE_LOG..h - TOP_LAYERS),
+        };
+        let offset = |&position: &usize| {
+            let piece = indices.partition_point(|&index| index < position >> PIECE_LOG);
+            (piece << PIECE_LOG) + position % (1 << PIECE_LOG)
+        };
         Self {
             registers,
             tables,
-            positions,
-            block_log,
-            blocks,
+            strips_log: h - TOP_LAYERS - PIECE_LOG,
+            wanted: indices.iter().map(wanted).collect(),
+            offsets: positions.iter().map(offset).collect(),
         }
     }
 
     pub fn buffers(&self) -> Buffers {
         Buffers {
-            strip: aligned_zeros((3 * STRIP_COLUMNS) << TOP_LAYERS),
-            blocks: aligned_zeros(self.blocks.len() << self.block_log),
-            encoded_block: aligned_zeros(1 << self.block_log),
+            strip: aligned_unfilled(3 << (PIECE_LOG + TOP_LAYERS)),
+            sums: crate::unfilled::vec(self.wanted.len()),
         }
     }
 
     /// Returns one row's symbols at the positions. `read` writes the row's cells that start at the
     /// given column.
     pub fn symbols(&self, buffers: &mut Buffers, read: &dyn Fn(usize, &mut [M31])) -> Vec<M31> {
-        let block_packs = (1 << self.block_log) / N_LANES;
-        let (strip, scratch) = buffers.strip.split_at_mut(STRIP_PACKS << TOP_LAYERS);
-        for first_pack in (0..block_packs).step_by(STRIP_PACKS) {
-            for (i, piece) in strip.chunks_exact_mut(STRIP_PACKS).enumerate() {
+        let (strip, scratch) = buffers.strip.split_at_mut(PIECE_PACKS << TOP_LAYERS);
+        buffers.sums.fill(Piece::zeroed());
+        let part = |piece: &WantedPiece| piece.index >> (self.strips_log + TOP_LAYERS);
+        for strip_index in 0..1 << self.strips_log {
+            for (i, piece) in strip.chunks_exact_mut(PIECE_PACKS).enumerate() {
                 read(
-                    (i * block_packs + first_pack) * N_LANES,
+                    ((i << self.strips_log) + strip_index) << PIECE_LOG,
                     cast_slice_mut(piece),
                 );
             }
-            let mut outputs = buffers.blocks.chunks_exact_mut(block_packs);
-            let mut store = |piece: &[PackedM31]| {
-                if let Some(block) = outputs.next() {
-                    block[first_pack..][..STRIP_PACKS].copy_from_slice(piece);
-                }
-            };
             // Every part of the codeword starts from the whole row.
-            for part in self
-                .blocks
-                .chunk_by(|a, b| a >> TOP_LAYERS == b >> TOP_LAYERS)
-            {
-                self.descend(strip, TOP_LAYERS, part, scratch, &mut store);
+            let mut first = 0;
+            for wanted in self.wanted.chunk_by(|a, b| part(a) == part(b)) {
+                self.descend(
+                    strip,
+                    strip_index,
+                    wanted,
+                    &mut buffers.sums[first..],
+                    scratch,
+                );
+                first += wanted.len();
             }
         }
-        let mut symbols = vec![M31::from_u32_unchecked(0); self.positions.len()];
-        let offset = |position: usize| position % (1 << self.block_log);
-        for (&index, block) in self
-            .blocks
-            .iter()
-            .zip(buffers.blocks.chunks_exact(block_packs))
-        {
-            let is_inside = |position: usize| position >> self.block_log == index;
-            let inside = self.positions.iter().copied().filter(|&p| is_inside(p));
-            let mut wanted: Vec<usize> = inside.map(offset).collect();
-            wanted.sort_unstable();
-            let filter = PositionFilter(Some(&wanted));
-            let out = &mut buffers.encoded_block;
+        for (wanted, sum) in self.wanted.iter().zip(&mut buffers.sums) {
+            let (message, all) = (*sum, PositionFilter(None));
             encode_part(
                 self.registers,
                 self.tables,
-                self.block_log,
-                block,
-                out,
-                index,
-                filter,
+                PIECE_LOG,
+                &message,
+                sum,
+                wanted.index,
+                all,
             );
-            for (symbol, &position) in symbols.iter_mut().zip(self.positions) {
-                if is_inside(position) {
-                    *symbol = cast_slice::<_, M31>(out)[offset(position)];
-                }
-            }
         }
-        symbols
+        let symbols: &[M31] = cast_slice(&buffers.sums);
+        self.offsets.iter().map(|&offset| symbols[offset]).collect()
     }
 
-    /// Runs the remaining `layers` top layers on a strip, and passes the strip of each of `blocks`
-    /// to `store`, in order. The indices of the blocks differ only in their lowest `layers` bits.
+    /// Runs the remaining top layers on a block of a strip, and adds the results to the sums of the
+    /// wanted pieces, which all lie in that block.
     fn descend(
         &self,
-        strip: &[PackedM31],
-        layers: usize,
-        blocks: &[usize],
+        block: &[PackedM31],
+        strip_index: usize,
+        wanted: &[WantedPiece],
+        sums: &mut [Piece],
         scratch: &mut [PackedM31],
-        store: &mut dyn FnMut(&[PackedM31]),
     ) {
-        let Some(&first) = blocks.first() else { return };
-        let Some(below) = layers.checked_sub(1) else {
-            return store(strip);
-        };
-        let twiddle = self.tables.twiddle(self.block_log + below, first >> layers);
-        let (even, odd) = blocks.split_at(blocks.partition_point(|block| block >> below & 1 == 0));
-        let (low, high) = strip.split_at(strip.len() / 2);
-        let (halves, scratch) = scratch.split_at_mut(strip.len());
-        let (sums, differences) = halves.split_at_mut(low.len());
-        if even.is_empty() || odd.is_empty() {
-            let twiddle = if odd.is_empty() { twiddle } else { -twiddle };
-            add_multiple(self.registers, low, high, twiddle, sums);
-            return self.descend(sums, below, blocks, scratch, store);
+        let pieces = block.len() / PIECE_PACKS;
+        if wanted.len() <= MAX_SUMMED_PIECES || pieces == 1 {
+            for (wanted, sum) in wanted.iter().zip(sums) {
+                let scale = wanted.strip_weights[strip_index];
+                add_pieces(
+                    self.registers,
+                    block,
+                    &wanted.piece_weights[..pieces],
+                    scale,
+                    sum,
+                );
+            }
+            return;
         }
-        butterflies(self.registers, low, high, twiddle, sums, differences);
-        self.descend(sums, below, even, scratch, store);
-        self.descend(differences, below, odd, scratch, store);
+        let bit = self.strips_log + pieces.ilog2() as usize - 1;
+        let twiddle = self
+            .tables
+            .twiddle(PIECE_LOG + bit, wanted[0].index >> (bit + 1));
+        let (even, odd) =
+            wanted.split_at(wanted.partition_point(|piece| piece.index >> bit & 1 == 0));
+        let (low, high) = block.split_at(block.len() / 2);
+        let (halves, scratch) = scratch.split_at_mut(block.len());
+        let (even_block, odd_block) = halves.split_at_mut(low.len());
+        butterflies(self.registers, low, high, twiddle, even_block, odd_block);
+        self.descend(even_block, strip_index, even, sums, scratch);
+        self.descend(
+            odd_block,
+            strip_index,
+            odd,
+            &mut sums[even.len()..],
+            scratch,
+        );
     }
 }
 
-/// Computes `out = low + twiddle · high`.
-fn add_multiple(
+/// Adds `scale` times the weighted sum of a block's pieces to `sum`.
+fn add_pieces(
     registers: Registers,
-    low: &[PackedM31],
-    high: &[PackedM31],
-    twiddle: M31,
-    out: &mut [PackedM31],
+    block: &[PackedM31],
+    weights: &[M31],
+    scale: M31,
+    sum: &mut Piece,
 ) {
     vectorised!(registers, U => {
-        let twiddle = PackedM31::<U>::broadcast(twiddle);
-        let inputs = cast_packs::<_, U>(low).iter().zip(cast_packs::<_, U>(high));
-        for (out, (&low, &high)) in cast_packs_mut::<_, U>(out).iter_mut().zip(inputs) {
-            *out = low + high * twiddle;
+        let pieces = cast_packs::<_, U>(block).as_chunks::<PIECE_PACKS>().0;
+        let scale = PackedM31::<U>::broadcast(scale);
+        for (i, sum) in cast_packs_mut::<_, U>(sum.as_mut_slice()).iter_mut().enumerate() {
+            *sum += combine_column(pieces, weights, i) * scale;
         }
     });
 }

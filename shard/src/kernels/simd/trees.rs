@@ -10,7 +10,7 @@ use super::{AlignedCodewords, Simd, SimdExt};
 use crate::kernels::reference::join_digit_planes;
 use crate::kernels::{CodeShape, CommitKernels as _, Hasher, HostTree, Masks, PRUNED_LEVELS};
 use crate::packed::fft::PositionFilter;
-use crate::packed::{N_LANES, PackedM31, Registers, vectorised};
+use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers, cast_packs, vectorised};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
@@ -228,7 +228,7 @@ impl Simd {
         let tables = self.twiddle_tables(shape.log_n());
         let total_rows = rows.len() >> shape.h;
         let stride = part_packs + ROW_GAP_PACKS;
-        let mut scratch = crate::zeroed::vec(ROWS_PER_BATCH.min(total_rows) * stride);
+        let mut scratch = crate::unfilled::vec(ROWS_PER_BATCH.min(total_rows) * stride);
         let mut states = Vec::with_capacity(part_packs);
         let mut roots = Vec::new();
         for part in 0..1 << shape.blowup_log {
@@ -323,40 +323,43 @@ impl Simd {
     /// Builds the tree over an extension-field codeword, with `2^step` consecutive symbols per
     /// leaf.
     pub(super) fn tree_of_blocks(&self, hasher: Hasher, codeword: &SimdExt, step: u32) -> HostTree {
-        let symbols: Vec<M31> = codeword
-            .packs
-            .par_iter()
-            .concat_map(|p| p.to_array().into_iter().flat_map(|v| v.to_m31_array()));
-        // An extension element has four base-field coordinates.
-        let symbols = &symbols[..4 * codeword.len];
-        let per_leaf = 4usize << step;
-        let leaf_count = codeword.len >> step;
-        if !hasher.is_blake() || leaf_count < N_LANES {
-            return build_tree(self.registers, hasher, hasher.blocks(symbols, per_leaf));
-        }
         let registers = self.registers;
-        let hash_group = |leaves: &[M31]| {
-            let bytes: &[u8] = cast_slice(leaves);
+        // An extension element has four base-field coordinates.
+        let per_leaf = 4usize << step;
+        if !hasher.is_blake() || codeword.len >> step < N_LANES || per_leaf < BLOCK {
+            let symbols: Vec<M31> = codeword
+                .to_host()
+                .into_iter()
+                .flat_map(|v| v.to_m31_array())
+                .collect();
+            return build_tree(registers, hasher, hasher.blocks(&symbols, per_leaf));
+        }
+        let blocks_per_leaf = per_leaf / BLOCK;
+        let hash_group = |blocks: &mut Vec<Lane>, packs: &[PackedQM31]| {
             vectorised!(registers, U => {
+                // Two interleavings put the coordinates of each element next to each other.
+                for (out, pack) in blocks.as_chunks_mut::<4>().0.iter_mut().zip(cast_packs::<_, U>(packs)) {
+                    let [a, b, c, d] = pack.into_packed_m31s();
+                    let even = a.canonical().interleave(c.canonical());
+                    let odd = b.canonical().interleave(d.canonical());
+                    let (low, high) = (even.0.interleave(odd.0), even.1.interleave(odd.1));
+                    *out = bytemuck::cast([low.0, low.1, high.0, high.1]);
+                }
                 let mut state = hash::leaf_state();
-                for first in (0..per_leaf).step_by(BLOCK) {
-                    let end = per_leaf.min(first + BLOCK);
+                for k in 0..blocks_per_leaf {
                     let mut block = [hash::ZERO; BLOCK];
-                    for (i, message) in block.iter_mut().enumerate() {
-                        *message = hash::message_words(&bytes[4 * (i * per_leaf + first)..4 * (i * per_leaf + end)]);
+                    for (leaf, message) in block.iter_mut().enumerate() {
+                        *message = blocks[leaf * blocks_per_leaf + k];
                     }
-                    hash::compress::<U>(&mut state, &hash::transpose::<U>(&block), 4 * end, end == per_leaf);
+                    let words = (k + 1) * BLOCK;
+                    hash::compress::<U>(&mut state, &hash::transpose::<U>(&block), 4 * words, words == per_leaf);
                 }
                 hash::digests::<U>(&state)
             })
         };
-        build_tree(
-            registers,
-            hasher,
-            symbols
-                .par_chunks_exact(per_leaf * N_LANES)
-                .concat_map(hash_group),
-        )
+        let groups = codeword.packs.par_chunks_exact(1 << step);
+        let leaves = groups.map_init(|| vec![hash::ZERO; per_leaf], hash_group);
+        build_tree(registers, hasher, leaves.into_vec().into_flattened())
     }
 
     /// Builds the tree over base-field rows, without retaining their codewords.

@@ -215,8 +215,14 @@ impl ColumnBuilder<'_> {
                 break;
             };
             // A column has one run of cells per channel, and the run is contiguous in the array.
+            // With one block of rows, the runs follow each other.
             self.columns[i] = write_in_parallel(1 << log, &|first, cells| {
-                for (run, cells) in cells.chunks_mut(1 << rows.log).enumerate() {
+                let run_len = if rows.count == 1 {
+                    cells.len()
+                } else {
+                    1 << rows.log
+                };
+                for (run, cells) in cells.chunks_mut(run_len).enumerate() {
                     let k = first + (run << rows.log);
                     let row = (block << rows.log) + (k & ((1 << rows.log) - 1));
                     write_cells(cells, (channel + (k >> rows.log)) * row_count + row, &value);
@@ -282,7 +288,10 @@ fn fill_residual_add(
     // drops, plus any wrap-around of the stream.
     let row_count = rows.rows();
     let wrap = |k: usize| {
-        let bias = projection.bias.get(k / row_count).copied().unwrap_or(0);
+        let bias = match projection.bias.as_slice() {
+            [] => 0,
+            biases => biases.get(k / row_count).copied().unwrap_or(0),
+        };
         let high =
             i64::from(trace.high[k]) + carry(k) + i64::from(bias) + ((1 << projection.shift) >> 1);
         high - ((i64::from(trace.x[k]) - i64::from(x[k])) << projection.shift)

@@ -1,0 +1,87 @@
+//! Evaluates a sum of monomials of base-field columns, row by row.
+
+use crate::packed::{N_LANES, PackedM31, Registers, Unit, vectorised};
+use obelysk_protocol::field::{M31, P, signed};
+
+/// Number of packs whose sums stay in registers while all monomials are added.
+const PACKS_PER_STEP: usize = 4;
+
+/// Monomials whose factors have the same number of rows.
+#[derive(Default)]
+pub(crate) struct Monomials<'a> {
+    constant: M31,
+    /// Each monomial's coefficient, and the end of its entries in `factors`.
+    terms: Vec<(M31, usize)>,
+    factors: Vec<&'a [M31]>,
+}
+
+impl<'a> Monomials<'a> {
+    /// Adds `coefficient` times the product of the factors.
+    pub fn push(&mut self, coefficient: M31, factors: impl IntoIterator<Item = &'a [M31]>) {
+        let start = self.factors.len();
+        self.factors.extend(factors);
+        if self.factors.len() == start {
+            self.constant += coefficient;
+        } else {
+            self.terms.push((coefficient, self.factors.len()));
+        }
+    }
+
+    /// Writes the canonical sum of each row.
+    pub fn write(&self, registers: Registers, out: &mut [M31]) {
+        let (steps, rest) = out.as_chunks_mut::<{ PACKS_PER_STEP * N_LANES }>();
+        for (row, out) in (steps.as_flattened().len()..).zip(rest) {
+            *out = self.row(row);
+        }
+        vectorised!(registers, U => for (step, out) in steps.iter_mut().enumerate() {
+            let sums = self.packs::<U>(step * out.len());
+            for (out, sum) in out.chunks_exact_mut(N_LANES).zip(&sums) {
+                sum.canonical().store(out);
+            }
+        });
+    }
+
+    fn row(&self, row: usize) -> M31 {
+        let mut sum = self.constant;
+        let mut start = 0;
+        for &(coefficient, end) in &self.terms {
+            let factors = self.factors[start..end].iter();
+            sum += factors.fold(coefficient, |product, factor| product * factor[row]);
+            start = end;
+        }
+        sum
+    }
+
+    #[inline(always)]
+    fn packs<U: Unit>(&self, row: usize) -> [PackedM31<U>; PACKS_PER_STEP] {
+        let mut sums = [PackedM31::<U>::broadcast(self.constant); PACKS_PER_STEP];
+        let mut start = 0;
+        for &(coefficient, end) in &self.terms {
+            let mut products = load::<U>(self.factors[start], row);
+            for factor in &self.factors[start + 1..end] {
+                for (product, &v) in products.iter_mut().zip(&load(factor, row)) {
+                    *product = *product * v;
+                }
+            }
+            for (sum, &product) in sums.iter_mut().zip(&products) {
+                *sum += match coefficient.0 {
+                    1 => product,
+                    c if c == P - 1 => -product,
+                    _ => product * PackedM31::broadcast(coefficient),
+                };
+            }
+            start = end;
+        }
+        sums
+    }
+}
+
+#[inline(always)]
+fn load<U: Unit>(values: &[M31], row: usize) -> [PackedM31<U>; PACKS_PER_STEP] {
+    let values = &values[row..][..PACKS_PER_STEP * N_LANES];
+    let mut packs = [PackedM31::broadcast(signed(0)); PACKS_PER_STEP];
+    for (pack, values) in packs.iter_mut().zip(values.chunks_exact(N_LANES)) {
+        *pack = PackedM31::load(values);
+    }
+    packs
+}
