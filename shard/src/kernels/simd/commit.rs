@@ -8,7 +8,7 @@ use super::encode::{
 use super::hash;
 use super::joint::Rows;
 use super::shared::StackedRows;
-use super::sparse_encode::{self, SparseEncoder};
+use super::sparse_encode::{self, SparseEncoder, prefetch_piece};
 use super::{Simd, SimdExt, combine, ext, int8};
 use crate::kernels::reference::{Reference, code};
 use crate::kernels::{
@@ -338,6 +338,7 @@ impl CommitKernels for Simd {
     fn symbols_base(&self, rows: &StackedRows, shape: CodeShape, positions: &[usize]) -> Vec<M31> {
         let size = 1usize << shape.h;
         self.encode_at_positions(rows.len() / size, shape, positions, None, |first, out| {
+            prefetch_piece(self.registers, rows, first, shape.h);
             out.copy_from_slice(&rows[first..][..out.len()])
         })
     }
@@ -377,6 +378,9 @@ impl CommitKernels for Simd {
     ) -> Vec<M31> {
         let row_count = (rows.len() / digits) >> shape.h;
         self.encode_at_positions(row_count, shape, positions, None, |first, out| {
+            for plane in rows.chunks(row_count << shape.h) {
+                prefetch_piece(self.registers, plane, first, shape.h);
+            }
             join_digits(rows, digits, row_count << shape.h, first, out)
         })
     }

@@ -6,6 +6,7 @@
 //! layer for the next.
 
 use super::leaves::Leaves;
+use super::range_pairs::RangePairs;
 use super::siblings::{CHUNK_LOG, CHUNK_PACKS, Run, Siblings};
 use crate::packed::{N_LANES, PackedQM31, Registers};
 use obelysk_model::validate::LOGUP_BYTES;
@@ -73,9 +74,17 @@ impl LazyLayer {
     fn sums_at(&self, registers: Registers, level: usize, index: usize) -> Option<Run> {
         (index << level < self.leaves.chunk_count()).then(|| match level {
             0 => self.leaves.chunk(index).sums(),
+            1 if self.leaves.are_range_checks(leaf_chunks(1, index)) => {
+                RangePairs::parents(&self.leaves.range_pairs(leaf_chunks(1, index)))
+            }
             _ => self.chunk_at(registers, level, index).sums(registers),
         })
     }
+}
+
+/// Returns the chunks of leaves below chunk `index` of a vector that is `2^levels` times shorter.
+pub(super) fn leaf_chunks(levels: usize, index: usize) -> std::ops::Range<usize> {
+    index << levels..(index + 1) << levels
 }
 
 /// Returns the indices of the chunks that chunk `index` of a vector of half the length comes from.

@@ -17,9 +17,10 @@
 //! until the bound layer is small enough.
 
 use super::ext::{eq, sum_tasks};
-use super::fractions::{CHUNKS_PER_TASK, Fractions, LazyLayer, Nodes, child_chunks};
+use super::fractions::{CHUNKS_PER_TASK, Fractions, LazyLayer, Nodes, child_chunks, leaf_chunks};
 use super::leaf_chunk::LeafChunk;
 use super::lines::{At, Batching, Lines};
+use super::range_pairs::RangePairs;
 use super::siblings::{CHUNK_LOG, CHUNK_PACKS, Siblings};
 use crate::packed::{PackedQM31, Registers};
 use obelysk_parallel::prelude::*;
@@ -44,6 +45,8 @@ enum State {
     Stored(Vec<Siblings>),
     /// A layer that is recomputed and bound again on every read.
     Lazy(LazyLayer),
+    /// The leaves' parents after their first round. Chunks above range checks are not stored.
+    Parents(LazyLayer, Vec<Option<Lines>>),
     Lines(Vec<Lines>),
     /// The values of `d0`, `n1 + mu d1`, `n0` and `d1`.
     Host(Vec<Vec<QM31>>),
@@ -106,9 +109,15 @@ impl Round<'_> {
             let lines = lines(input);
             (self.chunk_sums(index, &lines), lines)
         });
-        let (shares, chunks): (Vec<Quadratic>, Vec<Lines>) = results.into_vec().into_iter().unzip();
+        let (chunks, sums) = self.add_shares(results.into_vec());
+        (State::Lines(chunks), sums)
+    }
+
+    /// Separates the chunks from their shares, and adds up those.
+    fn add_shares<T>(&self, results: Vec<(Quadratic, T)>) -> (Vec<T>, Quadratic) {
+        let (shares, chunks): (Vec<Quadratic>, Vec<T>) = results.into_iter().unzip();
         let sums = [0, 1, 2].map(|k| shares.iter().fold(ZERO, |sum, share| sum + share[k]));
-        (State::Lines(chunks), self.with_padding(shares.len(), sums))
+        (chunks, self.with_padding(shares.len(), sums))
     }
 
     /// Adds the share of the 0/1 fractions after `count` chunks, for which the summand is `mu`.
@@ -206,21 +215,31 @@ impl Layer {
             high: eq_vector(high),
         };
         let batching = self.batching;
+        let bind = |chunk: Lines, next: Option<Lines>, r| {
+            let has_pairs = self.log_len(self.challenges.len() - 1) > CHUNK_LOG;
+            let next = next.or_else(|| has_pairs.then(|| self.padding()));
+            chunk.bind(registers, next, r, batching)
+        };
         let (state, sums) = match (state, r) {
             (State::Lazy(layer), _) => self.lazy_round(layer, &round),
             (State::Stored(chunks), _) => round.store(chunks, |chunk| {
                 Lines::from_siblings(registers, chunk, batching.mu)
             }),
-            (State::Lines(chunks), Some(r)) => {
-                let has_pairs = self.log_len(self.challenges.len() - 1) > CHUNK_LOG;
-                let mut chunks = chunks.into_iter();
-                let pairs = std::iter::from_fn(|| Some((chunks.next()?, chunks.next())));
-                round.store(pairs.collect(), |(chunk, next)| {
-                    let next = next.or_else(|| has_pairs.then(|| self.padding()));
-                    chunk.bind(registers, next, r, batching)
+            (State::Parents(layer, chunks), Some(r)) => {
+                let pairs = into_pairs(chunks).into_iter().enumerate();
+                round.store(pairs.collect(), |(index, (chunk, next))| match chunk {
+                    Some(chunk) => bind(chunk, next.flatten(), r),
+                    None => RangePairs::bind(
+                        &layer.leaves.range_pairs(leaf_chunks(2, index)),
+                        r,
+                        batching.mu,
+                    ),
                 })
             }
-            (State::Lines(_) | State::Host(_), _) => {
+            (State::Lines(chunks), Some(r)) => {
+                round.store(into_pairs(chunks), |(chunk, next)| bind(chunk, next, r))
+            }
+            (State::Parents(..) | State::Lines(_) | State::Host(_), _) => {
                 unreachable!("every round after the first binds a variable")
             }
         };
@@ -242,10 +261,34 @@ impl Layer {
             })
         } else if count > self.max_stored_chunks {
             round.sum(count, &|index| round.chunk_sums(index, &lines(index)))
+        } else if layer.level == 1 && round.points == [At::Infinity] {
+            return self.first_round_of_parents(layer, round);
         } else {
             return round.store((0..count).collect(), lines);
         };
         (State::Lazy(layer), sums)
+    }
+
+    /// Computes the leading coefficient for the leaves' parents, in the base field where it can.
+    fn first_round_of_parents(&self, layer: LazyLayer, round: &Round<'_>) -> (State, Quadratic) {
+        let chunk = |index: usize| {
+            // The next round binds two chunks together, so both take the same path.
+            if !layer.leaves.are_range_checks(leaf_chunks(2, index / 2)) {
+                let lines = self.recompute(round.registers, &layer, &[], index);
+                return (round.chunk_sums(index, &lines), Some(lines));
+            }
+            let halves = layer.leaves.range_pairs(leaf_chunks(1, index));
+            let halves = halves.iter().zip(round.low.chunks(round.low.len() / 2));
+            let leading = halves.fold(ZERO, |sum, (half, weights)| {
+                sum + half.leading_sum(weights, self.batching.mu)
+            });
+            ([ZERO, ZERO, round.high[index] * leading], None)
+        };
+        let indices = (0..layer.chunk_count())
+            .into_par_iter()
+            .with_min_len(CHUNKS_PER_TASK);
+        let (chunks, sums) = round.add_shares(indices.map(chunk).into_vec());
+        (State::Parents(layer, chunks), sums)
     }
 
     /// Computes one chunk of a layer whose first variables are bound to `challenges`.
@@ -290,7 +333,7 @@ impl Layer {
         let factors = match state {
             State::Host(factors) => factors,
             State::Lines(mut chunks) => chunks.swap_remove(0).into_host(registers, self.batching),
-            State::Stored(_) | State::Lazy(_) => {
+            State::Stored(_) | State::Lazy(_) | State::Parents(..) => {
                 unreachable!("a layer in packs is stored as lines before it becomes this short")
             }
         };
@@ -299,6 +342,12 @@ impl Layer {
             None => factors,
         }
     }
+}
+
+/// Groups chunks in twos. The last may be alone.
+fn into_pairs<T>(chunks: Vec<T>) -> Vec<(T, Option<T>)> {
+    let mut chunks = chunks.into_iter();
+    std::iter::from_fn(|| Some((chunks.next()?, chunks.next()))).collect()
 }
 
 /// Computes a round polynomial at `points` on the scalar path.

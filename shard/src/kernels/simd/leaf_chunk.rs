@@ -4,8 +4,10 @@
 //! first two sumcheck rounds, which is therefore computed from the entries directly. That takes a
 //! quarter of the multiplications that extension elements would.
 
+use super::base_lines::{BaseLines, Halves};
 use super::combine::{inner_product, set_combination};
 use super::lines::{Batching, Factors, Lines, weighted_products};
+use super::range_pairs::RangePairs;
 use super::siblings::{Run, Siblings};
 use crate::packed::wide::Term;
 use crate::packed::{PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised};
@@ -26,77 +28,6 @@ pub(super) struct LeafChunk<'a> {
 pub(super) struct Entry<'a> {
     pub weight: QM31,
     pub values: Cow<'a, [PackedM31]>,
-}
-
-/// A base-field vector that is split into the values of the even and the odd leaves.
-struct Halves(Vec<PackedM31>);
-
-impl Halves {
-    fn new(registers: Registers, values: &[PackedM31]) -> Self {
-        let mut out: Vec<PackedM31> = crate::unfilled::vec(values.len());
-        vectorised!(registers, U => {
-            let (even, odd) = cast_packs_mut::<_, U>(&mut out).split_at_mut(values.len() / 2);
-            let pairs = cast_packs::<_, U>(values).chunks_exact(2);
-            for ((even, odd), pair) in even.iter_mut().zip(odd).zip(pairs) {
-                (*even, *odd) = pair[0].deinterleave(pair[1]);
-            }
-        });
-        Self(out)
-    }
-
-    /// Returns the even leaves' values for child 0, and the odd leaves' for child 1.
-    fn of(&self, child: usize) -> &[PackedM31] {
-        let len = self.0.len() / 2;
-        &self.0[child * len..][..len]
-    }
-}
-
-/// A base-field vector as lines in the first variable of the sumcheck.
-struct BaseLines {
-    at_zero: Halves,
-    slopes: Halves,
-}
-
-impl BaseLines {
-    fn new(registers: Registers, values: &[PackedM31]) -> Self {
-        let len = values.len() / 4;
-        let [mut at_zero, mut slopes] =
-            [(); 2].map(|()| crate::unfilled::vec::<PackedM31>(2 * len));
-        vectorised!(registers, U => {
-            let at_zero = cast_packs_mut::<_, U>(&mut at_zero);
-            let slopes = cast_packs_mut::<_, U>(&mut slopes);
-            for (i, v) in cast_packs::<_, U>(values).chunks_exact(4).enumerate() {
-                let low = v[0].deinterleave(v[1]);
-                let high = v[2].deinterleave(v[3]);
-                let even = low.0.deinterleave(high.0);
-                let odd = low.1.deinterleave(high.1);
-                at_zero[i] = even.0;
-                at_zero[len + i] = odd.0;
-                slopes[i] = even.1 - even.0;
-                slopes[len + i] = odd.1 - odd.0;
-            }
-        });
-        Self {
-            at_zero: Halves(at_zero),
-            slopes: Halves(slopes),
-        }
-    }
-
-    /// Adds the terms of one child's lines at `r` to `terms`, or those of their slopes if there is
-    /// no `r`.
-    fn push_terms<'a>(
-        &'a self,
-        terms: &mut Vec<Term<'a>>,
-        child: usize,
-        weight: QM31,
-        r: Option<QM31>,
-    ) {
-        if r.is_some() {
-            terms.push(Term::new(weight, self.at_zero.of(child)));
-        }
-        let slope_weight = r.map_or(weight, |r| weight * r);
-        terms.push(Term::new(slope_weight, self.slopes.of(child)));
-    }
 }
 
 /// The factors of the summand, as [`Lines`] defines them, before they are turned into lines.
@@ -158,8 +89,8 @@ impl LeafChunk<'_> {
 
     /// Returns the leaves' parents.
     pub(super) fn sums(&self) -> Run {
-        if let (None, [entry]) = (&self.numerators, self.entries.as_slice()) {
-            return self.sums_of_single_entry(entry);
+        if let (None, [_]) = (&self.numerators, self.entries.as_slice()) {
+            return RangePairs::new(self).fractions();
         }
         let [mut num, mut den] = self.sibling_denominators();
         if let Some(numerators) = &self.numerators {
@@ -173,26 +104,6 @@ impl LeafChunk<'_> {
             }
         });
         Run { num, den }
-    }
-
-    /// Uses `1/(c + w x) + 1/(c + w y) = (2 c + w (x + y)) / (c² + c w (x + y) + w² x y)`.
-    fn sums_of_single_entry(&self, entry: &Entry<'_>) -> Run {
-        let mut buffer: Vec<PackedM31> = crate::unfilled::vec(self.packs);
-        let (sums, products) = buffer.split_at_mut(self.packs / 2);
-        vectorised!(self.registers, U => {
-            let pairs = cast_packs::<_, U>(&entry.values).chunks_exact(2);
-            for ((sum, product), pair) in cast_packs_mut(sums).iter_mut().zip(cast_packs_mut(products)).zip(pairs) {
-                let (x, y) = pair[0].deinterleave(pair[1]);
-                *sum = x + y;
-                *product = x * y;
-            }
-        });
-        let c = self.constant;
-        let w = entry.weight;
-        Run {
-            num: self.per_pair(c + c, &[Term::new(w, sums)]),
-            den: self.per_pair(c * c, &[Term::new(c * w, sums), Term::new(w * w, products)]),
-        }
     }
 
     /// Writes the factors' values at `r`, or their slopes if there is no `r`, as chunk `index` of

@@ -8,6 +8,7 @@ use super::chip::repeat_column;
 use super::leaf_chunk::{self, LeafChunk};
 use super::monomials::Monomials;
 use super::proof::Column;
+use super::range_pairs::RangePairs;
 use super::shared::{SharedPacks, StackedRows};
 use super::siblings::{CHUNK_LOG, CHUNK_PACKS};
 use crate::kernels::rows::{derived_rows, table_column};
@@ -20,6 +21,7 @@ use obelysk_protocol::field::{M31, ONE, QM31, signed, signed_ext};
 use obelysk_protocol::verifier::product::powers;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Leaves that are computed on demand. Their blocks are contiguous and sorted largest first, so
 /// each block starts at a multiple of its size.
@@ -249,13 +251,38 @@ impl Leaves {
     pub(super) fn chunk(&self, index: usize) -> LeafChunk<'_> {
         let packs = ((1 << self.log_len) / N_LANES).clamp(2, CHUNK_PACKS);
         let offset = index * CHUNK_PACKS;
-        let blocks = &self.blocks[self.blocks.partition_point(|block| block.end <= offset)..];
+        let blocks = self.blocks_from(offset);
         match blocks.first() {
             Some(block) if block.pack_count >= packs => {
                 block.read(self.registers, offset + block.pack_count - block.end, packs)
             }
             _ => self.mixed_chunk(blocks, offset, packs),
         }
+    }
+
+    /// Returns whether each of these chunks lies within an unmasked lookup of one entry.
+    pub(super) fn are_range_checks(&self, mut chunks: Range<usize>) -> bool {
+        chunks.all(|index| {
+            self.blocks_from(index * CHUNK_PACKS)
+                .first()
+                .is_some_and(|block| {
+                    block.pack_count >= CHUNK_PACKS
+                        && block.numerators.is_none()
+                        && block.tuple.len() == 1
+                })
+        })
+    }
+
+    /// Returns the parents of chunks that [are range checks](Self::are_range_checks).
+    pub(super) fn range_pairs(&self, chunks: Range<usize>) -> Vec<RangePairs> {
+        chunks
+            .map(|index| RangePairs::new(&self.chunk(index)))
+            .collect()
+    }
+
+    /// Returns the block that has this pack, and all later ones.
+    fn blocks_from(&self, pack: usize) -> &[Block] {
+        &self.blocks[self.blocks.partition_point(|block| block.end <= pack)..]
     }
 
     /// Returns a chunk that consists of several whole blocks or of padding. Their tuples differ, so
@@ -450,7 +477,9 @@ pub(super) mod tests {
                 challenges,
             )
         };
-        assert!(proof(Some(3000)) == proof(None));
+        let with_all_layers_stored = proof(Some(1 << 20));
+        assert!(proof(Some(3000)) == with_all_layers_stored);
+        assert!(proof(None) == with_all_layers_stored);
     }
 
     #[test]

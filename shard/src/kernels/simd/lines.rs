@@ -60,7 +60,16 @@ impl Lines {
     pub(super) fn from_siblings(registers: Registers, siblings: Siblings, mu: QM31) -> Self {
         let [n0, mut n1] = siblings.num;
         let [d0, d1] = siblings.den;
-        super::combine::add_scaled(registers, &mut n1, &d1, mu);
+        vectorised!(registers, U => {
+            let mu = Multiplier::<U>::new(mu);
+            let [n0, d0, d1] = [&n0, &d0, &d1].map(|factor| cast_packs::<_, U>(factor));
+            for (i, n1) in cast_packs_mut::<_, U>(&mut n1).iter_mut().enumerate() {
+                // The other two factors arrive from main memory meanwhile.
+                n0[i].prefetch();
+                d0[i].prefetch();
+                *n1 += d1[i] * mu;
+            }
+        });
         Self::new(registers, [d0, n1], Some([n0, d1]))
     }
 

@@ -6,6 +6,7 @@
 //! lane may represent 0 as p, but every value that is hashed, stored as a symbol or returned to the
 //! caller is canonical.
 
+mod base_lines;
 mod chip;
 mod combine;
 mod commit;
@@ -22,6 +23,7 @@ mod lines;
 mod monomials;
 mod products;
 mod proof;
+mod range_pairs;
 mod shared;
 mod siblings;
 mod sparse_encode;

@@ -11,7 +11,7 @@ use super::encode::{TwiddleTables, aligned_unfilled, encode_part};
 use crate::kernels::CodeShape;
 use crate::packed::fft::PositionFilter;
 use crate::packed::wide::combine_column;
-use crate::packed::{N_LANES, PackedM31, Registers, cast_packs, cast_packs_mut, vectorised};
+use crate::packed::{N_LANES, PackedM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised};
 use bytemuck::{Zeroable, cast_slice, cast_slice_mut};
 use obelysk_protocol::field::{M31, signed};
 use std::ops::Range;
@@ -27,6 +27,22 @@ const PIECE_PACKS: usize = (1 << PIECE_LOG) / N_LANES;
 const MAX_SUMMED_PIECES: usize = 2;
 
 type Piece = [PackedM31; PIECE_PACKS];
+
+/// Number of pieces by which prefetching runs ahead.
+const PREFETCH_DISTANCE: usize = 6;
+
+/// Prefetches a piece that is read soon after the one at cell `first`, in rows of `2^h` cells. The
+/// pieces of a strip are too far apart for the hardware prefetcher.
+pub(super) fn prefetch_piece<T>(registers: Registers, cells: &[T], first: usize, h: u32) {
+    let ahead = cells
+        .get(first + (PREFETCH_DISTANCE << h >> TOP_LAYERS)..)
+        .unwrap_or_default();
+    let lines = ahead
+        .iter()
+        .take(1 << PIECE_LOG)
+        .step_by(size_of::<PackedM31>() / size_of::<T>());
+    vectorised!(registers, U => for line in lines { U::prefetch(line); });
+}
 
 /// Encodes rows at one set of positions.
 pub(super) struct SparseEncoder<'a> {
