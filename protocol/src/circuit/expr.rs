@@ -192,7 +192,9 @@ impl Expr {
             }
             monomial
         };
-        Self::normalise(self.terms().map(substitute_term).collect())
+        // A case of a one-hot vector cancels most monomials, which then need no sorting.
+        let monomials = self.terms().map(substitute_term).filter(|m| m.1 != 0);
+        Self::normalise(monomials.collect())
     }
 }
 
