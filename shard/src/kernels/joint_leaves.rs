@@ -168,6 +168,12 @@ mod tests {
             let leaves = JointLeaves::new::<S>(registers, positions, row_counts.len());
             let actual = tree_of(leaves, parts_on::<S, _>(backend, code, row_counts));
             assert!(actual == expected, "{registers:?} {h} {row_counts:?}");
+            let mut leaves = JointLeaves::new::<S>(registers, positions, row_counts.len());
+            for parts in parts_on::<S, _>(backend, code, row_counts) {
+                leaves.absorb(parts);
+            }
+            let upper = &expected.flat()[flat_index(code.log_n(), 3, 0)..];
+            assert_eq!(leaves.into_tree_above(3).flat(), upper);
         }
     }
 

@@ -462,8 +462,9 @@ pub(super) mod tests {
         circuit.lookups[1] = lookup(18);
         circuit.lookups.extend([lookup(18), lookup(19)]);
         let challenges = (rng.felt(), rng.felt());
-        let proof = |max_stored_packs| {
+        let proof = |registers, max_stored_packs| {
             let simd = Simd {
+                registers,
                 max_stored_packs,
                 ..Simd::default()
             };
@@ -477,9 +478,11 @@ pub(super) mod tests {
                 challenges,
             )
         };
-        let with_all_layers_stored = proof(Some(1 << 20));
-        assert!(proof(Some(3000)) == with_all_layers_stored);
-        assert!(proof(None) == with_all_layers_stored);
+        let with_all_layers_stored = proof(Registers::best(), Some(1 << 20));
+        assert!(proof(Registers::best(), Some(3000)) == with_all_layers_stored);
+        for registers in Registers::all() {
+            assert!(proof(registers, None) == with_all_layers_stored);
+        }
     }
 
     #[test]

@@ -324,8 +324,36 @@ fn table_columns_equal_those_of_the_protocol() {
         TableColumn::Later(Box::new(TableColumn::Function(Arc::clone(&values)))),
         TableColumn::HalfFunction(values),
         TableColumn::TopBit,
+        TableColumn::LowBits,
+        TableColumn::Function(Arc::new(vec![i32::MIN, i32::MIN + 1, -1, i32::MAX])),
     ] {
         let expected: Vec<M31> = (0..64).map(|i| signed(column.value(i, 6))).collect();
         assert_eq!(table_column(&column, 6), expected, "{column:?}");
+    }
+}
+
+#[test]
+fn sparse_symbols_equal_those_of_the_whole_codeword() {
+    let mut rng = Rng::new(31);
+    let code = CodeShape {
+        h: super::sparse_encode::MIN_ROW_LOG,
+        blowup_log: 2,
+    };
+    let values = [rng.rows(1, code.h), vec![element(P - 1); 1 << code.h]].concat();
+    let last = (1 << code.log_n()) - 1;
+    let scattered: Vec<usize> = (0..120).map(|_| rng.next() as usize & last).collect();
+    let crowded: Vec<usize> = (5000..7000).step_by(50).collect();
+    let whole = Simd::default();
+    let rows = whole.base(values);
+    let codewords = whole.encode_base(&rows, code);
+    for simd in Simd::all() {
+        for positions in [&[][..], &[last, 0, last], &scattered, &crowded] {
+            let expected = whole.words_at(&codewords, code, positions);
+            assert_eq!(
+                simd.symbols_base(&rows, code, positions),
+                expected,
+                "{simd:?}"
+            );
+        }
     }
 }
