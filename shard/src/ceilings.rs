@@ -193,7 +193,10 @@ fn measure_logup(clock: Clock<'_>) -> f64 {
                 layers.extend(layers.last().map(|layer| simd.next_layer(layer)));
             }
             for (vars, layer) in layers.into_iter().rev().enumerate().skip(1) {
-                let mut layer = simd.gkr_start(layer, &challenges[..vars], challenges[0]);
+                // A prover knows the first round's values from the layer above. Any take the same time.
+                let first_values = [challenges[1], challenges[2]];
+                let mut layer =
+                    simd.gkr_start_from(layer, &challenges[..vars], challenges[0], first_values);
                 black_box(simd.gkr_round(&mut layer, None));
                 for &r in &challenges[1..vars] {
                     black_box(simd.gkr_round(&mut layer, Some(r)));
