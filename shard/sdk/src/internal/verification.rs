@@ -173,13 +173,16 @@ impl<'a> Verification<'a> {
         let weights_checked = home.is_some_and(|home| {
             home.are_weights_checked(given_model) || home.are_weights_checked(&model)
         });
+        let source_checked = home.is_some_and(|home| {
+            home.is_source_checked(given_model) || home.is_source_checked(&model)
+        });
         Ok(Self {
             expected,
             proof,
             given_id: given_model.id,
             model,
             weights_checked,
-            source_checked: home.is_some_and(|home| home.is_source_checked(given_model)),
+            source_checked,
             text_decoder,
             text_ids,
             prompt_ids,
