@@ -380,6 +380,13 @@ impl JobOrigin {
         }
     }
 
+    pub const fn for_starknet(priority: u8) -> Self {
+        Self {
+            client: obelysk_coordinator_server::STARKNET_CLIENT,
+            priority,
+        }
+    }
+
     pub const fn audit(priority: u8) -> Self {
         Self {
             client: obelysk_coordinator_server::AUDIT_CLIENT,

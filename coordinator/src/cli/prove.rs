@@ -147,7 +147,10 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     let proved = match &args.coordinator {
         Some(address) => {
             let credential = args.client.as_deref();
-            let origin = cluster::JobOrigin::prove(args.priority);
+            let origin = match args.verifier {
+                Some(_) => cluster::JobOrigin::for_starknet(args.priority),
+                None => cluster::JobOrigin::prove(args.priority),
+            };
             at_coordinator(out, home, &model, &spec, address, credential, origin)?
         }
         None if in_process => {

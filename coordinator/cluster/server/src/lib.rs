@@ -69,7 +69,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 pub use config::{CoordinatorConfig, CoordinatorError, LocalConfig, SubmitSettings};
 use connection_limits::ConnectionLimiter;
 use context::{SchedulerGate, SchedulerUnavailable};
-pub use delivery::admission::{AUDIT_CLIENT, SERVE_CLIENT};
+pub use delivery::admission::{AUDIT_CLIENT, SERVE_CLIENT, STARKNET_CLIENT};
 pub use delivery::status::{SUBMISSIONS_SERVICE, SubmissionStatus};
 pub use delivery::{Checkpoints, Delivery, Destination};
 use models::PublishedModels;

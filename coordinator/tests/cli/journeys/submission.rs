@@ -326,9 +326,12 @@ fn a_job_that_cannot_be_submitted_is_refused_or_announced_before_it_is_proved() 
     let sampled = format!("{PROVE} --temperature 1");
     for (request, reason) in [(long, "prove fewer tokens"), (sampled, "is sampled")] {
         assert_refused(format!("{request} --for starknet"), 2, reason);
-        assert_refused(format!("{request} {remote}"), 3, reason);
     }
-    assert_refused(format!("{PROVE} {remote}"), 3, "spending limit is 0.01");
+    assert_refused(
+        format!("{PROVE} {remote} --for starknet"),
+        3,
+        "spending limit is 0.01",
+    );
     let other_suite = "prove --model toy --out p.obk --ids 3,1,4";
     assert_refused(format!("{other_suite} --for starknet"), 2, "poseidon252");
     assert_eq!(owner.run("job list"), json!([]));
@@ -357,4 +360,12 @@ fn a_job_that_cannot_be_submitted_is_refused_or_announced_before_it_is_proved() 
     let job = owner.run(&format!("job show {}", job.as_str().unwrap()));
     assert_eq!(job["submission"]["state"], "skipped");
     assert!(node.requests().is_empty());
+    let notes = owner
+        .try_run(&format!("{PROVE} {remote} --temperature 1"))
+        .expect(0)
+        .stderr;
+    assert!(
+        notes.contains("cannot be submitted") && notes.contains("is sampled"),
+        "{notes}"
+    );
 }

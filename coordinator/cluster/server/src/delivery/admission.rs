@@ -1,4 +1,4 @@
-//! Refuses a job whose proof is to be submitted and cannot be, before it is proved.
+//! Finds out, before a job is proved, whether its proof can be submitted.
 
 use obelysk_net::engine::CheckError;
 
@@ -9,6 +9,8 @@ use crate::{CoordinatorError, Shared};
 pub const SERVE_CLIENT: &str = "obelysk serve";
 /// The client name with which `obelysk audit` submits jobs.
 pub const AUDIT_CLIENT: &str = "obelysk audit";
+/// The name of a client that wants a proof only if it can be submitted.
+pub const STARKNET_CLIENT: &str = "obelysk prove --for starknet";
 
 /// Checks a new job. Returns a notice for its client that says whether the proof will be
 /// submitted, unless this coordinator submits nothing.
@@ -44,6 +46,9 @@ pub(crate) async fn admit(
     });
     match checked.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(cost) => Ok(cost.map(|cost| format!("the proof will be submitted to {name}: {cost}"))),
+        Err(reason) if client != STARKNET_CLIENT => Ok(Some(format!(
+            "the proof cannot be submitted to {name}: {reason}"
+        ))),
         Err(reason) => Err(CheckError::Spec(format!(
             "its proof could not be submitted to {name}: {reason}"
         ))

@@ -5,6 +5,7 @@
 use super::{CommandFuture, ModelAndProof, Report, SubmitArgs, completion_report, dry_run_report};
 use crate::abi::Abi;
 use crate::chain::{Chain, LandedTransaction};
+use crate::journal::replication::has_transactions;
 use crate::origin::{self, Role};
 use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
@@ -310,7 +311,8 @@ async fn deliver(
             &estimate(chain, account, steps).await?,
         ));
     }
-    if !journal.exists() && chain_model.is_verified(chain, args.contract).await? {
+    // Another account may have sent the proof while a limit or the balance delayed this one.
+    if !has_transactions(&journal) && chain_model.is_verified(chain, args.contract).await? {
         return Ok(completion_report(
             chain,
             "the claim",

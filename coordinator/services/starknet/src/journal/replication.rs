@@ -101,9 +101,21 @@ fn restore(path: &Path, copy: &str) -> io::Result<()> {
     if signed_hashes(&local).starts_with(&signed_hashes(copy.as_bytes())) {
         return Ok(());
     }
+    if !signed_hashes(copy.as_bytes()).starts_with(&signed_hashes(&local)) {
+        // Transactions that only this machine sent stay on record.
+        std::fs::copy(path, path.with_extension("diverged"))?;
+    }
     // After a crash here, the journal is restored again.
     journal.file.set_len(0)?;
     journal.file.write_all(copy.as_bytes())
+}
+
+/// Returns whether the journal at `path` records a signed transaction.
+pub(crate) fn has_transactions(path: &Path) -> bool {
+    let mut text = Vec::new();
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut text));
+    read.is_ok() && !signed_hashes(&text).is_empty()
 }
 
 /// Returns the entries on the complete lines of a journal.
