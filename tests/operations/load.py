@@ -1,0 +1,94 @@
+"""Keeps a cluster busy with proofs, answers and registrations, and checks each of them. Nothing is retried."""
+
+import itertools
+import json
+import threading
+from argparse import Namespace
+from collections import Counter, defaultdict
+from collections.abc import Callable
+
+import checkpoint
+from cluster import OPERATOR, Cluster
+from shell import TIMEOUT_S, obelysk, run, wait_until
+
+ANSWER_TOKENS = 50
+
+
+class Load:
+    def __init__(self, cluster: Cluster, options: Namespace, clients: int, pause_s: float = 0) -> None:
+        self.cluster = cluster
+        self.jobs = options.jobs
+        self.compare_every = options.compare_every
+        self.numbers = itertools.count()
+        self.finished: list[str] = []
+        self.errors: list[Exception] = []
+        self.stopping = threading.Event()
+        self.threads: list[threading.Thread] = []
+        # For each job, the outcomes that `job list` has shown.
+        self.outcomes: dict[str, set[str]] = defaultdict(set)
+        self.answer = obelysk(f"generate --model toy --ids 1,2 --max-tokens {ANSWER_TOKENS}")["ids"]
+        self.model_id = obelysk("model show toy")["model_id"]
+        self.source = checkpoint.serve(OPERATOR)
+        for _ in range(clients):
+            self.repeat(self.prove, pause_s)
+        self.repeat(self.generate, 20)
+
+    def repeat(self, work: Callable[[], None], pause_s: float) -> None:
+        def loop() -> None:
+            while not self.stopping.wait(pause_s):
+                try:
+                    work()
+                except Exception as error:
+                    print(f"FAILED to {work.__name__}: {error!r}")
+                    self.errors.append(error)
+
+        self.threads.append(threading.Thread(target=loop, daemon=True))
+        self.threads[-1].start()
+
+    def prove(self) -> None:
+        number = next(self.numbers)
+        if number >= self.jobs:
+            self.stopping.set()
+            return
+        self.cluster.prove(number, compare=number % self.compare_every == 0)
+        self.finished.append("proofs")
+
+    def generate(self) -> None:
+        assert self.cluster.generate(ANSWER_TOKENS) == self.answer
+        self.finished.append("answers")
+
+    def register(self) -> None:
+        line = self.cluster.client(f"model register {self.source} --name toy --replace --admin admin.toml")
+        assert json.loads(run(line.replace("--home client", "--home registrar")))["model_id"] == self.model_id
+        self.finished.append("registrations")
+
+    def proofs(self) -> int:
+        return self.finished.count("proofs")
+
+    def wait_for_proofs(self, count: int) -> bool:
+        """Waits for that many further proofs. Returns whether there are still jobs to submit."""
+        target = self.proofs() + count
+        wait_until("further jobs end", lambda: self.stopping.is_set() or self.proofs() >= target, 3 * TIMEOUT_S)
+        return not self.stopping.is_set()
+
+    def record_jobs(self) -> None:
+        """Reads the coordinators' records, which must happen before they drop old jobs."""
+        for job in wait_until("jobs are listed", lambda: obelysk("job list")):
+            if job["state"] in ("done", "failed") or self.outcomes[job["id"]]:
+                self.outcomes[job["id"]].add(f"{job['state']} {job['proof']}")
+
+    def finish(self, abandoned: int = 0) -> None:
+        """Waits for the clients. Each submission must have become one job that ended once, with a proof.
+
+        `abandoned` is the number of requests whose clients gave up before a job was acknowledged.
+        """
+        self.stopping.set()
+        for thread in self.threads:
+            thread.join()
+        self.record_jobs()
+        print(dict(Counter(self.finished)))
+        assert not self.errors, self.errors
+        assert all(len(outcomes) <= 1 for outcomes in self.outcomes.values()), "a job's outcome changed"
+        done = sum(outcome.startswith("done") for outcomes in self.outcomes.values() for outcome in outcomes)
+        assert self.proofs() <= done <= len(self.outcomes) <= self.proofs() + abandoned, (done, len(self.outcomes))
+        assert all(node["state"] != "quarantined" for node in obelysk("node list"))
