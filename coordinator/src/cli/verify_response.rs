@@ -82,8 +82,9 @@ pub fn run(
     options.tolerance = args.tolerance.unwrap_or_default();
     options.sent_at = args.exchange.sent_at;
     options.unfinished = args.exchange.unfinished;
-    options.weights_checked = home.are_weights_checked(given_model);
-    options.source_checked = home.is_source_checked(given_model);
+    options.weights_checked =
+        home.are_weights_checked(given_model) || home.are_weights_checked(&model);
+    options.source_checked = home.is_source_checked(given_model) || home.is_source_checked(&model);
     options.max_bytes = MAX_PROOF_BYTES;
     let mut verifier = ResponseVerifier::new(model.id)
         .options(options)

@@ -197,6 +197,10 @@ def changed_responses(honest: dict[str, Case]) -> Iterator[Case]:
     start = replace(stream, name="beginning", response=stream.response[:3], options={"unfinished": True}, says="beginning")
     yield start
     yield replace(start, name="false beginning", response=[*start.response, piece(content="!")], code=1, says="content")
+    hidden = copy.deepcopy(stream.response)
+    choice = hidden[1]["choices"][0]
+    choice["delta"] = {"$serde_json::private::RawValue": json.dumps(choice["delta"])}
+    yield replace(stream, name="piece that only serde_json reads", response=hidden, code=2, says="must be a JSON object")
     yield replace(stream, name="no response", response=None, code=2, says="must be a JSON object")
     yield replace(dated, name="time not given", says="the server chose it")
     yield replace(dated, name="time given", options={"sent_at": dated.response["created"] - 5}, says="five minutes")

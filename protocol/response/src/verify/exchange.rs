@@ -154,7 +154,7 @@ impl Exchange {
 
 fn parse_response(bytes: &[u8]) -> Result<Value, ResponseError> {
     let events = || stream::read_events(str::from_utf8(bytes).ok()?).map(Value::Array);
-    let response = serde_json::from_slice(bytes)
+    let response = crate::json::parse(bytes)
         .ok()
         .or_else(events)
         .unwrap_or_default();

@@ -137,9 +137,10 @@ impl Exchange {
         };
         // A proof may also have the answers to other requests, so sampling and gaps are judged
         // later, for each answer that this response uses.
+        let is_known = is_known(&self.model_id);
         let options = VerifyOptions::any_statement()
-            .weights_checked(self.options.weights_checked)
-            .source_checked(self.options.source_checked || is_known(&self.model_id));
+            .weights_checked(self.options.weights_checked || is_known)
+            .source_checked(self.options.source_checked || is_known);
         let verdicts = proofs
             .iter()
             .map(|proof| verifier::verify(&registered, proof, &options));

@@ -34,7 +34,7 @@ pub(super) fn read_events(body: &str) -> Option<Vec<Value>> {
         let data = data.strip_prefix("data: ")?;
         is_done = data == "[DONE]";
         if !is_done {
-            let event: Value = serde_json::from_str(data).ok()?;
+            let event = crate::json::parse(data.as_bytes()).ok()?;
             if name != event["type"].as_str() {
                 return None;
             }

@@ -130,6 +130,7 @@ impl ClientReceipts {
         if bytes.trim_ascii().is_empty() {
             return Err(ReceiptsError::Empty);
         }
+        obelysk_response::json::check_keys(bytes)?;
         let lines = serde_json::Deserializer::from_slice(bytes).into_iter::<SavedExchange>();
         for (saved, number) in lines.zip(1..) {
             self.add_one(&saved?, key)
