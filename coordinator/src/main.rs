@@ -8,7 +8,7 @@ use obelysk_cuda::gpu::nccl;
 
 // Proving allocates and frees buffers of hundreds of megabytes. The system allocator returns each
 // buffer to the kernel and then incurs the page faults again, and its peak memory use is higher
-// (docs/performance.md).
+// (docs/reference/performance.md).
 #[global_allocator]
 static ALLOCATOR: allocator::ReportingAllocator = allocator::ReportingAllocator;
 
@@ -18,7 +18,7 @@ const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
 /// The purge delay. When it expires, mimalloc returns all free memory to the kernel, including
 /// memory that was in use a moment earlier. The delay is therefore longer than the proof of a short
 /// text, so that a busy node requests memory from the kernel once rather than every few seconds
-/// (docs/performance.md).
+/// (docs/reference/performance.md).
 const PURGE_DELAY_MS: core::ffi::c_long = 30_000;
 /// `mi_option_arena_max_object_size` of mimalloc.h, in KiB, and its default. Larger allocations are
 /// mapped individually.

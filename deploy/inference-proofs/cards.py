@@ -31,9 +31,9 @@ FORBIDDEN_FLAGS: Final = [
 # Limit of `commit` and of `prove`: several times the estimate for Llama 3.1 8B on the profile's 15 CPUs.
 TIMEOUT_S: Final = 5400
 
-SOUNDNESS: Final = "docs/soundness.md"
-ZERO_KNOWLEDGE: Final = "docs/zero-knowledge.md"
-HIDDEN: Final = "docs/hidden.md"
+SOUNDNESS: Final = "docs/specification/soundness.md"
+ZERO_KNOWLEDGE: Final = "docs/specification/zero-knowledge.md"
+HIDDEN: Final = "docs/guides/hidden.md"
 MANUAL: Final = "deploy/inference-proofs/README.md"
 
 # Each passage is a document and a text in it. Line breaks do not matter.
@@ -74,8 +74,8 @@ PASSAGES: Final = {
     "smt": (SOUNDNESS, "`tests/smt` proves with z3, on equations exported from the circuit builder, that every gadget"),
     "smt limits": (SOUNDNESS, "It does not show that the witness is the intended value"),
     "forging": (SOUNDNESS, "A forging test runs a prover that cheats in exactly one place."),
-    "segments": ("docs/concepts.md", "The model is split into *segments*: the embedding, each layer, and the head."),
-    "no weights": ("docs/concepts.md", "From the proof and the registration alone, the verifier returns a *verdict*"),
+    "segments": ("docs/guides/concepts.md", "The model is split into *segments*: the embedding, each layer, and the head."),
+    "no weights": ("docs/guides/concepts.md", "From the proof and the registration alone, the verifier returns a *verdict*"),
     "no audit": ("README.md", "The protocol and the code have had no external security audit."),
     "leaks": (HIDDEN, "An ordinary proof leaks information about the weights."),
     "hides": (HIDDEN, "With `--hidden`, proofs are zero-knowledge."),

@@ -7,7 +7,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No coordinator leads. Nothing is proved, and no machine is released. See docs/recovery.md.
+          summary: No coordinator leads. Nothing is proved, and no machine is released. See docs/guides/recovery.md.
       - alert: ObelyskCoordinatorDown
         expr: up{job="obelysk"} == 0
         for: 5m

@@ -93,7 +93,7 @@ def prometheus(_: Namespace) -> None:
     run(f"cat /dev/zero >{full.name}/filler", code=1)
     client = start("client", f"{prove} --ids 2")
     expect("ObelyskStoreFailing")
-    # As docs/recovery.md says, another coordinator takes over.
+    # As docs/guides/recovery.md says, another coordinator takes over.
     wait_until("another leads", lambda: cluster.leader() is not full)
     cluster.nodes.append(cluster.machines[-1])
     cluster.nodes[0].start()

@@ -10,15 +10,16 @@ from shell import ROOT, log, obelysk, run, start, wait_until
 
 
 def documented(page: str, arguments: str) -> str:
-    assert f"obelysk {arguments}" in " ".join((ROOT / f"docs/{page}.md").read_text().split()), arguments
+    (path,) = ROOT.glob(f"docs/*/{page}.md")
+    assert f"obelysk {arguments}" in " ".join(path.read_text().split()), arguments
     return arguments
 
 
 def guide(_: Namespace) -> None:
-    """Runs the commands of docs/cluster-setup.md from empty home folders."""
+    """Runs the commands of docs/guides/cluster-setup.md from empty home folders."""
     run("echo 127.0.0.1 c1.example >>hosts")
     token = address = ""
-    for line in re.findall(r"^\$ (.*)", (ROOT / "docs/cluster-setup.md").read_text(), re.MULTILINE):
+    for line in re.findall(r"^\$ (.*)", (ROOT / "docs/guides/cluster-setup.md").read_text(), re.MULTILINE):
         print(line)
         line = line.replace("TOKEN", token).replace("ADDRESS", address).replace("obelysk node", "obelysk --home node node")
         if "coordinator serve" in line:

@@ -1,4 +1,4 @@
-"""Follows the rolling upgrade of docs/operations.md under load, from the previous release."""
+"""Follows the rolling upgrade of docs/reference/operations.md under load, from the previous release."""
 
 from argparse import Namespace
 from copy import copy

@@ -205,7 +205,7 @@ fn commands_in_documents_exist() {
 
 #[test]
 fn cli_reference_lists_every_command_and_exit_code() {
-    let page = read("docs/cli.md");
+    let page = read("docs/reference/cli.md");
     // A table row has the command in its first cell and the subcommands in its second.
     let in_row = |row: &str, command: &str| {
         let mut cells = row.split('|').skip(1);
@@ -219,7 +219,7 @@ fn cli_reference_lists_every_command_and_exit_code() {
         .into_iter()
         .filter(|command| !page.lines().any(|row| in_row(row, command)));
     assert_no_violations(
-        "commands that docs/cli.md does not list",
+        "commands that docs/reference/cli.md does not list",
         &missing.collect::<Vec<_>>(),
     );
     let codes = read("coordinator/src/cli/exit.rs");
@@ -232,7 +232,7 @@ fn cli_reference_lists_every_command_and_exit_code() {
     let missing =
         numbers.filter(|n| n.parse::<u8>().is_ok() && !page.contains(&format!("| {n} |")));
     assert_no_violations(
-        "exit codes that docs/cli.md does not list",
+        "exit codes that docs/reference/cli.md does not list",
         &missing.collect::<Vec<_>>(),
     );
 }

@@ -1,6 +1,6 @@
 //! Implements the `verify` options that require a derived sampling seed. The server derives such a
 //! seed from its signature on the client's request and nonce, so it cannot search for a seed that
-//! gives a preferred answer. See `docs/seeds.md`, "Verification".
+//! gives a preferred answer. See `docs/specification/seeds.md`, "Verification".
 
 use super::endpoint::args::DerivedSeedArgs;
 use super::texts::split_sequences;

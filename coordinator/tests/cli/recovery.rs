@@ -1,4 +1,4 @@
-//! Follows the procedures of `docs/recovery.md`.
+//! Follows the procedures of `docs/guides/recovery.md`.
 
 use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 use crate::endpoint::SmallDisk;
@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::fs;
 use std::process::Stdio;
 
-const MANUAL: &str = include_str!("../../../docs/recovery.md");
+const MANUAL: &str = include_str!("../../../docs/guides/recovery.md");
 const STATE: &str = "home/coordinator";
 const ADMIN: &str = "home/coordinator/admin.toml";
 const PROVE: &str = "prove --model toy --ids 1,2,3 --out p.obk --coordinator";

@@ -1,5 +1,5 @@
 //! Tests `model register --security`: proofs at each level, refusals, forgeries against the rules
-//! of stretched registrations, and the worked table of `docs/soundness.md` §8.
+//! of stretched registrations, and the worked table of `docs/specification/soundness.md` §8.
 
 use crate::nodes::{coordinator_with, node, token};
 use crate::toy::TestHome;
@@ -352,7 +352,7 @@ fn worked_table_follows_from_the_formula() {
             }
         }
     }
-    let document = String::from_utf8(repository_file("docs/soundness.md")).unwrap();
+    let document = String::from_utf8(repository_file("docs/specification/soundness.md")).unwrap();
     assert!(document.contains(&table), "the table should be:\n{table}");
 }
 

@@ -1,5 +1,5 @@
 //! The fixed parameters of a spend proof, and the layout of the cells in the committed rows
-//! (`docs/pool-proof.md`, section 3). None is configurable.
+//! (`docs/specification/pool-proof.md`, section 3). None is configurable.
 //!
 //! A row holds a *tail* of random cells, one circuit column from each *group*, and *pads*: one-time
 //! masks of the values that the prover sends. Those values are weighted sums of a row's cells,

@@ -1,4 +1,4 @@
-//! Computes the soundness budget of `docs/pool-proof.md`, section 5: each challenge's error in the
+//! Computes the soundness budget of `docs/specification/pool-proof.md`, section 5: each challenge's error in the
 //! unique-decoding regime. It relies on no conjecture about codes.
 
 use crate::circuit::CONSTRAINTS;
@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn budget_reaches_100_bits_and_matches_the_documentation() {
         assert!(security_bits() >= 100.0);
-        let document = include_str!("../../../docs/pool-proof.md");
+        let document = include_str!("../../../docs/specification/pool-proof.md");
         for (name, bits) in budget() {
             let row_start = format!("| {name} |");
             let row_end = format!("| {:.1} |", (bits * 10.0).floor() / 10.0);

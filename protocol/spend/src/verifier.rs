@@ -1,4 +1,4 @@
-//! The verifier of spend proofs, which follows section 4 of `docs/pool-proof.md` step by step. It
+//! The verifier of spend proofs, which follows section 4 of `docs/specification/pool-proof.md` step by step. It
 //! accepts only a proof of exactly the given statement.
 //!
 //! The prover commits to rows of cells, claims their values under *kernels* (weighted sums of

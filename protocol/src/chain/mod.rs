@@ -3,7 +3,7 @@
 //!
 //! Every encoder has a matching decoder that accepts arbitrary felts without panicking, and either
 //! returns the encoded value or an error. The encodings are one to one, so no proof or program has
-//! a second encoding. `docs/chain-format.md` describes the formats.
+//! a second encoding. `docs/specification/chain-format.md` describes the formats.
 
 pub mod calldata;
 pub mod calls;

@@ -1,4 +1,4 @@
-//! Builds a [`Circuit`], and rejects any equation that could wrap around mod p (`docs/circuits.md`,
+//! Builds a [`Circuit`], and rejects any equation that could wrap around mod p (`docs/specification/circuits.md`,
 //! "No wraparound").
 //!
 //! Equations are meant over the integers but are checked mod `p = 2^31 - 1`. The two agree if the

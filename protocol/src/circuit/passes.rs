@@ -1,4 +1,4 @@
-//! Divides a proof into segments (`docs/long-texts.md`).
+//! Divides a proof into segments (`docs/specification/long-texts.md`).
 //!
 //! Attention's columns grow with the square of the text. Beyond [`MAX_TOKENS`], an int16 decoder's
 //! layer is therefore proved in several *passes*, each a segment that applies the layer to some

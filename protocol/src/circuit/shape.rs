@@ -1,4 +1,4 @@
-//! Splits a channel axis of any length into power-of-two block columns (`docs/circuits.md`, "Axes
+//! Splits a channel axis of any length into power-of-two block columns (`docs/specification/circuits.md`, "Axes
 //! and blocks").
 //!
 //! The token is the low axis of every column. `C = c 2^k` channels form `c` block columns of `2^k`

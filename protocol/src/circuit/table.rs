@@ -3,7 +3,7 @@
 //! rounding and clipping of accumulators, which [`super::linear`] describes.
 //!
 //! Tables with different content have different tags, so tuples of different tables never match
-//! (`docs/soundness.md` §4.1).
+//! (`docs/specification/soundness.md` §4.1).
 
 use crate::field::{M31, ONE, QM31, eq_at_index, identity_mle, mle_eval_ints, signed, signed_ext};
 use std::sync::Arc;

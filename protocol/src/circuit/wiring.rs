@@ -1,5 +1,5 @@
 //! Checks, as the last step of building a circuit, that every reference resolves and has the size
-//! it is read with (`docs/circuits.md`, "Wiring").
+//! it is read with (`docs/specification/circuits.md`, "Wiring").
 //!
 //! The prover and the verifier interpret a circuit in the same way. Both would substitute the same
 //! default for a dangling reference, or truncate a tuple that is longer than its table. No proof

@@ -1,5 +1,5 @@
 //! Forks the transcript so that segments can be proved independently and then stitched into one
-//! proof (`docs/soundness.md` §6).
+//! proof (`docs/specification/soundness.md` §6).
 //!
 //! The main transcript absorbs every Merkle root and then draws a single seed. Each segment forks
 //! its own transcript from the seed, and the main transcript later absorbs each fork's final

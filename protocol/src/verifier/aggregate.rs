@@ -1,6 +1,6 @@
 //! Verifies a whole proof: checks the statement, derives the seed, verifies each segment in its own
 //! transcript fork, absorbs the forks' closing digests and, in mode 2, verifies one joint opening
-//! (`docs/soundness.md` §6).
+//! (`docs/specification/soundness.md` §6).
 //!
 //! Every root is absorbed before the seed is drawn, and the boundary points depend only on the
 //! seed. Each boundary value occurs once in the proof, and both neighbouring segments absorb it.

@@ -1,4 +1,4 @@
-//! Verifies a segment of a model with hidden weights (`docs/zero-knowledge.md`, "Segments under
+//! Verifies a segment of a model with hidden weights (`docs/specification/zero-knowledge.md`, "Segments under
 //! pads"). The proof sends every value minus a pad, a committed one-time mask. The verifier
 //! therefore computes with affine forms in the pads instead of field elements.
 //!

@@ -7,7 +7,7 @@
 //! identifies it) plus a random combination of the row's entries. Node `i` of a layer is the sum of
 //! nodes `2i` and `2i + 1` of the layer below. Tags give the fingerprints of different tables
 //! distinct poles, so a root of 0 implies that every table balances separately
-//! (`docs/soundness.md`, "One tree").
+//! (`docs/specification/soundness.md`, "One tree").
 
 use super::error::VerifyError;
 use super::sumcheck;

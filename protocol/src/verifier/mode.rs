@@ -1,5 +1,5 @@
 //! Defines the weight-binding modes, which determine whether commitments to weights and values are
-//! opened per segment or once for all segments (`docs/soundness.md` §5, §6).
+//! opened per segment or once for all segments (`docs/specification/soundness.md` §5, §6).
 //!
 //! A registration with joint trees has the one opening in every mode.
 //!

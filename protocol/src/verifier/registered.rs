@@ -1,6 +1,6 @@
 //! Defines a model's registration, the verifier's input besides the proof: the descriptor, the
 //! Merkle roots of the weights and the security parameters. The model id binds all of them
-//! (`docs/soundness.md` §2).
+//! (`docs/specification/soundness.md` §2).
 //!
 //! No opening proves the assumed properties of the weights (ranges, row bounds, zero padding).
 //! Trusting a model id therefore means trusting the party that recomputed its roots with the
@@ -184,7 +184,7 @@ impl Registered {
     }
 
     /// Returns whether every input has at most one provable answer, whatever the registrar
-    /// committed to (`docs/soundness.md` §9).
+    /// committed to (`docs/specification/soundness.md` §9).
     ///
     /// If not, answers are unique only once the registration has been checked. This applies to all
     /// registrations for contracts, because the registrar chose the root that commits to their

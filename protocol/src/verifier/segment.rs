@@ -1,6 +1,6 @@
 //! Verifies one segment in its fork (the segment's own Fiat-Shamir transcript): the lookups, the
 //! matrix products and the final sumcheck. The resulting claims go to the openings of the oracles,
-//! the committed matrices of values and weights (`docs/soundness.md` §4).
+//! the committed matrices of values and weights (`docs/specification/soundness.md` §4).
 //!
 //! The order of the steps is part of the protocol: boundary values, the lookup challenges alpha and
 //! beta, LogUp, function values (if the tables are committed), accumulators, products, the batching

@@ -1,5 +1,5 @@
 //! Computes the expected size of a proof without weights or proving, and chooses a registration's
-//! row length from it (`docs/proof-format.md`, "Size").
+//! row length from it (`docs/specification/proof-format.md`, "Size").
 //!
 //! Only the number of distinct query positions and of Merkle nodes is random. The floats here use
 //! no library function, so every machine chooses the same row length.

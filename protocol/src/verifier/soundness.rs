@@ -1,4 +1,4 @@
-//! Computes the soundness budget of a proof (`docs/soundness.md` §8). Each challenge contributes
+//! Computes the soundness budget of a proof (`docs/specification/soundness.md` §8). Each challenge contributes
 //! its round-by-round error in the unique-decoding regime, without conjectures, plus the grinding
 //! bits directly before it. The proof's security is the minimum over all challenges.
 

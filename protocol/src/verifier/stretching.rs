@@ -1,5 +1,5 @@
 //! Defines the rules of a *stretched* registration, whose proofs can be more secure than the size
-//! of the challenge field allows (`docs/soundness.md` §8, "Stretching").
+//! of the challenge field allows (`docs/specification/soundness.md` §8, "Stretching").
 //!
 //! Its transcripts spend hashes on every challenge in proportion to the challenge's error, and the
 //! grinding before its seed grows with the statement's lookups. Proofs keep their format.

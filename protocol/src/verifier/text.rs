@@ -1,4 +1,4 @@
-//! Verifies proofs that hide prompts or completions (`docs/zero-knowledge.md`, "Hidden text"). The
+//! Verifies proofs that hide prompts or completions (`docs/specification/zero-knowledge.md`, "Hidden text"). The
 //! hidden tokens and the salt of their commitment form a text opening, whose holder can check which
 //! text was proved.
 //!

@@ -1,4 +1,4 @@
-// Kernels for the witness of a mixture of experts (`docs/layer-features.md`). Arrays and columns
+// Kernels for the witness of a mixture of experts (`docs/specification/layer-features.md`). Arrays and columns
 // are laid out as in `int16.cu`.
 
 // A logit is the router's accumulator without ROUTER_DROP_BITS bits, and its low limb has

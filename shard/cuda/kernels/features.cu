@@ -1,5 +1,5 @@
 // Kernels for passes over some of a text's rows, and for the layer features other than experts
-// (`docs/layer-features.md`). Arrays and columns are laid out as in `int16.cu`.
+// (`docs/specification/layer-features.md`). Arrays and columns are laid out as in `int16.cu`.
 
 // Copies `count` rows of every channel between arrays with `source_rows` and `target_rows` rows.
 extern "C" __global__ void copy_rows(const i32* source, u64 source_rows, u64 target_rows, u64 count, u64 n, i32* target) {

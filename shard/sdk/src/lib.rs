@@ -22,7 +22,7 @@
 //!
 //! All calls block, and none prints: progress goes to [`Home::on_event`]. An unoptimised build is
 //! very slow, and Cargo ignores the profiles of dependencies, so copy the settings in
-//! `docs/rust.md` into your `Cargo.toml`.
+//! `docs/guides/rust.md` into your `Cargo.toml`.
 #![forbid(unsafe_code)]
 
 mod cluster;

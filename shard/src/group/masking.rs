@@ -1,5 +1,5 @@
 //! Commits and proves the segments of a group under masks, for hidden weights
-//! (`docs/zero-knowledge.md`, "Layer groups"). Every span is one segment.
+//! (`docs/specification/zero-knowledge.md`, "Layer groups"). Every span is one segment.
 //!
 //! A fork leaves a few vectors of one row each to the opening. The weights are read again for the
 //! queries, so only one segment's weights are in memory at a time.

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 /// log2 of the minimum row length. Shorter rows cannot hold the pads of any proof.
 const MIN_ROW_LOG: u8 = 10;
 /// Number of pads that must stay unused. Their 16 random field elements mask what the prover sends
-/// in the last joint round, a sumcheck round (`docs/zero-knowledge.md`, Lemma 3).
+/// in the last joint round, a sumcheck round (`docs/specification/zero-knowledge.md`, Lemma 3).
 pub(super) const SPARE_PADS: u32 = 4;
 /// Size of the all-zero dummy proof. It exceeds the size of the claims and openings of any segment.
 const DUMMY_PROOF_BYTES: usize = 64 << 20;

@@ -90,7 +90,7 @@ async fn not_found() -> ApiError {
     ApiError::new(
         StatusCode::NOT_FOUND,
         "unknown_url",
-        "unknown route: the base URL ends with /v1, and docs/serve-reference.md lists the routes",
+        "unknown route: the base URL ends with /v1, and docs/reference/http-api.md lists the routes",
     )
 }
 

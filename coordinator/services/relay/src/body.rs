@@ -74,7 +74,7 @@ impl BodyReader {
             // The parser's message can quote the body, which may be huge.
             RequestError::Invalid(format!(
                 "the body is not the JSON that this route takes (line {}, column {}): see \
-                 docs/relay.md",
+                 docs/reference/relay.md",
                 error.line(),
                 error.column()
             ))

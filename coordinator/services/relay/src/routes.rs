@@ -72,7 +72,7 @@ async fn protect(mut response: Response) -> Response {
 }
 
 async fn unknown_route() -> ApiError {
-    let message = "the relay has no such route: see docs/relay.md";
+    let message = "the relay has no such route: see docs/reference/relay.md";
     ApiError::new(StatusCode::NOT_FOUND, "unknown_url", message)
 }
 

@@ -241,7 +241,7 @@ pub async fn start(
     }
     if !upstream.can_sample() {
         let remedy = match upstream.engine() {
-            Engine::Vllm => "; to sample, start vLLM with the logits processor in docs/upstream.md",
+            Engine::Vllm => "; to sample, start vLLM with the logits processor in docs/guides/upstream.md",
             _ => "",
         };
         out.note(&format!(

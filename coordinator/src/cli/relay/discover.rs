@@ -97,7 +97,7 @@ fn check_url(access: RelayAccess, coordinator_host: &str) -> Result<RelayAccess,
     }
     Err(Failure::input(format!(
         "the relay of {coordinator_host} serves only its own machine: its operator must set an \
-         HTTPS `url` (see docs/relay.md). On that machine, pass --coordinator with 127.0.0.1"
+         HTTPS `url` (see docs/reference/relay.md). On that machine, pass --coordinator with 127.0.0.1"
     )))
 }
 

@@ -1,4 +1,4 @@
-//! The shielded pool contract, specified in `docs/pool-contract.md`. `protocol/notes` implements
+//! The shielded pool contract, specified in `docs/specification/pool-contract.md`. `protocol/notes` implements
 //! the same hashes and Merkle tree in Rust.
 
 pub mod asset;

@@ -1,5 +1,5 @@
 //! The contract class that verifies spend proofs. It mirrors the Rust verifier in `protocol/spend`;
-//! `docs/pool-proof.md` specifies both.
+//! `docs/specification/pool-proof.md` specifies both.
 //!
 //! Each module follows the Rust file of the same name. A failed check panics. The class has no
 //! storage, no owner and no constructor, and makes no system calls.

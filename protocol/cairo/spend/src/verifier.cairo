@@ -1,4 +1,4 @@
-//! Verifies a spend proof, following section 4 of `docs/pool-proof.md` step by step. Panics on
+//! Verifies a spend proof, following section 4 of `docs/specification/pool-proof.md` step by step. Panics on
 //! anything but a valid proof of exactly this statement.
 
 use obelysk_bounded::{Counting, range};

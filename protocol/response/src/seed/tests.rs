@@ -61,7 +61,7 @@ fn the_test_vector_matches_an_independent_implementation() {
     assert_eq!(derivation.signature.to_string(), signature);
     assert_eq!(derivation.signature.seed(), 5_471_859_705_898_547);
     assert_eq!(verify_as_client(derivation.signature), Ok(()));
-    assert!(include_str!("../../../../docs/seeds.md").contains(signature));
+    assert!(include_str!("../../../../docs/specification/seeds.md").contains(signature));
 }
 
 /// Changes one input at a time. The signature must then fail for the original request, so a server

@@ -1,5 +1,5 @@
 //! Builds the spend circuit as a chip (a circuit of `obelysk_protocol::circuit`), adding a rule for
-//! equations mod p (`docs/pool-proof.md`, section 2). The trace has one *step* per Poseidon2
+//! equations mod p (`docs/specification/pool-proof.md`, section 2). The trace has one *step* per Poseidon2
 //! permutation, and a [`Link`] lets a step read a column at other steps. The modulus p is
 //! `2^31 - 1`.
 //!

@@ -1,5 +1,5 @@
 //! Encodes a program (a segment's circuit as the verifier contract reads it) as felts, in the
-//! layout given in `docs/chain-format.md`, which also lists the numbers that identify each kind of
+//! layout given in `docs/specification/chain-format.md`, which also lists the numbers that identify each kind of
 //! item. A number that does not fit its 16-bit words is an error.
 
 use super::{

@@ -2,7 +2,7 @@
 //! 24-bit residual stream, in three 8-bit limbs.
 //!
 //! A receiving segment's copy of the limbs needs no range checks: it equals, limb by limb, columns
-//! that the sending segment range-checks (`docs/circuits.md`, "Decoders").
+//! that the sending segment range-checks (`docs/specification/circuits.md`, "Decoders").
 
 mod attention;
 mod branch;

@@ -1,5 +1,5 @@
 //! Describes the biases that an int16 decoder commits to among its hidden weights instead of
-//! listing them in its descriptor (`docs/zero-knowledge.md`, "Hidden biases"). A projection's
+//! listing them in its descriptor (`docs/specification/zero-knowledge.md`, "Hidden biases"). A projection's
 //! outputs are split into power-of-two blocks, and matrices are committed in rectangular tiles.
 //!
 //! The biases of one projection form an extra matrix, placed after the segment's other matrices. It

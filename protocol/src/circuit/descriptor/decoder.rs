@@ -1,5 +1,5 @@
 //! Describes an int8 pre-norm decoder (Llama, Qwen3, Mistral, Phi-3, Gemma 2).
-//! `docs/quantisation.md` defines the integer semantics of each field. In formulas, `t^` is an
+//! `docs/specification/quantisation.md` defines the integer semantics of each field. In formulas, `t^` is an
 //! accumulator after rounding and clipping to 16 bits, and `rho` is a rounding remainder. A tile is
 //! the block of a weight matrix that is committed as a unit.
 //!

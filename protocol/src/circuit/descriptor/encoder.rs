@@ -1,4 +1,4 @@
-//! Describes a post-norm encoder (the BERT family). `docs/quantisation.md` defines the integer
+//! Describes a post-norm encoder (the BERT family). `docs/specification/quantisation.md` defines the integer
 //! semantics of each field. In formulas, `t^` is an accumulator after rounding and clipping to 16
 //! bits, and `rho` is a rounding remainder. A tile is the block of a weight matrix that is
 //! committed as a unit.

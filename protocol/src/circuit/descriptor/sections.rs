@@ -1,4 +1,4 @@
-//! Defines the optional sections of a descriptor (`docs/proof-format.md`, "Sections").
+//! Defines the optional sections of a descriptor (`docs/specification/proof-format.md`, "Sections").
 //! `encode/sections.rs` encodes them. The section *one witness* selects circuits that admit at most
 //! one answer per input, whatever the weights are. The section of layer features is not part of
 //! [`Sections`], because it follows from the layers (`features.rs`).

@@ -1,5 +1,5 @@
 //! Describes *slices*: entries of [`Int16Model::layers`] that hold only a part of a transformer
-//! layer, so that no node needs all its weights (`docs/layer-features.md`, "Slices").
+//! layer, so that no node needs all its weights (`docs/specification/layer-features.md`, "Slices").
 
 use super::{Int16Layer, Int16Model};
 

@@ -1,5 +1,5 @@
 //! Constrains hidden tokens: prompt or completion tokens that the statement does not reveal
-//! (`docs/zero-knowledge.md`, "Hidden text").
+//! (`docs/specification/zero-knowledge.md`, "Hidden text").
 //!
 //! The embedding and the head each commit to the list of hidden tokens, and a boundary from the
 //! last segment to the first makes the two copies equal. For a public token, the verifier can

@@ -1,4 +1,4 @@
-//! Builds the circuits of an int16 decoder's segments. `docs/quantisation.md` defines the integer
+//! Builds the circuits of an int16 decoder's segments. `docs/specification/quantisation.md` defines the integer
 //! function that they prove.
 //!
 //! The token axis is split into blocks of rows, each with its own columns. The outputs of matrix

@@ -1,4 +1,4 @@
-//! Encodes token lists as the output values of a statement (`docs/proof-format.md`, "Token
+//! Encodes token lists as the output values of a statement (`docs/specification/proof-format.md`, "Token
 //! lists"). The encoding is canonical, and a statement of exact answers has no values.
 
 use super::{

@@ -1,5 +1,5 @@
 //! Defines token lists, with which a statement says more about a row's logits than that the served
-//! token has the largest (`docs/circuits.md`, "Token lists").
+//! token has the largest (`docs/specification/circuits.md`, "Token lists").
 //!
 //! A list names an *anchor* token, and other tokens with the exact differences of their logits from
 //! the anchor's. The head proves these differences, and that no unlisted token outranks the anchor.

@@ -1,5 +1,5 @@
 //! Divides a proof into groups, and groups into *spans*: the ranges of segments that are proved as
-//! one circuit (`docs/layer-groups.md`, "Spans"). Only the registration and the number of tokens
+//! one circuit (`docs/specification/layer-groups.md`, "Spans"). Only the registration and the number of tokens
 //! determine the division.
 
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};

@@ -1,4 +1,4 @@
-//! Defines *layer groups*, proof format 4 (`docs/layer-groups.md`).
+//! Defines *layer groups*, proof format 4 (`docs/specification/layer-groups.md`).
 //!
 //! A group is a range of segments with one joint tree of weights, one of values and one opening.
 //! Groups share only the seed and the values of their boundaries, so one machine can commit, prove

@@ -1,5 +1,5 @@
 //! Verifies one group: each span in its own fork, and then one opening of all their claims
-//! (`docs/layer-groups.md`, "Transcript").
+//! (`docs/specification/layer-groups.md`, "Transcript").
 
 use super::layout::circuit_and_weight_rows;
 use super::{Group, ProofLayout, read_boundaries};

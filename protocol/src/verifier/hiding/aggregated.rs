@@ -1,5 +1,5 @@
 //! Verifies a segment with hidden weights whose opening is shared with the rest of its group
-//! (`docs/zero-knowledge.md`, "One opening of all segments").
+//! (`docs/specification/zero-knowledge.md`, "One opening of all segments").
 //!
 //! The fork is that of a segment with its own opening, but it ends once its claims are batched. Its
 //! last message is σ, the pad row's value at a random point.

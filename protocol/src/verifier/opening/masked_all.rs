@@ -1,4 +1,4 @@
-//! Verifies one zero-knowledge opening of all segments (`docs/zero-knowledge.md`, "One opening of
+//! Verifies one zero-knowledge opening of all segments (`docs/specification/zero-knowledge.md`, "One opening of
 //! all segments").
 //!
 //! Each segment has batched its claims, which are forms in its own pads, into one claim with a

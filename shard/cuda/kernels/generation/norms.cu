@@ -1,4 +1,4 @@
-// QK norms and post-norms (`docs/layer-features.md`). Both rewrite the accumulators of a product,
+// QK norms and post-norms (`docs/specification/layer-features.md`). Both rewrite the accumulators of a product,
 // so the kernel that follows is the same as in a layer without them.
 
 // Normalises queries and keys and applies their gains, and leaves accumulators that `store_heads`

@@ -286,7 +286,7 @@ fn reject_with_cause(model_type: &str, fields: &Fields) -> Result<(), ImportErro
     };
     let problem = format!(
         "has the model type {}, which is not supported because it {cause}; use a text model of a \
-         family in docs/model-reference.md",
+         family in docs/reference/architectures.md",
         quote(model_type)
     );
     Err(unsupported_file(fields.file(), problem))

@@ -2,7 +2,7 @@
 //! measured.
 //!
 //! The formulas below apply to one segment with row length `2^h`, inverse code rate `2^b`, `c` rows
-//! of committed values, `2^t` leaves in the LogUp tree (see `docs/soundness.md`), and N weights of
+//! of committed values, `2^t` leaves in the LogUp tree (see `docs/specification/soundness.md`), and N weights of
 //! w bytes each:
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! Tests the zero-knowledge argument in section 6 of `docs/pool-proof.md`: given the challenges of
+//! Tests the zero-knowledge argument in section 6 of `docs/specification/pool-proof.md`: given the challenges of
 //! a real proof, the verifier's view reveals nothing about the witness. Negative controls confirm
 //! that the tests detect leaks.
 //!

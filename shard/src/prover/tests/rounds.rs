@@ -1,5 +1,5 @@
 //! Tests that the rounds of the opening's joint sumcheck are uniformly distributed in a
-//! zero-knowledge proof (`docs/zero-knowledge.md`, "Zero knowledge", lemma 3), even when the pad
+//! zero-knowledge proof (`docs/specification/zero-knowledge.md`, "Zero knowledge", lemma 3), even when the pad
 //! row (the committed row of one-time masks) holds as many pads as a proof can use. Also tests that
 //! each condition of the lemma is necessary. Uniformity is measured as the linear rank of the
 //! verifier's view.

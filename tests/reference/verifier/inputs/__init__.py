@@ -1,1 +1,1 @@
-"""Registrations and statements: docs/specification/inputs.md, with the layouts of docs/proof-format.md."""
+"""Registrations and statements: docs/specification/inputs.md, with the layouts of docs/specification/proof-format.md."""

@@ -1,6 +1,6 @@
 //! Matches log entries with the clients' own copies of their requests, to confirm that the server's
 //! operator did not choose the sampling seeds. A request fixes its seed either directly or with a
-//! nonce, from which the server derives it. Specified in `docs/seeds.md`, "Audits".
+//! nonce, from which the server derives it. Specified in `docs/specification/seeds.md`, "Audits".
 
 use super::error::{InvalidRequest, RequestsError};
 use super::seeds::SeedStatus;

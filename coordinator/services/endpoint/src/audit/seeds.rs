@@ -1,6 +1,6 @@
 //! Decides whether the server's operator could have chosen an answer's sampling seed, and with it
 //! the answer. A derived seed is computed from the server's key and a client's nonce. Specified in
-//! `docs/seeds.md`, "Audits".
+//! `docs/specification/seeds.md`, "Audits".
 
 use super::{AnswerError, ReportEntry};
 use crate::log::{Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};

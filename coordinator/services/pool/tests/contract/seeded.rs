@@ -1,5 +1,5 @@
 //! Tests pools of the real class whose storage is written directly, following the layout in
-//! `docs/pool-contract.md`. This makes it possible to test trees with millions of leaves, and
+//! `docs/specification/pool-contract.md`. This makes it possible to test trees with millions of leaves, and
 //! counterfeit pools.
 
 use super::fixture::{Fixture, Pool, Script, felts};

@@ -1,5 +1,5 @@
 //! Measures the gas cost of the verifier's basic operations on a local node, and checks the table
-//! in `docs/onchain.md` against the results.
+//! in `docs/reference/onchain.md` against the results.
 //!
 //! The cost of an operation, including its calldata, is derived from two calls that differ only in
 //! how often they perform it.
@@ -17,7 +17,7 @@ use std::path::Path;
 
 const TEST_NAME: &str = "operation_costs_match_the_documentation";
 /// The document that contains the table. Its row names are those in [`OPERATIONS`].
-const DOCUMENT: &str = include_str!("../../../../../docs/onchain.md");
+const DOCUMENT: &str = include_str!("../../../../../docs/reference/onchain.md");
 
 /// An operation to measure: its name, its entry point, a function that builds the arguments for `n`
 /// repetitions, and a low and a high repetition count.
@@ -214,7 +214,7 @@ async fn operation_costs_match_the_documentation() {
     }
     assert!(
         missing_rows.is_empty(),
-        "docs/onchain.md lacks these rows:\n{}",
+        "docs/reference/onchain.md lacks these rows:\n{}",
         missing_rows.join("\n")
     );
 }

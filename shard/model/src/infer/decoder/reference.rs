@@ -1,5 +1,5 @@
 //! Defines the forward pass of int8 decoders. Every step is computed in i64, element by element, in
-//! the order given in `docs/quantisation.md`.
+//! the order given in `docs/specification/quantisation.md`.
 //!
 //! Shapes, errors and axis order are described in the parent module. The code is deliberately
 //! simple and slow.

@@ -1,4 +1,4 @@
-//! Defines the traces of a layer's optional features (`docs/layer-features.md`). They complement
+//! Defines the traces of a layer's optional features (`docs/specification/layer-features.md`). They complement
 //! the layer's own trace and use the same layout: channel `c` of row `t` is at `c * rows + t`.
 
 use super::trace::{NormTrace, ProjectionTrace, ResidualAddTrace};

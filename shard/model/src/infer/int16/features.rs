@@ -1,5 +1,5 @@
 //! Computes the layer features other than experts for the fast executors: stream shifts, QK norms,
-//! soft caps and post-norms. `docs/layer-features.md` defines them.
+//! soft caps and post-norms. `docs/specification/layer-features.md` defines them.
 
 use super::attention::HeadLayout;
 use super::feature_trace::{PostNormTrace, QkNormTrace};

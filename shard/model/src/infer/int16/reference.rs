@@ -1,5 +1,5 @@
 //! Defines the forward pass of int16 decoders. Every step is computed in i64, element by element,
-//! in the order given in `docs/quantisation.md`.
+//! in the order given in `docs/specification/quantisation.md`.
 //!
 //! Shapes and axis order are described in `trace`. A hidden bias is one that is stored with the
 //! secret weights instead of in the public descriptor. The code is deliberately simple and slow.

@@ -1,5 +1,5 @@
 //! Derives a model's security parameters from the level that the user asks for, such that the
-//! model's largest statement still reaches it (`docs/soundness.md` §8).
+//! model's largest statement still reaches it (`docs/specification/soundness.md` §8).
 
 use crate::error::{Error, RegistrationError};
 use obelysk_model::import::ModelConfig;
