@@ -1,12 +1,12 @@
 //! Registers a model: checks every property of the weights that proofs rely on, lays the weights
 //! out in tiles, and encodes and commits each segment once.
 //!
-//! Layout (`docs/specification/soundness.md`, "Tiles"): a tile has `2^a` inputs by `2^b` outputs, where `a` is
-//! `tile_k_log` and `b` is `tile_n_log`, with the input index varying fastest. The tiles of a
-//! matrix are ordered by output tile, then by input tile, and the matrices are in segment order. A
-//! committed row of `2^h` weights holds `2^(h-a-b)` tiles, and the last row is padded with zero
-//! tiles. Weights are split into base-256 digits, and a digit plane holds one digit of every
-//! weight.
+//! Layout (`docs/specification/soundness.md`, "Tiles"): a tile has `2^a` inputs by `2^b` outputs,
+//! where `a` is `tile_k_log` and `b` is `tile_n_log`, with the input index varying fastest. The
+//! tiles of a matrix are ordered by output tile, then by input tile, and the matrices are in
+//! segment order. A committed row of `2^h` weights holds `2^(h-a-b)` tiles, and the last row is
+//! padded with zero tiles. Weights are split into base-256 digits, and a digit plane holds one
+//! digit of every weight.
 
 mod encoder;
 mod groups;

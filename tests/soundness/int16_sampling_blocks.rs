@@ -116,7 +116,8 @@ fn philox(mut counter: [u64; 4], mut key: [u64; 2]) -> [u64; 4] {
     counter
 }
 
-/// Computes the Gumbel noise on a logit in floating point, as defined in `docs/specification/quantisation.md`.
+/// Computes the Gumbel noise on a logit in floating point, as defined in
+/// `docs/specification/quantisation.md`.
 fn reference_noise(sampling: Sampling, prompt: &[u32], position: u32, id: u32) -> f64 {
     let prompt_hash = prompt.iter().fold([0, 0], |prompt_hash, &id| {
         let [a, b, ..] = philox([id.into(), 0, 0, 0], prompt_hash);

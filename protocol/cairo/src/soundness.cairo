@@ -3,8 +3,8 @@
 //! size. Mirrors `verifier/soundness.rs` and `opening/bits.rs`.
 //!
 //! Everything is integer arithmetic: an error `a / p^4` protected by `g` bits of grinding is small
-//! enough iff `a 2^floor <= p^4 2^g`. The table in `docs/reference/onchain.md` lists the smallest numbers of
-//! queries that pass.
+//! enough iff `a 2^floor <= p^4 2^g`. The table in `docs/reference/onchain.md` lists the smallest
+//! numbers of queries that pass.
 
 use obelysk_bounded::{Counting, range};
 

@@ -1,4 +1,5 @@
-//! Chooses the layers with features (`docs/specification/layer-features.md`) to export for the SMT check.
+//! Chooses the layers with features (`docs/specification/layer-features.md`) to export for the SMT
+//! check.
 
 use crate::Result;
 use crate::models::{

@@ -338,7 +338,8 @@ fn felt_encodings_round_trip_and_invalid_ones_are_rejected() {
     assert_eq!(Deposit::from_felts(&deposit.felts()), Some(deposit));
 }
 
-/// Recomputes the attack costs, in bits, given in docs/specification/pool-proof.md, "The hash's margin".
+/// Recomputes the attack costs, in bits, given in docs/specification/pool-proof.md, "The hash's
+/// margin".
 #[test]
 fn published_attacks_cost_more_than_the_birthday_bound() {
     let p = f64::from(P);

@@ -1,6 +1,6 @@
 //! The linear maps of a spend proof: kernels, which are weighted sums of a committed row's cells,
-//! and the weights that combine rows (`docs/specification/pool-proof.md`, section 4). [`crate::shape`] explains
-//! the groups, links and pads of a row.
+//! and the weights that combine rows (`docs/specification/pool-proof.md`, section 4).
+//! [`crate::shape`] explains the groups, links and pads of a row.
 //!
 //! `rho` is the random point at which the sumcheck tests the constraints, `point` holds the
 //! challenge of each sumcheck round, and `theta` (θ) holds the challenges that combine the rows.

@@ -27,6 +27,6 @@ pub use crate::compat::root::*;
 /// Class hash of this verifier's Cairo implementation,
 /// `protocol/cairo/artifacts/spend.sierra.json`.
 pub const VERIFIER_CLASS: &str = "0x6809c9c9c781f46d5f9c96db20621b4906f7a88b575333a69a7d341414ee92";
-/// Whether proofs of this format hide their witness (`docs/specification/pool-proof.md`, section 6). If they do
-/// not, wallets use only local nodes.
+/// Whether proofs of this format hide their witness (`docs/specification/pool-proof.md`, section
+/// 6). If they do not, wallets use only local nodes.
 pub const HIDES: bool = true;

@@ -1,5 +1,5 @@
-//! Computes the soundness budget of `docs/specification/pool-proof.md`, section 5: each challenge's error in the
-//! unique-decoding regime. It relies on no conjecture about codes.
+//! Computes the soundness budget of `docs/specification/pool-proof.md`, section 5: each challenge's
+//! error in the unique-decoding regime. It relies on no conjecture about codes.
 
 use crate::circuit::CONSTRAINTS;
 use crate::shape::{CELLS, COMBINING_LOG, DEGREE, GRINDING, QUERIES, STEP_LOG, WORD_LOG};

@@ -1,5 +1,5 @@
-//! The verifier of spend proofs, which follows section 4 of `docs/specification/pool-proof.md` step by step. It
-//! accepts only a proof of exactly the given statement.
+//! The verifier of spend proofs, which follows section 4 of `docs/specification/pool-proof.md` step
+//! by step. It accepts only a proof of exactly the given statement.
 //!
 //! The prover commits to rows of cells, claims their values under *kernels* (weighted sums of
 //! cells), and sends the *combined message*, a random linear combination of the rows. *Round pads*

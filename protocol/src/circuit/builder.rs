@@ -1,5 +1,5 @@
-//! Builds a [`Circuit`], and rejects any equation that could wrap around mod p (`docs/specification/circuits.md`,
-//! "No wraparound").
+//! Builds a [`Circuit`], and rejects any equation that could wrap around mod p
+//! (`docs/specification/circuits.md`, "No wraparound").
 //!
 //! Equations are meant over the integers but are checked mod `p = 2^31 - 1`. The two agree if the
 //! difference of an equation's sides stays below p in absolute value for every witness that the

@@ -1,4 +1,5 @@
-//! Merges the circuits of consecutive layers into one (`docs/specification/layer-groups.md`, "Spans").
+//! Merges the circuits of consecutive layers into one (`docs/specification/layer-groups.md`,
+//! "Spans").
 //!
 //! The layers then share one LogUp tree, one product sumcheck, one final sumcheck and their equal
 //! tables. Every column and equation of a layer remains, under a new index.

@@ -1,5 +1,5 @@
-//! Splits a channel axis of any length into power-of-two block columns (`docs/specification/circuits.md`, "Axes
-//! and blocks").
+//! Splits a channel axis of any length into power-of-two block columns
+//! (`docs/specification/circuits.md`, "Axes and blocks").
 //!
 //! The token is the low axis of every column. `C = c 2^k` channels form `c` block columns of `2^k`
 //! channels each. The block index is the high part of the channel index, so any point splits into

@@ -1,6 +1,6 @@
 //! Verifies a segment's final sumcheck, which reduces all claims on committed columns to a single
-//! point `r` (`docs/specification/soundness.md` §4.3). The columns are committed together in the value oracle, a
-//! matrix with rows of `2^h` cells.
+//! point `r` (`docs/specification/soundness.md` §4.3). The columns are committed together in the
+//! value oracle, a matrix with rows of `2^h` cells.
 //!
 //! Columns of different sizes are aligned at the low variables: a function of `n` variables is
 //! multiplied by `prod_{j >= n} (1 - x_j)`. A column of `n` variables is claimed at `r[..n]`, and

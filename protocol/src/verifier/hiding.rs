@@ -1,6 +1,6 @@
-//! Verifies a segment of a model with hidden weights (`docs/specification/zero-knowledge.md`, "Segments under
-//! pads"). The proof sends every value minus a pad, a committed one-time mask. The verifier
-//! therefore computes with affine forms in the pads instead of field elements.
+//! Verifies a segment of a model with hidden weights (`docs/specification/zero-knowledge.md`,
+//! "Segments under pads"). The proof sends every value minus a pad, a committed one-time mask. The
+//! verifier therefore computes with affine forms in the pads instead of field elements.
 //!
 //! The steps of `segment` and the row step of the opening run on padded values. The `line` proof
 //! makes the non-linear equations linear, and one opening then proves the remaining claims on pads,

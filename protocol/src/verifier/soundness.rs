@@ -1,6 +1,6 @@
-//! Computes the soundness budget of a proof (`docs/specification/soundness.md` §8). Each challenge contributes
-//! its round-by-round error in the unique-decoding regime, without conjectures, plus the grinding
-//! bits directly before it. The proof's security is the minimum over all challenges.
+//! Computes the soundness budget of a proof (`docs/specification/soundness.md` §8). Each challenge
+//! contributes its round-by-round error in the unique-decoding regime, without conjectures, plus
+//! the grinding bits directly before it. The proof's security is the minimum over all challenges.
 
 use super::aggregate::MINIMUM_SECURITY_BITS;
 use super::hiding::{equation_count, max_pads};

@@ -1,8 +1,8 @@
-//! Handles lookup tables that the verifier opens instead of evaluating (`docs/specification/soundness.md` §4.4).
-//! A function column is a table column that tabulates a function, such as an activation. The prover
-//! sends the value of each such function at the point rho, and these values are batched into one
-//! claim on the functions' commitment in the registration. That commitment stores base-256 limbs in
-//! blocks called tiles.
+//! Handles lookup tables that the verifier opens instead of evaluating
+//! (`docs/specification/soundness.md` §4.4). A function column is a table column that tabulates a
+//! function, such as an activation. The prover sends the value of each such function at the point
+//! rho, and these values are batched into one claim on the functions' commitment in the
+//! registration. That commitment stores base-256 limbs in blocks called tiles.
 //!
 //! Rho is the random point at which the lookups are claimed. Values that do not match the circuit's
 //! columns are rejected, as are unregistered functions, which the registration's commitment does

@@ -1,6 +1,6 @@
-//! Verifies proofs that hide prompts or completions (`docs/specification/zero-knowledge.md`, "Hidden text"). The
-//! hidden tokens and the salt of their commitment form a text opening, whose holder can check which
-//! text was proved.
+//! Verifies proofs that hide prompts or completions (`docs/specification/zero-knowledge.md`,
+//! "Hidden text"). The hidden tokens and the salt of their commitment form a text opening, whose
+//! holder can check which text was proved.
 //!
 //! Such a proof has one extra root, a commitment to its text, and one extra boundary value. Without
 //! the opening, the verifier learns nothing about that root.

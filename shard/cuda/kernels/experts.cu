@@ -1,5 +1,5 @@
-// Kernels for the witness of a mixture of experts (`docs/specification/layer-features.md`). Arrays and columns
-// are laid out as in `int16.cu`.
+// Kernels for the witness of a mixture of experts (`docs/specification/layer-features.md`). Arrays
+// and columns are laid out as in `int16.cu`.
 
 // A logit is the router's accumulator without ROUTER_DROP_BITS bits, and its low limb has
 // ROUTER_LOW_BITS. Its score is ROUTER_SCALE times as large, less ROUTER_EXCLUDED if the expert

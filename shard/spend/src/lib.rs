@@ -1,5 +1,6 @@
 //! Proves a spend of notes (encrypted amounts) in the shielded pool. This is the counterpart of the
-//! verifier in `obelysk-spend`, and follows section 4 of `docs/specification/pool-proof.md` step by step.
+//! verifier in `obelysk-spend`, and follows section 4 of `docs/specification/pool-proof.md` step by
+//! step.
 //!
 //! The crate generates no randomness and does no I/O. Its steps are public so that tests can
 //! combine them differently. Types that contain witness cells do not implement `Debug`, so they

@@ -1,7 +1,7 @@
-//! Builds the committed data of a spend proof (`docs/specification/pool-proof.md`, section 3): rows that contain
-//! the trace columns surrounded by random cells, and the mask, a random extension-field row that
-//! hides the combination of the other rows. A pad is a one-time mask of a value that the prover
-//! sends.
+//! Builds the committed data of a spend proof (`docs/specification/pool-proof.md`, section 3): rows
+//! that contain the trace columns surrounded by random cells, and the mask, a random
+//! extension-field row that hides the combination of the other rows. A pad is a one-time mask of a
+//! value that the prover sends.
 
 use crate::trace::Trace;
 use obelysk_protocol::field::{M31, QM31};

@@ -1,5 +1,6 @@
 //! Checks the results of a job with layer groups, and assembles its proof
-//! (`docs/specification/layer-groups.md`, "Pieces"). Each piece is verified once, without any hidden state.
+//! (`docs/specification/layer-groups.md`, "Pieces"). Each piece is verified once, without any
+//! hidden state.
 
 use obelysk_node::engine::{CheckError, Pieces, Verdict, WorkKind};
 use obelysk_node::job_bytes::{CommitBlob, OpenJob};

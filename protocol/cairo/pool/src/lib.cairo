@@ -1,5 +1,5 @@
-//! The shielded pool contract, specified in `docs/specification/pool-contract.md`. `protocol/notes` implements
-//! the same hashes and Merkle tree in Rust.
+//! The shielded pool contract, specified in `docs/specification/pool-contract.md`. `protocol/notes`
+//! implements the same hashes and Merkle tree in Rust.
 
 pub mod asset;
 pub mod bounds;

@@ -1,5 +1,5 @@
-//! Verifies a spend proof, following section 4 of `docs/specification/pool-proof.md` step by step. Panics on
-//! anything but a valid proof of exactly this statement.
+//! Verifies a spend proof, following section 4 of `docs/specification/pool-proof.md` step by step.
+//! Panics on anything but a valid proof of exactly this statement.
 
 use obelysk_bounded::{Counting, range};
 use obelysk_verifier::field::{QM31, mul_add, zero};

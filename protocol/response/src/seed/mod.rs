@@ -1,8 +1,8 @@
 //! Derives sampling seeds that neither server nor client can choose. A seed is the hash of the
 //! server's BLS signature of the client's nonce and request.
 //!
-//! Specified in `docs/specification/seeds.md`, "Derivation". This file has the public values and their
-//! verification; the secret key is in `secret`.
+//! Specified in `docs/specification/seeds.md`, "Derivation". This file has the public values and
+//! their verification; the secret key is in `secret`.
 
 mod secret;
 

@@ -1,6 +1,6 @@
 //! Builds the spend circuit as a chip (a circuit of `obelysk_protocol::circuit`), adding a rule for
-//! equations mod p (`docs/specification/pool-proof.md`, section 2). The trace has one *step* per Poseidon2
-//! permutation, and a [`Link`] lets a step read a column at other steps. The modulus p is
+//! equations mod p (`docs/specification/pool-proof.md`, section 2). The trace has one *step* per
+//! Poseidon2 permutation, and a [`Link`] lets a step read a column at other steps. The modulus p is
 //! `2^31 - 1`.
 //!
 //! Equations over the integers go to the underlying builder, which rejects any that could wrap

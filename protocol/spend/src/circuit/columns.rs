@@ -30,7 +30,8 @@ pub const LEFT: usize = REST + LANES;
 pub const RIGHT: usize = LEFT + LANES;
 /// Direction bit of a Merkle path: 1 where the node is a right child.
 pub const BIT: usize = RIGHT + LANES;
-/// The direction bit's contribution to the leaf index (`place` in `docs/specification/pool-proof.md`).
+/// The direction bit's contribution to the leaf index (`place` in
+/// `docs/specification/pool-proof.md`).
 pub const INDEX_PART: usize = BIT + 1;
 /// For each limb, the low bit of one base-4 digit. A limb is range-checked by spreading its 14
 /// digits over 14 steps.

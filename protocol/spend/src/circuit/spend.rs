@@ -6,8 +6,8 @@
 //! indices. A *lane* is one of the eight elements of half a permutation state. Through a *link*, a
 //! step reads the sum of a column over other steps.
 //!
-//! The order of the constraints is part of the proof format, and follows `docs/specification/pool-proof.md`,
-//! section 2.
+//! The order of the constraints is part of the proof format, and follows
+//! `docs/specification/pool-proof.md`, section 2.
 
 use super::builder::{ChipBuilder, FIELD, col};
 use super::columns::{

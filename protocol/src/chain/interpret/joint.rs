@@ -2,8 +2,8 @@
 //! claims on all oracles (committed matrices) to one point, the combination of the oracles, the
 //! BaseFold rounds and the drawing of query positions.
 //!
-//! These are steps 2 to 5 of "The opening" in `docs/specification/soundness.md`, without the Merkle trees, which
-//! the contract checks in later calls.
+//! These are steps 2 to 5 of "The opening" in `docs/specification/soundness.md`, without the Merkle
+//! trees, which the contract checks in later calls.
 
 use crate::field::{QM31, ZERO, eq_eval, eq_vector, inner};
 use crate::transcript::{HashSuite, Transcript};

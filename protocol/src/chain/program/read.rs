@@ -1,6 +1,6 @@
 //! Decodes a program (a segment's circuit as the verifier contract reads it) from felts, in the
-//! layout given in `docs/specification/chain-format.md`, which also lists the numbers that identify each kind of
-//! item.
+//! layout given in `docs/specification/chain-format.md`, which also lists the numbers that identify
+//! each kind of item.
 //!
 //! This module checks only the structure. [`Program::read`] then re-encodes the result and compares
 //! the felts, which rejects every non-canonical encoding.

@@ -1,6 +1,6 @@
 //! Encodes a program (a segment's circuit as the verifier contract reads it) as felts, in the
-//! layout given in `docs/specification/chain-format.md`, which also lists the numbers that identify each kind of
-//! item. A number that does not fit its 16-bit words is an error.
+//! layout given in `docs/specification/chain-format.md`, which also lists the numbers that identify
+//! each kind of item. A number that does not fit its 16-bit words is an error.
 
 use super::{
     Entries, Leaf, LeafKind, Product, Program, ProgramSelection, Public, Relation, RowBlock,

@@ -1,6 +1,7 @@
 //! Describes the biases that an int16 decoder commits to among its hidden weights instead of
-//! listing them in its descriptor (`docs/specification/zero-knowledge.md`, "Hidden biases"). A projection's
-//! outputs are split into power-of-two blocks, and matrices are committed in rectangular tiles.
+//! listing them in its descriptor (`docs/specification/zero-knowledge.md`, "Hidden biases"). A
+//! projection's outputs are split into power-of-two blocks, and matrices are committed in
+//! rectangular tiles.
 //!
 //! The biases of one projection form an extra matrix, placed after the segment's other matrices. It
 //! has as many outputs as one block of the projection, and its inputs `2i` and `2i + 1` hold the

@@ -1,7 +1,7 @@
 //! Describes an int8 pre-norm decoder (Llama, Qwen3, Mistral, Phi-3, Gemma 2).
-//! `docs/specification/quantisation.md` defines the integer semantics of each field. In formulas, `t^` is an
-//! accumulator after rounding and clipping to 16 bits, and `rho` is a rounding remainder. A tile is
-//! the block of a weight matrix that is committed as a unit.
+//! `docs/specification/quantisation.md` defines the integer semantics of each field. In formulas,
+//! `t^` is an accumulator after rounding and clipping to 16 bits, and `rho` is a rounding
+//! remainder. A tile is the block of a weight matrix that is committed as a unit.
 //!
 //! Attention channels are in *proof order*, which [`HeadOrder`] defines. A head of `delta 2^a`
 //! channels, with delta odd, is split into parts. Values have delta parts of `2^a` channels.

@@ -1,7 +1,7 @@
-//! Describes a post-norm encoder (the BERT family). `docs/specification/quantisation.md` defines the integer
-//! semantics of each field. In formulas, `t^` is an accumulator after rounding and clipping to 16
-//! bits, and `rho` is a rounding remainder. A tile is the block of a weight matrix that is
-//! committed as a unit.
+//! Describes a post-norm encoder (the BERT family). `docs/specification/quantisation.md` defines
+//! the integer semantics of each field. In formulas, `t^` is an accumulator after rounding and
+//! clipping to 16 bits, and `rho` is a rounding remainder. A tile is the block of a weight matrix
+//! that is committed as a unit.
 
 use super::{NormSpec, Requant, Stop};
 

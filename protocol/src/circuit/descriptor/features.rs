@@ -1,5 +1,6 @@
 //! Describes the optional *features* of an int16 decoder's layer: the steps that newer model
-//! families add to a Llama layer. `docs/specification/layer-features.md` defines their integer semantics.
+//! families add to a Llama layer. `docs/specification/layer-features.md` defines their integer
+//! semantics.
 //!
 //! [`Int16Layer`] is a released type and cannot gain fields, so the features are stored as words
 //! after the 65,536 entries of its activation table. Earlier releases reject a longer table, so no

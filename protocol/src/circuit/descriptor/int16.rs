@@ -1,6 +1,6 @@
 //! Describes an int16 decoder: a model with 16-bit weights, one scale per matrix, and shifts
-//! instead of per-channel multipliers. `docs/specification/quantisation.md` defines the integer semantics of each
-//! field. A tile is the block of a weight matrix that is committed as a unit.
+//! instead of per-channel multipliers. `docs/specification/quantisation.md` defines the integer
+//! semantics of each field. A tile is the block of a weight matrix that is committed as a unit.
 //!
 //! Attention channels are in *proof order*, which [`HeadOrder`] defines. In a model with RoPE, each
 //! half of a query or key head is split into parts; in all other cases the whole head is.

@@ -1,7 +1,7 @@
-//! Defines the optional sections of a descriptor (`docs/specification/proof-format.md`, "Sections").
-//! `encode/sections.rs` encodes them. The section *one witness* selects circuits that admit at most
-//! one answer per input, whatever the weights are. The section of layer features is not part of
-//! [`Sections`], because it follows from the layers (`features.rs`).
+//! Defines the optional sections of a descriptor (`docs/specification/proof-format.md`,
+//! "Sections"). `encode/sections.rs` encodes them. The section *one witness* selects circuits that
+//! admit at most one answer per input, whatever the weights are. The section of layer features is
+//! not part of [`Sections`], because it follows from the layers (`features.rs`).
 //!
 //! Released types cannot gain fields, yet a [`Descriptor`] alone must determine its bytes and its
 //! circuits, because released functions take no other argument. The one-witness section is

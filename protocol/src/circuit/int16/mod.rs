@@ -1,5 +1,5 @@
-//! Builds the circuits of an int16 decoder's segments. `docs/specification/quantisation.md` defines the integer
-//! function that they prove.
+//! Builds the circuits of an int16 decoder's segments. `docs/specification/quantisation.md` defines
+//! the integer function that they prove.
 //!
 //! The token axis is split into blocks of rows, each with its own columns. The outputs of matrix
 //! products are never committed: lookups and constraints read them as *sums*, which the product

@@ -1,5 +1,5 @@
-//! Encodes token lists as the output values of a statement (`docs/specification/proof-format.md`, "Token
-//! lists"). The encoding is canonical, and a statement of exact answers has no values.
+//! Encodes token lists as the output values of a statement (`docs/specification/proof-format.md`,
+//! "Token lists"). The encoding is canonical, and a statement of exact answers has no values.
 
 use super::{
     DIFFERENCE_LIMIT, ListedToken, ListsError, MAX_LISTED, ScoredRow, SequenceLists, TokenList,

@@ -5,7 +5,8 @@
 //! Up to 5,482 channels, the chain has one equation per byte of `S`, directly over the `P_xy`. With
 //! more channels such an equation could reach p. Each `P_xy` is then first split as
 //! `P_xy = low + 2^16 high`, and the chain has one equation per 16-bit word over these small
-//! columns. In both cases each row has exactly one witness (`docs/specification/circuits.md`, "Sums of squares").
+//! columns. In both cases each row has exactly one witness (`docs/specification/circuits.md`, "Sums
+//! of squares").
 
 use super::super::builder::Builder;
 use super::super::expr::Expr;

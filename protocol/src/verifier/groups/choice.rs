@@ -1,6 +1,6 @@
 //! Chooses the groups, the row length and the code rate of a new registration
-//! (`docs/specification/layer-groups.md`, "Choosing the groups"). The choice depends only on the model, so every
-//! machine arrives at the same id. Verifiers accept any choice.
+//! (`docs/specification/layer-groups.md`, "Choosing the groups"). The choice depends only on the
+//! model, so every machine arrives at the same id. Verifiers accept any choice.
 
 use super::layout::{divide, max_span_layers};
 use super::{Groups, GroupsError};

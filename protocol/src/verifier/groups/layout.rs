@@ -1,6 +1,6 @@
 //! Divides a proof into groups, and groups into *spans*: the ranges of segments that are proved as
-//! one circuit (`docs/specification/layer-groups.md`, "Spans"). Only the registration and the number of tokens
-//! determine the division.
+//! one circuit (`docs/specification/layer-groups.md`, "Spans"). Only the registration and the
+//! number of tokens determine the division.
 
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use crate::circuit::merge::merge;

@@ -1,6 +1,6 @@
-//! Encodes one group's *piece* of a proof, and assembles the pieces (`docs/specification/layer-groups.md`,
-//! "Pieces"). A piece has the values of the group's boundaries, and then the group's bytes as they
-//! appear in the proof.
+//! Encodes one group's *piece* of a proof, and assembles the pieces
+//! (`docs/specification/layer-groups.md`, "Pieces"). A piece has the values of the group's
+//! boundaries, and then the group's bytes as they appear in the proof.
 
 use super::{Group, ProofLayout};
 use crate::circuit::PublicInput;

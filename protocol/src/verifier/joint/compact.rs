@@ -1,5 +1,6 @@
 //! Reads and writes a segment of a joint proof, which leaves out the last value of every LogUp
-//! round (`docs/specification/proof-format.md`). The verifier derives that value before it absorbs the round.
+//! round (`docs/specification/proof-format.md`). The verifier derives that value before it absorbs
+//! the round.
 //!
 //! A segment with pads keeps all values, because the verifier cannot derive a padded one.
 

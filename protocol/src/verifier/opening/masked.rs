@@ -1,5 +1,5 @@
-//! Verifies steps 2 to 5 of a zero-knowledge opening (`docs/specification/zero-knowledge.md`, "Claims that are
-//! forms in pads"): joint sumcheck, combination, folds and queries.
+//! Verifies steps 2 to 5 of a zero-knowledge opening (`docs/specification/zero-knowledge.md`,
+//! "Claims that are forms in pads"): joint sumcheck, combination, folds and queries.
 //!
 //! Step 1 has combined the rows of each oracle into one secret vector `F` of `2^h` elements, and
 //! left a claim on the inner product `<F, K>` with a public vector `K`, its kernel. Values are sent

@@ -1,5 +1,5 @@
-//! Verifies one zero-knowledge opening of all segments (`docs/specification/zero-knowledge.md`, "One opening of
-//! all segments").
+//! Verifies one zero-knowledge opening of all segments (`docs/specification/zero-knowledge.md`,
+//! "One opening of all segments").
 //!
 //! Each segment has batched its claims, which are forms in its own pads, into one claim with a
 //! public value. A challenge δ adds these claims up, and the steps of `masked` then run once, on

@@ -1,5 +1,5 @@
-// QK norms and post-norms (`docs/specification/layer-features.md`). Both rewrite the accumulators of a product,
-// so the kernel that follows is the same as in a layer without them.
+// QK norms and post-norms (`docs/specification/layer-features.md`). Both rewrite the accumulators
+// of a product, so the kernel that follows is the same as in a layer without them.
 
 // Normalises queries and keys and applies their gains, and leaves accumulators that `store_heads`
 // rounds to the results. A row has `query_norms` norms of queries and `key_norms` of keys, and a

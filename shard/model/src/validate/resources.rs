@@ -2,8 +2,8 @@
 //! measured.
 //!
 //! The formulas below apply to one segment with row length `2^h`, inverse code rate `2^b`, `c` rows
-//! of committed values, `2^t` leaves in the LogUp tree (see `docs/specification/soundness.md`), and N weights of
-//! w bytes each:
+//! of committed values, `2^t` leaves in the LogUp tree (see `docs/specification/soundness.md`), and
+//! N weights of w bytes each:
 //!
 //! ```text
 //! memory    = 8 c 2^h + min(4 c 2^(h+b), 64 MiB) + 64 2^(h+b) + min(32 2^t, 2.5 GiB) + w N

@@ -1,6 +1,6 @@
-//! Tests the zero-knowledge argument in section 6 of `docs/specification/pool-proof.md`: given the challenges of
-//! a real proof, the verifier's view reveals nothing about the witness. Negative controls confirm
-//! that the tests detect leaks.
+//! Tests the zero-knowledge argument in section 6 of `docs/specification/pool-proof.md`: given the
+//! challenges of a real proof, the verifier's view reveals nothing about the witness. Negative
+//! controls confirm that the tests detect leaks.
 //!
 //! Three kinds of random cells hide a committed row: pads mask the values that the prover sends,
 //! the tail masks the opened codeword symbols, and an extra row (the mask) hides the combined row.

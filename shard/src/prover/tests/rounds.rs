@@ -1,8 +1,8 @@
 //! Tests that the rounds of the opening's joint sumcheck are uniformly distributed in a
-//! zero-knowledge proof (`docs/specification/zero-knowledge.md`, "Zero knowledge", lemma 3), even when the pad
-//! row (the committed row of one-time masks) holds as many pads as a proof can use. Also tests that
-//! each condition of the lemma is necessary. Uniformity is measured as the linear rank of the
-//! verifier's view.
+//! zero-knowledge proof (`docs/specification/zero-knowledge.md`, "Zero knowledge", lemma 3), even
+//! when the pad row (the committed row of one-time masks) holds as many pads as a proof can use.
+//! Also tests that each condition of the lemma is necessary. Uniformity is measured as the linear
+//! rank of the verifier's view.
 
 use super::Rng;
 use super::view::{FixedChallenges, rank};

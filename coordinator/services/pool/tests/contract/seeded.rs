@@ -1,6 +1,6 @@
 //! Tests pools of the real class whose storage is written directly, following the layout in
-//! `docs/specification/pool-contract.md`. This makes it possible to test trees with millions of leaves, and
-//! counterfeit pools.
+//! `docs/specification/pool-contract.md`. This makes it possible to test trees with millions of
+//! leaves, and counterfeit pools.
 
 use super::fixture::{Fixture, Pool, Script, felts};
 use super::note_owner::{NoteOwner, PAYEE, SeededRng, context};

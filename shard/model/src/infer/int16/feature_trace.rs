@@ -1,5 +1,6 @@
-//! Defines the traces of a layer's optional features (`docs/specification/layer-features.md`). They complement
-//! the layer's own trace and use the same layout: channel `c` of row `t` is at `c * rows + t`.
+//! Defines the traces of a layer's optional features (`docs/specification/layer-features.md`). They
+//! complement the layer's own trace and use the same layout: channel `c` of row `t` is at
+//! `c * rows + t`.
 
 use super::trace::{NormTrace, ProjectionTrace, ResidualAddTrace};
 use obelysk_protocol::circuit::Pass;

@@ -1,4 +1,5 @@
-//! Defines the layer features, element by element and in the order of `docs/specification/layer-features.md`.
+//! Defines the layer features, element by element and in the order of
+//! `docs/specification/layer-features.md`.
 
 use super::super::feature_trace::{ExpertsTrace, PostNormTrace, QkNormTrace, SlotTrace};
 use super::super::trace::{NormTrace, ResidualAddTrace};
