@@ -65,7 +65,7 @@ def differences(obelysk: str, case: Case, folder: Path) -> Iterator[str]:
         tokenizer = PreTrainedTokenizerFast.from_pretrained(folder)
         by_class, expected = expected, [reference_ids(tokenizer, request) for request in case.requests]
         if by_class == expected:
-            yield "AutoTokenizer now keeps all of tokenizer.json: remove this exception, here and in docs/reference/architectures.md"
+            yield "AutoTokenizer now keeps all of tokenizer.json: remove this exception, also in docs/reference/architectures.md"
     if not any(expected):
         yield "transformers refuses every request, so this case compares nothing"
     if ran.returncode != 0:
