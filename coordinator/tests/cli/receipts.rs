@@ -92,7 +92,7 @@ fn assert_fails(output: RunOutput, reason: &str) {
     assert!(stdout.contains(reason), "{stdout}");
 }
 
-/// Encodes a value as `docs/reference/receipts.md` specifies, without the server's code.
+/// Encodes a value as `docs/specification/service-formats.md` specifies, without the server's code.
 fn encode(value: &Value) -> Vec<u8> {
     let (tag, number, rest): (u8, u64, Vec<u8>) = match value {
         Value::Null => (b'n', 0, Vec::new()),

@@ -1,5 +1,6 @@
 //! Receipts: the log's signature of a request, its answers and their places in the log. A server
-//! cannot deny a response that has a valid receipt. Specified in `docs/reference/receipts.md`.
+//! cannot deny a response that has a valid receipt. Specified in
+//! `docs/specification/service-formats.md`.
 
 mod delivered;
 mod envelope;
